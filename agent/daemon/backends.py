@@ -54,7 +54,7 @@ def check_kubelet_conflicts(config: Config, kubelet: Kubelet) -> tuple[PolicyCon
 
 @dataclass(frozen=True, slots=True)
 class Backend:
-    """An enforcement backend that has not written any cgroup yet.
+    """A configured enforcement backend. It writes no cgroups until `open` is called.
 
     conflicts: the conflicting kubelet policies; any conflict makes the backend observe-only.
     manager: the result of probing systemd; None if it was not probed.
@@ -79,22 +79,22 @@ def build_backend(
     config: Config,
     stack: ExitStack,
     on_late_write: Callable[[], None] = lambda: None,
-    located: Callable[[], Kubelet] | None = None,
+    get_kubelet: Callable[[], Kubelet] | None = None,
 ) -> Backend:
     """Build the configured backend without writing anything.
 
-    stack: closes the backend's connections.
+    stack: closes the backend's connections on exit.
     on_late_write: called from another thread when a write that had timed out completes.
-    located: returns the current kubelet settings; by default they are discovered once.
+    get_kubelet: returns the current kubelet settings; by default they are discovered once.
     Raises CgroupError if a required cgroup is missing, ConfigError, KubeletConflictError.
     """
     section = config.enforcement
     if not section.backend_traits.enforces_allocations:
         return Backend(build_observe_only_enforcement())
-    located = located or cache(partial(discover_kubelet, config))
-    if found := check_kubelet_conflicts(config, located()):
+    get_kubelet = get_kubelet or cache(partial(discover_kubelet, config))
+    if found := check_kubelet_conflicts(config, get_kubelet()):
         return Backend(build_observe_only_enforcement(), found)
-    watch = KubeletPolicyWatch(located)
+    watch = KubeletPolicyWatch(get_kubelet)
     calls = BoundedCalls(ended=on_late_write)
     files = TimeLimitedCgroupFiles(calls, KernelCgroupFiles())
     hierarchy = detect_hierarchy(Path(section.cgroupRoot), files)
@@ -132,12 +132,12 @@ def build_backend(
     return Backend(enforcement, manager=manager)
 
 
-def build_observe_only_enforcement(why: str = "") -> Enforcement:
+def build_observe_only_enforcement(reason: str = "") -> Enforcement:
     """Return a backend that neither reads nor writes cgroups.
 
-    why: the reason, which `pinfold status` shows.
+    reason: why the agent is observe-only; shown by `pinfold status`.
     """
-    return Enforcement(enforcer=NoOpEnforcer(), observe_reason=why)
+    return Enforcement(enforcer=NoOpEnforcer(), observe_reason=reason)
 
 
 def probe_systemd(section: EnforcementSection, hierarchy: Hierarchy) -> SystemdDetection:
@@ -147,22 +147,25 @@ def probe_systemd(section: EnforcementSection, hierarchy: Hierarchy) -> SystemdD
     return detect_systemd(hierarchy, Path(section.cgroupRoot), SystemdBus())
 
 
-def _log_cgroup_write_method(manager: SystemdDetection) -> None:
-    level = logging.WARNING if manager.odd else logging.INFO
-    if manager.bus is None:
-        log_event(_log, level, "cgroups are written directly", why=manager.text)
+def _log_cgroup_write_method(systemd: SystemdDetection) -> None:
+    level = logging.WARNING if systemd.odd else logging.INFO
+    if systemd.bus is None:
+        log_event(_log, level, "cgroups are written directly", why=systemd.text)
     else:
-        log_event(_log, level, "cgroups are written through unit properties", by=manager.text)
+        log_event(_log, level, "cgroups are written through unit properties", by=systemd.text)
 
 
 def _build_systemd_writers(
-    manager: SystemdDetection, hierarchy: Hierarchy, files: TimeLimitedCgroupFiles
+    systemd: SystemdDetection, hierarchy: Hierarchy, files: TimeLimitedCgroupFiles
 ) -> tuple[UnitWriter, ExecUnits] | tuple[None, None]:
-    """Return the writer for systemd-managed cgroups, and the object that creates systemd units for `pinfold exec`."""
-    if manager.bus is None:
+    """Return a writer for systemd-managed cgroups and a creator of `pinfold exec` units.
+
+    Both are None if cgroups are not written through systemd.
+    """
+    if systemd.bus is None:
         return None, None
-    writer = UnitWriter(hierarchy, manager.bus, files.is_migrating_memory)
-    return writer, ExecUnits(hierarchy, manager.bus, writer)
+    writer = UnitWriter(hierarchy, systemd.bus, files.is_migrating_memory)
+    return writer, ExecUnits(hierarchy, systemd.bus, writer)
 
 
 def _open_runtime_client(section: EnforcementSection, calls: BoundedCalls, stack: ExitStack) -> CRIClient | None:
@@ -187,7 +190,7 @@ def _build_cri_backend(
     files: TimeLimitedCgroupFiles,
     calls: BoundedCalls,
     stack: ExitStack,
-    watch: KubeletPolicyWatch,
+    policy_watch: KubeletPolicyWatch,
 ) -> Backend:
     """Build the `cri` backend, which writes container cgroups through the runtime and reads them from cgroupfs."""
     section = config.enforcement
@@ -226,7 +229,7 @@ def _build_cri_backend(
         kubelet=kubelet,
         kubelet_root=section.kubeletCgroupRoot,
         units=units,
-        conflicting_manager=watch.describe_conflict,
+        conflicting_manager=policy_watch.describe_conflict,
     )
     return Backend(enforcement, manager=manager)
 

@@ -56,7 +56,7 @@ class ReconcileCallback(Protocol):
 
 @dataclass(slots=True)
 class ControlMethods:
-    """The handlers of control requests."""
+    """The handlers of the requests that arrive on the agent's control socket."""
 
     state_manager: StateManager
     desired: DesiredSettings
@@ -73,7 +73,7 @@ class ControlMethods:
     started_seconds: float = field(default_factory=time.time)
 
     def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Handle one request. An AgentError is passed to the client unchanged."""
+        """Handle one control request and return its response. Any AgentError is sent to the client unchanged."""
         match method:
             case "status":
                 self._verify_host_workloads()
@@ -87,13 +87,13 @@ class ControlMethods:
                 return {}
             case "repair":
                 return self._repair_state(
-                    str(params.get("directory", "")), apply=_parse_bool_param(method, params, "apply", absent=False)
+                    str(params.get("directory", "")), apply=_parse_bool_param(method, params, "apply", default=False)
                 )
             case "pause":
-                self._set_paused(on=_parse_bool_param(method, params, "on"))
+                self._set_paused(paused=_parse_bool_param(method, params, "on"))
                 return {}
             case "release":
-                return self._release_node(apply=_parse_bool_param(method, params, "apply", absent=False))
+                return self._release_node(apply=_parse_bool_param(method, params, "apply", default=False))
             case "stop":
                 self.stop()
                 return {}
@@ -144,17 +144,20 @@ class ControlMethods:
 
     # --- pause and release ---
 
-    def _set_paused(self, *, on: bool) -> None:
-        if on:
+    def _set_paused(self, *, paused: bool) -> None:
+        if paused:
             self.desired.pause()
         else:
             self.desired.resume()
-        self._apply_mode("paused" if on else "resumed")
+        self._apply_mode("paused" if paused else "resumed")
 
-    def _apply_mode(self, event: str, **facts: object) -> None:
-        """Try to apply the desired mode now. Raises ChangePendingError if the loop has to retry."""
+    def _apply_mode(self, log_message: str, **log_fields: object) -> None:
+        """Apply the desired mode (running, paused or released) now, and log the change.
+
+        Raises ChangePendingError if the mode cannot be applied yet. The reconcile loop then retries.
+        """
         self.reconcile(resync=True)
-        log_event(_log, logging.WARNING, event, **facts, pending=self.desired.is_mode_pending or None)
+        log_event(_log, logging.WARNING, log_message, **log_fields, pending=self.desired.is_mode_pending or None)
         if self.desired.is_mode_pending:
             raise self.desired.build_pending_error()
 
@@ -234,9 +237,9 @@ class ControlMethods:
             )
         )
 
-    def _get_interference_inputs(self, name: str) -> Mapping[str, Any]:
+    def _get_interference_inputs(self, pod_name: str) -> Mapping[str, Any]:
         site = self.meter.interference_diagnosis_inputs(
-            self.state_manager.snapshot.enforcement_target, self.verification(), name
+            self.state_manager.snapshot.enforcement_target, self.verification(), pod_name
         )
         isolation = self.host.status() if self.host is not None else None
         return {**site, "isolated": list(isolation["parts"]) if isolation else []}
@@ -327,30 +330,30 @@ class ControlMethods:
         full = full_names(name)[-1]
         raise UnknownPodError(f"pod {full} not found on this node", hint=similar_pod(full, (*here, *refused)) or None)
 
-    def _finish_exec(self, ended: ExecFinished) -> None:
-        how = f"exit code {ended.exit_code}" if ended.signal is None else f"signal {ended.signal}"
-        record = self.state_manager.state.pods.get(ended.uid)
-        name = record.pod.namespaced_name if record is not None else ended.uid
-        log_event(_log, logging.INFO, "exec finished", pod=name, container=ended.container, how=how)
+    def _finish_exec(self, request: ExecFinished) -> None:
+        how = f"exit code {request.exit_code}" if request.signal is None else f"signal {request.signal}"
+        record = self.state_manager.state.pods.get(request.uid)
+        name = record.pod.namespaced_name if record is not None else request.uid
+        log_event(_log, logging.INFO, "exec finished", pod=name, container=request.container, how=how)
         if self.enforcement.exec_cgroups is not None:
-            self.enforcement.exec_cgroups.remove(ContainerCgroup(ended.uid, ended.container))
+            self.enforcement.exec_cgroups.remove(ContainerCgroup(request.uid, request.container))
 
 
-def _parse_bool_param(method: str, params: Mapping[str, Any], name: str, *, absent: bool | None = None) -> bool:
+def _parse_bool_param(method: str, params: Mapping[str, Any], name: str, *, default: bool | None = None) -> bool:
     """Return a boolean parameter. Raises ControlRequestError.
 
-    absent: the default; None if the parameter is required.
+    default: the value to use if the parameter is absent; None if the parameter is required.
     """
-    value = params.get(name, absent)
+    value = params.get(name, default)
     if not isinstance(value, bool):
         given = repr(value)[:40] if name in params else "nothing"
         raise ControlRequestError(f"{method} requires {name} to be true or false, not {given}")
     return value
 
 
-def encode_cgroup_write(pin: Pin, pods: Mapping[str, PodRecord]) -> Mapping[str, Any]:
+def encode_cgroup_write(write: Pin, pods: Mapping[str, PodRecord]) -> Mapping[str, Any]:
     """Encode one planned cgroup write for the response to `pinfold release`."""
-    wanted = pin.settings
+    wanted = write.settings
     values = {
         "cpus": None if wanted.cpus is None else str(wanted.cpus),
         "mems": None if wanted.mems is None else str(CPUSet(wanted.mems)),
@@ -359,6 +362,6 @@ def encode_cgroup_write(pin: Pin, pods: Mapping[str, PodRecord]) -> Mapping[str,
         "memoryBytes": wanted.memory_bytes,
     }
     settings = {name: value for name, value in values.items() if value is not None}
-    record = None if isinstance(pin.key, QOSCgroup) else pods.get(pin.key.pod)
+    record = None if isinstance(write.key, QOSCgroup) else pods.get(write.key.pod)
     pod = "" if record is None else record.pod.namespaced_name
-    return {"cgroup": str(pin.key), "pod": pod, "settings": settings}
+    return {"cgroup": str(write.key), "pod": pod, "settings": settings}

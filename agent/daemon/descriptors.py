@@ -49,18 +49,19 @@ def accountant_connection_limits(section: QueuesSection) -> list[int]:
     return [connections for enabled, connections in listeners if enabled]
 
 
-def reserve_descriptors(listeners: Sequence[int]) -> ConnectionBudget:
-    """Raise the soft limit on open files if needed, and return the factor by which connection limits must be scaled.
+def reserve_descriptors(connection_limits: Sequence[int]) -> ConnectionBudget:
+    """Raise the soft limit on open files to fit the given connection limits.
 
-    Raises DescriptorLimitError if the limit is too low.
+    Return the factor by which to scale down the connection limits if the open file limit cannot be raised enough.
+    Raises DescriptorLimitError if the open file limit is too low even for reduced connection limits.
     """
-    needed = count_reserved_descriptors(listeners) + sum(listeners)
+    needed = count_reserved_descriptors(connection_limits) + sum(connection_limits)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < needed:
         with suppress(OSError, ValueError):  # a seccomp filter may forbid it; Python reports EPERM as ValueError
             resource.setrlimit(resource.RLIMIT_NOFILE, (min(needed, hard), hard))
             soft = min(needed, hard)
-    budget = compute_connection_budget(listeners, soft)
+    budget = compute_connection_budget(connection_limits, soft)
     if soft < needed:
         facts = {
             "percent": int(budget.share * 100),

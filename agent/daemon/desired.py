@@ -27,7 +27,7 @@ class RulesSource(Protocol):
         """
 
     def has_machine_changed(self) -> bool:
-        """Return whether the online CPUs or NUMA nodes have changed. This cheap check detects missed hotplug events."""
+        """Return whether the online CPUs or NUMA nodes have changed. Polled to detect missed hotplug events."""
 
 
 class ChangePendingError(AgentError):
@@ -75,16 +75,16 @@ class DesiredSettings:
             self.invalidate_machine()
 
     def pause(self) -> None:
-        """Pause new exclusive allocations. This has no effect after `pinfold release`."""
+        """Set the desired mode to paused, which stops new exclusive allocations. A released node stays released."""
         if self._mode is Mode.RUNNING:
             self._mode = Mode.PAUSED
 
     def release(self) -> None:
-        """Pause allocation and unpin every container."""
+        """Set the desired mode to released, which stops new allocations and unpins every container."""
         self._mode = Mode.RELEASED
 
     def resume(self) -> None:
-        """Undo `pause` and `release`."""
+        """Set the desired mode to running, which undoes `pause` and `release`."""
         self._mode = Mode.RUNNING
 
     @property

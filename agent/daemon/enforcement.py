@@ -1,4 +1,4 @@
-"""Writes the saved allocations to the cgroups, and creates cgroups for `pinfold exec`."""
+"""Applies the saved allocations to the containers' cgroups, including the cgroups that it creates for `pinfold exec`."""
 
 from __future__ import annotations
 
@@ -58,13 +58,13 @@ class EnforcementTarget:
             and self.allocatable_cpu_millis == other.allocatable_cpu_millis
         )
 
-    def cgroup_options(self, owned: frozenset[str] = frozenset()) -> CgroupOptions:
+    def cgroup_options(self, standalone_pod_uids: frozenset[str] = frozenset()) -> CgroupOptions:
         """Return the node-level options for computing the desired cgroup settings.
 
-        owned: UIDs of the pods that are not managed by a kubelet.
+        standalone_pod_uids: UIDs of the pods that are not managed by a kubelet.
         """
         return CgroupOptions(
-            owned,
+            standalone_pod_uids,
             self.strict_pod_quota,
             os.sysconf("SC_PAGE_SIZE"),
             self.machine.topology.all,
@@ -90,7 +90,7 @@ class EnforcementResult:
 
 @dataclass(frozen=True, slots=True)
 class _CachedApplyResult:
-    """The cached result of a no-op enforcement pass, reused until the inputs change."""
+    """The result of an enforcement pass that had nothing to write. It is reused until the inputs change."""
 
     target: EnforcementTarget
     seen: CgroupSnapshot
@@ -140,7 +140,10 @@ class Enforcement:
         return started or not target.is_same_as(self._applied)
 
     def invalidate_cache(self) -> None:
-        """Make the next iteration check the cgroups again, because a delayed write may have overwritten newer settings."""
+        """Make the next reconcile iteration check all cgroups again.
+
+        This is needed, for example, when a timed-out write completes, because it may have overwritten newer settings.
+        """
         self._applied = None
 
     def pin_container(self, target: EnforcementTarget, container_id: str, key: ContainerCgroup) -> Settings:
@@ -156,7 +159,7 @@ class Enforcement:
             seen = self.enforcer.observe(key.pod)
             tasks = self._locate_tasks(seen, {}, (key,) if key in seen.groups else ())
             self._record_unpinned_starts(target, seen.groups, tasks)
-            intents = adjust_settings_for_task_locations(self._get_cached_intents(target), seen.groups, tasks)
+            intents = adjust_settings_for_task_locations(self._get_cached_cgroup_intents(target), seen.groups, tasks)
             if (plan := pins_of(intents, seen.groups)).pins:
                 self.enforcer.apply(plan)
                 seen = self.enforcer.observe(key.pod)
@@ -185,7 +188,9 @@ class Enforcement:
         self._opened_for = target.machine
         known = frozenset(self.kubelet.listed) if self.kubelet is not None else frozenset()
         unstarted = (
-            self.slices.start(target.state.pods, self._get_cached_intents(target)) if self.slices is not None else {}
+            self.slices.start(target.state.pods, self._get_cached_cgroup_intents(target))
+            if self.slices is not None
+            else {}
         )
         self._set_parent_cpu_weight(target)
         seen, tasks = self.located = self._read_cgroups_and_tasks(target)
@@ -199,29 +204,34 @@ class Enforcement:
         return replace(done, faults={**unstarted, **done.faults, **self._remove_stale_cgroups(target.state)})
 
     def _write_and_verify(
-        self, target: EnforcementTarget, seen: CgroupSnapshot, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]
+        self,
+        target: EnforcementTarget,
+        snapshot: CgroupSnapshot,
+        tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
     ) -> EnforcementResult:
         """Plan the cgroup writes, perform them and verify the result."""
         self.found_unpinned = {
-            key: late for key, late in self.found_unpinned.items() if key in seen.groups or key in seen.unreadable
+            key: late
+            for key, late in self.found_unpinned.items()
+            if key in snapshot.groups or key in snapshot.unreadable
         }
-        self._record_unpinned_starts(target, seen.groups, tasks)
-        intents = adjust_settings_for_task_locations(self._get_cached_intents(target), seen.groups, tasks)
-        plan = pins_of(intents, seen.groups) if seen.groups else PinPlan()
+        self._record_unpinned_starts(target, snapshot.groups, tasks)
+        intents = adjust_settings_for_task_locations(self._get_cached_cgroup_intents(target), snapshot.groups, tasks)
+        plan = pins_of(intents, snapshot.groups) if snapshot.groups else PinPlan()
         pinned = {pin.key for pin in plan.pins}
         resizing = in_progress(target.state)
         limits = limits_to_check(plan, resizing)
         plan, held = hold_back(plan, limits, self.enforcer.memory_usage(limits))
         applied = self.enforcer.apply(plan)
-        settings = {key: intents.of(key).settings for key in seen.groups if key not in pinned}
+        settings = {key: intents.of(key).settings for key in snapshot.groups if key not in pinned}
         self.enforcer.mark_converged(settings)
-        faults: dict[CgroupKey, AgentError] = {**seen.unreadable, **applied.failed}
-        self.verdicts = self._verify_containers(target, seen, tasks, pinned, faults)
-        if not (pinned or faults or resizing or plan.starved or seen.drift):
-            self._steady = _CachedApplyResult(target, seen, tasks, settings, self.verdicts)
+        faults: dict[CgroupKey, AgentError] = {**snapshot.unreadable, **applied.failed}
+        self.verdicts = self._verify_containers(target, snapshot, tasks, pinned, faults)
+        if not (pinned or faults or resizing or plan.starved or snapshot.drift):
+            self._steady = _CachedApplyResult(target, snapshot, tasks, settings, self.verdicts)
         actuation = self._read_resize_progress(resizing, target, {**faults, **{each.key: each for each in held}})
         return EnforcementResult(
-            applied.written, seen.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
+            applied.written, snapshot.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
         )
 
     def _read_cgroups_and_tasks(
@@ -231,32 +241,32 @@ class Enforcement:
         pods = target.state.pods
         if self.kubelet is not None:
             self.kubelet.pods = [uid for uid, record in pods.items() if admitted_by_kubelet(record.source)]
-        intents = self._get_cached_intents(target)
+        intents = self._get_cached_cgroup_intents(target)
         seen = self.enforcer.observe(wanted=lambda key: intents.of(key).settings)
         return seen, self._locate_tasks(seen, pods, [key for key in self.running_containers if key.pod in pods])
 
     def _locate_tasks(
-        self, seen: CgroupSnapshot, pods: Mapping[str, PodRecord], running: Collection[ContainerCgroup]
+        self, snapshot: CgroupSnapshot, pods: Mapping[str, PodRecord], running_containers: Collection[ContainerCgroup]
     ) -> Mapping[ContainerCgroup, ContainerTaskLocation]:
-        found = self.tasks.locate(seen.paths, running) if self.tasks is not None else {}
+        found = self.tasks.locate(snapshot.paths, running_containers) if self.tasks is not None else {}
         return found if self.slices is None else {**found, **self.slices.locate_workload_tasks(pods)}
 
     def _verify_containers(
         self,
         target: EnforcementTarget,
-        seen: CgroupSnapshot,
+        snapshot: CgroupSnapshot,
         tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
-        written: Collection[CgroupKey],
+        written_cgroups: Collection[CgroupKey],
         faults: Mapping[CgroupKey, AgentError],
     ) -> Mapping[ContainerCgroup, ContainerVerdict]:
         """Re-read the cgroups that were just written, and return for each container whether its allocation is enforced."""
-        groups, intents = seen.groups, self._get_cached_intents(target)
-        if written:
-            groups = {key: each for key, each in groups.items() if key not in written}
-            groups |= self.enforcer.read(written).groups
+        groups, intents = snapshot.groups, self._get_cached_cgroup_intents(target)
+        if written_cgroups:
+            groups = {key: each for key, each in groups.items() if key not in written_cgroups}
+            groups |= self.enforcer.read(written_cgroups).groups
             if any(each.place is not TaskLocation.OWN or each.problem for each in tasks.values()):
                 tasks = self._locate_tasks(
-                    seen, target.state.pods, [key for key in tasks if not is_host_workload(key.pod)]
+                    snapshot, target.state.pods, [key for key in tasks if not is_host_workload(key.pod)]
                 )
         errors = {key: str(error) for key, error in faults.items()}
         verdicts = {
@@ -273,27 +283,30 @@ class Enforcement:
     def _record_unpinned_starts(
         self,
         target: EnforcementTarget,
-        groups: Mapping[CgroupKey, Observed],
+        cgroups: Mapping[CgroupKey, Observed],
         tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
     ) -> None:
-        intents, reserved = self._get_cached_intents(target), target.state.policy.reserved_cpus
+        intents, reserved = self._get_cached_cgroup_intents(target), target.state.policy.reserved_cpus
         for key, found in tasks.items():
-            if key.instance and key not in self.found_unpinned and found.is_managed and key in groups:
+            if key.instance and key not in self.found_unpinned and found.is_managed and key in cgroups:
                 if target.released:  # `pinfold release` unpinned the container on purpose
                     self.found_unpinned[key] = False
                 elif own := intents.of(key).own:
-                    self.found_unpinned[key] = has_inherited_cpuset(key, own, groups, reserved)
+                    self.found_unpinned[key] = has_inherited_cpuset(key, own, cgroups, reserved)
 
     def _read_resize_progress(
-        self, resizing: frozenset[str], target: EnforcementTarget, failures: Mapping[CgroupKey, AgentError | HeldBack]
+        self,
+        resizing_pod_uids: frozenset[str],
+        target: EnforcementTarget,
+        failures: Mapping[CgroupKey, AgentError | HeldBack],
     ) -> Actuation:
-        """Return the progress of pod resizes. A resize is complete when its cgroups have the new values."""
-        if not resizing:
+        """Return which pod resizes have failed, and which pods' cgroups do not have their desired values yet."""
+        if not resizing_pod_uids:
             return Actuation()
         differing = {pin.key for pin in self.plan_writes(target)}
         errors = {key.pod: str(why) for key, why in failures.items() if not isinstance(key, QOSCgroup)}
         unsettled = {key.pod for key in differing if not isinstance(key, QOSCgroup)}
-        return Actuation({uid: why for uid, why in errors.items() if uid in resizing}, frozenset(unsettled))
+        return Actuation({uid: why for uid, why in errors.items() if uid in resizing_pod_uids}, frozenset(unsettled))
 
     def prepare_exec_cgroup(
         self, target: EnforcementTarget, key: ContainerCgroup, process: Process | None = None
@@ -306,7 +319,7 @@ class Enforcement:
         Raises CgroupError, TaskError.
         """
         assert self.exec_cgroups is not None
-        intents = self._get_cached_intents(target)
+        intents = self._get_cached_cgroup_intents(target)
         wanted = intents.of(key).settings
         self.exec_cgroups.ensure_parent_cgroup()
         groups = self.exec_cgroups.create_container_cgroup(
@@ -319,7 +332,7 @@ class Enforcement:
     def _set_parent_cpu_weight(self, target: EnforcementTarget) -> None:
         """Set the CPU weight of pinfold's parent cgroup.
 
-        A failure is only a warning, because the weight of a delegated cgroup is read-only.
+        A failure only causes a warning, because the weight is read-only if the parent is a delegated cgroup.
         """
         self._weight_problems = ()
         if self.exec_cgroups is not None and target.allocatable_cpu_millis is not None:
@@ -366,7 +379,7 @@ class Enforcement:
         """Dry-run `apply` and return the planned cgroup writes. Raises CgroupError."""
         seen, tasks = self._read_cgroups_and_tasks(target)
         return pins_of(
-            adjust_settings_for_task_locations(self._get_cached_intents(target), seen.groups, tasks), seen.groups
+            adjust_settings_for_task_locations(self._get_cached_cgroup_intents(target), seen.groups, tasks), seen.groups
         ).pins
 
     def problems(self) -> tuple[str, ...]:
@@ -376,16 +389,16 @@ class Enforcement:
         units = self.units.list_warnings() if self.units is not None else ()
         return (*observing, *conflict, *units, *self._weight_problems)
 
-    def set_kubelet_containers(self, instances: Instances) -> None:
-        """Set the kubelet's running containers, keyed by container ID."""
+    def set_kubelet_containers(self, containers: Instances) -> None:
+        """Record which kubelet-managed containers are running. `containers` is keyed by container ID."""
         if self.kubelet is not None:
-            self.kubelet.listed = instances
+            self.kubelet.listed = containers
 
     def read_pod_name(self, uid: str) -> str:
-        """Return the "namespace/name" recorded on a pod's cgroup, or an empty string."""
+        """Return the "namespace/name" that `pinfold exec` stored on a pod's cgroup; empty if there is none."""
         return self.exec_cgroups.read_pod_label(uid) if self.exec_cgroups is not None else ""
 
-    def _get_cached_intents(self, target: EnforcementTarget) -> Intents:
+    def _get_cached_cgroup_intents(self, target: EnforcementTarget) -> Intents:
         if self._intents is None or not target.is_same_as(self._intents[0]):
             self._intents = target, _compute_cgroup_intents(target)
         return self._intents[1]

@@ -43,7 +43,7 @@ class EventRecorder:
     """Records the reconcile loop's decisions and enforcement results. Used only by the loop.
 
     decision_log: the log that `pinfold replay` reads; None if disabled.
-    announce: writes a Kubernetes Event.
+    emit_event: writes a Kubernetes Event.
     """
 
     def __init__(
@@ -52,30 +52,29 @@ class EventRecorder:
         counters: Counters,
         problems: ProblemReporter,
         decision_log: DecisionLog | None,
-        announce: Callable[[PodEvent], None],
+        emit_event: Callable[[PodEvent], None],
         calls: BoundedCalls,
     ) -> None:
         self._state_manager = state_manager
         self._counters = counters
         self._problems = problems
         self._decision_log = decision_log
-        self._announce = announce
+        self._emit_event = emit_event
         self._calls = calls
         self._resizes = ResizeMetrics(counters)
         self._transient: Set[CgroupKey] = frozenset()  # cgroups with a possibly transient error in the last enforcement
         self._events = PodEvents(state_manager.state, repeat_unplaced=True)
 
-    def record_decisions(self, before: State, decisions: tuple[Decision, ...], seconds: float) -> None:
+    def record_decisions(self, previous_state: State, decisions: tuple[Decision, ...], duration_seconds: float) -> None:
         """Record the decisions of one state change in the log, the metrics and the decision log.
 
-        before: the previous state.
-        seconds: the time taken to make and save the decisions.
+        duration_seconds: the time taken to make and save the decisions.
         """
-        if self._state_manager.state is not before:
-            self._counters.observe("pinfold_decision_duration_seconds", seconds)
-        self._record_admission_durations(decisions, seconds)
+        if self._state_manager.state is not previous_state:
+            self._counters.observe("pinfold_decision_duration_seconds", duration_seconds)
+        self._record_admission_durations(decisions, duration_seconds)
         self.log_decisions(decisions)
-        self._write_decision_log(before, decisions)
+        self._write_decision_log(previous_state, decisions)
 
     def log_decisions(self, decisions: Iterable[Decision]) -> None:
         """Log each decision and count it in the metrics."""
@@ -84,16 +83,16 @@ class EventRecorder:
             self._resizes.record_decision(decision, time.monotonic())
             self._log_decision(decision)
 
-    def emit_pod_events(self, created: frozenset[str]) -> None:
+    def emit_pod_events(self, created_pod_uids: frozenset[str]) -> None:
         """Write Events for pods that became degraded, unplaced or restored since the last call.
 
-        created: see `PodEvents.update`.
+        created_pod_uids: the pods for which the runtime has begun to create a container.
         """
-        for event in self._events.update(self._state_manager.state, created):
-            self._announce(event)
+        for event in self._events.update(self._state_manager.state, created_pod_uids):
+            self._emit_event(event)
 
-    def record_repair(self) -> None:
-        """Log the automatic state repairs, and fail the readiness check while any repair awaits confirmation."""
+    def record_state_repairs(self) -> None:
+        """Log the automatic state repairs. If other repairs need an administrator's confirmation, fail the readiness check."""
         log_repair_steps(self._state_manager.drain_repairs())
         waiting = describe_pending_repairs(self._state_manager.repair)
         if waiting:
@@ -101,10 +100,13 @@ class EventRecorder:
         else:
             self._problems.clear("repair")
 
-    def record_drift(self, done: EnforcementResult) -> tuple[str, ...]:
-        """Log and count each external cgroup change that was reverted, and return one line per change for the status page."""
+    def record_drift(self, result: EnforcementResult) -> tuple[str, ...]:
+        """Record the reverted cgroup drift (changes by other programs) in the log and the metrics.
+
+        Return one line per change for the status page.
+        """
         lines = []
-        for drift in done.drift:
+        for drift in result.drift:
             self._counters.add("pinfold_drift_repairs_total", writer=drift.writer)
             facts = {"cgroup": drift.key, "setting": drift.setting, "writer": drift.writer}
             # expected drift: the kubelet rewrites quotas on every resize, and the kernel removes offline CPUs from
@@ -115,19 +117,21 @@ class EventRecorder:
             lines.append(f"{when} {drift.key}: {drift.setting} was changed by {drift.writer}")
         return tuple(lines)
 
-    def record_enforcement(self, done: EnforcementResult, narrow: AgentError | None, at_risk: Iterable[str]) -> None:
+    def record_enforcement(
+        self, result: EnforcementResult, parent_cpuset_error: AgentError | None, warnings: Iterable[str]
+    ) -> None:
         """Update the `enforcement` health check from the result of an enforcement pass.
 
-        narrow: the error to report if a parent cgroup's cpuset lacks some of the machine's CPUs.
-        at_risk: warnings about settings that other programs may undo. They do not affect readiness.
+        parent_cpuset_error: the error to report if a parent cgroup's cpuset lacks some of the machine's CPUs.
+        warnings: messages about cgroup settings that other programs may revert. They do not affect readiness.
         """
-        self._problems.warn("units", "; ".join(at_risk), "may not stay in force")
-        self._counters.observe("pinfold_isolation_gap_seconds", done.gap_seconds)
+        self._problems.warn("units", "; ".join(warnings), "may not stay in force")
+        self._counters.observe("pinfold_isolation_gap_seconds", result.gap_seconds)
         # transient faults (a container has just started, or memory is migrating) are errors only if they persist
         transient = {
-            key for key, fault in done.faults.items() if isinstance(fault, CgroupBusyError | CgroupTimeoutError)
+            key for key, fault in result.faults.items() if isinstance(fault, CgroupBusyError | CgroupTimeoutError)
         }
-        faults = {key: fault for key, fault in done.faults.items() if key not in transient - self._transient}
+        faults = {key: fault for key, fault in result.faults.items() if key not in transient - self._transient}
         self._transient = transient
         # a conflict with another program's cpuset partition is reported in the container's verdict instead
         faults = {key: fault for key, fault in faults.items() if not isinstance(fault, PartitionError)}
@@ -136,33 +140,38 @@ class EventRecorder:
             count = format_count(len(faults), "cgroup differs", "cgroups differ")
             text = f"{count} from the desired state: {key}: {fault}"
             self._problems.report("enforcement", fault, text, kind=type(fault).__name__)
-        elif done.starved:
-            count = format_count(len(done.starved), "cgroup keeps its", "cgroups keep their")
-            what = f"the shared pool is empty: {count} previous CPUs (first: {done.starved[0]})"
+        elif result.starved:
+            count = format_count(len(result.starved), "cgroup keeps its", "cgroups keep their")
+            what = f"the shared pool is empty: {count} previous CPUs (first: {result.starved[0]})"
             self._problems.report(
                 "enforcement", AgentError(what, hint="delete a pod with exclusive CPUs, or reserve fewer CPUs")
             )
-        elif narrow is not None:
-            self._problems.report("enforcement", narrow)
+        elif parent_cpuset_error is not None:
+            self._problems.report("enforcement", parent_cpuset_error)
         else:
             self._problems.clear("enforcement")
 
-    def _record_admission_durations(self, decisions: tuple[Decision, ...], seconds: float) -> None:
+    def _record_admission_durations(self, decisions: tuple[Decision, ...], total_seconds: float) -> None:
         """Record the admission latency of each pod.
 
         The kubelet's histogram has one sample per pod, so the iteration's duration is divided evenly among the pods.
         """
         pods = sum(decision.event in (DecisionKind.ADMITTED, DecisionKind.REFUSED) for decision in decisions)
         for _ in range(pods):
-            self._counters.observe("kubelet_topology_manager_admission_duration_ms", 1000 * seconds / pods)
+            self._counters.observe("kubelet_topology_manager_admission_duration_ms", 1000 * total_seconds / pods)
 
-    def _write_decision_log(self, before: State, decisions: tuple[Decision, ...]) -> None:
+    def _write_decision_log(self, previous_state: State, decisions: tuple[Decision, ...]) -> None:
         """Save the decisions for `pinfold replay`. A failed write only causes a warning."""
         state_manager, log = self._state_manager, self._decision_log
         if log is None or not decisions:
             return
         record = partial(
-            log.record, before, state_manager.state, decisions, state_manager.managers, state_manager.node_capacity
+            log.record,
+            previous_state,
+            state_manager.state,
+            decisions,
+            state_manager.managers,
+            state_manager.node_capacity,
         )
         try:
             self._calls.run("decision log", record)

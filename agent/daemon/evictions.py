@@ -1,4 +1,4 @@
-"""Evicts pods whose exclusive resources cannot be allocated (unplaced pods) within a timeout.
+"""Evicts pods that are still unplaced (without their exclusive resources) after a timeout.
 
 Pods are evicted one at a time, with an Event for each. Eviction is disabled by default.
 """
@@ -31,8 +31,8 @@ class EvictionScheduler:
     """Schedules the eviction of unplaced pods. The reconcile loop calls `update`; any thread may call `submit_result`.
 
     evict: starts an eviction without blocking.
-    announce: writes a Kubernetes Event.
-    clock: monotonic seconds.
+    emit_event: writes a Kubernetes Event.
+    clock: returns monotonic time in seconds.
     """
 
     def __init__(
@@ -40,13 +40,13 @@ class EvictionScheduler:
         rule: EvictionRule,
         evict: Callable[[Pod], None],
         counters: Counters,
-        announce: Callable[[PodEvent], None],
+        emit_event: Callable[[PodEvent], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._rule = rule
         self._evict = evict
         self._counters = counters
-        self._announce = announce
+        self._emit_event = emit_event
         self._clock = clock
         self._results: queue.SimpleQueue[EvictionResult] = queue.SimpleQueue()
         self._since: Mapping[str, float] = {}
@@ -59,17 +59,17 @@ class EvictionScheduler:
         """Queue the result of an eviction for the next `update` call to process."""
         self._results.put(result)
 
-    def update(self, state: State, seen: Observation, *, ready: bool) -> None:
-        """Process finished evictions, then start the next due eviction if the agent is ready."""
+    def update(self, state: State, observation: Observation, *, ready: bool) -> None:
+        """Process the results of finished evictions. If the agent is ready, evict the next pod whose timeout has expired."""
         now = self._clock()
         while not self._results.empty():
             self._record_result(self._results.get(), now)
-        self._since = waiting_since(self._since, state, seen, ready=ready, now=now)
+        self._since = waiting_since(self._since, state, observation, ready=ready, now=now)
         for uid in self._failures.keys() - state.pods.keys():
             del self._failures[uid], self._not_before[uid]
         if self._in_flight is not None or now < self._due:
             return
-        pod = next_eviction(state, seen, self._since, self._not_before, now, self._rule.after_seconds)
+        pod = next_eviction(state, observation, self._since, self._not_before, now, self._rule.after_seconds)
         mark = state.pods[pod.uid].unplaced if pod is not None else None
         if pod is None or mark is None:
             return
@@ -96,7 +96,7 @@ class EvictionScheduler:
             again_in_seconds=f"{again:.0f}",
         )
         if result.outcome is EvictionOutcome.EVICTED:
-            self._announce(PodEvent(pod, "EvictedUnplaced", why, warning=True))
+            self._emit_event(PodEvent(pod, "EvictedUnplaced", why, warning=True))
 
     def _back_off(self, pod: Pod, result: EvictionResult, now: float) -> float:
         """Schedule the next attempt to evict this pod, and return the backoff in seconds.
@@ -116,13 +116,13 @@ class EvictionScheduler:
 def start_evictions(
     config: Config,
     counters: Counters,
-    announce: Callable[[PodEvent], None],
-    changed: Callable[[], None],
+    emit_event: Callable[[PodEvent], None],
+    wake_loop: Callable[[], None],
     stack: ExitStack,
 ) -> EvictionScheduler | None:
-    """Start the eviction worker, if configured. Raises ConfigError if no API server is known.
+    """Start the eviction worker if eviction is enabled. Raises ConfigError if no API server is configured.
 
-    changed: called after every result.
+    wake_loop: called when an eviction request has finished.
     """
     section = config.enforcement.eviction
     if section is None:
@@ -130,11 +130,11 @@ def start_evictions(
 
     def on_result(result: EvictionResult) -> None:
         evictions.submit_result(result)
-        changed()
+        wake_loop()
 
     evictor = Evictor(HTTPClient(resolve_apiserver_connection(config)), on_result)
     evictions = EvictionScheduler(
-        EvictionRule(section.afterSeconds, section.intervalSeconds), evictor.evict, counters, announce
+        EvictionRule(section.afterSeconds, section.intervalSeconds), evictor.evict, counters, emit_event
     )
     evictor.worker.start()
     stack.callback(evictor.worker.stop)

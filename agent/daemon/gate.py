@@ -63,25 +63,25 @@ class StartGate:
 
     Its handlers run in the NRI client's thread. Other threads may read the public attributes.
 
-    snapshot: returns the applied state, rules and mode.
-    submit: queues a start for the loop.
-    wake: makes the pod sources poll and the loop reconcile.
+    get_snapshot: returns the applied state, rules and mode.
+    submit_request: queues a container start request for the reconcile loop.
+    wake: triggers a poll of the pod sources and a reconcile iteration.
     find_pod: looks up a pod in the pod sources by UID.
     """
 
     def __init__(
         self,
         options: GateOptions,
-        snapshot: Callable[[], Snapshot],
+        get_snapshot: Callable[[], Snapshot],
         counters: Counters,
-        submit: Callable[[StartRequest], None],
+        submit_request: Callable[[StartRequest], None],
         wake: Callable[[], None],
         find_pod: Callable[[str], DesiredPod | None],
     ) -> None:
         self.options = options
-        self._snapshot = snapshot
+        self._get_snapshot = get_snapshot
         self._counters = counters
-        self._submit = submit
+        self._submit = submit_request
         self._wake = wake
         self._find_pod = find_pod
         self._wait = options.wait_seconds
@@ -153,7 +153,7 @@ class StartGate:
         match event.event:
             case Event.RUN_POD_SANDBOX:
                 # poll now, so that the pod is known before its containers start
-                if event.qos is QOSClass.GUARANTEED and event.pod_uid not in self._snapshot().state.pods:
+                if event.qos is QOSClass.GUARANTEED and event.pod_uid not in self._get_snapshot().state.pods:
                     self._wake()
             case Event.CREATE_CONTAINER if container is not None:
                 return self._handle_create_container(container)
@@ -165,7 +165,7 @@ class StartGate:
                 self.starting -= {container.id}  # the container began starting before the plugin connected
                 self._wake()
             case Event.UPDATE_CONTAINER if container is not None:
-                return exclusive_cgroup_settings(self._snapshot(), _to_container_cgroup(container))
+                return exclusive_cgroup_settings(self._get_snapshot(), _to_container_cgroup(container))
             case Event.REMOVE_CONTAINER if container is not None:
                 self.starting -= {container.id}
             case Event.STOP_CONTAINER | Event.STOP_POD_SANDBOX | Event.REMOVE_POD_SANDBOX:
@@ -173,7 +173,7 @@ class StartGate:
                     self.instances = without_key(self.instances, container.id)
                 if event.event is Event.REMOVE_POD_SANDBOX:
                     self.created, self._held = self.created - {event.pod_uid}, self._held - {event.pod_uid}
-                if holds(self._snapshot().state.grants, event.pod_uid):
+                if holds(self._get_snapshot().state.grants, event.pod_uid):
                     self._wake()
         return None
 
@@ -181,7 +181,7 @@ class StartGate:
     def _sets_cpuset_in_spec(self) -> bool:
         """Whether the cpuset is added to the container's spec at creation.
 
-        The runtime reapplies a cpuset from the spec on every resize.
+        If so, the plugin must also handle UpdateContainer, because the runtime reapplies that cpuset on every resize.
         """
         return self.options.required or (self._runtime is not None and self._runtime.wants_cpusets_at_creation)
 
@@ -190,7 +190,7 @@ class StartGate:
 
         Raises CreationRejectedError if the container must wait for exclusive CPUs.
         """
-        snapshot, key, outcome = self._snapshot(), _to_container_cgroup(container), None
+        snapshot, key, outcome = self._get_snapshot(), _to_container_cgroup(container), None
         in_creation = self.options.in_creation
         if can_get_exclusive_resources(container.qos, snapshot.rules.managers) and snapshot.mode is not Mode.RELEASED:
             record = snapshot.state.pods.get(key.pod)
@@ -199,22 +199,22 @@ class StartGate:
                 # Wait for the reconcile loop only if the pod has no decision yet. The loop may be blocked in a runtime
                 # call that is waiting for this response.
                 if not in_creation or not has_allocation_decision(snapshot.state, key.pod):
-                    outcome = self._wait_for_loop(container, pin=False)
+                    outcome = self._wait_for_reconcile_loop(container, pin=False)
                 self._reject_if_unplaced(container)
-        snapshot = self._snapshot()
+        snapshot = self._get_snapshot()
         if in_creation:
             self._record_start(container, outcome or start_outcome(snapshot, key))
         else:
             self.starting |= {container.id}
         return (
-            exclusive_cgroup_settings(snapshot, key, shared_too=in_creation)
+            exclusive_cgroup_settings(snapshot, key, include_shared=in_creation)
             if in_creation or self._sets_cpuset_in_spec
             else None
         )
 
     def _reject_if_unplaced(self, container: NRIContainer) -> None:
         """Raise CreationRejectedError if the container must wait until its pod is allocated exclusive CPUs."""
-        snapshot, uid = self._snapshot(), container.pod_uid
+        snapshot, uid = self._get_snapshot(), container.pod_uid
         record, listed = snapshot.state.pods.get(uid), self._find_pod(uid)
         managers, default = snapshot.rules.managers, self.options.unplaced
         if reason := container_start_delay_reason(managers, record, listed, default, is_restart=container.is_restart):
@@ -232,12 +232,12 @@ class StartGate:
             raise CreationRejectedError(reason)
 
     def _pin_before_start(self, container: NRIContainer) -> StartOutcome:
-        snapshot = self._snapshot()
+        snapshot = self._get_snapshot()
         if snapshot.mode is Mode.RELEASED or not needs_cpuset_before_start(
             container.qos, snapshot.rules.managers, snapshot.state.grants
         ):
             return StartOutcome.SHARED
-        return self._wait_for_loop(container, pin=True)
+        return self._wait_for_reconcile_loop(container, pin=True)
 
     def _record_start(self, container: NRIContainer, outcome: StartOutcome) -> None:
         self.starting -= {container.id}
@@ -259,11 +259,11 @@ class StartGate:
         if outcome in (StartOutcome.LATE, StartOutcome.UNKNOWN, StartOutcome.FAILED):
             self._wake()
 
-    def _wait_for_loop(self, container: NRIContainer, *, pin: bool) -> StartOutcome:
+    def _wait_for_reconcile_loop(self, container: NRIContainer, *, pin: bool) -> StartOutcome:
         began, last = time.monotonic(), self._last
         if last is not None and not last.pod_unknown and not last.response.done() and began > last.due + self._wait:
             return StartOutcome.LATE  # the loop is stuck: do not delay every container of the node
-        needs_decision = can_get_exclusive_resources(container.qos, self._snapshot().rules.managers)
+        needs_decision = can_get_exclusive_resources(container.qos, self._get_snapshot().rules.managers)
         request = StartRequest(_to_container_cgroup(container), container.pod, began + self._wait, pin, needs_decision)
         if last is None or last.pod_unknown or last.response.done():
             self._last = request

@@ -1,4 +1,7 @@
-"""Runs host isolation (`enforcement.hostIsolation`) in its own thread, so that a slow write never blocks the loop."""
+"""Host isolation (`enforcement.hostIsolation`): keeps host services, IRQs and workqueues off the exclusive CPUs.
+
+It runs in its own thread, so that a slow write never blocks the reconcile loop.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,12 @@ def build_isolator(config: Config) -> Isolator:
 
 
 def restore_host(config: Config, *, apply: bool) -> HostRestoreResult:
-    """Undo host isolation while the agent is stopped, even if `enforcement.hostIsolation` is no longer set."""
+    """Restore the host settings that host isolation changed. Used while the agent is stopped.
+
+    This works even if `enforcement.hostIsolation` is no longer set.
+
+    apply: if False, only report what would be restored.
+    """
     isolator = build_isolator(config)
     if not isolator.file.exists():
         return HostRestoreResult([], {})
@@ -87,15 +95,15 @@ class HostIsolation:
 
     Used only by the reconcile loop. The worker thread starts on demand.
 
-    workloads: returns the cgroups that must never be restricted.
+    get_workload_cgroups: returns the cgroups that must never be restricted.
     enforces: False in observe-only mode, in which host settings are only restored.
     """
 
     def __init__(
-        self, isolator: Isolator, workloads: Callable[[], frozenset[PurePosixPath]], *, enforces: bool = True
+        self, isolator: Isolator, get_workload_cgroups: Callable[[], frozenset[PurePosixPath]], *, enforces: bool = True
     ) -> None:
         self._isolator = isolator
-        self._workloads = workloads
+        self._workloads = get_workload_cgroups
         self._enforces = enforces
         self._worker = Worker("host-isolation", self._run_isolation_passes, self._wake)
         self._changed = threading.Condition()
@@ -118,14 +126,14 @@ class HostIsolation:
         if goal != self._goal or (self._has_leftovers and self._worker.ident is None):
             self._request_isolation_pass(goal)
 
-    def wait_until_applied(self, seconds: float = inf) -> None:
+    def wait_until_applied(self, timeout_seconds: float = inf) -> None:
         """Block a container start until host isolation is applied or a timeout expires.
 
         All container starts share one deadline, so a hung write cannot delay each of them in turn.
         """
         with self._changed:
             if self._completed != self._requested:
-                left = min(seconds, self._behind_since + _WAIT_SECONDS - time.monotonic())
+                left = min(timeout_seconds, self._behind_since + _WAIT_SECONDS - time.monotonic())
                 self._changed.wait_for(lambda: self._completed == self._requested, max(left, 0.0))
 
     def plan_restore(self) -> HostRestoreResult:
@@ -173,7 +181,7 @@ class HostIsolation:
         return (*stalled, *_describe_problems(self._report))
 
     def stop(self) -> None:
-        """Stop the worker thread. Host isolation stays in effect, as does the pinning of containers."""
+        """Stop the worker thread without restoring the host settings, because the containers stay pinned."""
         self._worker.stop()
         if not self._worker.is_alive():
             self._isolator.irqbalance.close()

@@ -1,4 +1,4 @@
-"""The agent's side of `pinfold pin`: locates the manifest directory and confirms that an allocation is applied."""
+"""Handles the requests of `pinfold pin`, such as locating the manifest directory or confirming that a pod is pinned."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from agent.policy.resize.state import same_sizes
 from agent.serve.control_client import PinRejectedError
 
 
-def manifest_directory(configured: Path | None) -> Path:
+def manifest_directory(configured_path: Path | None) -> Path:
     """Return the absolute path of the manifest directory. Raises AgentError if none is configured."""
-    if configured is None:
+    if configured_path is None:
         raise AgentError(
             "the agent has no manifest directory configured", hint="set sources.manifests.path and reload the agent"
         )
-    return configured.absolute()
+    return configured_path.absolute()
 
 
 def require_workload_slices(enforcement: Enforcement) -> WorkloadSlices:
@@ -78,4 +78,7 @@ def confirm_pod_pinned(
         failure = f"the allocation of pod {name} is not applied to {slices.slice_path(pod.uid).name}"
     else:
         return
-    raise AgentError("; ".join((failure, *problems)), hint="see `pinfold status`; a paused node makes no allocations")
+    raise AgentError(
+        "; ".join((failure, *problems)),
+        hint="run `pinfold status` to check whether the node is paused, which stops new allocations",
+    )

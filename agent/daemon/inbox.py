@@ -20,7 +20,7 @@ class ChangedInput(enum.Enum):
     PODS = enum.auto()
     """Pods, containers or devices have changed, or a timed-out disk operation has finished."""
     CONFIGURATION = enum.auto()
-    """SIGHUP."""
+    """The agent received SIGHUP, so the configuration must be reloaded."""
     MACHINE = enum.auto()
     """CPUs, memory or NUMA nodes were added or removed, or the kubelet's settings have changed."""
     CGROUPS = enum.auto()
@@ -87,7 +87,7 @@ class Inbox:
         return taken
 
     def reject_queued(self, error: AgentError) -> None:
-        """Fail every queued request."""
+        """Fail every queued control request with `error`, and cancel every queued container start request."""
         while not self._queue.empty():
             request = self._queue.get()
             if isinstance(request, ControlRequest):

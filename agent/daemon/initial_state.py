@@ -36,14 +36,15 @@ APPLY = "see `pinfold checkpoint repair --plan`, then run `pinfold checkpoint re
 def load_saved_state(
     store: StateStore,
     rules: NodeRules,
-    observe_write: Callable[[float], None] = lambda seconds: None,
+    record_write_duration: Callable[[float], None] = lambda seconds: None,
     calls: BoundedCalls | None = None,
 ) -> StateManager:
     """Load the saved state.
 
-    If the agent has to fall back to an older state, it starts a new epoch so that clients detect the reset.
+    If the agent has to fall back to an older state, it starts a new epoch (the ID of a state history), so that clients
+    detect the reset.
 
-    observe_write, calls: see `StateManager`.
+    record_write_duration, calls: see `StateManager`.
     Raises StateReadError if permission is denied.
     """
     try:
@@ -51,12 +52,12 @@ def load_saved_state(
     except NewerStateFileError as newer:
         log_event(_log, logging.ERROR, "observe only: nothing is decided or written", why=newer, hint=newer.hint)
         state = newer.state if newer.state is not None else State(_new_epoch(None))
-        return StateManager(store, rules, state, observe_write, frozen=newer, calls=calls)
+        return StateManager(store, rules, state, record_write_duration, frozen=newer, calls=calls)
     for aside in loaded.set_aside:
         log_event(_log, logging.ERROR, "state file set aside", file=aside.path, kept_as=aside.kept_as, why=aside.why)
     if loaded.state is not None and loaded.origin is StateOrigin.CURRENT:
-        return StateManager(store, rules, loaded.state, observe_write, stored=True, calls=calls)
-    return StateManager(store, rules, _build_fallback_state(loaded, store.path), observe_write, calls=calls)
+        return StateManager(store, rules, loaded.state, record_write_duration, stored=True, calls=calls)
+    return StateManager(store, rules, _build_fallback_state(loaded, store.path), record_write_duration, calls=calls)
 
 
 def _build_fallback_state(loaded: LoadedState, path: Path) -> State:
@@ -78,9 +79,9 @@ def _build_fallback_state(loaded: LoadedState, path: Path) -> State:
 
 
 def _read_epoch_from_damaged_file(path: Path) -> Epoch | None:
-    """Read the epoch from a damaged state file; None if it is not found.
+    """Return the epoch stored in a damaged state file; None if it is not found.
 
-    The next epoch must be greater than this one, even if the system clock was set back.
+    The caller uses it to choose a greater epoch, even if the system clock was set back.
     """
     try:
         with path.open("rb") as stream:

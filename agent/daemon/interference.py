@@ -80,16 +80,16 @@ class InterferenceMeter:
         )
 
         def carry_over_history(
-            track: MeasurementHistory | str | None, subject: MeasurementTarget | str
+            history: MeasurementHistory | str | None, new_target: MeasurementTarget | str
         ) -> MeasurementHistory | str:
-            if isinstance(subject, str):
-                return subject
-            if isinstance(track, MeasurementHistory) and (track.subject.cpus, track.subject.group) == (
-                subject.cpus,
-                subject.group,
+            if isinstance(new_target, str):
+                return new_target
+            if isinstance(history, MeasurementHistory) and (history.subject.cpus, history.subject.group) == (
+                new_target.cpus,
+                new_target.group,
             ):
-                return track._replace(subject=subject)
-            return MeasurementHistory(subject)
+                return history._replace(subject=new_target)
+            return MeasurementHistory(new_target)
 
         self.interference = NodeInterference(
             {key: carry_over_history(before.get(key), each) for key, each in subjects.items()}
@@ -116,18 +116,18 @@ class InterferenceMeter:
         return is_virtual_machine(self._root)
 
     def interference_diagnosis_inputs(
-        self, target: EnforcementTarget, verification: NodeVerification, name: str
+        self, target: EnforcementTarget, verification: NodeVerification, pod_name: str
     ) -> Mapping[str, Any]:
         """Return the data that `pinfold explain` needs to find the causes of interference.
 
         The command analyzes this data in its own process, not in the agent.
 
-        name: the pod's "namespace/name".
+        pod_name: the pod's "namespace/name".
         """
         state, topology = target.state, target.machine.topology
         owners = []
         for pod, container, reading in self.interference.iter_readings(state, verification):
-            if pod.namespaced_name == name and not target.released:
+            if pod.namespaced_name == pod_name and not target.released:
                 cpus = reading.cpus
                 owner: dict[str, Any] = {"reading": encode_measurement(container, reading)}
                 if isinstance(track := self.interference.tracks.get((pod.uid, container)), MeasurementHistory):

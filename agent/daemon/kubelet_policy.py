@@ -43,7 +43,7 @@ class LeftoverStateFile:
         if own_pod_name() is not None:
             return f"undo the change in the kubelet's configuration, or {MIGRATE}"
         if self.configured in ("none", "None"):
-            return "run `pinfold checkpoint import --apply`, or move the file away if it contains no allocations"
+            return "run `pinfold checkpoint import --apply`, or, if the file has no allocations, move it to another directory"
         return (
             "set the kubelet's policy to none, or export pinfold's allocations with `pinfold checkpoint export --apply`"
         )
@@ -111,17 +111,17 @@ class KubeletPolicy:
 class KubeletPolicyWatch:
     """Detects when the kubelet enables a conflicting policy while pinfold is running.
 
-    kubelet: returns the current kubelet settings.
+    get_kubelet: returns the current kubelet settings.
     """
 
-    def __init__(self, kubelet: Callable[[], Kubelet]) -> None:
-        self._kubelet = kubelet
+    def __init__(self, get_kubelet: Callable[[], Kubelet]) -> None:
+        self._kubelet = get_kubelet
         self._known: dict[Path, tuple[int, str]] = {}
 
     def describe_conflict(self) -> str:
         """Describe the kubelet policy that conflicts with pinfold; empty if there is none.
 
-        Only changed state files are read again.
+        The kubelet's state files are cached, and re-read only when they change.
         """
         kubelet = self._kubelet()
         for key, (pinning, _) in _KEYS.items():

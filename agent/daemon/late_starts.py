@@ -43,7 +43,7 @@ class UnpinnedStartTracker:
         find_pod: Callable[[str], DesiredPod | None],
         problems: ProblemReporter,
         calls: BoundedCalls,
-        announce: Callable[[PodEvent], None],
+        emit_event: Callable[[PodEvent], None],
         restart: Callable[[ContainerCgroup], None] | None = None,
     ) -> None:
         self._state_manager = state_manager
@@ -51,7 +51,7 @@ class UnpinnedStartTracker:
         self._find_pod = find_pod
         self._problems = problems
         self._calls = calls
-        self._announce = announce
+        self._emit_event = emit_event
         self._restart = restart
         self._file = LateStartsFile(state_manager.directory, state_manager.file_ops, state_manager.rules.boot_id)
         try:
@@ -60,11 +60,12 @@ class UnpinnedStartTracker:
             log_event(_log, logging.WARNING, "earlier unpinned starts are unknown", error=error, hint=error.hint)
             self._late, self._saved = disable_restarts_for_all_containers(state_manager.state), LatePinnedContainers()
 
-    def update(self, found_unpinned: Mapping[ContainerCgroup, bool], *, complete: bool) -> None:
-        """Report and save the containers newly found to have started unpinned, and restart them if configured.
+    def update(self, found_unpinned: Mapping[ContainerCgroup, bool], *, all_sources_synced: bool) -> None:
+        """Report and save each new container that started unpinned, and restart it if restarts are enabled.
 
         found_unpinned: for each exclusive container, whether it was unpinned when first observed.
-        complete: True if all pod sources have responded, so that `found_unpinned` covers every running exclusive container.
+        all_sources_synced: whether all pod sources have responded. If so, `found_unpinned` covers every running
+            exclusive container.
         """
         pods = self._state_manager.state.pods
         starting = self._gate.starting if self._gate is not None else ()
@@ -75,7 +76,9 @@ class UnpinnedStartTracker:
             self._log_and_emit_event(
                 key, "StartedUnpinned", "container started unpinned", describe_unpinned_start((key.container,))
             )
-        kept = {key for key in self._late.running if key.pod in pods and (key in found_unpinned or not complete)}
+        kept = {
+            key for key in self._late.running if key.pod in pods and (key in found_unpinned or not all_sources_synced)
+        }
         self._late = LatePinnedContainers(
             frozenset(found | kept), frozenset(key for key in self._late.restarted if key.pod in pods)
         )
@@ -104,23 +107,29 @@ class UnpinnedStartTracker:
         is_pinned = exclusive_cgroup_settings(self._state_manager.snapshot, key) is not None
         return is_pinned and self._late.can_restart_container(key, self._find_pod(key.pod))
 
-    def _save(self, late: LatePinnedContainers) -> bool:
+    def _save(self, containers: LatePinnedContainers) -> bool:
         problem = ""
-        if late != self._saved and self._state_manager.frozen is None:
+        if containers != self._saved and self._state_manager.frozen is None:
             try:
-                self._calls.run("late starts", partial(self._file.save, late))
-                self._saved = late
+                self._calls.run("late starts", partial(self._file.save, containers))
+                self._saved = containers
             except OSError as error:
                 problem = f"{self._file.path}: {error.strerror}"
         self._problems.warn("lateStarts", problem, "containers that started unpinned are not saved, nor restarted")
-        return late == self._saved
+        return containers == self._saved
 
-    def _log_and_emit_event(self, key: ContainerCgroup, reason: str, event: str, message: str) -> None:
+    def _log_and_emit_event(self, key: ContainerCgroup, event_reason: str, log_message: str, message: str) -> None:
         pod = self._state_manager.state.pods[key.pod].pod
         log_event(
-            _log, logging.WARNING, event, pod=pod.namespaced_name, uid=pod.uid, container=key.container, message=message
+            _log,
+            logging.WARNING,
+            log_message,
+            pod=pod.namespaced_name,
+            uid=pod.uid,
+            container=key.container,
+            message=message,
         )
-        self._announce(PodEvent(pod, reason, message, warning=True))
+        self._emit_event(PodEvent(pod, event_reason, message, warning=True))
 
 
 def start_restart_worker(endpoint: str, stack: ExitStack) -> Callable[[ContainerCgroup], None]:

@@ -125,8 +125,8 @@ class Daemon:
             health_checks,
             inputs.unix_clock,
             calls,
-            started=lambda: gate.instances if gate is not None else {},
-            refuse_growth=inputs.refuse_growth,
+            get_runtime_containers=lambda: gate.instances if gate is not None else {},
+            find_upsize_rejections=inputs.refuse_growth,
         )
         self._starts = PendingStarts(state_manager, enforcement, outputs.host)
         self._late = late = UnpinnedStartTracker(
@@ -157,7 +157,7 @@ class Daemon:
         return self._observer.health()
 
     def interference(self) -> NodeInterference:
-        """Return the latest measurements of interference."""
+        """Return the latest measurements of interference on the exclusive CPUs."""
         return self._meter.interference
 
     def run_first_iteration(self) -> Answers:
@@ -166,7 +166,7 @@ class Daemon:
         return self._outputs.publisher.answers
 
     def run(self) -> None:
-        """Run the reconcile loop until a stop is requested. Containers stay pinned afterwards."""
+        """Run the reconcile loop until a stop is requested. Stopping does not unpin any container."""
         service = self._outputs.service
         self.health_checks.register_probe("loop", self._check_liveness, live=True)
         self.health_checks.register_probe("workers", check_workers)
@@ -204,7 +204,7 @@ class Daemon:
         # handle change flags only on their own wakeup, so that earlier requests are served first
         if poll or resync or (request is None and self.inbox.has_changes):
             self._run_iteration(resync=resync)
-        self._starts.respond_to_decided_starts()
+        self._starts.respond_to_start_requests()
 
     def _poll_and_resync_deadlines(self) -> tuple[float, float]:
         """Return the monotonic times of the next source poll and the next full resync."""
@@ -237,10 +237,10 @@ class Daemon:
     def _handle_start_request(self, request: StartRequest) -> None:
         """Pin a container that is waiting to start. If its pod has no allocation yet, run a reconcile iteration first."""
         self._starts.add(request)
-        if request.pin and self._starts.respond_to_decided_starts():
+        if request.pin and self._starts.respond_to_start_requests():
             return
         self._run_iteration()
-        if not self._starts.respond_to_decided_starts():
+        if not self._starts.respond_to_start_requests():
             self._observer.refresh_sources()
 
     def _run_iteration(self, *, resync: bool = False) -> None:
@@ -254,8 +254,8 @@ class Daemon:
             self._desired.poll_machine()
         converged = self._apply_pending_changes()
         listing = self._observer.list_manifests()
-        if resync or not converged or not self._is_idle(listing):
-            decisions = self._decide_allocations(listing, converged=converged)
+        if resync or not converged or not self._can_skip_iteration(listing):
+            decisions = self._decide_allocations(listing, config_applied=converged)
             self._mirror.write()
             if resync:
                 self._check_sockets()
@@ -267,7 +267,7 @@ class Daemon:
             self._update_container_statuses(resync=resync)
             self._publish()
             if decisions is not None:
-                self._observer.end_iteration(decided=bool(decisions))
+                self._observer.end_iteration(made_decisions=bool(decisions))
         self._last_poll = time.monotonic()
         if resync:
             self._last_resync = self._last_poll
@@ -299,24 +299,24 @@ class Daemon:
         self._problems.report_pending_changes(self._desired.pending_description)
         return converged
 
-    def _is_idle(self, listing: ManifestListing) -> bool:
+    def _can_skip_iteration(self, listing: ManifestListing) -> bool:
         enforced = not self._enforcement.needs_apply(self._state_manager.snapshot.enforcement_target)
         return self._recovered and enforced and self._observer.is_unchanged(listing)
 
-    def _decide_allocations(self, listing: ManifestListing, *, converged: bool) -> tuple[Decision, ...] | None:
+    def _decide_allocations(self, listing: ManifestListing, *, config_applied: bool) -> tuple[Decision, ...] | None:
         """Collect the inputs, make the allocation decisions and save them. On failure, report the cause and return None."""
         before, started = self._state_manager.state, time.perf_counter()
         decisions = None
         with self._catch_and_report_errors():
             seen = self._observer.collect_inputs(listing)  # also while changes are pending, to pin restarted containers
-            if not converged:
+            if not config_applied:
                 return None
             running = None if self._recovered else read_running_container_cpusets(self._enforcement)
             decisions = self._state_manager.reconcile(seen, running)
             self._recovered = self._recovered or not seen.silent_sources
             self._problems.clear("decision")
             self._problems.clear("state")
-            self._recorder.record_repair()
+            self._recorder.record_state_repairs()
             self._recorder.record_decisions(before, decisions, time.perf_counter() - started)
             self._devices.report_misaligned(self._outputs.announce)
             if self._outputs.evictions is not None:
@@ -324,10 +324,10 @@ class Daemon:
         return decisions
 
     @contextlib.contextmanager
-    def _catch_and_report_errors(self, subject: str = "decision") -> Iterator[None]:
+    def _catch_and_report_errors(self, check_name: str = "decision") -> Iterator[None]:
         """Catch an error in a reconcile step and report it as a failed health check.
 
-        subject: the name of the check that fails on an unexpected exception.
+        check_name: the name of the check that fails on an unexpected exception.
         """
         try:
             yield
@@ -338,7 +338,7 @@ class Daemon:
         except CgroupError as error:
             self._problems.report("enforcement", error)
         except Exception as error:  # noqa: BLE001 - a bug must not cause a crash loop: allocations are kept and served
-            self._problems.report_internal_error(subject, error)
+            self._problems.report_internal_error(check_name, error)
 
     def _enforce_cgroups(self, *, resync: bool) -> None:
         target = self._state_manager.snapshot.enforcement_target
@@ -361,7 +361,7 @@ class Daemon:
         with self._catch_and_report_errors():
             self._verifier.update(self._state_manager.snapshot, self._observer.unreachable)
             self._recorder.emit_pod_events(self._gate.created if self._gate is not None else frozenset())
-            self._late.update(self._enforcement.found_unpinned, complete=self._recovered)
+            self._late.update(self._enforcement.found_unpinned, all_sources_synced=self._recovered)
             self._meter.update(self._state_manager.snapshot.enforcement_target, sample=resync)
 
     def _publish(self) -> None:

@@ -1,4 +1,7 @@
-"""Reads and watches the kubelet settings that pinfold inherits, even if `kubeletConfig` is not set."""
+"""Reads and watches the kubelet settings that pinfold inherits.
+
+If `kubeletConfig` is not set, the kubelet's settings are discovered automatically.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ def discover_kubelet(config: Config) -> Kubelet:
 
 
 def inherits_kubelet_settings(config: Config) -> bool:
-    """Return whether the kubelet's settings apply to pinfold."""
+    """Return whether pinfold uses the kubelet's settings as its defaults."""
     return config.sources.has_kubelet_source or config.has_kubelet_config
 
 
@@ -108,15 +111,15 @@ def kubelet_cgroup_root_setting(kubelet: Kubelet) -> str:
 class KubeletWatch:
     """Periodically re-reads the kubelet's settings in a worker thread.
 
-    The kubelet may start after the agent, or restart with different settings.
+    This is needed because the kubelet may start after the agent, or restart with different settings.
 
-    changed: called in the worker thread when the `kubelet` attribute has been updated.
+    on_change: called in the worker thread when the `kubelet` attribute has been updated.
     """
 
-    def __init__(self, config: Config, kubelet: Kubelet, changed: Callable[[], None]) -> None:
+    def __init__(self, config: Config, kubelet: Kubelet, on_change: Callable[[], None]) -> None:
         self.kubelet = kubelet
         self._config = config
-        self._changed = changed
+        self._changed = on_change
         self._due = threading.Event()
         self.worker = Worker("kubelet-settings", self._poll_kubelet_settings, self.refresh)
 

@@ -61,25 +61,25 @@ class PodSources:
 
     sources: the pod sources, in order of precedence.
     health_checks: the registry in which each source gets a health check.
-    recovered: called when a source that was unreachable responds again.
+    on_recovered: called when a source that was unreachable responds again.
     """
 
     def __init__(
         self,
         sources: Sequence[PodSourceRunner],
         health_checks: HealthChecks,
-        recovered: Callable[[], None] = lambda: None,
+        on_recovered: Callable[[], None] = lambda: None,
     ) -> None:
-        self._recovered = recovered
+        self._on_recovered = on_recovered
         self._failing: set[str] = set()
         self._sources = tuple(sources)
         self._health_checks = health_checks
         self._logged: dict[str, str] = {}
 
-    def start(self, changed: Callable[[], None]) -> None:
-        """Start the pod sources. They call `changed`, from any thread, when their pods change."""
+    def start(self, on_change: Callable[[], None]) -> None:
+        """Start the pod sources. They call `on_change`, from any thread, when their pods change."""
         for source in self._sources:
-            source.start(changed)
+            source.start(on_change)
 
     def stop(self) -> None:
         """Stop the sources."""
@@ -152,7 +152,7 @@ class PodSources:
             self._failing.add(name)
         elif name in self._failing:
             self._failing.remove(name)
-            self._recovered()
+            self._on_recovered()
         text = "; ".join((view.fault, *view.problems)).strip("; ")
         if text == self._logged.get(name, ""):
             return
@@ -164,7 +164,7 @@ class PodSources:
 
 
 class DeviceWatch:
-    """Tracks the devices that the kubelet allocates, and warns if they are not NUMA-aligned with the pod's CPUs.
+    """Tracks the devices that the kubelet allocates, and warns if a pod's devices and CPUs are not NUMA-aligned.
 
     Used only by the reconcile loop.
 
@@ -192,7 +192,7 @@ class DeviceWatch:
             self._cached = cached = (passed, state, devices)
         return cached[2]
 
-    def report_misaligned(self, announce: Callable[[PodEvent], None]) -> None:
+    def report_misaligned(self, emit_event: Callable[[PodEvent], None]) -> None:
         """Log each pod whose devices are newly misaligned with its CPUs, and emit Events for alignment changes.
 
         Allocations are not changed.
@@ -207,7 +207,7 @@ class DeviceWatch:
                 text = "devices on other NUMA nodes"
                 log_event(_log, logging.WARNING, text, pod=pod.namespaced_name, uid=uid, message=mark.message)
         for event in device_events(before, self._reported, state):
-            announce(event)
+            emit_event(event)
 
 
 def any_pod_awaits_devices(state: State) -> bool:
@@ -215,17 +215,19 @@ def any_pod_awaits_devices(state: State) -> bool:
     return any(is_awaiting(record.unplaced) for record in state.pods.values())
 
 
-def _devices_by_uid(passed: PassedDevices, state: State) -> Mapping[str, Mapping[str, Mapping[str, tuple[int, ...]]]]:
+def _devices_by_uid(
+    kubelet_devices: PassedDevices, state: State
+) -> Mapping[str, Mapping[str, Mapping[str, tuple[int, ...]]]]:
     """Return the devices that the kubelet reported, keyed by pod UID.
 
     Pods admitted after the devices were fetched are skipped, because the data may belong to an older pod with the same name.
     """
-    if not passed.nodes:
+    if not kubelet_devices.nodes:
         return {}
     return {
-        uid: passed.nodes[key]
+        uid: kubelet_devices.nodes[key]
         for uid, record in state.pods.items()
-        if uid in passed.uids and (key := (record.pod.namespace, record.pod.name)) in passed.nodes
+        if uid in kubelet_devices.uids and (key := (record.pod.namespace, record.pod.name)) in kubelet_devices.nodes
     }
 
 
@@ -233,11 +235,11 @@ _NO_MANIFESTS = ManifestListing()  # used if no manifest directory is configured
 
 
 class InputCollector:
-    """Collects the inputs of each decision. Used only by the reconcile loop, except for `health`.
+    """Collects the inputs of each allocation decision. Used only by the reconcile loop, except for `health`.
 
     calls: applies a timeout to reading the manifests, whose disk may hang.
-    started: returns the containers that the runtime has reported.
-    refuse_growth: see `LoopInputs`.
+    get_runtime_containers: returns the containers that the runtime has reported.
+    find_upsize_rejections: returns the reason for each pod scale-up that its queue rejects; see `LoopInputs.refuse_growth`.
     """
 
     def __init__(
@@ -250,8 +252,8 @@ class InputCollector:
         unix_clock: Callable[[], float],
         calls: BoundedCalls,
         *,
-        started: Callable[[], Instances] = dict,
-        refuse_growth: Callable[[Sequence[tuple[Pod, Pod]]], Mapping[str, str]] | None = None,
+        get_runtime_containers: Callable[[], Instances] = dict,
+        find_upsize_rejections: Callable[[Sequence[tuple[Pod, Pod]]], Mapping[str, str]] | None = None,
     ) -> None:
         self._state_manager = state_manager
         self._enforcement = enforcement
@@ -262,8 +264,8 @@ class InputCollector:
         self._health_checks = health_checks
         self._unix_clock = unix_clock
         self._calls = calls
-        self._started = started
-        self._refuse_growth = refuse_growth
+        self._get_runtime_containers = get_runtime_containers
+        self._find_upsize_rejections = find_upsize_rejections
         self._listing = ManifestListing()
         self._rejected_edits: tuple[str, ...] = ()  # rejected manifest edits; their pods keep running unchanged
         self._manifests_read: float | None = None
@@ -279,7 +281,7 @@ class InputCollector:
         )
 
     def list_manifests(self) -> ManifestListing:
-        """Return the current manifests; the same object if nothing has changed."""
+        """Return the pods in the manifest directory. If nothing has changed, the previous listing object is returned."""
         rules = self._state_manager.rules
         if rules.options.manifests is None:
             self.manifests = None
@@ -296,7 +298,7 @@ class InputCollector:
             return ManifestListing(self._listing.pods, (problem,), readable=False)
 
     def invalidate(self) -> None:
-        """Record that an input has changed since the last observation."""
+        """Record that an input has changed, so that the next reconcile iteration is not skipped."""
         self._idle_inputs = None
 
     def is_unchanged(self, listing: ManifestListing) -> bool:
@@ -311,18 +313,18 @@ class InputCollector:
         self._manifests_read = time.monotonic()
         return True
 
-    def end_iteration(self, *, decided: bool) -> None:
-        """Record the end of an iteration, and whether it made any decision."""
-        self._idle_inputs = None if decided or self._terminating else (self._listing, self._state_manager.state)
+    def end_iteration(self, *, made_decisions: bool) -> None:
+        """Record the end of a reconcile iteration. If it made no decisions, later ones are skipped until an input changes."""
+        self._idle_inputs = None if made_decisions or self._terminating else (self._listing, self._state_manager.state)
 
     def collect_inputs(self, listing: ManifestListing) -> Observation:
-        """Return the current inputs of a decision. Raises CgroupError."""
+        """Return the current inputs for the allocation decisions. Raises CgroupError."""
         self._idle_inputs = None  # set again when this iteration ends
         self._listing = listing
         if listing.readable:
             self._manifests_read = time.monotonic()
         listed = self._sources.poll()
-        self._enforcement.set_kubelet_containers({**self._started(), **listed.instances})
+        self._enforcement.set_kubelet_containers({**self._get_runtime_containers(), **listed.instances})
         self._enforcement.running_containers = [key for each in listed.wanted for key in each.running_containers]
         self.unreachable = listed.unreachable
         manager, is_paused = self._state_manager, self._state_manager.mode is not Mode.RUNNING
@@ -352,20 +354,20 @@ class InputCollector:
             cgroups_seen=self._enforcement.hierarchy is not None,
             paused=is_paused,
             devices=self._devices.get_pod_devices(),
-            over_queue=self._refuse_growth(self._find_requested_resizes(in_scope, scope.wanted))
-            if self._refuse_growth
+            over_queue=self._find_upsize_rejections(self._find_requested_resizes(in_scope, scope.wanted))
+            if self._find_upsize_rejections
             else {},
             scope=scope,
         )
 
-    def _find_requested_resizes(self, state: State, wanted: Sequence[DesiredPod]) -> Sequence[tuple[Pod, Pod]]:
+    def _find_requested_resizes(self, state: State, desired_pods: Sequence[DesiredPod]) -> Sequence[tuple[Pod, Pod]]:
         """Return the allocated and the desired pod spec for each requested resize.
 
         Resizes that are already deferred are skipped, as are pods whose admission is handled by the kubelet.
         """
         records = {record.pod.namespaced_name: record for record in state.pods.values()}
         found: list[tuple[Pod, Pod]] = []
-        for each in wanted:
+        for each in desired_pods:
             record = records.get(each.pod.namespaced_name)
             if record is None or admitted_by_kubelet(each.source) or same_sizes(record.pod, each.pod):
                 continue
@@ -393,28 +395,32 @@ class InputCollector:
         return health
 
     def _find_running_containers_of_terminating_pods(
-        self, listed: MergedPods, state: State, wanted: Sequence[DesiredPod]
+        self, merged_pods: MergedPods, state: State, desired_pods: Sequence[DesiredPod]
     ) -> frozenset[tuple[str, str]]:
-        """Return the containers that are running or may restart although their pod is terminating.
+        """Return the containers of terminating pods that are still running or may be restarted.
 
         Each item is a (pod UID, container name) pair. An empty container name stands for the whole pod.
         """
         self._unconfirmed = self._unconfirmed.apply_pod_list(
-            self._state_manager.state, listed.wanted, listed.unreachable, listed.last_response, time.monotonic()
+            self._state_manager.state,
+            merged_pods.wanted,
+            merged_pods.unreachable,
+            merged_pods.last_response,
+            time.monotonic(),
         )
-        alive = {(uid, "") for uid in self._unconfirmed.uids - listed.deleted}
+        alive = {(uid, "") for uid in self._unconfirmed.uids - merged_pods.deleted}
         if self._enforcement.hierarchy is None:
-            missing = self._terminating - listed.deleted
-            missing = self._missing.alive(state, wanted, missing, listed.last_response, time.monotonic())
+            missing = self._terminating - merged_pods.deleted
+            missing = self._missing.alive(state, desired_pods, missing, merged_pods.last_response, time.monotonic())
             alive.update((uid, "") for uid in missing)
         for uid in self._terminating:
             alive.update((uid, name) for name in self._enforcement.find_running_containers(uid))
-            if uid in listed.running:
+            if uid in merged_pods.running:
                 alive.add((uid, ""))
         return frozenset(alive)
 
     def _pods_of_unreadable_manifests(
-        self, listing: ManifestListing, wanted: Sequence[DesiredPod]
+        self, listing: ManifestListing, desired_pods: Sequence[DesiredPod]
     ) -> Sequence[DesiredPod]:
         """Return the saved pods whose manifests may have become invalid while the agent was down.
 
@@ -425,7 +431,7 @@ class InputCollector:
             return ()
         records = self._state_manager.state.pods.values()
         self._unlisted &= {record.pod.namespaced_name for record in records}
-        self._unlisted -= {each.pod.namespaced_name for each in wanted}
+        self._unlisted -= {each.pod.namespaced_name for each in desired_pods}
         if not listing.problems:
             return ()
         return [

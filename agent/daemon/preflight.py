@@ -37,14 +37,18 @@ if TYPE_CHECKING:
 
 
 def build_sources_and_backend(
-    config: Config, loop: EventLoop, stack: ExitStack, on_late_write: Callable[[], None], located: Callable[[], Kubelet]
+    config: Config,
+    loop: EventLoop,
+    stack: ExitStack,
+    on_late_write: Callable[[], None],
+    get_kubelet: Callable[[], Kubelet],
 ) -> tuple[Sequence[PodSourceRunner], Backend]:
-    """Build the pod sources and the backend, and run the startup checks. Raises the first configuration error found.
+    """Build the pod sources and the enforcement backend, then run the startup checks. Raises the first configuration error found.
 
     loop: runs the sources.
-    stack, on_late_write, located: see `build_backend`.
+    stack, on_late_write, get_kubelet: see `build_backend`.
     """
-    feeds, backend = pod_sources(config, loop), build_backend(config, stack, on_late_write, located)
+    feeds, backend = pod_sources(config, loop), build_backend(config, stack, on_late_write, get_kubelet)
     for check in _startup_checks(config):
         check()
     return feeds, backend
@@ -152,8 +156,8 @@ def check_nri_support(config: Config) -> NRIError | None:
     return check_socket(Path(config.enforcement.nri.socket))
 
 
-def _suggest_similar_name(name: str, known: Iterable[str]) -> str:
-    lower = {each.lower(): each for each in known}
+def _suggest_similar_name(name: str, known_names: Iterable[str]) -> str:
+    lower = {each.lower(): each for each in known_names}
     near = difflib.get_close_matches(name.lower(), lower, n=1, cutoff=0.85)
     return f", did you mean {lower[near[0]]}?" if near else ""
 
@@ -196,5 +200,5 @@ def _check_distinct_sockets(config: Config) -> None:
         if paths.count(path) > 1:
             raise ConfigError(
                 f"{path}: two sockets are configured with this path",
-                hint="use a different socket path for podResources, each of its clients, nodeService, control and queues",
+                hint="give each socket its own path; see podResources, podResources.clients, nodeService, control and queues",
             )

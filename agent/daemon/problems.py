@@ -37,35 +37,36 @@ class ProblemReporter:
         self._started = False
         self._logged: dict[str, str] = {}  # the last logged error of each readiness check
 
-    def report(self, subject: str, error: AgentError, text: str | None = None, *, kind: str = "") -> None:
-        """Mark the readiness check `subject` as failing, and log the error once.
+    def report(self, check_name: str, error: AgentError, text: str | None = None, *, kind: str = "") -> None:
+        """Mark the readiness check `check_name` as failing, and log the error once.
 
         text: replaces the error's message.
         kind: errors of the same kind are logged only once, even if their message changes.
         """
         shown = text or str(error)
         reason = f"{shown} ({error.hint})" if error.hint else shown
-        self._health_checks.set(subject, HealthCheckResult(False, reason))
-        if self._logged.get(subject) != (kind or reason):
-            log_event(_log, logging.ERROR, f"{subject} failed", error=shown, hint=error.hint)
-            self._logged[subject] = kind or reason
+        self._health_checks.set(check_name, HealthCheckResult(False, reason))
+        if self._logged.get(check_name) != (kind or reason):
+            log_event(_log, logging.ERROR, f"{check_name} failed", error=shown, hint=error.hint)
+            self._logged[check_name] = kind or reason
             self.update_status()
 
-    def clear(self, subject: str) -> None:
-        """Mark the readiness check `subject` as passing."""
-        self._health_checks.set(subject, HealthCheckResult(True))
-        if self._logged.pop(subject, None) is not None:
-            log_event(_log, logging.INFO, f"{subject} recovered")
+    def clear(self, check_name: str) -> None:
+        """Mark the readiness check `check_name` as passing."""
+        self._health_checks.set(check_name, HealthCheckResult(True))
+        if self._logged.pop(check_name, None) is not None:
+            log_event(_log, logging.INFO, f"{check_name} recovered")
             self.update_status()
 
-    def warn(self, subject: str, problem: str, event: str) -> None:
+    def warn(self, key: str, problem: str, log_message: str) -> None:
         """Log a warning once for a problem, without affecting readiness.
 
+        key: identifies the problem, so that a repeated warning is not logged again.
         problem: the description; empty once the problem is resolved.
         """
-        if problem and self._logged.get(subject) != problem:
-            log_event(_log, logging.WARNING, event, problem=problem)
-        self._logged[subject] = problem
+        if problem and self._logged.get(key) != problem:
+            log_event(_log, logging.WARNING, log_message, problem=problem)
+        self._logged[key] = problem
 
     def report_pending_changes(self, changes: str) -> None:
         """Report the agent as not ready while a configuration, topology or mode change is pending.
@@ -99,21 +100,21 @@ class ProblemReporter:
             self._service.notify_status(status)
 
     def report_write_failure(self, error: StateWriteError) -> None:
-        """Report a failed state write. A slow write that is still in progress is not reported."""
-        if self._state_manager.is_writing:
+        """Report a failed state write, unless the write is only slow and may still succeed."""
+        if self._state_manager.is_write_in_progress:
             return
         if error is not self._write_error:  # a hung write is reported by every iteration
             self._write_error = error
             self._counters.add("pinfold_state_write_failures_total")
         self.report("state", error)
 
-    def report_internal_error(self, subject: str, error: Exception) -> None:
+    def report_internal_error(self, check_name: str, error: Exception) -> None:
         """Report an unexpected exception. Call this in the `except` block, so that the traceback is logged."""
         text = f"{type(error).__name__}: {error}"
-        if text not in self._logged.get(subject, ""):
+        if text not in self._logged.get(check_name, ""):
             _log.exception("a decision failed")
         hint = "running pods keep their allocations; please report this bug with the output of `pinfold gather`"
-        self.report(subject, AgentError(f"internal error: {text}", hint=hint))
+        self.report(check_name, AgentError(f"internal error: {text}", hint=hint))
 
     def summary(self) -> str:
         """Return the agent's status in one line."""

@@ -1,4 +1,4 @@
-"""Publishes the node's state to the servers and report targets, building each output once per change."""
+"""Publishes the node's state to the local servers and report targets. Outputs are rebuilt only when the state changes."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ _NO_DEVICES = PassedDevices()
 class Publisher:
     """Publishes the node's current state to the local servers and report targets. Used only by the reconcile loop.
 
-    serve: receives the PodResources responses after every change.
+    publish_responses: receives the PodResources responses after every change.
     upstream: the PodResources server that provides the device data. It is polled when the set of pods changes.
-    observes: whether the agent is observe-only because the kubelet's own CPU or Memory Manager is enabled.
-    unix_clock: seconds since 1970, for the epoch of reports.
+    observe_only: whether the agent is observe-only because the kubelet's own CPU or Memory Manager is enabled.
+    unix_clock: returns Unix time in seconds, from which the reports' epoch is derived.
     """
 
     def __init__(
@@ -48,22 +48,22 @@ class Publisher:
         state_manager: StateManager,
         health_checks: HealthChecks,
         snapshots: NodeSnapshots,
-        serve: Callable[[Answers], None],
+        publish_responses: Callable[[Answers], None],
         *,
         shape: Shape = Shape.V1_37,
         upstream: UpstreamPoller | None = None,
         reporter: Reporter | None = None,
-        observes: bool = False,
+        observe_only: bool = False,
         unix_clock: Callable[[], float] = time.time,
     ) -> None:
         self._state_manager = state_manager
         self._health_checks = health_checks
         self._snapshots = snapshots
-        self._serve = serve
+        self._publish_responses = publish_responses
         self._views = PodResourcesViewBuilder(shape)
         self._upstream = upstream
         self._reporter = reporter
-        self._observes = observes
+        self._observe_only = observe_only
         self._epoch = ReportEpoch(
             state_manager.directory, state_manager.file_ops, state_manager.state.epoch, unix_clock()
         )
@@ -77,13 +77,13 @@ class Publisher:
         self._encoder = AnswersEncoder()
         self.answers = Answers()
 
-    def record_iteration_start(self, seconds: float) -> None:
-        """Record the monotonic time at which an iteration began, to measure the delay of reports."""
-        self._since = seconds
+    def record_iteration_start(self, started_at: float) -> None:
+        """Record when a reconcile iteration began (monotonic time). Report delivery latency is measured from this time."""
+        self._since = started_at
 
-    def record_reverted_drift(self, line: str) -> None:
+    def record_reverted_drift(self, description: str) -> None:
         """Record that a cgroup change made by another program was reverted."""
-        self._drift.append(line)
+        self._drift.append(description)
 
     def publish(
         self,
@@ -123,33 +123,33 @@ class Publisher:
             mispinned=mispinned,
             late_starts=late_starts or {},
             verification=verification or NodeVerification(),
-            pinning=self._get_pinning_status(pending=pending),
+            pinning=self._get_pinning_status(has_pending_changes=pending),
             hugepages=state_manager.rules.options.reported_hugepages(),
         )
-        view = self._add_report_stamp(view, state_manager.bound)
+        view = self._with_report_stamp(view, state_manager.bound)
         if self._reporter is not None:
             self._reporter.update(view, state_manager.bound, self._since)
         self._snapshots.publish(view)
 
-    def _add_report_stamp(self, view: NodeView, bound: tuple[BoundPod, ...]) -> NodeView:
-        """Return the node view with the epoch and generation of its occupancy report set.
+    def _with_report_stamp(self, view: NodeView, bound_pods: tuple[BoundPod, ...]) -> NodeView:
+        """Return a copy of the node view that includes the version (epoch and generation) of its occupancy report.
 
         The generation increases whenever an input of the report changes.
         """
-        if self._stamped is None or not view.has_same_report_as(self._stamped[0]) or bound is not self._stamped[1]:
-            self._stamped = view, bound
+        if self._stamped is None or not view.has_same_report_as(self._stamped[0]) or bound_pods is not self._stamped[1]:
+            self._stamped = view, bound_pods
             self._generation += 1
             if not self._epoch.saved and self._state_manager.frozen is None:
                 with suppress(OSError):  # retried with the next report; disk failures are reported by the state writes
                     self._calls.run("report epoch", self._epoch.save)
         return replace(view, report_stamp=(self._epoch.epoch, self._generation))
 
-    def _get_pinning_status(self, *, pending: bool) -> Pinning:
-        """Return whether pinning is on, paused or off. It is reported as paused while allocations cannot be saved."""
+    def _get_pinning_status(self, *, has_pending_changes: bool) -> Pinning:
+        """Return the node's pinning status: on, paused or off. The status is also paused while allocations cannot be saved."""
         manager = self._state_manager
-        if manager.mode is Mode.RELEASED or self._observes:
+        if manager.mode is Mode.RELEASED or self._observe_only:
             return Pinning.OFF
-        stuck = pending or manager.write_error is not None or manager.frozen is not None
+        stuck = has_pending_changes or manager.write_error is not None or manager.frozen is not None
         return Pinning.PAUSED if manager.mode is Mode.PAUSED or stuck else Pinning.ON
 
     def _publish_podresources(self, state: State, managers: Managers, devices: PassedDevices) -> None:
@@ -159,7 +159,7 @@ class Publisher:
         allocatable = managers.cpu.allocatable if managers.cpu is not None else CPUSet()
         self.answers = self._encoder.encode(self._views.build_view(state, allocatable, devices))
         self._response_inputs = (state, managers, devices)
-        self._serve(self.answers)
+        self._publish_responses(self.answers)
         if self._upstream is not None and (before is None or before[0].pods.keys() != state.pods.keys()):
             self._upstream.request_poll()
 
@@ -169,7 +169,7 @@ class KubeletCheckpointWriter:
 
     A failed write does not cause a pod to be rejected. Used only by the reconcile loop.
 
-    files: None if disabled.
+    files: writes the checkpoint files; None if they are disabled.
     """
 
     def __init__(

@@ -45,10 +45,10 @@ class ReportSink(Protocol):
     @property
     def name(self) -> str: ...
 
-    def deliver(self, report: Occupancy, since: float) -> bool:
+    def deliver(self, report: Occupancy, observed_at: float) -> bool:
         """Deliver or queue a report. Return True if it was delivered, and False if it was only queued.
 
-        since: the monotonic time at which the reported change was observed.
+        observed_at: the monotonic time at which the reported change was observed.
         Raises AgentError if the delivery fails. The caller then retries.
         """
 
@@ -62,14 +62,14 @@ class SpoolSink:
         self._spool = spool
         self._encoder = OccupancyEncoder()
 
-    def deliver(self, report: Occupancy, since: float) -> bool:
+    def deliver(self, report: Occupancy, observed_at: float) -> bool:
         name, text = f"{report.epoch}-{report.generation:012d}", self._encoder.encode(report)
         self._spool.put(name, f"{text}\n".encode())
         return True
 
 
 class DeliveryStatus:
-    """Counts the report deliveries to one target, and logs a repeated delivery error only once.
+    """Tracks the report deliveries to one target in the metrics and the log. A repeated error is logged only once.
 
     The reconcile loop calls `record_queued`. The thread that delivers the reports calls the other methods.
     """
@@ -81,10 +81,10 @@ class DeliveryStatus:
         self._logged = ""
         self._since: deque[float] = deque(maxlen=1)  # when the oldest undelivered change was observed
 
-    def record_queued(self, since: float) -> None:
-        """Record that a report was queued. The delivery delay is measured from the oldest undelivered change."""
+    def record_queued(self, observed_at: float) -> None:
+        """Record that a report was queued. Delivery latency is measured from `observed_at` of the oldest undelivered report."""
         if not self._since:
-            self._since.append(since)
+            self._since.append(observed_at)
 
     def record_failure(self, error: AgentError) -> None:
         """Record a failed or partial delivery."""
@@ -93,7 +93,7 @@ class DeliveryStatus:
             self._logged = str(error)
             log_event(_log, logging.ERROR, "report not delivered", target=self.name, error=error, hint=error.hint)
 
-    def record_skipped(self, error: AgentError) -> None:
+    def record_skipped_write(self, error: AgentError) -> None:
         """Record that part of a report was not written, because of a conflicting writer or an admission policy denial."""
         self._counters.add("pinfold_report_failures_total", target=self.name)
         log_event(_log, logging.ERROR, "report not delivered", target=self.name, error=error, hint=error.hint)
@@ -120,8 +120,8 @@ class RemoteSink:
         self.sender = sender
         self._status = status
 
-    def deliver(self, report: Occupancy, since: float) -> bool:
-        self._status.record_queued(since)
+    def deliver(self, report: Occupancy, observed_at: float) -> bool:
+        self._status.record_queued(observed_at)
         self.sender.submit(report)
         return False
 
@@ -129,52 +129,52 @@ class RemoteSink:
 class Reporter:
     """Builds an occupancy report for every change and delivers it to each target.
 
-    clock: monotonic seconds.
-    now: Unix seconds.
-    status_maker: adds the status annotations to the reports for the API server; None if they are disabled.
+    clock: returns monotonic time in seconds.
+    unix_clock: returns Unix time in seconds.
+    status_builder: adds the status annotations to the reports for the API server; None if they are disabled.
     """
 
     def __init__(
         self,
-        origin: NodeIdentity,
+        node_identity: NodeIdentity,
         targets: tuple[ReportSink, ...],
         counters: Counters,
         *,
         clock: Callable[[], float] = time.monotonic,
-        now: Callable[[], float] = time.time,
-        status_maker: StatusBuilder | None = None,
+        unix_clock: Callable[[], float] = time.time,
+        status_builder: StatusBuilder | None = None,
     ) -> None:
-        self._status_maker = status_maker
+        self._status_builder = status_builder
         self._annotated: tuple[NodeView, Occupancy] | None = None
-        self._maker = OccupancyMaker(origin)
+        self._maker = OccupancyMaker(node_identity)
         self._targets = targets
-        self._now = now
+        self._unix_clock = unix_clock
         self._statuses = {target.name: DeliveryStatus(target.name, counters, clock) for target in targets}
         self.report: Occupancy | None = None
 
-    def update(self, view: NodeView, bound: tuple[BoundPod, ...], since: float) -> None:
+    def update(self, view: NodeView, bound_pods: tuple[BoundPod, ...], observed_at: float) -> None:
         """Deliver the node's occupancy report if it has changed. Otherwise, retry any failed deliveries.
 
-        bound: the pods that an API server has bound to this node.
-        since: the monotonic time at which the change was observed.
+        bound_pods: the pods that an API server has bound to this node.
+        observed_at: the monotonic time at which the change was observed.
         """
         if not self._targets:
             return  # a first report of 250 pods takes tens of milliseconds; the node service builds its own on demand
         previous = self.report
         if self.report is None or self.report.stamp != view.report_stamp:
-            self.report = view.build_report(self._maker, self._now(), bound)
+            self.report = view.build_report(self._maker, self._unix_clock(), bound_pods)
         status_changed = self._update_status_annotations(view, self.report)
         for target in self._targets:
             report, changed = self.report, self.report is not previous
             if target.name == _KUBERNETES and self._annotated is not None:
                 report, changed = self._annotated[1], changed or status_changed
             if changed or self._statuses[target.name].is_failing:
-                self._deliver(target, report, since)
+                self._deliver(target, report, observed_at)
 
     def _update_status_annotations(self, view: NodeView, report: Occupancy) -> bool:
         """Refresh the status annotations on a copy of the report; return whether any annotation changed."""
         before = self._annotated
-        if self._status_maker is None or (before is not None and view.is_same_as(before[0])):
+        if self._status_builder is None or (before is not None and view.is_same_as(before[0])):
             return False
         from agent.fleet.publish import AgentRuntimeStatus
 
@@ -188,18 +188,18 @@ class Reporter:
             late_starts=view.late_starts,
             hugepages=view.hugepages,
         )
-        status = self._status_maker.build_annotations(view.state, view.managers, condition, report.totals)
+        status = self._status_builder.build_annotations(view.state, view.managers, condition, report.totals)
         self._annotated = view, replace(report, status=status)
         return before is None or before[1].status != status
 
-    def _deliver(self, target: ReportSink, report: Occupancy, since: float) -> None:
+    def _deliver(self, target: ReportSink, report: Occupancy, observed_at: float) -> None:
         try:
-            arrived = target.deliver(report, since)
+            arrived = target.deliver(report, observed_at)
         except AgentError as error:
             self._statuses[target.name].record_failure(error)
             return
         if arrived:
-            self._statuses[target.name].record_queued(since)
+            self._statuses[target.name].record_queued(observed_at)
             self._statuses[target.name].record_delivery()
 
 
@@ -209,31 +209,31 @@ class Reporter:
 def build_reporter(
     config: Config,
     counters: Counters,
-    senders: Sequence[RemoteSink],
-    queues: QueueServer | None,
+    remote_sinks: Sequence[RemoteSink],
+    accountant: QueueServer | None,
 ) -> Reporter:
-    """Build the reporter with its targets, including the in-process accountant `queues`, if any."""
+    """Build the reporter and its targets, which include the in-process queue accountant if one is running."""
     targets: list[ReportSink] = []
-    if queues is not None:
+    if accountant is not None:
         from agent.accountant.server import EmbeddedAccountantSink
 
-        targets.append(EmbeddedAccountantSink(queues))
+        targets.append(EmbeddedAccountantSink(accountant))
     if (spool := config.reports.spool) is not None:
         from agent.node.state.report_spool import ReportSpool
 
         dropped = partial(counters.add, "pinfold_reports_dropped_total", target=SpoolSink.name)
         targets.append(SpoolSink(ReportSpool(Path(spool.directory), spool.keep, dropped=dropped)))
-    targets += senders
-    status_maker = None
+    targets += remote_sinks
+    status_builder = None
     if config.reports.kubernetes is not None and config.reports.kubernetes.status:
         from agent.fleet.publish import StatusBuilder
 
-        status_maker = StatusBuilder(in_pod="KUBERNETES_SERVICE_HOST" in os.environ)
-    return Reporter(build_node_identity(config), tuple(targets), counters, status_maker=status_maker)
+        status_builder = StatusBuilder(in_pod="KUBERNETES_SERVICE_HOST" in os.environ)
+    return Reporter(build_node_identity(config), tuple(targets), counters, status_builder=status_builder)
 
 
 def build_remote_sinks(config: Config, counters: Counters, health_checks: HealthChecks) -> Sequence[RemoteSink]:
-    """Build the report sinks for the API server and the accountant. Raises ConfigError if no API server is known."""
+    """Build the report sinks for the API server and the accountant. Raises ConfigError if no API server is configured."""
     found: list[RemoteSink] = []
     if (kubernetes := config.reports.kubernetes) is not None:
         status = DeliveryStatus(_KUBERNETES, counters)
@@ -288,7 +288,7 @@ def build_node_identity(config: Config) -> NodeIdentity:
 def _build_report_writer(
     config: Config, section: KubernetesReportsSection, status: DeliveryStatus, health_checks: HealthChecks
 ) -> ReportWriter:
-    """Build the Kubernetes report writer. Raises ConfigError if no API server is known."""
+    """Build the Kubernetes report writer. Raises ConfigError if no API server is configured."""
     from agent.kube.client import HTTPClient
     from agent.kube.report_parts import WriterOptions
     from agent.kube.reports import ReportWriter
@@ -308,16 +308,16 @@ def _build_report_writer(
     def log_object_skipped(reason: AgentError) -> None:
         log_event(_log, logging.WARNING, "topology object not written", reason=reason, hint=reason.hint)
 
-    def log_object_restored(what: AgentError) -> None:
-        log_event(_log, logging.WARNING, "topology object written again", why=what, hint=what.hint)
+    def log_object_restored(reason: AgentError) -> None:
+        log_event(_log, logging.WARNING, "topology object written again", why=reason, hint=reason.hint)
 
     return ReportWriter(
         HTTPClient(resolve_apiserver_connection(config)),
         options,
         status.record_failure,
         status.record_delivery,
-        omitted=log_object_skipped,
-        foreign=status.record_skipped,
-        rewritten=log_object_restored,
-        stalled=lambda: [check.reason for check in health_checks.liveness_results().values() if not check.ok],
+        on_skipped=log_object_skipped,
+        on_conflict=status.record_skipped_write,
+        on_restored=log_object_restored,
+        get_stall_reasons=lambda: [check.reason for check in health_checks.liveness_results().values() if not check.ok],
     )

@@ -44,25 +44,28 @@ class ConfiguredRules:
     """Builds `NodeRules` from the configuration and the machine topology. Implements `RulesSource`.
 
     config: the configuration at startup.
-    load: re-reads the configuration.
-    complete: adds the defaults inherited from the kubelet. `rediscover` calls it again to pick up changes.
+    load_config: re-reads the configuration.
+    apply_defaults: adds the defaults inherited from the kubelet; called again by `rediscover` in case they have changed.
     Raises AgentError if the configuration is invalid for this machine.
     """
 
     def __init__(
-        self, config: Config, load: Callable[[], Config], complete: Callable[[Config], Config] = lambda config: config
+        self,
+        config: Config,
+        load_config: Callable[[], Config],
+        apply_defaults: Callable[[Config], Config] = lambda config: config,
     ) -> None:
-        self._loaded, self._config = config, complete(config)
-        self._load = load
-        self._complete = complete
-        self._online_sets = _read_online_sets(config)
+        self._loaded, self._config = config, apply_defaults(config)
+        self._load = load_config
+        self._apply_defaults = apply_defaults
+        self._online_sets = _read_online_cpus_and_numa_nodes(config)
         self.rules = build_rules(read_machine(config), self._config)
 
     def reload(self) -> NodeRules:
         loaded = self._load()
-        wanted = self._complete(loaded)
-        config = _with_reloadable_keys(self._config, wanted)
-        online = _read_online_sets(config)
+        wanted = self._apply_defaults(loaded)
+        config = _merge_reloadable_settings(self._config, wanted)
+        online = _read_online_cpus_and_numa_nodes(config)
         self.rules = build_rules(read_machine(config), config)
         self._loaded, self._config, self._online_sets = loaded, config, online
         for section in RELOADABLE_KEYS:
@@ -71,18 +74,18 @@ class ConfiguredRules:
         return self.rules
 
     def rediscover(self) -> NodeRules:
-        config = _with_reloadable_keys(self._config, self._complete(self._loaded))
-        self._online_sets = _read_online_sets(config)
+        config = _merge_reloadable_settings(self._config, self._apply_defaults(self._loaded))
+        self._online_sets = _read_online_cpus_and_numa_nodes(config)
         machine = read_machine(config)
         if machine != self.rules.managers.machine or config.model_dump() != self._config.model_dump():
             self.rules, self._config = build_rules(machine, config), config
         return self.rules
 
     def has_machine_changed(self) -> bool:
-        return _read_online_sets(self._config) != self._online_sets
+        return _read_online_cpus_and_numa_nodes(self._config) != self._online_sets
 
 
-def _with_reloadable_keys(running: Config, loaded: Config) -> Config:
+def _merge_reloadable_settings(running: Config, loaded: Config) -> Config:
     """Return the newly loaded configuration, except that keys that require a restart keep their values from `running`."""
     sections = {
         name: getattr(running, name).model_copy(update={key: getattr(getattr(loaded, name), key) for key in keys})
@@ -91,7 +94,7 @@ def _with_reloadable_keys(running: Config, loaded: Config) -> Config:
     return loaded.model_copy(update=sections)
 
 
-def _read_online_sets(config: Config) -> list[bytes]:
+def _read_online_cpus_and_numa_nodes(config: Config) -> list[bytes]:
     """Read the kernel's lists of online CPUs and NUMA nodes."""
     lists = []
     for kind in ("cpu", "node"):
@@ -105,9 +108,9 @@ def read_machine(config: Config) -> Machine:
     return policy_machine(read_topology(Path(config.node.root)))
 
 
-def build_local_rules(config: Config, captured: Path | None) -> NodeRules:
-    """Build `NodeRules` for this machine, or for the machine snapshot in `captured` (a directory or an archive)."""
-    with open_sysroot(captured if captured is not None else Path(config.node.root)) as directory:
+def build_local_rules(config: Config, snapshot_path: Path | None) -> NodeRules:
+    """Build `NodeRules` for this machine, or for the machine snapshot in `snapshot_path` (a directory or an archive)."""
+    with open_sysroot(snapshot_path if snapshot_path is not None else Path(config.node.root)) as directory:
         return build_rules(policy_machine(read_topology(directory)), config)
 
 

@@ -71,12 +71,12 @@ _log = logging.getLogger("pinfold")
 
 
 def run(
-    loaded: LoadedConfig, path: Path | None, flags: dict[str, Any], started: Callable[[], None] = lambda: None
+    loaded: LoadedConfig, path: Path | None, flags: dict[str, Any], on_started: Callable[[], None] = lambda: None
 ) -> None:
     """Build and start the agent, serve until SIGTERM or SIGINT, and shut it down.
 
     path, flags: the configuration file and command-line flags, which are read again on reload.
-    started: called once all sockets are listening.
+    on_started: called once all sockets are listening.
     """
     config, inbox = loaded.config, Inbox()
     # the default action of SIGHUP would terminate the agent during startup, and systemd would not restart it
@@ -104,7 +104,7 @@ def run(
             config, loop, stack, partial(inbox.notify, ChangedInput.CGROUPS), lambda: watch.kubelet
         )
         _log_warnings(with_kubelet_defaults(loaded, found), backend, rules.rules, found)
-        sources = PodSources(feeds, health_checks, recovered=watch.refresh)
+        sources = PodSources(feeds, health_checks, on_recovered=watch.refresh)
         # Observe-only allocations differ from the kubelet's. If saved, they would move containers after migration.
         store = stack.enter_context(StateStore(Path(config.state.directory), read_only=bool(backend.conflicts)))
         # check before any write: an agent that cannot serve must not touch another agent's pods
@@ -147,10 +147,10 @@ def run(
                 health_checks,
                 serving.views,
                 serving.resources.publish,
-                shape=_podresources_kubelet_version(config),
+                shape=_podresources_response_shape(config),
                 upstream=serving.devices,
                 reporter=build_reporter(config, counters, senders, queues),
-                observes=bool(backend.conflicts),
+                observe_only=bool(backend.conflicts),
             ),
             health_checks=health_checks,
             counters=counters,
@@ -177,7 +177,7 @@ def run(
             gate.start()
             stack.callback(gate.stop)
         _log_started(config, state_manager.rules)
-        started()
+        on_started()
         daemon.run()
     log_event(_log, logging.INFO, "stopped; all pins stay")
 
@@ -209,7 +209,7 @@ def _build_host_isolation(
 ) -> HostIsolation:
     """Build the host isolation component, even if host isolation is disabled.
 
-    A reload may enable it, and earlier changes to the host may need to be reverted.
+    The component is always needed, because a reload may enable isolation, or earlier host changes may need reverting.
     """
 
     def find_workload_cgroups() -> frozenset[PurePosixPath]:
@@ -253,7 +253,7 @@ def _connect_event_sources_to_inbox(inbox: Inbox, sources: PodSources, stack: Ex
 
 
 def _build_start_gate(
-    config: Config, snapshot: Callable[[], Snapshot], counters: Counters, inbox: Inbox, sources: PodSources
+    config: Config, get_snapshot: Callable[[], Snapshot], counters: Counters, inbox: Inbox, sources: PodSources
 ) -> StartGate:
     """Build the NRI plugin that delays containers until they are pinned."""
     from agent.daemon.gate import GateOptions, StartGate
@@ -272,12 +272,12 @@ def _build_start_gate(
         unplaced=section.unplaced,
         in_creation=section.backend_traits.through_runtime,
     )
-    return StartGate(options, snapshot, counters, inbox.submit, on_containers_changed, sources.find_pod)
+    return StartGate(options, get_snapshot, counters, inbox.submit, on_containers_changed, sources.find_pod)
 
 
-def _build_device_watch(config: Config, state_manager: StateManager, serving: AgentServers) -> DeviceWatch:
+def _build_device_watch(config: Config, state_manager: StateManager, servers: AgentServers) -> DeviceWatch:
     section = config.podResources.upstream
-    return DeviceWatch(state_manager, serving.devices, section.waitSeconds if section is not None else 0.0)
+    return DeviceWatch(state_manager, servers.devices, section.waitSeconds if section is not None else 0.0)
 
 
 def _build_kubelet_files_writer(config: Config) -> KubeletFiles | None:
@@ -285,7 +285,7 @@ def _build_kubelet_files_writer(config: Config) -> KubeletFiles | None:
     return KubeletFiles(Path(config.state.directory)) if config.state.kubeletFiles else None
 
 
-def _podresources_kubelet_version(config: Config) -> Shape:
+def _podresources_response_shape(config: Config) -> Shape:
     """Return the Kubernetes version whose PodResources response format the agent uses (1.37 by default)."""
     return Shape(config.podResources.shape or Shape.V1_37)
 

@@ -60,7 +60,7 @@ class AgentServers:
         self,
         config: Config,
         loop: ServingLoop,
-        snapshot: Callable[[], Snapshot],
+        get_snapshot: Callable[[], Snapshot],
         counters: Counters,
         health_checks: HealthChecks,
         inbox: Inbox,
@@ -68,12 +68,12 @@ class AgentServers:
     ) -> None:
         self._config = config
         self._loop = loop
-        self._snapshot = snapshot
+        self._snapshot = get_snapshot
         self._gate = gate
         self._counters = counters
         self._health_checks = health_checks
         self.resources = PodResourcesServer(loop, podresources_endpoints(config))
-        self.devices = _build_upstream_client(config, loop, snapshot, inbox.notify)
+        self.devices = _build_upstream_client(config, loop, get_snapshot, inbox.notify)
         self.views = NodeSnapshots()
         self._control = ControlServer(Path(config.control.socket), inbox.submit_and_wait)
         self._listening = SocketRecreator(())
@@ -82,7 +82,7 @@ class AgentServers:
         """Recreate the sockets whose file was removed; return the error, if any."""
         return self._listening.recreate_missing()
 
-    def start(self, daemon: Daemon, listening: HTTPSockets, stack: ExitStack) -> None:
+    def start(self, daemon: Daemon, http_sockets: HTTPSockets, stack: ExitStack) -> None:
         """Run the first reconcile iteration, then start all servers.
 
         stack: stops the servers when it is closed.
@@ -101,13 +101,13 @@ class AgentServers:
                 ("/metrics",), partial(self._build_metrics_routes, daemon, service, pod_names=pod_names)
             )
 
-        if listening.http is not None:
+        if http_sockets.http is not None:
             # with TLS, the server may listen on any address and /metrics needs no client certificate
-            self._start_http(
-                daemon, lazy_metrics_routes(is_private=not self._config.http.certificate), listening.http, stack
+            self._start_http_server(
+                daemon, lazy_metrics_routes(is_private=not self._config.http.certificate), http_sockets.http, stack
             )
-        if listening.metrics is not None:
-            self._start_public_http(lazy_metrics_routes(is_private=False), listening.metrics, stack)
+        if http_sockets.metrics is not None:
+            self._start_metrics_server(lazy_metrics_routes(is_private=False), http_sockets.metrics, stack)
         stack.enter_context(self._control)
         self._listening = SocketRecreator([self.resources, self._control, *([service] if service is not None else [])])
 
@@ -124,8 +124,8 @@ class AgentServers:
         stack.callback(service.stop)
         return service
 
-    def _start_http(
-        self, daemon: Daemon, metrics: Mapping[str, Route], listening: socket.socket, stack: ExitStack
+    def _start_http_server(
+        self, daemon: Daemon, metrics_routes: Mapping[str, Route], bound_socket: socket.socket, stack: ExitStack
     ) -> None:
         """Serve probes, metrics and the status page."""
         from agent.serve.http import HTTPServer
@@ -133,7 +133,7 @@ class AgentServers:
 
         config, health_checks = self._config, self._health_checks
         page = _lazy_routes(("/", "/live", "/explain"), partial(self._build_status_page_routes, daemon))
-        routes = {**health_routes(health_checks), **metrics, **page}
+        routes = {**health_routes(health_checks), **metrics_routes, **page}
         tls = build_http_tls(config)
         if tls is not None:
             health_checks.register_probe("http-certificate", lambda: HealthCheckResult(True, tls.reload_error))
@@ -144,19 +144,21 @@ class AgentServers:
             routes,
             tls=tls,
             open_paths=frozenset({"/metrics"}),
-            held=listening,
+            held=bound_socket,
         )
         http.start()
         stack.callback(http.stop)
 
-    def _start_public_http(self, metrics: Mapping[str, Route], listening: socket.socket, stack: ExitStack) -> None:
-        """Serve probes and metrics on the `metrics` port, without authentication."""
+    def _start_metrics_server(
+        self, metrics_routes: Mapping[str, Route], bound_socket: socket.socket, stack: ExitStack
+    ) -> None:
+        """Serve probes and metrics on the `metrics_routes` port, without authentication."""
         from agent.serve.http import HTTPServer
         from agent.serve.routes import health_routes
 
         section = self._config.metrics
-        routes = {**health_routes(self._health_checks, reasons=False), **metrics}
-        http = HTTPServer(self._loop, section.address, section.port, routes, held=listening, public=True)
+        routes = {**health_routes(self._health_checks, reasons=False), **metrics_routes}
+        http = HTTPServer(self._loop, section.address, section.port, routes, held=bound_socket, public=True)
         http.start()
         stack.callback(http.stop)
 
@@ -232,7 +234,7 @@ def _bind_if_enabled(section: HTTPSection | MetricsSection, stack: ExitStack) ->
 
 
 def _build_upstream_client(
-    config: Config, loop: ServingLoop, snapshot: Callable[[], Snapshot], changed: Callable[[], None]
+    config: Config, loop: ServingLoop, get_snapshot: Callable[[], Snapshot], on_change: Callable[[], None]
 ) -> UpstreamPoller | None:
     """Return a client for the upstream PodResources server, the source of device data; None if not configured."""
     section = config.podResources.upstream
@@ -244,19 +246,19 @@ def _build_upstream_client(
     return UpstreamPoller(
         loop,
         access,
-        lambda: frozenset(snapshot().state.pods),
-        changed,
-        lambda: any_pod_awaits_devices(snapshot().state),
-        lambda: snapshot().rules.managers.machine.numa_mask,
+        lambda: frozenset(get_snapshot().state.pods),
+        on_change,
+        lambda: any_pod_awaits_devices(get_snapshot().state),
+        lambda: get_snapshot().rules.managers.machine.numa_mask,
     )
 
 
-def _cached_topology_reader(config: Config, snapshot: Callable[[], Snapshot]) -> Callable[[], Topology]:
-    """Return a function that reads the topology for the status page. Its result is cached until the machine changes."""
+def _cached_topology_reader(config: Config, get_snapshot: Callable[[], Snapshot]) -> Callable[[], Topology]:
+    """Return a function that reads the machine topology for the status page, and caches it until the hardware changes."""
     known: list[tuple[Machine, Topology]] = []
 
     def read_cached_topology() -> Topology:
-        machine = snapshot().rules.managers.machine
+        machine = get_snapshot().rules.managers.machine
         if not known or known[0][0] is not machine:
             known[:] = [(machine, read_topology(Path(config.node.root)))]
         return known[0][1]

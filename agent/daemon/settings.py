@@ -133,7 +133,7 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
         }
     return ManagerConfig(
         cpu_policy=config.cpuManagerPolicy,
-        cpu_options=_supported_options(config.cpuManagerPolicyOptions, config),
+        cpu_options=_supported_policy_options(config.cpuManagerPolicyOptions, config),
         reserved_cpus=explicit,
         reserved_cpu_millis=kept["cpu"].milli_value() if "cpu" in kept else 0,
         memory_policy=config.memoryManagerPolicy,
@@ -141,7 +141,7 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
         node_reserved_memory={r: q.value() for r, q in kept.items() if is_memory(r)},
         topology_policy=config.topologyManagerPolicy,
         topology_scope=scope,
-        topology_options=_supported_options(config.topologyManagerPolicyOptions, config),
+        topology_options=_supported_policy_options(config.topologyManagerPolicyOptions, config),
         feature_gates=feature_gates(config),
         kubelet_version=config.kubeletVersion,
         min_shared_cpus=config.node.minSharedCPUs,
@@ -149,7 +149,7 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
     )
 
 
-def _supported_options(options: Mapping[str, str], config: Config) -> Mapping[str, str]:
+def _supported_policy_options(options: Mapping[str, str], config: Config) -> Mapping[str, str]:
     ignored = find_newer_policy_options(options, config.kubeletVersion)
     return {name: text for name, text in options.items() if name not in ignored}
 
@@ -177,5 +177,5 @@ def _warn_hugepages_unknown(error: str) -> None:
 
 
 def hugepages_for_report(config: Config) -> FreeHugepages | None:
-    """Return the free hugepages for an occupancy report if `node.freeHugepages` is `refuse`; otherwise None."""
+    """Return the free hugepage counts to include in occupancy reports; None unless `node.freeHugepages` is `refuse`."""
     return read_free_hugepages(config) if config.node.freeHugepages == "refuse" else None

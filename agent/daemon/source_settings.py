@@ -1,6 +1,6 @@
-"""Builds the pod sources from the section `sources`, and finds the node's name.
+"""Builds the pod sources and their connection settings from the `sources` configuration section.
 
-A source is imported only if configured: most nodes have at most one.
+A source's module is imported only if that source is configured, because most nodes use at most one.
 """
 
 from __future__ import annotations
@@ -67,21 +67,23 @@ def resolve_apiserver_connection(config: Config, environment: Mapping[str, str] 
     return _apiserver_connection_settings(config.sources.apiserver or APIServerSourceSection(), environment)
 
 
-def build_connection_settings(section: ServerSource, url: str = "", account: Path | None = None) -> ConnectionSettings:
+def build_connection_settings(
+    section: ServerSource, default_url: str = "", service_account_dir: Path | None = None
+) -> ConnectionSettings:
     """Return the connection settings for the server in a configuration section.
 
-    url: the default URL.
-    account: the service account directory, which provides the default CA and token.
+    default_url: the URL to use if the section sets none.
+    service_account_dir: provides the default CA and token.
     """
     from agent.kube.access import ConnectionSettings
 
     def resolve_path(name: str, default: str = "") -> Path | None:
         if name:
             return Path(name)
-        return account / default if account is not None and default else None
+        return service_account_dir / default if service_account_dir is not None and default else None
 
     return ConnectionSettings(
-        section.url or url,
+        section.url or default_url,
         ca_file=resolve_path(section.caFile, "ca.crt"),
         token_file=resolve_path(section.tokenFile, "" if section.clientCertificateFile else "token"),
         client_certificate=resolve_path(section.clientCertificateFile),
@@ -146,13 +148,13 @@ def _apiserver_connection_settings(
     return build_connection_settings(section, f"https://{f'[{host}]' if ':' in host else host}:{port}", SERVICE_ACCOUNT)
 
 
-def read_pod_namespace(account: Path = SERVICE_ACCOUNT) -> str:
+def read_pod_namespace(service_account_dir: Path = SERVICE_ACCOUNT) -> str:
     """Return the namespace of the pod that this process runs in. Raises ConfigError outside a pod."""
     try:
-        return (account / "namespace").read_text(encoding="utf-8").strip()
+        return (service_account_dir / "namespace").read_text(encoding="utf-8").strip()
     except OSError as error:
         raise ConfigError(
-            f"{account}/namespace: {error.strerror}: cannot determine the namespace of the Lease",
+            f"{service_account_dir}/namespace: {error.strerror}: cannot determine the namespace of the Lease",
             hint="set queues.lease.namespace, or run pinfold as a pod",
         ) from error
 

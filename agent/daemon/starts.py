@@ -66,7 +66,7 @@ class StartRequest:
 
 
 class PendingStarts:
-    """The start requests of containers whose pod has no allocation decision yet. Used only by the reconcile loop."""
+    """The containers that are waiting to start until their pod has an allocation decision. Used only by the reconcile loop."""
 
     def __init__(
         self, state_manager: StateManager, enforcement: Enforcement, host: HostIsolation | None = None
@@ -80,17 +80,19 @@ class PendingStarts:
         """Queue a container start until its pod has an allocation decision."""
         self._waiting.append(request)
 
-    def respond_to_decided_starts(self) -> bool:
+    def respond_to_start_requests(self) -> bool:
         """Pin each waiting container whose pod has an allocation decision, and let it start.
 
         Return True if no container is still waiting.
         """
         if self._waiting:
             now = time.monotonic()
-            self._waiting = [each for each in self._waiting if not self._try_respond(each) and now < each.due]
+            self._waiting = [
+                each for each in self._waiting if not self._pin_and_respond_if_decided(each) and now < each.due
+            ]
         return not self._waiting
 
-    def _try_respond(self, request: StartRequest) -> bool:
+    def _pin_and_respond_if_decided(self, request: StartRequest) -> bool:
         if request.needs_decision and not has_allocation_decision(self._state_manager.state, request.container.pod):
             if not request.pod_unknown:
                 request.pod_unknown = True
@@ -140,13 +142,13 @@ def start_outcome(snapshot: Snapshot, container: ContainerCgroup) -> StartOutcom
 
 
 def exclusive_cgroup_settings(
-    snapshot: Snapshot, container: ContainerCgroup, *, shared_too: bool = False
+    snapshot: Snapshot, container: ContainerCgroup, *, include_shared: bool = False
 ) -> Settings | None:
     """Return the cgroup settings (CPUs, memory nodes, quota) of a container with exclusive resources.
 
     Return None for other containers, and after `pinfold release`.
 
-    shared_too: also return settings for the shared containers of a pod with exclusive resources. Otherwise they
+    include_shared: also return settings for the shared containers of a pod with exclusive resources. Otherwise they
         would inherit the exclusive CPUs from the pod's cgroup.
     """
     state = snapshot.state
@@ -155,4 +157,4 @@ def exclusive_cgroup_settings(
         return None
     found = intent(container, state.grants, {container.pod: record.pod}, snapshot.enforcement_target.cgroup_options())
     wanted = found.settings
-    return Settings(wanted.cpus, wanted.mems, wanted.quota_us) if found.own or wanted.mems or shared_too else None
+    return Settings(wanted.cpus, wanted.mems, wanted.quota_us) if found.own or wanted.mems or include_shared else None

@@ -65,16 +65,16 @@ class NodeRules:
     def policy_change_since(self, state: State) -> Change:
         """Return the change from the policy saved in `state` to the current policy.
 
-        If `state` is new (generation 0), the previous policy is None.
+        A new state (generation 0) is treated as having no previous policy.
         """
         return self.policy_change_from(state.policy if state.generation else None)
 
-    def policy_change_from(self, was: PolicyInForce | None) -> Change:
+    def policy_change_from(self, previous: PolicyInForce | None) -> Change:
         """Return the change from a previous policy to the current one.
 
-        was: the previous policy; None for kubelet checkpoints, which do not record it.
+        previous: the previous policy; None for kubelet checkpoints, which do not record it.
         """
-        return Change(was, self.policy, self.tolerance_bytes, self.confirm_added)
+        return Change(previous, self.policy, self.tolerance_bytes, self.confirm_added)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,15 +112,15 @@ class _PendingWrite:
 
 
 class StateManager:
-    """Owns the snapshot and the state files. Other threads may read only `snapshot`.
+    """Owns the current `Snapshot` and saves it to the state files. Other threads may read only `snapshot`.
 
     If a write fails or times out, the method raises StateWriteError and the snapshot is unchanged. A timeout does not
     cancel the write, and further commits fail until `complete_write` finds that the write has finished.
 
-    observe_write: receives the duration of every write, in seconds.
+    record_write_duration: receives the duration of every write, in seconds.
     stored: whether the state file contains exactly `state`.
-    frozen: the error to raise instead of making decisions, if a newer pinfold wrote the state file. The file is then
-        never written.
+    frozen: set if a newer pinfold version wrote the state file. This error is then raised instead of making decisions,
+        and the file is never written.
     calls: applies a timeout to each write; None to write in the calling thread.
     """
 
@@ -129,7 +129,7 @@ class StateManager:
         store: StateStore,
         rules: NodeRules,
         state: State,
-        observe_write: Callable[[float], None] = lambda seconds: None,
+        record_write_duration: Callable[[float], None] = lambda seconds: None,
         *,
         stored: bool = False,
         frozen: NewerStateFileError | None = None,
@@ -137,7 +137,7 @@ class StateManager:
     ) -> None:
         self._store = store
         self._mode_file = ModeFile(self.directory / "mode", store.files)
-        self._observe_write = observe_write
+        self._record_write_duration = record_write_duration
         self.calls = calls
         self.frozen = frozen
         self.snapshot = Snapshot(state, rules, self._mode_file.mode)
@@ -197,11 +197,11 @@ class StateManager:
         return not self._stored and self.frozen is None
 
     @property
-    def is_writing(self) -> bool:
-        """Whether a state write is in progress and has not yet run long enough to be reported as an error."""
+    def is_write_in_progress(self) -> bool:
+        """Whether a slow state write is still in progress. False once it has taken long enough to be reported as an error."""
         return self._write is not None and self._write.call.elapsed_seconds < _SLOW_WRITE_SECONDS
 
-    def reconcile(self, seen: Observation, running: Running | None = None) -> tuple[Decision, ...]:
+    def reconcile(self, observation: Observation, running: Running | None = None) -> tuple[Decision, ...]:
         """Make the allocation decisions for the observed pods, and save the result.
 
         running: the cpusets of the running containers. Containers that are missing from the state are adopted with these
@@ -214,8 +214,10 @@ class StateManager:
         adopted: tuple[Decision, ...] = ()
         fitted = state.grants
         if running is not None:
-            state, adopted = recover(self.managers, self.node_capacity, state, seen, running, self.refused)
-        plan = decide(self.managers, self.node_capacity, state, seen, self.refused, retry=retry, amounts=self._amounts)
+            state, adopted = recover(self.managers, self.node_capacity, state, observation, running, self.refused)
+        plan = decide(
+            self.managers, self.node_capacity, state, observation, self.refused, retry=retry, amounts=self._amounts
+        )
         after = plan.state
         if repair.waiting and after.grants != fitted:  # a pod that awaits a repair may have terminated
             repair = _plan_repair(self.rules, after)
@@ -226,19 +228,19 @@ class StateManager:
 
         def on_commit() -> tuple[Decision, ...]:
             self._record_repairs(repair, steps)
-            self.refused, self.misaligned, self.devices = plan.refused, plan.misaligned, seen.devices
-            bound = bound_pods(seen.wanted)
+            self.refused, self.misaligned, self.devices = plan.refused, plan.misaligned, observation.devices
+            bound = bound_pods(observation.wanted)
             self.bound = self.bound if bound == self.bound else bound
             self._decided = self.snapshot
             return (*adopted, *plan.decisions)
 
         return self._commit_state(after, self.rules, on_commit)
 
-    def save_resize_results(self, done: Actuation) -> tuple[Decision, ...]:
+    def save_resize_results(self, results: Actuation) -> tuple[Decision, ...]:
         """Save the outcome of completed and failed resizes in the state."""
         if self.frozen is not None:
             return ()
-        plan = settle(self.state, done)
+        plan = settle(self.state, results)
         return () if plan.state is self.state else self._commit_state(plan.state, self.rules, lambda: plan.decisions)
 
     def record_container_start(self, uid: str, container: str) -> None:
@@ -308,7 +310,7 @@ class StateManager:
             self.saved_mode = None
 
     def complete_write(self) -> tuple[tuple[Decision, ...], float] | None:
-        """Complete a state change whose write had timed out.
+        """Commit a pending state change if its disk write, which had timed out, has now finished.
 
         Return the decisions of that change and the write duration in seconds, or None if no write is pending.
         Raises StateWriteError if the write has failed or is still in progress.
@@ -389,7 +391,7 @@ class StateManager:
         self, snapshot: Snapshot, on_commit: _OnCommit, write_seconds: float | None
     ) -> tuple[Decision, ...]:
         if write_seconds is not None:
-            self._observe_write(write_seconds)
+            self._record_write_duration(write_seconds)
         self.snapshot, self.write_error = snapshot, None
         return on_commit()
 

@@ -36,10 +36,10 @@ class ContainerVerifier:
         self._disabled = "" if enforcement.tasks is not None else enforcement.observe_reason or _BACKEND_NONE
         self.verification = NodeVerification(disabled=self._disabled)
 
-    def update(self, snapshot: Snapshot, unreachable: Collection[str]) -> None:
+    def update(self, snapshot: Snapshot, unreachable_sources: Collection[str]) -> None:
         """Recompute the verification status of all containers.
 
-        unreachable: the pod sources whose pod statuses may be stale.
+        unreachable_sources: the pod sources whose pod statuses may be stale.
         """
         pods = snapshot.state.pods
         inputs = (pods, self._enforcement.verdicts, self._enforcement.running_containers)
@@ -52,7 +52,9 @@ class ContainerVerifier:
             self._missing_since,
             time.monotonic(),
             snapshot.rules.options.resync_seconds,
-            {uid for uid, record in pods.items() if record.source in unreachable} if unreachable else (),
+            {uid for uid, record in pods.items() if record.source in unreachable_sources}
+            if unreachable_sources
+            else (),
         )
         self._log_changes(snapshot, verdicts)
         self.verification = NodeVerification.from_verdicts(verdicts)

@@ -76,7 +76,8 @@ class ConnectionSettings:
             )
         if not self.verify and not local:
             raise AccessConfigError(
-                f"{self.url}: TLS verification can be disabled only for loopback addresses", hint="set caFile"
+                f"{self.url}: TLS verification can be disabled only for loopback addresses",
+                hint="enable TLS verification, and set caFile to the CA that signed the server's certificate",
             )
         if self.proxy:
             proxy_url(self)
@@ -106,10 +107,10 @@ def is_loopback(host: str) -> bool:
 
 
 def create_tls_client_context(ca_file: Path | None = None, ca_data: str = "") -> ssl.SSLContext:
-    """Return a TLS client context that accepts the same certificates as Go programs, on every Python version.
+    """Return a TLS client context that validates certificates as kubectl and other Go programs do, on every Python version.
 
     If no CA is given, the system CAs are used. Every certificate in the CA file is a trust anchor, even an intermediate one.
-    Certificates without key identifiers, such as those of EKS, are accepted. Python 3.13 and later reject them by default.
+    Certificates without key identifiers, such as those of EKS, are accepted, although Python 3.13+ rejects them by default.
     """
     context = ssl.create_default_context(cafile=None if ca_data else ca_file, cadata=ca_data or None)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -117,14 +118,14 @@ def create_tls_client_context(ca_file: Path | None = None, ca_data: str = "") ->
     return context
 
 
-def proxy_url(access: ConnectionSettings, environment: Mapping[str, str] = os.environ) -> str:
+def proxy_url(settings: ConnectionSettings, environment: Mapping[str, str] = os.environ) -> str:
     """Return the URL of the proxy to use for a server; empty if there is none. Raises AccessConfigError.
 
     HTTPS_PROXY, HTTP_PROXY and NO_PROXY, in upper or lower case, are interpreted as by kubectl (Go's
     golang.org/x/net/http/httpproxy). Loopback addresses never use a proxy from the environment.
     """
-    url = urlsplit(access.url)
-    found = access.proxy
+    url = urlsplit(settings.url)
+    found = settings.proxy
     if found is None:
         name = f"{url.scheme}_proxy"
         found = environment.get(name.upper()) or environment.get(name) or ""

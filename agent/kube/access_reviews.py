@@ -50,7 +50,7 @@ class _Cache(Generic[_T]):
         expires, value = self._entries.get(key, (now, None))
         return value if now < expires else None
 
-    def put(self, key: Hashable, value: _T, now: float, seconds: float) -> None:
+    def put(self, key: Hashable, value: _T, now: float, ttl_seconds: float) -> None:
         with self._lock:
             self._entries.pop(key, None)
             while self._entries:
@@ -58,7 +58,7 @@ class _Cache(Generic[_T]):
                 if now < expires and len(self._entries) < _MAX_ENTRIES:
                     break
                 del self._entries[oldest]
-            self._entries[key] = now + seconds, value
+            self._entries[key] = now + ttl_seconds, value
 
 
 class AccessReviewClient:
@@ -69,9 +69,9 @@ class AccessReviewClient:
     clock: returns Unix time in seconds.
     """
 
-    def __init__(self, access: ConnectionSettings, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, settings: ConnectionSettings, clock: Callable[[], float] = time.time) -> None:
         self.problem = ""  # why the last review failed
-        self._access = access
+        self._access = settings
         self._clock = clock
         self._users: _Cache[User] = _Cache()
         self._allowed: _Cache[bool] = _Cache()
@@ -87,7 +87,7 @@ class AccessReviewClient:
     async def authenticate_token(self, token: str, audience: str) -> User | None:
         """Return the user that a token authenticates; None if the token is invalid.
 
-        audience: the required audience; empty for the API server's own.
+        audience: the required token audience; empty for the API server's default audience.
         """
         key, now = (hashlib.sha256(token.encode()).digest(), audience), self._clock()
         if (user := self._users.get(key, now)) is not None or self._rejected.get(key, now):

@@ -4,7 +4,7 @@ A report is sent as a delta from the last acknowledged report, or in full if the
 Even during a long outage, the client stores only the newest report and the last acknowledged one. The accountant counts
 a report once, even if it is resent after a failure.
 
-The last report is repeated every `beat_seconds` as a heartbeat, so that the accountant can distinguish an idle node from
+The last report is repeated every `heartbeat_seconds`, so that the accountant can distinguish an idle node from
 an unreachable one. In a large cluster, the accountant requests a longer interval.
 """
 
@@ -30,20 +30,20 @@ _FIRST_WAIT, _LONGEST_WAIT = 0.5, 30.0  # backoff after a failure, in seconds
 class AccountantClient:
     """A client that pushes occupancy reports to the accountant from a background thread, `worker`.
 
-    The thread calls `failed` or `delivered` after each attempt.
+    The thread calls `on_failure` or `on_delivered` after each attempt.
     """
 
     def __init__(
         self,
         server: HTTPClient,
-        failed: Callable[[AgentError], None],
-        delivered: Callable[[], None],
-        beat_seconds: float = 20.0,
+        on_failure: Callable[[AgentError], None],
+        on_delivered: Callable[[], None],
+        heartbeat_seconds: float = 20.0,
     ) -> None:
         self._server = server
-        self._failed = failed
-        self._delivered = delivered
-        self._beat_seconds = beat_seconds
+        self._on_failure = on_failure
+        self._on_delivered = on_delivered
+        self._heartbeat_seconds = heartbeat_seconds
         self._requested_beat_seconds = 0  # the heartbeat interval that the accountant last requested
         self._reports = ReportMailbox()
         self._acknowledged: Occupancy | None = None
@@ -62,21 +62,23 @@ class AccountantClient:
         wait, failures = 0.0, 0
         self._acknowledged = None  # after a crash, start with a full report
         quiet: float | None = None
-        while (report := self._reports.wait_for_report(self._acknowledged, wait=wait, quiet=quiet)) is not None:
+        while (
+            report := self._reports.wait_for_report(self._acknowledged, backoff_seconds=wait, timeout_seconds=quiet)
+        ) is not None:
             try:
                 if not self._push_report(report):
                     self._acknowledged = None  # the accountant lacks the base report, so send the full report
                     self._push_report(report)
             except AccessError as error:
-                self._failed(error)
+                self._on_failure(error)
                 retry_after = error.retry_after if isinstance(error, StatusError) else None
                 wait = backoff_seconds(failures, None, retry_after, _LONGEST_WAIT, _FIRST_WAIT)
                 failures += 1
                 continue
             if self._acknowledged is not report:
                 self._acknowledged = report
-                self._delivered()
-            wait, failures, quiet = 0.0, 0, max(self._beat_seconds, self._requested_beat_seconds)
+                self._on_delivered()
+            wait, failures, quiet = 0.0, 0, max(self._heartbeat_seconds, self._requested_beat_seconds)
 
     def _push_report(self, report: Occupancy) -> bool:
         """Send a report and return whether the accountant accepted it. Raises AccessError."""

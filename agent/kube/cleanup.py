@@ -1,4 +1,4 @@
-"""API server requests for uninstalling pinfold: finds its DaemonSets, and removes the reports of each node."""
+"""API server requests for uninstalling pinfold: finding its DaemonSets and deleting the reports that it published."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ def _unready_reason(pod: Object) -> str:
         for state in (*status.get("lastState", {}).values(), *status.get("state", {}).values()):
             if text := state.get("message") or state.get("reason"):
                 return " ".join(text.split())[-300:]
-        return "still running"
+        return "the cleanup is still running"
     return "the cleanup pod has not started"
 
 
 def remove_node_reports(server: HTTPClient, node: str) -> Iterator[str]:
-    """Delete the NodeResourceTopology object and pod annotations that pinfold wrote for a node; yield a description of each.
+    """Delete the NodeResourceTopology object and the pod annotations that pinfold wrote for a node.
 
-    Raises AccessError.
+    Yield a description of each deleted item. Raises AccessError.
     """
     path = f"/apis/{API_VERSION}/{PLURAL}/{quote(node)}"
     if _is_topology_written_by_pinfold(server, path) and _send_ignoring_not_found(
@@ -85,8 +85,8 @@ def _is_topology_written_by_pinfold(server: HTTPClient, path: str) -> bool:
         raise
 
 
-def _fields_managed_by_pinfold(found: Object) -> list[Object]:
-    entries = found["metadata"].get("managedFields") or ()
+def _fields_managed_by_pinfold(obj: Object) -> list[Object]:
+    entries = obj["metadata"].get("managedFields") or ()
     return [each.get("fieldsV1", {}) for each in entries if each.get("manager") == MANAGER]
 
 

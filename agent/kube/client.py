@@ -1,7 +1,7 @@
 """An HTTP client for a kubelet or an API server, with size-limited responses and line-by-line watch streams.
 
-It is built on urllib3's connections, which use 8 MiB of memory; the official client uses 86 MiB. A connection is reused
-until the server closes it or a certificate changes.
+It uses urllib3 directly, which takes 8 MiB of memory instead of the 86 MiB of the official Kubernetes client.
+A connection is reused until the server closes it or a certificate changes.
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ _HINTS = {
 class StatusError(AccessError):
     """The server responded with an HTTP error status."""
 
-    def __init__(self, where: str, status: int, text: str, retry_after: float | None = None) -> None:
-        super().__init__(f"{where}: HTTP {status}: {text}", hint=_HINTS.get(status))
+    def __init__(self, url: str, status: int, text: str, retry_after: float | None = None) -> None:
+        super().__init__(f"{url}: HTTP {status}: {text}", hint=_HINTS.get(status))
         self.status = status
         self.retry_after = retry_after  # seconds from the Retry-After header; None if it is absent
 
@@ -81,14 +81,14 @@ class Reply:
 
 
 class HTTPClient:
-    """An HTTP client for one server. One thread sends requests, one at a time; any thread may call `kill_exec_plugin`."""
+    """An HTTP client for one server. One thread sends requests, one at a time; any thread may call `abort`."""
 
-    def __init__(self, access: ConnectionSettings) -> None:
+    def __init__(self, settings: ConnectionSettings) -> None:
         self._open: HTTPConnection | None = None
-        self._access = access
-        self._parts = urlsplit(access.url)
-        self._names = access.tls_server_names
-        self._credentials = Credentials(access)
+        self._access = settings
+        self._parts = urlsplit(settings.url)
+        self._names = settings.tls_server_names
+        self._credentials = Credentials(settings)
         # stored separately, because the connection drops it when the server closes
         self._socket: socket.socket | None = None
         self._aborted = False
@@ -127,24 +127,32 @@ class HTTPClient:
         return beginning
 
     def request_json(self, method: str, path: str, query: Mapping[str, str], body: bytes, *, limit: int) -> Reply:
-        """Send a request with a JSON body or none, and return the response whatever its status. Raises AccessError."""
+        """Send a request with an optional JSON body, and return the response, even for an error status. Raises AccessError."""
         sent = _RequestBody(method, body, "application/json") if method != "GET" else None
-        with self._request_streaming(path, query, self._access.timeout_seconds, sent, any_status=True) as response:
+        with self._request_streaming(
+            path, query, self._access.timeout_seconds, sent, allow_error_status=True
+        ) as response:
             content: bytes = response.read(limit + 1)
         if len(content) > limit:
             raise AccessError(f"{self._display_url(path)}: response exceeds {limit} bytes")
         return Reply(response.status, response.headers, content)
 
     def stream_lines(
-        self, path: str, query: Mapping[str, str], *, limit: int, quiet_seconds: float, on_open: Callable[[], None]
+        self,
+        path: str,
+        query: Mapping[str, str],
+        *,
+        limit: int,
+        idle_timeout_seconds: float,
+        on_open: Callable[[], None],
     ) -> Iterator[bytes]:
         """Yield the lines of a streaming response as they arrive, until the server closes the stream.
 
         limit: the maximum length of a line, in bytes.
         on_open: called once the server has responded with status 200.
-        Raises AccessError if nothing arrives for `quiet_seconds`, or if the stream is cut off in the middle of a line.
+        Raises AccessError if nothing arrives for `idle_timeout_seconds`, or if the stream ends in the middle of a line.
         """
-        with self._request_streaming(path, query, quiet_seconds) as response:
+        with self._request_streaming(path, query, idle_timeout_seconds) as response:
             on_open()
             stream = io.BufferedReader(_ResponseReader(response), _READ_BYTES)
             while line := stream.readline(limit + 1):
@@ -169,9 +177,9 @@ class HTTPClient:
         path: str,
         query: Mapping[str, str],
         timeout: float,
-        sent: _RequestBody | None = None,
+        request_body: _RequestBody | None = None,
         *,
-        any_status: bool = False,
+        allow_error_status: bool = False,
     ) -> Iterator[HTTPResponse]:
         """Send a request and yield its response.
 
@@ -183,11 +191,11 @@ class HTTPClient:
         current_timeout = min(timeout, self._access.timeout_seconds)
         complete = self._aborted = False
         try:
-            response = self._send_request(target, current_timeout, sent)
+            response = self._send_request(target, current_timeout, request_body)
             if response.status == HTTPStatus.UNAUTHORIZED and self._credentials.invalidate():
                 self._close()
-                response = self._send_request(target, current_timeout, sent)
-            if not any_status and response.status not in (HTTPStatus.OK, HTTPStatus.CREATED):
+                response = self._send_request(target, current_timeout, request_body)
+            if not allow_error_status and response.status not in (HTTPStatus.OK, HTTPStatus.CREATED):
                 failure = _build_status_error(where, response)
                 # after a server error, a new connection may reach a healthier server behind the same address
                 complete = response.isclosed() and response.status in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT)
@@ -204,7 +212,7 @@ class HTTPClient:
             if not complete:
                 self._close()
 
-    def _send_request(self, target: str, timeout: float, sent: _RequestBody | None) -> HTTPResponse:
+    def _send_request(self, target: str, timeout: float, request_body: _RequestBody | None) -> HTTPResponse:
         """Send a request and read the response headers, reconnecting if the cached connection is closed."""
         headers = HTTPHeaderDict({"Accept": "application/json", "User-Agent": f"pinfold/{__version__}"})
         for name, value in self._credentials.auth_headers():
@@ -214,26 +222,28 @@ class HTTPClient:
             kept.timeout = timeout
             # the server closed the connection just as the request was sent
             with contextlib.suppress(ConnectionError, ssl.SSLEOFError):
-                return self._write_request(kept, target, headers, sent)
+                return self._write_request(kept, target, headers, request_body)
             if self._aborted:
                 raise ConnectionAbortedError
         self._close()
         self._certificates = certificates
-        return self._write_request(self._connect(timeout), target, headers, sent)
+        return self._write_request(self._connect(timeout), target, headers, request_body)
 
     def _write_request(
-        self, connection: HTTPConnection, target: str, headers: HTTPHeaderDict, sent: _RequestBody | None
+        self, connection: HTTPConnection, target: str, headers: HTTPHeaderDict, request_body: _RequestBody | None
     ) -> HTTPResponse:
         self._socket = connection.sock
-        if sent is None:
+        if request_body is None:
             connection.request("GET", target, headers=headers, preload_content=False, decode_content=False)
         else:
-            headers["Content-Type"] = sent.content_type
-            connection.request(sent.method, target, sent.content, headers, preload_content=False, decode_content=False)
+            headers["Content-Type"] = request_body.content_type
+            connection.request(
+                request_body.method, target, request_body.content, headers, preload_content=False, decode_content=False
+            )
         return connection.getresponse()
 
     def _connect(self, timeout: float) -> HTTPConnection:
-        """Open a connection. The server's certificate may match any of the accepted host names."""
+        """Open a connection, trying each accepted host name until one matches the server's certificate."""
         failure: ssl.SSLCertVerificationError | None = None
         for name in self._names:
             self._open = connection = self._new_connection(name, timeout)
@@ -250,10 +260,10 @@ class HTTPClient:
         assert failure is not None
         raise failure
 
-    def _new_connection(self, name: str, timeout: float) -> HTTPConnection:
+    def _new_connection(self, server_name: str, timeout: float) -> HTTPConnection:
         """Return an unopened connection, through the proxy if one is configured.
 
-        name: the host name to verify in the server's certificate.
+        server_name: the host name to verify in the server's certificate.
         """
         host = self._parts.hostname or ""
         # always explicit, or http.client would parse a port out of an IPv6 address
@@ -265,7 +275,7 @@ class HTTPClient:
             timeout=timeout,
             socket_options=_SOCKET_OPTIONS,
             ssl_context=(context := self._create_tls_context()),
-            server_hostname=name,
+            server_hostname=server_name,
         )
         if not (address := proxy_url(self._access)):
             return make(host, port)
@@ -296,7 +306,7 @@ class HTTPClient:
         return connection
 
     def _create_tls_context(self) -> ssl.SSLContext:
-        """Create a TLS context. Each connection gets a new one, because certificate files are renewed."""
+        """Create the TLS context for one connection. It is not cached, because the certificate files may be rotated."""
         access = self._access
         for path in (access.ca_file, access.client_certificate, access.client_key):
             if path is not None and not path.is_file():
@@ -320,21 +330,21 @@ class HTTPClient:
         if connection is not None:
             connection.close()
 
-    def _to_access_error(self, error: Exception, where: str, seconds: float) -> AccessError:
+    def _to_access_error(self, error: Exception, url: str, timeout_seconds: float) -> AccessError:
         """Convert a connection error to an AccessError with a readable message.
 
-        seconds: the timeout that applied to the request.
+        timeout_seconds: the timeout that applied to the request.
         """
         cause = error.__cause__ if isinstance(error, HTTPError) and error.__cause__ is not None else error
         if proxy := proxy_url(self._access):
-            where += f" through proxy {urlsplit(proxy).netloc.rpartition('@')[2]}"
+            url += f" through proxy {urlsplit(proxy).netloc.rpartition('@')[2]}"
         if isinstance(cause, ssl.SSLCertVerificationError):
             hint = "set caFile to the CA that signed the certificate, and tlsServerName to a name in the certificate"
-            return AccessError(f"{where}: certificate: {cause.verify_message}", hint=hint)
+            return AccessError(f"{url}: certificate: {cause.verify_message}", hint=hint)
         if isinstance(cause, TimeoutError):
-            return AccessError(f"{where}: timed out after {seconds:g} s")
+            return AccessError(f"{url}: timed out after {timeout_seconds:g} s")
         reason = getattr(cause, "strerror", None) or str(cause) or type(cause).__name__
-        return AccessError(f"{where}: {reason[:200]}")
+        return AccessError(f"{url}: {reason[:200]}")
 
     def _display_url(self, path: str) -> str:
         return f"{self._parts.scheme}://{self._parts.netloc.rpartition('@')[2]}{path}"
@@ -356,7 +366,7 @@ class _ResponseReader(io.RawIOBase):
         return len(data)
 
 
-def _build_status_error(where: str, response: HTTPResponse) -> StatusError:
+def _build_status_error(url: str, response: HTTPResponse) -> StatusError:
     """Build a StatusError from a Kubernetes Status message, falling back to the start of the response body."""
     body = response.read(_MAX_ERROR_TEXT)
     text = body.decode("utf-8", "replace").strip()
@@ -366,4 +376,4 @@ def _build_status_error(where: str, response: HTTPResponse) -> StatusError:
             text = status["message"]
     wait = response.headers.get("Retry-After", "")
     seconds = min(float(wait), _LONGEST_RETRY_AFTER) if wait.isascii() and wait.isdecimal() else None
-    return StatusError(where, response.status, (text or response.reason or "")[:300], seconds)
+    return StatusError(url, response.status, (text or response.reason or "")[:300], seconds)

@@ -46,8 +46,8 @@ class Credentials:
     Only one thread may use it, but any thread may call `kill_exec_plugin`.
     """
 
-    def __init__(self, access: ConnectionSettings) -> None:
-        self._access = access
+    def __init__(self, settings: ConnectionSettings) -> None:
+        self._access = settings
         self._issued = _NO_CREDENTIALS
         self._running: subprocess.Popen[str] | None = None
 
@@ -64,7 +64,7 @@ class Credentials:
         return (*self._access.headers, *([("Authorization", f"Bearer {token}")] if token else []))
 
     def certificate_fingerprint(self) -> object:
-        """Return a fingerprint of the certificates, used to detect renewal."""
+        """Return a value that changes whenever the CA or client certificate is rotated."""
         access = self._access
         files = (access.ca_file, access.client_certificate, access.client_key)
         return self._issued.certificate, [_file_signature(path) for path in files if path is not None]
@@ -91,7 +91,7 @@ class Credentials:
     def certificate_error(self) -> str:
         """Return why the client certificate is invalid, such as expiry; empty if it is valid or not configured.
 
-        Python checks a certificate's dates only when it verifies a peer, so this runs a handshake in memory.
+        The check runs an in-memory TLS handshake, because Python validates a certificate's dates only during a handshake.
         """
         access = self._access
         certificate = self._issued.certificate or access.client_certificate_data or _read_pem(access.client_certificate)
@@ -141,7 +141,7 @@ class Credentials:
                 return access.token
             raise
 
-    def _run_plugin(self, plugin: ExecPlugin, where: str) -> str:
+    def _run_plugin(self, plugin: ExecPlugin, error_prefix: str) -> str:
         """Run the exec plugin and return its standard output."""
         spec = {"interactive": False, **({"cluster": json.loads(plugin.cluster)} if plugin.cluster else {})}
         request = {"apiVersion": plugin.api_version, "kind": "ExecCredential", "spec": spec}
@@ -161,23 +161,27 @@ class Credentials:
                 visible(plugin.install_hint, lines=True)
                 or "install the credential plugin for the user that runs pinfold, or use other credentials"
             )
-            raise AccessError(f"{where}: {error.strerror}", hint=hint) from error
+            raise AccessError(f"{error_prefix}: {error.strerror}", hint=hint) from error
         with self._running as process:
             try:
                 output, problems = process.communicate(timeout=_PLUGIN_SECONDS)
             except subprocess.TimeoutExpired as error:
                 process.kill()
-                raise AccessError(f"{where}: timed out after {_PLUGIN_SECONDS:g} s waiting for credentials") from error
+                raise AccessError(
+                    f"{error_prefix}: timed out after {_PLUGIN_SECONDS:g} s waiting for credentials"
+                ) from error
             finally:
                 self._running = None
         if process.returncode:
             hint = visible(plugin.install_hint, lines=True)
             lines = problems.strip().splitlines() or ["no message"]
-            raise AccessError(f"{where}: exit status {process.returncode}: {visible(lines[-1][:300])}", hint=hint)
+            raise AccessError(
+                f"{error_prefix}: exit status {process.returncode}: {visible(lines[-1][:300])}", hint=hint
+            )
         return output
 
 
-def _parse_exec_credential(output: str, plugin: ExecPlugin, where: str) -> _PluginCredentials:
+def _parse_exec_credential(output: str, plugin: ExecPlugin, error_prefix: str) -> _PluginCredentials:
     """Parse the ExecCredential that a plugin printed. Raises AccessError."""
     try:
         credential = json.loads(output)
@@ -190,13 +194,15 @@ def _parse_exec_credential(output: str, plugin: ExecPlugin, where: str) -> _Plug
             datetime.fromisoformat(expires).timestamp() if expires else inf,
         )
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise AccessError(f"{where}: its output is not an ExecCredential with a status") from error
+        raise AccessError(
+            f"{error_prefix}: the plugin's output is not an ExecCredential with a status field"
+        ) from error
     if credential.get("apiVersion") != plugin.api_version:
         raise AccessError(
-            f"{where}: returned apiVersion {str(credential.get('apiVersion'))[:80]}, expected {plugin.api_version}"
+            f"{error_prefix}: returned apiVersion {str(credential.get('apiVersion'))[:80]}, expected {plugin.api_version}"
         )
     if not issued.token and not (issued.certificate and issued.key):
-        raise AccessError(f"{where}: returned neither a token nor a client certificate and key")
+        raise AccessError(f"{error_prefix}: returned neither a token nor a client certificate and key")
     return issued
 
 

@@ -30,19 +30,19 @@ class EventWriter:
     """Writes Events from its own thread, `worker`.
 
     node_name: the source host of the Events.
-    failed: called with the error after a failed write, and with None after a successful one.
+    on_result: called with the error after a failed write, and with None after a successful one.
     """
 
     def __init__(
         self,
         server: HTTPClient,
         node_name: str,
-        failed: Callable[[AgentError | None], None] = lambda error: None,
+        on_result: Callable[[AgentError | None], None] = lambda error: None,
         interval_seconds: float = INTERVAL_SECONDS,
     ) -> None:
         self._server = server
         self._node = node_name
-        self._failed = failed
+        self._on_result = on_result
         self._interval = interval_seconds
         self._rng = random.Random()
         self._waiting: deque[tuple[PodEvent, float]] = deque(maxlen=MAX_WAITING)
@@ -71,11 +71,11 @@ class EventWriter:
             try:
                 self._write(event, when)
                 failures = 0
-                self._failed(None)
+                self._on_result(None)
             except AgentError as error:
                 if stopping.is_set():
                     return
-                self._failed(error)
+                self._on_result(error)
                 if not isinstance(error, StatusError) or error.status in (401, 429) or error.status >= 500:
                     failures += 1
                     stopping.wait(backoff_seconds(failures, self._rng, getattr(error, "retry_after", None)))
@@ -86,17 +86,17 @@ class EventWriter:
             self._remove_from_queue(event, when)
             stopping.wait(self._interval)
 
-    def _remove_from_queue(self, event: PodEvent, when: float) -> None:
-        if self._waiting and self._waiting[0] == (event, when):  # otherwise it was dropped as the oldest
+    def _remove_from_queue(self, event: PodEvent, timestamp: float) -> None:
+        if self._waiting and self._waiting[0] == (event, timestamp):  # otherwise it was dropped as the oldest
             self._waiting.popleft()
 
-    def _write(self, event: PodEvent, when: float) -> None:
+    def _write(self, event: PodEvent, timestamp: float) -> None:
         namespace = event.pod.namespace
-        body = json.dumps(self._encode(event, when)).encode()
+        body = json.dumps(self._encode(event, timestamp)).encode()
         self._server.send("POST", f"/api/v1/namespaces/{namespace}/events", body, "application/json", limit=_MAX_ANSWER)
 
-    def _encode(self, event: PodEvent, when: float) -> dict[str, object]:
-        stamp = datetime.fromtimestamp(when, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    def _encode(self, event: PodEvent, timestamp: float) -> dict[str, object]:
+        stamp = datetime.fromtimestamp(timestamp, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         pod = event.pod
         return {
             "apiVersion": "v1",

@@ -44,12 +44,12 @@ class EvictionResult:
 class Evictor:
     """Sends eviction requests from its own thread, `worker`.
 
-    ended: called in that thread with each result.
+    on_result: called in the worker thread with the result of each eviction.
     """
 
-    def __init__(self, server: HTTPClient, ended: Callable[[EvictionResult], None]) -> None:
+    def __init__(self, server: HTTPClient, on_result: Callable[[EvictionResult], None]) -> None:
         self._server = server
-        self._ended = ended
+        self._on_result = on_result
         self._pending: queue.SimpleQueue[Pod | None] = queue.SimpleQueue()
         self.worker = Worker("evictions", self._run, self._interrupt_worker)
 
@@ -69,12 +69,12 @@ class Evictor:
             try:
                 result = self._request_eviction(pod)
             except Exception as error:  # the caller evicts no other pod until it has a result
-                self._ended(
+                self._on_result(
                     EvictionResult(pod, EvictionOutcome.FAILED, f"internal error: {type(error).__name__}: {error}")
                 )
                 raise
             if not self.worker.stopping.is_set():
-                self._ended(result)
+                self._on_result(result)
 
     def _request_eviction(self, pod: Pod) -> EvictionResult:
         path = f"/api/v1/namespaces/{pod.namespace}/pods/{pod.name}/eviction"

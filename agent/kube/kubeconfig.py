@@ -37,9 +37,9 @@ def read_kubeconfig(path: Path) -> ConnectionSettings:
             f"{path}: no current-context", hint="select a context with `kubectl config use-context NAME`"
         )
     context = _KubeconfigEntry(path, config, "context", _get_string_field(config, "current-context"))
-    cluster = _KubeconfigEntry(path, config, "cluster", context.get_string("cluster", needed=True))
+    cluster = _KubeconfigEntry(path, config, "cluster", context.get_string("cluster", required=True))
     return _build_connection_settings(
-        cluster, _KubeconfigEntry(path, config, "user", context.get_string("user", needed=True))
+        cluster, _KubeconfigEntry(path, config, "user", context.get_string("user", required=True))
     )
 
 
@@ -58,15 +58,15 @@ class _KubeconfigEntry:
             f"{path}: no {kind} named {name[:80]!r}", hint="check the kubeconfig with `kubectl config view --minify`"
         )
 
-    def get_string(self, key: str, *, needed: bool = False) -> str:
-        if needed and not _get_string_field(self.value, key):
+    def get_string(self, key: str, *, required: bool = False) -> str:
+        if required and not _get_string_field(self.value, key):
             raise AccessConfigError(
                 f"{self.where}: has no {key}", hint="check the kubeconfig with `kubectl config view --minify`"
             )
         return _get_string_field(self.value, key)
 
     def get_file_path(self, key: str) -> Path | None:
-        """Return the path in `key`; None if it is unset or overridden by the corresponding `-data` key."""
+        """Return the file path in the field `key`; None if it is unset or overridden by inline data in `<key>-data`."""
         name = "" if self.get_string(f"{key}-data") else self.get_string(key)
         return self._path.parent / name if name else None
 
@@ -180,6 +180,6 @@ def _build_exec_cluster_info(cluster: _KubeconfigEntry) -> Mapping[str, object]:
     return found
 
 
-def _get_string_field(holder: object, key: str) -> str:
-    value = holder.get(key) if isinstance(holder, Mapping) else None
+def _get_string_field(mapping: object, key: str) -> str:
+    value = mapping.get(key) if isinstance(mapping, Mapping) else None
     return value if isinstance(value, str) else ""

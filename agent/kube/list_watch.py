@@ -64,36 +64,36 @@ class _ResourceExpiredError(Exception):
 class ListWatch:
     """Lists and watches the objects at one API path.
 
-    items: extracts the objects from a page of the list.
-    replace: called with an iterator over all listed objects. Pages are decoded one at a time to save memory.
-    change: called with the type (ADDED, MODIFIED or DELETED) and the object of each event.
-    heard: called after each response or event from the server has been processed.
-    selection: additional query parameters, such as a field selector.
+    extract_items: extracts the objects from a page of the list.
+    on_list: called with an iterator over all listed objects. Pages are decoded one at a time to save memory.
+    on_event: called with the type (ADDED, MODIFIED or DELETED) and the object of each event.
+    on_contact: called after each response or event from the server has been processed.
+    extra_query: additional query parameters, such as a field selector.
     """
 
     def __init__(
         self,
         server: HTTPClient,
-        where: str,
+        display_url: str,
         path: str,
-        items: Callable[[Object], list[object]],
-        bounds: ListLimits,
-        replace: Callable[[Iterator[object]], None],
-        change: Callable[[str, Object], None],
-        heard: Callable[[], None],
-        selection: Mapping[str, str] | None = None,
-        pace: WatchTimeouts | None = None,
+        extract_items: Callable[[Object], list[object]],
+        limits: ListLimits,
+        on_list: Callable[[Iterator[object]], None],
+        on_event: Callable[[str, Object], None],
+        on_contact: Callable[[], None],
+        extra_query: Mapping[str, str] | None = None,
+        timeouts: WatchTimeouts | None = None,
     ) -> None:
         self._server = server
-        self._where = where
+        self._where = display_url
         self._path = path
-        self._items = items
-        self._bounds = bounds
-        self._replace = replace
-        self._change = change
-        self._on_contact = heard
-        self._selection = selection or {}
-        self._pace = pace or WatchTimeouts()
+        self._extract_items = extract_items
+        self._limits = limits
+        self._on_list = on_list
+        self._on_event = on_event
+        self._on_contact = on_contact
+        self._extra_query = extra_query or {}
+        self._timeouts = timeouts or WatchTimeouts()
         self._rng = random.Random()
         self._version = ""  # the last resourceVersion received; empty if a list is needed
         self._lists = 0  # lists since the last healthy watch
@@ -134,7 +134,7 @@ class ListWatch:
             for kind, obj in self._watch():
                 got_events = True
                 if kind != BOOKMARK:
-                    self._change(kind, obj)
+                    self._on_event(kind, obj)
                 self._record_contact()
         except _ResourceExpiredError as error:
             _log.info("listed again", extra={"facts": {"source": self._where, "error": error}})
@@ -153,21 +153,21 @@ class ListWatch:
         """List all objects with a consistent read, not from a cache that may be stale."""
         self._lists += 1
         versions: list[str] = []
-        self._replace(self._iter_listed_objects(versions))
+        self._on_list(self._iter_listed_objects(versions))
         self._version = versions[-1]
         self._record_contact()
 
     def _iter_listed_objects(self, versions: list[str]) -> Iterator[object]:
         """Yield the objects of all pages, then append the list's resourceVersion to `versions`."""
         more = ""
-        for _ in range(self._bounds.pages):
+        for _ in range(self._limits.pages):
             query = {
-                **self._selection,
-                "limit": str(self._bounds.page),
+                **self._extra_query,
+                "limit": str(self._limits.page),
                 **({"continue": more} if more else {}),
             }
             try:
-                data = self._server.get(self._path, query, limit=self._bounds.page_bytes)
+                data = self._server.get(self._path, query, limit=self._limits.page_bytes)
             except StatusError as error:
                 if error.status == HTTPStatus.GONE:  # the continue token has expired
                     raise _ResourceExpiredError(error) from error
@@ -175,7 +175,7 @@ class ListWatch:
             page = decode_json(without_managed_fields(data), self._where)
             del data
             more, version = get_metadata_string(page, "continue"), get_metadata_string(page, "resourceVersion")
-            items = self._items(page)
+            items = self._extract_items(page)
             del page
             if not more and not version:
                 raise AccessError(f"{self._where}: the list has no resourceVersion")
@@ -183,22 +183,22 @@ class ListWatch:
             if not more:
                 versions.append(version)
                 return
-        raise AccessError(f"{self._where}: the list exceeds {self._bounds.pages} pages")
+        raise AccessError(f"{self._where}: the list exceeds {self._limits.pages} pages")
 
     def _watch(self) -> Iterator[tuple[str, Object]]:
         """Yield the events of one watch. The resourceVersion advances only after the caller has processed an event."""
-        seconds = self._pace.watch_seconds * self._rng.uniform(1.0, 2.0)
+        seconds = self._timeouts.watch_seconds * self._rng.uniform(1.0, 2.0)
         query = {
-            **self._selection,
+            **self._extra_query,
             "watch": "1",
             "allowWatchBookmarks": "true",
             "resourceVersion": self._version,
             "timeoutSeconds": str(max(round(seconds), 1)),
         }
-        quiet = seconds + self._pace.late_seconds
+        quiet = seconds + self._timeouts.late_seconds
         try:
             for line in self._server.stream_lines(
-                self._path, query, limit=_MAX_EVENT_BYTES, quiet_seconds=quiet, on_open=self._on_watch_open
+                self._path, query, limit=_MAX_EVENT_BYTES, idle_timeout_seconds=quiet, on_open=self._on_watch_open
             ):
                 kind, obj, version = self._parse_event(decode_json(without_managed_fields(line), self._where))
                 if _is_newer_resource_version(version, self._version):
@@ -230,16 +230,16 @@ class ListWatch:
             raise self._force_relist(f"watch event has unknown type {str(kind)[:40]!r}")
         return str(kind), obj, version
 
-    def _force_relist(self, what: str) -> AccessError:
+    def _force_relist(self, reason: str) -> AccessError:
         self._version = ""
-        return AccessError(f"{self._where}: {what}", hint="the objects are relisted automatically")
+        return AccessError(f"{self._where}: {reason}", hint="the objects are relisted automatically")
 
 
-def _is_newer_resource_version(version: str, than: str) -> bool:
-    """Return whether the resourceVersion `version` is newer than the resourceVersion `than`.
+def _is_newer_resource_version(version: str, previous: str) -> bool:
+    """Return whether a resourceVersion is newer than the previous one.
 
     Numeric versions are compared as numbers (KEP-5504). A non-numeric version counts as newer if the two differ.
     """
-    if version.isdecimal() and than.isdecimal():
-        return int(version) > int(than)
-    return version != than
+    if version.isdecimal() and previous.isdecimal():
+        return int(version) > int(previous)
+    return version != previous

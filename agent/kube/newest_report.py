@@ -31,19 +31,19 @@ class ReportMailbox:
             self._changed.notify()
 
     def wait_for_report(
-        self, done: Occupancy | None, *, wait: float = 0.0, quiet: float | None = None
+        self, last_delivered: Occupancy | None, *, backoff_seconds: float = 0.0, timeout_seconds: float | None = None
     ) -> Occupancy | None:
         """Wait for a new report or a timeout, and return the newest report; None after `stop`.
 
-        done: the last delivered report. Any other report counts as new.
-        wait: a backoff in seconds. If nonzero, wait this long even if a new report arrives.
-        quiet: the timeout in seconds; None to wait indefinitely.
+        last_delivered: any report other than this one counts as new.
+        backoff_seconds: if nonzero, wait this long even if a new report arrives.
+        timeout_seconds: the maximum wait for a new report; None to wait indefinitely.
         """
         with self._changed:
-            if wait:
-                self._changed.wait_for(lambda: self._stopping, wait)
+            if backoff_seconds:
+                self._changed.wait_for(lambda: self._stopping, backoff_seconds)
             else:
-                self._changed.wait_for(lambda: self._stopping or self._newest is not done, quiet)
+                self._changed.wait_for(lambda: self._stopping or self._newest is not last_delivered, timeout_seconds)
             return None if self._stopping else self._newest
 
     @property

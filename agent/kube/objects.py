@@ -22,14 +22,14 @@ def without_managed_fields(data: bytes) -> bytes:
     return _MANAGED_FIELDS.sub(b'"managedFields":[]', data)
 
 
-def decode_json(data: bytes, where: str) -> Mapping[str, object]:
+def decode_json(data: bytes, error_prefix: str) -> Mapping[str, object]:
     """Decode a JSON object. Raises AccessError if the data is invalid or not an object."""
     try:
         value = json.loads(data)
     except (ValueError, RecursionError) as error:
-        raise AccessError(f"{where}: not JSON: {str(error)[:100]}") from error
+        raise AccessError(f"{error_prefix}: not JSON: {str(error)[:100]}") from error
     if not isinstance(value, dict):
-        raise AccessError(f"{where}: not a JSON object")
+        raise AccessError(f"{error_prefix}: not a JSON object")
     return value
 
 

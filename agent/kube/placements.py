@@ -46,9 +46,9 @@ STATUS = Annotation(STATUS_ANNOTATION, lambda report, uid: _status_annotations_b
 
 
 class PodAnnotationWriter:
-    """Maintains one annotation on all pods of a node.
+    """Keeps one annotation up to date on all pods of a node.
 
-    foreign: called for each pod whose annotation has another writer, and when an admission policy denies a write.
+    on_conflict: called when another program also writes a pod's annotation, or an admission policy denies a write.
     """
 
     def __init__(
@@ -58,14 +58,14 @@ class PodAnnotationWriter:
         options: WriterOptions,
         reports: ReportMailbox,
         clock: Callable[[], float],
-        foreign: Callable[[AgentError], None],
+        on_conflict: Callable[[AgentError], None],
     ) -> None:
         self._annotation = annotation
         self._server = server
         self._options = options
         self._reports = reports
         self._clock = clock
-        self._foreign = foreign
+        self._on_conflict = on_conflict
         self.check_seconds = options.resync_seconds or inf
         self._wanted: IncrementalCache[str, str | None] = IncrementalCache()
         self._values: dict[str, str | None] = {}  # the last known values; None if the pod has no annotation
@@ -121,7 +121,7 @@ class PodAnnotationWriter:
             uids.discard(uid)
 
     def _list_pod_annotations(self, node: str) -> dict[str, tuple[tuple[str, str], str | None, str]]:
-        """List the node's pods; return each pod's name, annotation value and annotation writers, keyed by UID."""
+        """List the node's pods. Return, by pod UID, the pod's name, the annotation's value and its other field managers."""
         query = {"fieldSelector": f"spec.nodeName={node}"}
         try:
             items = json.loads(self._server.get("/api/v1/pods", query, limit=MAX_LIST)).get("items") or []
@@ -136,7 +136,7 @@ class PodAnnotationWriter:
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise AccessError(f"pods of node {node}: the response is not a list of pods") from error
 
-    def _record_writer_conflict(self, uid: str, what: str, managers: str) -> None:
+    def _record_writer_conflict(self, uid: str, pod_description: str, field_managers: str) -> None:
         """Record that another program changed the annotation.
 
         The first change is reverted. If the annotation is changed again within ten minutes, the agent reports a conflict
@@ -147,12 +147,14 @@ class PodAnnotationWriter:
         self._changed[uid] = now
         if again and not self._options.force:
             self._given_up.add(uid)
-            self._foreign(
-                WriterConflictError(f"{what}: annotation {self._annotation.key} is also written by {managers}")
+            self._on_conflict(
+                WriterConflictError(
+                    f"{pod_description}: annotation {self._annotation.key} is also written by {field_managers}"
+                )
             )
 
-    def _patch_annotation(self, uid: str, wanted: str | None) -> None:
-        if wanted == self._values.get(uid) or uid in self._absent or uid in self._given_up:
+    def _patch_annotation(self, uid: str, value: str | None) -> None:
+        if value == self._values.get(uid) or uid in self._absent or uid in self._given_up:
             self._retries.pop(uid, None)
             self._denied.pop(uid, None)
             return
@@ -162,7 +164,7 @@ class PodAnnotationWriter:
         namespace, name = self._names[uid]
         self._reports.sleep_unless_stopped(self._next_write - self._clock())
         self._next_write = self._clock() + 1 / self._options.pods_per_second
-        patch = encode_body({"metadata": {"uid": uid, "annotations": {self._annotation.key: wanted}}})
+        patch = encode_body({"metadata": {"uid": uid, "annotations": {self._annotation.key: value}}})
         path, query = f"/api/v1/namespaces/{quote(namespace)}/pods/{quote(name)}", {"fieldManager": MANAGER}
         try:
             self._server.send("PATCH", path, patch, "application/merge-patch+json", query, limit=MAX_ANSWER)
@@ -180,18 +182,18 @@ class PodAnnotationWriter:
             return
         self._retries.pop(uid, None)
         self._denied.pop(uid, None)
-        self._values[uid] = wanted
+        self._values[uid] = value
         self._ours.add(uid)
 
-    def _schedule_retry_after_denial(self, uid: str, error: StatusError, tries: int) -> None:
+    def _schedule_retry_after_denial(self, uid: str, error: StatusError, attempts: int) -> None:
         """Schedule a retry with per-pod backoff after an admission policy denied a patch. Repeated denials are reported once."""
         if not self._denied:
             error.hint = f"allow the annotation {self._annotation.key} in the admission policy that denied the update"
-            self._foreign(error)
+            self._on_conflict(error)
         self._denied[uid] = str(error)
         self._retries[uid] = (
-            self._clock() + backoff_seconds(tries, longest_seconds=60.0, first_seconds=1.0),
-            tries + 1,
+            self._clock() + backoff_seconds(attempts, longest_seconds=60.0, first_seconds=1.0),
+            attempts + 1,
         )
 
 
@@ -200,7 +202,7 @@ def _status_annotations_by_uid(report: Occupancy) -> Mapping[str, str | None]:
 
 
 def _pod_may_still_exist(report: Occupancy, namespace: str, name: str) -> bool:
-    """Return whether the Pod object may still exist in the API server. A terminated pod exists until it is deleted."""
+    """Return whether the Pod object may still exist in the API server, which keeps terminated pods until they are deleted."""
     return report.bound is None or any(pod.name == name and pod.namespace == namespace for pod in report.bound)
 
 

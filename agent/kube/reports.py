@@ -40,32 +40,33 @@ class _ReportPart:
 
 
 class ReportWriter:
-    """Writes reports from its own thread, `worker`, which calls `failed` or `written` after each attempt.
+    """Writes occupancy reports to the API server from a background thread, `worker`.
 
-    omitted: called with the reason why no topology object is written for this machine.
-    foreign: called instead of `failed` if another program owns the object; the write is retried later.
-    rewritten: called when the object was restored after someone else changed it.
-    stalled: returns the reasons why the agent has stopped producing reports, for the heartbeat.
+    on_failure, on_written: called in that thread after a failed or a successful write.
+    on_skipped: called with the reason why no NodeResourceTopology object is written for this machine.
+    on_conflict: called instead of `on_failure` if another program owns the object; the write is retried later.
+    on_restored: called when the object was restored after someone else changed it.
+    get_stall_reasons: returns the reasons why the agent has stopped producing reports, for the heartbeat.
     """
 
     def __init__(
         self,
         server: HTTPClient,
         options: WriterOptions,
-        failed: Callable[[AgentError], None],
-        written: Callable[[], None],
+        on_failure: Callable[[AgentError], None],
+        on_written: Callable[[], None],
         clock: Callable[[], float] = time.monotonic,
-        omitted: Callable[[AgentError], None] = lambda reason: None,
-        foreign: Callable[[AgentError], None] | None = None,
-        rewritten: Callable[[AgentError], None] = lambda what: None,
-        stalled: Callable[[], Iterable[str]] = tuple,
+        on_skipped: Callable[[AgentError], None] = lambda reason: None,
+        on_conflict: Callable[[AgentError], None] | None = None,
+        on_restored: Callable[[AgentError], None] = lambda what: None,
+        get_stall_reasons: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         self._server = server
-        self._failed = failed
-        self._written = written
+        self._on_failure = on_failure
+        self._on_written = on_written
         self._clock = clock
         self._reports = reports = ReportMailbox()
-        foreign = foreign or failed
+        on_conflict = on_conflict or on_failure
         self._parts: list[_ReportPart] = []
         if options.topology:
             parts = TopologyObjectWriter(
@@ -73,19 +74,19 @@ class ReportWriter:
                 options,
                 reports,
                 clock,
-                omitted=omitted,
-                foreign=foreign,
-                rewritten=rewritten,
-                outdated=self._staleness_reasons,
+                on_skipped=on_skipped,
+                on_conflict=on_conflict,
+                on_restored=on_restored,
+                get_staleness_reasons=self._staleness_reasons,
             )
             self._parts.append(_ReportPart(parts))
         for annotation, enabled in ((PLACEMENT, options.placement), (NOT_PINNED, options.unplaced)):
             if enabled:
                 self._parts.append(
-                    _ReportPart(PodAnnotationWriter(annotation, server, options, reports, clock, foreign))
+                    _ReportPart(PodAnnotationWriter(annotation, server, options, reports, clock, on_conflict))
                 )
-        self._stalled = stalled
-        self._pod_statuses = PodAnnotationWriter(STATUS, server, options, reports, clock, foreign)
+        self._get_stall_reasons = get_stall_reasons
+        self._pod_statuses = PodAnnotationWriter(STATUS, server, options, reports, clock, on_conflict)
         self._status_part = _ReportPart(self._pod_statuses)
         if options.status:
             self._parts.append(self._status_part)
@@ -96,9 +97,9 @@ class ReportWriter:
         self._reports.submit(report)
 
     def _staleness_reasons(self) -> tuple[str, ...]:
-        """Return why the published status may be outdated."""
+        """Return the reasons why the status that was written to the API server may be outdated."""
         error = self._status_part.error or self._pod_statuses.policy_denial_message
-        return (*self._stalled(), *([f"cannot annotate pods: {error}"] if error else []))
+        return (*self._get_stall_reasons(), *([f"cannot annotate pods: {error}"] if error else []))
 
     def _interrupt_worker(self) -> None:
         """Interrupt the worker for shutdown. Pending writes are dropped."""
@@ -110,23 +111,25 @@ class ReportWriter:
             part.check_at = -inf  # after a crash, what was written is uncertain
         seen: Occupancy | None = None
         delivered: Occupancy | None = None
-        while (report := self._reports.wait_for_report(seen, quiet=self._seconds_until_due(seen))) is not None:
+        while (
+            report := self._reports.wait_for_report(seen, timeout_seconds=self._seconds_until_due(seen))
+        ) is not None:
             seen = report
             results = [self._try_write_part(part, report) for part in self._parts]
             if all(results) and report is not delivered:
                 delivered = report
-                self._written()
+                self._on_written()
 
-    def _seconds_until_due(self, seen: Occupancy | None) -> float | None:
+    def _seconds_until_due(self, last_report: Occupancy | None) -> float | None:
         """Return the seconds until the next retry or resync; None if none is scheduled."""
         due = min(
             (part.due if part.failures else min(part.due, part.content.next_retry_at()) for part in self._parts),
             default=inf,
         )
-        return max(due - self._clock(), 0.0) if seen is not None and due < inf else None
+        return max(due - self._clock(), 0.0) if last_report is not None and due < inf else None
 
     def _try_write_part(self, part: _ReportPart, report: Occupancy) -> bool:
-        """Write one part of a report unless it is backing off; return whether the API server is up to date."""
+        """Write one part of a report, unless its retry backoff is still running. Return whether the part is up to date."""
         if part.failures and self._clock() < part.due:
             return False
         try:
@@ -138,7 +141,7 @@ class ReportWriter:
         except AccessError as error:
             if self.worker.stopping.is_set():  # the request was aborted by shutdown
                 return False
-            self._failed(error)
+            self._on_failure(error)
             lasting = isinstance(error, StatusError) and error.status in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND)
             retry_after_seconds = error.retry_after if isinstance(error, StatusError) else None
             first, longest = _BACKOFF_SECONDS

@@ -53,11 +53,11 @@ class RestoredObjectError(AgentError):
 class TopologyObjectWriter:
     """Maintains the NodeResourceTopology object of one node.
 
-    reports: provides the newest report for a write that was rate limited.
-    omitted: called with the reason why no object is written for this machine.
-    foreign: called if another exporter owns the object.
-    rewritten: called when the object has been restored.
-    outdated: returns the problems to include in the heartbeat.
+    reports: provides the newest report after a write was delayed by the rate limit.
+    on_skipped: called with the reason why no object is written for this machine.
+    on_conflict: called if another exporter owns the object.
+    on_restored: called when the object has been restored.
+    get_staleness_reasons: returns the problems to include in the heartbeat.
     """
 
     def __init__(
@@ -67,23 +67,23 @@ class TopologyObjectWriter:
         reports: ReportMailbox,
         clock: Callable[[], float],
         *,
-        omitted: Callable[[AgentError], None],
-        foreign: Callable[[AgentError], None],
-        rewritten: Callable[[AgentError], None],
-        outdated: Callable[[], tuple[str, ...]] = tuple,
+        on_skipped: Callable[[AgentError], None],
+        on_conflict: Callable[[AgentError], None],
+        on_restored: Callable[[AgentError], None],
+        get_staleness_reasons: Callable[[], tuple[str, ...]] = tuple,
         unix_clock: Callable[[], float] = time.time,
     ) -> None:
         self._server = server
         self._options = options
         self._reports = reports
         self._clock = clock
-        self._omitted = omitted
-        self._foreign = foreign
-        self._rewritten = rewritten
+        self._on_skipped = on_skipped
+        self._on_conflict = on_conflict
+        self._on_restored = on_restored
         self.check_seconds = options.resync_seconds or _CHECK_SECONDS
         if options.status:  # every check writes a heartbeat
             self.check_seconds = min(self.check_seconds, _CHECK_SECONDS)
-        self._outdated = outdated
+        self._get_staleness_reasons = get_staleness_reasons
         self._unix_clock = unix_clock
         self._written: Mapping[str, Any] | None = None
         self._last_report: Occupancy | None = None  # the report that was last written
@@ -107,7 +107,7 @@ class TopologyObjectWriter:
         return min(self._settle_at, self._owner_at if waits_for_owner else inf)
 
     def resync_with_server(self, node: str) -> None:
-        """Force the next `write` to apply the object even if the report is unchanged. The apply is idempotent."""
+        """Make the next `write` send the NodeResourceTopology object even if the report is unchanged."""
         self._needs_write = True
 
     def write(self, report: Occupancy) -> None:
@@ -130,7 +130,7 @@ class TopologyObjectWriter:
         if self._clock() < earliest:
             self._reports.sleep_unless_stopped(earliest - self._clock())
             report = self._reports.latest_report or report  # more may have changed meanwhile
-        renewed = self._renewed ^ self._needs_cache_invalidation(report)
+        renewed = self._renewed ^ self._needs_scheduler_cache_invalidation(report)
         wanted = self._encode(report, renewed=renewed)
         self._next_write = max(self._next_write, self._clock()) + interval
         is_changed = wanted != self._written
@@ -139,7 +139,7 @@ class TopologyObjectWriter:
             if is_changed and self._options.pods_fingerprint and not settling:
                 self._settle_at = self._clock() + self._options.settled_seconds
 
-    def _needs_cache_invalidation(self, report: Occupancy) -> bool:
+    def _needs_scheduler_cache_invalidation(self, report: Occupancy) -> bool:
         previous, running_only = self._last_report, self._options.running_pods_only
         return previous is not None and (
             offers_less(previous, report) or is_emptied(previous, report, running_pods_only=running_only)
@@ -156,10 +156,10 @@ class TopologyObjectWriter:
             settled=f"{report.epoch}-{self._settled}" if self._settled else "",
         )
 
-    def _apply(self, node: str, wanted: Mapping[str, Any]) -> bool:
-        """Apply the object; return False if another exporter owns it. Raises AccessError."""
+    def _apply(self, node: str, desired_object: Mapping[str, Any]) -> bool:
+        """Write the object with server-side apply; return False if another exporter owns it. Raises AccessError."""
         try:
-            self._send(node, wanted, force=self._options.force)
+            self._send(node, desired_object, force=self._options.force)
         except StatusError as error:
             if error.status != HTTPStatus.CONFLICT:
                 error.hint = _hint_for_crd_error(error) or error.hint
@@ -167,26 +167,28 @@ class TopologyObjectWriter:
             if not self._should_force_ownership(node, error):
                 self._needs_write = False  # until the next check
                 return False
-            self._send(node, wanted, force=True)
-        self._written, self._needs_write, self._foreign_version = wanted, False, None
+            self._send(node, desired_object, force=True)
+        self._written, self._needs_write, self._foreign_version = desired_object, False, None
         return True
 
-    def _send(self, node: str, wanted: Mapping[str, Any], *, force: bool) -> None:
+    def _send(self, node: str, desired_object: Mapping[str, Any], *, force: bool) -> None:
         if self._options.status:
-            heartbeat = encode_heartbeat(Heartbeat(self._unix_clock(), self.check_seconds, self._outdated()))
-            annotations = {**wanted["metadata"].get("annotations", {}), HEARTBEAT: heartbeat}
-            wanted = {**wanted, "metadata": {**wanted["metadata"], "annotations": annotations}}
+            heartbeat = encode_heartbeat(
+                Heartbeat(self._unix_clock(), self.check_seconds, self._get_staleness_reasons())
+            )
+            annotations = {**desired_object["metadata"].get("annotations", {}), HEARTBEAT: heartbeat}
+            desired_object = {**desired_object, "metadata": {**desired_object["metadata"], "annotations": annotations}}
         query = {"fieldManager": MANAGER, "force": str(force).lower()}
         kind = "application/apply-patch+yaml"
         response = self._server.send(
-            "PATCH", _topology_api_path(node), encode_body(wanted), kind, query, limit=MAX_ANSWER
+            "PATCH", _topology_api_path(node), encode_body(desired_object), kind, query, limit=MAX_ANSWER
         )
         try:
             uid = uid_of(json.loads(response))
         except ValueError:  # the response was truncated
             uid = ""
         if uid and self._uid and uid != self._uid:
-            self._rewritten(RestoredObjectError(f"NodeResourceTopology {node} was deleted"))
+            self._on_restored(RestoredObjectError(f"NodeResourceTopology {node} was deleted"))
         self._uid = uid or self._uid
 
     def _should_force_ownership(self, node: str, conflict: StatusError) -> bool:
@@ -196,7 +198,7 @@ class TopologyObjectWriter:
         """
         owners = _OWNERS.findall(str(conflict))
         if owners and all(owner.startswith(_MANUAL_EDIT_PREFIX) for owner in owners):
-            self._rewritten(RestoredObjectError(f"NodeResourceTopology {node} was changed by {', '.join(owners)}"))
+            self._on_restored(RestoredObjectError(f"NodeResourceTopology {node} was changed by {', '.join(owners)}"))
             return True
         current: Mapping[str, object] = {}  # stays empty if reading the object is forbidden
         try:
@@ -208,7 +210,7 @@ class TopologyObjectWriter:
                 raise
         version, now = get_metadata_string(current, "resourceVersion"), self._clock()
         if self._foreign_version is None:
-            self._foreign(WriterConflictError(f"NodeResourceTopology {node}: {conflict}"))
+            self._on_conflict(WriterConflictError(f"NodeResourceTopology {node}: {conflict}"))
         if self._foreign_version is None or self._foreign_version[0] != version:
             self._foreign_version = version, now
         return now - self._foreign_version[1] >= _EXPORTER_IDLE_SECONDS
@@ -230,8 +232,9 @@ class TopologyObjectWriter:
         self._owner_attempts += 1
 
     def _skip_and_delete_object(self, node: str, reason: AgentError) -> None:
-        """Skip the NodeResourceTopology write, and delete any object that pinfold wrote earlier. Another exporter's
-        object is kept.
+        """Report why no NodeResourceTopology object is written, and delete the one that pinfold wrote earlier, if any.
+
+        An object written by another exporter is not deleted.
         """
         if self._needs_write or self._written is not None:
             try:
@@ -245,13 +248,13 @@ class TopologyObjectWriter:
                     self._server.send("DELETE", _topology_api_path(node), body, "application/json", limit=MAX_ANSWER)
             except StatusError as error:
                 if error.status == HTTPStatus.FORBIDDEN:
-                    self._omitted(error)
+                    self._on_skipped(error)
                 elif error.status != HTTPStatus.NOT_FOUND:
                     raise
             self._needs_write, self._written = False, None
         if not self._is_omitted:
             self._is_omitted = True
-            self._omitted(reason)
+            self._on_skipped(reason)
 
 
 def _topology_api_path(node: str) -> str:

@@ -22,12 +22,12 @@ _BOUNDS = ListLimits(page=250, page_bytes=MAX_PAGE_BYTES, pages=20)  # one page 
 class APIServerSource:
     """A pod source for the pods that the API server has bound to one node."""
 
-    def __init__(self, access: ConnectionSettings, node_name: str, pace: WatchTimeouts | None = None) -> None:
-        server = HTTPClient(access)
-        where = f"{access.url.rstrip('/')}{PATH}"
+    def __init__(self, settings: ConnectionSettings, node_name: str, timeouts: WatchTimeouts | None = None) -> None:
+        server = HTTPClient(settings)
+        where = f"{settings.url.rstrip('/')}{PATH}"
         selection = {"fieldSelector": f"spec.nodeName={node_name}"}
         self._pods = PodCache(NAME, node_name)
-        items = partial(pod_list_items, where=where)
+        items = partial(pod_list_items, error_prefix=where)
         objects = ListWatch(
             server,
             where,
@@ -38,7 +38,7 @@ class APIServerSource:
             self._apply_watch_event,
             self._record_contact,
             selection,
-            pace,
+            timeouts,
         )
         self.feed = PodSourceRunner(NAME, objects.list_and_watch, server.abort)
 

@@ -1,6 +1,6 @@
 """The `kubelet` pod source, which polls the kubelet's /pods endpoint over HTTPS or on its read-only port.
 
-The response is a PodList of all pods that the kubelet manages, including static pods. Their order differs between responses
+The response is a PodList of all pods that the kubelet manages, including static pods. Pod order varies between responses
 even if nothing has changed. Source: pkg/kubelet/server (getPods) of 1.36.
 """
 
@@ -25,14 +25,14 @@ class KubeletSource:
     period_seconds: the delay between the end of one request and the start of the next.
     """
 
-    def __init__(self, access: ConnectionSettings, period_seconds: float = 5.0) -> None:
-        self._server = HTTPClient(access)
-        self._where = f"{access.url.rstrip('/')}/pods"
+    def __init__(self, settings: ConnectionSettings, period_seconds: float = 5.0) -> None:
+        self._server = HTTPClient(settings)
+        self._where = f"{settings.url.rstrip('/')}/pods"
         self._period = period_seconds
         self._pods = PodCache(NAME)
         self._seen = b""
         self._node = ""  # the node that the listed pods are bound to
-        self.feed = PodSourceRunner(NAME, self._poll, self._server.abort, local=True)
+        self.feed = PodSourceRunner(NAME, self._poll, self._server.abort, is_local_kubelet=True)
 
     def _poll(self) -> float:
         body = self._server.get("/pods", limit=MAX_BYTES)

@@ -46,20 +46,20 @@ class _PodIndex:
         self._running: dict[str, str] = {}
         self._merged: tuple[Mapping[str, ContainerCgroup], frozenset[str]] | None = None
 
-    def update(self, key: str, before: NodePod | None, now: NodePod | None, source: str) -> None:
+    def update(self, key: str, old_pod: NodePod | None, new_pod: NodePod | None, source: str) -> None:
         had = self._instances.pop(key, ()), self._running.pop(key, "")
-        if before is not None:
-            position = bisect_left(self._order, _sort_key(key, before))
+        if old_pod is not None:
+            position = bisect_left(self._order, _sort_key(key, old_pod))
             del self._order[position], self.wanted[position]
-        if now is not None:
-            position = bisect_left(self._order, rank := _sort_key(key, now))
+        if new_pod is not None:
+            position = bisect_left(self._order, rank := _sort_key(key, new_pod))
             self._order.insert(position, rank)
-            self.wanted.insert(position, _to_desired_pod(now, source))
+            self.wanted.insert(position, _to_desired_pod(new_pod, source))
             self._instances[key] = tuple(
-                (found, ContainerCgroup(now.pod.uid, name)) for found, name in now.instances.items()
+                (found, ContainerCgroup(new_pod.pod.uid, name)) for found, name in new_pod.instances.items()
             )
-            if now.running:
-                self._running[key] = now.pod.uid
+            if new_pod.running:
+                self._running[key] = new_pod.pod.uid
         if had != (self._instances.get(key, ()), self._running.get(key, "")):
             self._merged = None
 
@@ -70,8 +70,8 @@ class _PodIndex:
         return self._merged
 
 
-def _sort_key(key: str, found: NodePod) -> tuple[str, str, str]:
-    return found.pod.creation_timestamp, found.pod.namespaced_name, key
+def _sort_key(key: str, node_pod: NodePod) -> tuple[str, str, str]:
+    return node_pod.pod.creation_timestamp, node_pod.pod.namespaced_name, key
 
 
 @dataclass(slots=True)
@@ -110,7 +110,7 @@ class PodCache:
         self._store_or_remove_entry(uid, None)
         self._deleted = (*self._deleted[1 - MAX_DELETED :], uid)
 
-    def replace(self, objects: Sequence[object], unreadable: Sequence[AgentError] = ()) -> None:
+    def replace(self, objects: Sequence[object], decode_errors: Sequence[AgentError] = ()) -> None:
         """Replace all cached pods with a new list.
 
         If the list contains an object that is unreadable or has no UID, that object could be any cached pod. In that case,
@@ -121,7 +121,7 @@ class PodCache:
         if len(objects) > MAX_PODS:
             raise AccessError(f"source {self.source}: {len(objects)} pods on one node exceed the limit of {MAX_PODS}")
         listed = {uid_of(obj): obj for obj in objects}
-        incomplete = bool(unreadable) or "" in listed
+        incomplete = bool(decode_errors) or "" in listed
         for uid in self._entries.keys() - listed.keys():
             if not incomplete or self._entries[uid].pod is None:
                 self._store_or_remove_entry(uid, None)
@@ -129,11 +129,11 @@ class PodCache:
             if not (digest := _hash_json(obj)) or digest != self._digests.get(uid):
                 self._store_or_remove_entry(uid, _decode_pod_entry(obj, self._entries.get(uid), self.node))
                 self._digests[uid] = digest
-        for error in unreadable:
+        for error in decode_errors:
             self.record_decode_error(error)
 
-    def build_source_view(self, heard: float) -> SourceView:
-        """Return a snapshot of the pods, sorted by creation time. A restarted kubelet admits pods in the same order."""
+    def build_source_view(self, last_contact: float) -> SourceView:
+        """Return a snapshot of the pods, sorted by creation time, which is the order in which a restarted kubelet admits them."""
         instances, running = self._index.containers_and_running_pods()
         return SourceView(
             wanted=tuple(self._index.wanted),
@@ -142,7 +142,7 @@ class PodCache:
             instances=instances,
             running=running,
             deleted=frozenset(self._deleted),
-            heard=heard,
+            heard=last_contact,
         )
 
     def _store_or_remove_entry(self, uid: str, entry: _PodEntry | None) -> None:
@@ -160,29 +160,29 @@ class PodCache:
 
 
 def _hash_json(obj: Any) -> bytes:
-    """Return a hash of a JSON value, to skip decoding unchanged pods; empty if the value is nested too deeply."""
+    """Return a hash of a JSON value, used to detect unchanged pods. Return empty bytes if the value is nested too deeply."""
     try:
         return hashlib.sha256(marshal.dumps(obj, 2)).digest()  # later versions also encode which objects are shared
     except ValueError:
         return b""
 
 
-def _to_desired_pod(found: NodePod, source: str) -> DesiredPod:
+def _to_desired_pod(node_pod: NodePod, source: str) -> DesiredPod:
     return DesiredPod(
-        found.pod,
+        node_pod.pod,
         source,
-        terminal=found.terminal,
-        running=found.running,
-        controller=found.controller,
-        resize=found.resize,
-        phase=found.phase,
-        unconfirmed=found.unconfirmed,
-        restartable=found.restartable,
-        running_containers=tuple(ContainerCgroup(found.pod.uid, *each) for each in found.running_containers),
+        terminal=node_pod.terminal,
+        running=node_pod.running,
+        controller=node_pod.controller,
+        resize=node_pod.resize,
+        phase=node_pod.phase,
+        unconfirmed=node_pod.unconfirmed,
+        restartable=node_pod.restartable,
+        running_containers=tuple(ContainerCgroup(node_pod.pod.uid, *each) for each in node_pod.running_containers),
     )
 
 
-def _decode_pod_entry(obj: object, before: _PodEntry | None, node: str) -> _PodEntry:
+def _decode_pod_entry(obj: object, previous: _PodEntry | None, node: str) -> _PodEntry:
     try:
         if not isinstance(obj, dict) or not uid_of(obj):
             raise AccessError(f"pod {describe(obj)}: has no uid")
@@ -191,13 +191,13 @@ def _decode_pod_entry(obj: object, before: _PodEntry | None, node: str) -> _PodE
             return _PodEntry(None, f"pod {describe(obj)}: is bound to node {found.pod.node_name[:80]}; it is ignored")
         return _PodEntry(found)
     except AgentError as error:
-        kept = before.pod if before is not None else None
+        kept = previous.pod if previous is not None else None
         return _PodEntry(kept, f"{error}; " + ("the pod's last valid version is used" if kept else "it is ignored"))
 
 
-def pod_list_items(value: Mapping[str, object], where: str) -> list[object]:
+def pod_list_items(pod_list: Mapping[str, object], error_prefix: str) -> list[object]:
     """Return the items of a PodList. Raises AccessError for any other object, so that it is not mistaken for an empty list."""
-    items = value.get("items", ())
-    if value.get("kind") != "PodList" or not isinstance(items, list | None):
-        raise AccessError(f"{where}: not a PodList", hint="check that the URL points to the correct server")
+    items = pod_list.get("items", ())
+    if pod_list.get("kind") != "PodList" or not isinstance(items, list | None):
+        raise AccessError(f"{error_prefix}: not a PodList", hint="check that the URL points to the correct server")
     return items or []

@@ -190,12 +190,12 @@ class ManifestDirectory:
                     yield f"{where} {_display_path(Path(other))} (rename one pod, or remove one file)"
 
 
-def _find_removed_pods(before: Iterable[DesiredPod], now: Iterable[DesiredPod]) -> dict[str, DesiredPod]:
+def _find_removed_pods(old_pods: Iterable[DesiredPod], new_pods: Iterable[DesiredPod]) -> dict[str, DesiredPod]:
     """Return the pods that the new file content removes or replaces, keyed by name."""
-    fingerprints = {each.pod.namespaced_name: each.fingerprint for each in now}
+    fingerprints = {each.pod.namespaced_name: each.fingerprint for each in new_pods}
     return {
         each.pod.namespaced_name: each
-        for each in before
+        for each in old_pods
         if fingerprints.get(each.pod.namespaced_name) != each.fingerprint
     }
 

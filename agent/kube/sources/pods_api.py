@@ -87,7 +87,7 @@ def _check_socket(path: Path) -> None:
 
 
 def _channel_options(max_bytes: int = MAX_POD_BYTES) -> list[tuple[str, int]]:
-    """Return the options for a gRPC channel with its own connection state, not shared with earlier channels.
+    """Return the options for a gRPC channel that does not inherit the reconnect backoff of earlier channels.
 
     max_bytes: the maximum size of a received message.
     """
@@ -155,12 +155,12 @@ class _PodsStream:
         if self._channel is not None:
             self._loop.run(self._channel.close(None))
 
-    def next_event(self, end: float | None = None) -> v1alpha1.WatchPodsEvent | None:
+    def next_event(self, deadline: float | None = None) -> v1alpha1.WatchPodsEvent | None:
         """Return the next event; None if the server has closed the stream.
 
-        Raises TimeoutError at the monotonic time `end`.
+        Raises TimeoutError if no event arrives before `deadline` (monotonic time).
         """
-        return self._run_on_loop(self._read(end))
+        return self._run_on_loop(self._read(deadline))
 
     def fetch_pod(self, uid: str, timeout_seconds: float) -> v1alpha1.GetPodResponse:
         """Call GetPod on the stream's channel."""
@@ -182,9 +182,9 @@ class _PodsStream:
         self._channel = grpc.aio.insecure_channel(f"unix:{quote(str(self._path))}", options=_channel_options())
         self._call = PodsStub(self._channel).WatchPods(v1alpha1.WatchPodsRequest())
 
-    async def _read(self, end: float | None) -> v1alpha1.WatchPodsEvent | None:
+    async def _read(self, deadline: float | None) -> v1alpha1.WatchPodsEvent | None:
         assert self._call is not None
-        async with asyncio.timeout_at(end):
+        async with asyncio.timeout_at(deadline):
             event = await self._call.read()
         return event if isinstance(event, v1alpha1.WatchPodsEvent) else None
 
@@ -207,12 +207,12 @@ class PodsAPISource:
     loop: the event loop that runs the stream.
     """
 
-    def __init__(self, access: PodsAPISettings, loop: EventLoop) -> None:
-        self._access = access
+    def __init__(self, settings: PodsAPISettings, loop: EventLoop) -> None:
+        self._access = settings
         self._loop = loop
         self._pods = PodCache(_NAME)
         self._stream: _PodsStream | None = None
-        self.feed = PodSourceRunner(_NAME, self._watch_pods, self._cancel_stream, local=True)
+        self.feed = PodSourceRunner(_NAME, self._watch_pods, self._cancel_stream, is_local_kubelet=True)
 
     def _cancel_stream(self) -> None:
         stream = self._stream
@@ -220,7 +220,7 @@ class PodsAPISource:
             stream.cancel()
 
     def _watch_pods(self) -> float:
-        """Process one WatchPods stream. The stream should stay open, so its closure raises PodsError."""
+        """Open a WatchPods stream and process its events. Raises PodsError when the stream closes."""
         path = self._access.path
         _check_socket(path)
         with _PodsStream(self._loop, path) as stream:  # a new channel, because the kubelet may have restarted
@@ -253,22 +253,25 @@ class PodsAPISource:
         self._publish()
 
     def _add_to_initial_list(
-        self, event: v1alpha1.WatchPodsEvent, listed: dict[str, JSONObject], unreadable: list[AgentError]
+        self, event: v1alpha1.WatchPodsEvent, pods_by_uid: dict[str, JSONObject], decode_errors: list[AgentError]
     ) -> None:
         try:
             obj = self._decode_pod(event)
         except PodMessageError as error:
-            unreadable.append(error)
+            decode_errors.append(error)
         else:
             if event.type == v1alpha1.DELETED:
-                listed.pop(uid_of(obj), None)
+                pods_by_uid.pop(uid_of(obj), None)
             else:
-                listed[uid_of(obj)] = obj
-        if len(listed) + len(unreadable) > MAX_PODS:
+                pods_by_uid[uid_of(obj)] = obj
+        if len(pods_by_uid) + len(decode_errors) > MAX_PODS:
             raise PodsError(f"{self._access.path}: more than {MAX_PODS} pods on one node")
 
     def _apply_event(self, event: v1alpha1.WatchPodsEvent, stream: _PodsStream) -> None:
-        """Apply a watch event after the initial list. Duplicates change nothing, and an undecodable event removes no pod."""
+        """Update the pod cache from a watch event that follows the initial list.
+
+        A duplicate event has no effect. An event that cannot be decoded is reported and leaves the pods unchanged.
+        """
         if event.type == v1alpha1.INITIAL_SYNC_COMPLETE:
             return
         try:

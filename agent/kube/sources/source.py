@@ -42,30 +42,30 @@ class SourceView:
 
 
 class PodSourceRunner:
-    """Runs a pod source's `work` repeatedly in a thread, and stores the snapshot of the pods that it publishes.
+    """Polls or watches a pod source in a background thread, and stores the latest snapshot of its pods.
 
     An AgentError from `work` means that the source is unreachable. Any other exception is logged as a bug.
 
     name: the source's key under `sources` in the configuration; also stored in the pod records.
     work: polls or watches the source once, and returns the seconds until the next call.
-    wake: interrupts a blocking request.
-    local: whether the server is this node's kubelet.
+    interrupt: interrupts a blocking request.
+    is_local_kubelet: whether the server is this node's kubelet.
     """
 
     def __init__(
         self,
         name: str,
         work: Callable[[], float],
-        wake: Callable[[], None],
+        interrupt: Callable[[], None],
         rng: random.Random | None = None,
         *,
-        local: bool = False,
+        is_local_kubelet: bool = False,
     ) -> None:
         self.name = name
         self._is_watching = False
         self._view = SourceView()
         self._changed: Callable[[], None] = lambda: None
-        self._follower = RetryLoop(f"source-{name}", work, self._record_failure, wake, rng, eager=local)
+        self._follower = RetryLoop(f"source-{name}", work, self._record_failure, interrupt, rng, eager=is_local_kubelet)
 
     def view(self) -> SourceView:
         """Return the latest snapshot of the pods without blocking."""
@@ -95,9 +95,9 @@ class PodSourceRunner:
             self._is_watching = False
             self.publish(replace(self._view, heard=time.monotonic()))
 
-    def start(self, changed: Callable[[], None]) -> None:
-        """Start the worker thread. `changed` is called, from any thread, whenever the snapshot of the pods changes."""
-        self._changed = changed
+    def start(self, on_change: Callable[[], None]) -> None:
+        """Start the worker thread. `on_change` is called, from any thread, whenever the snapshot of the pods changes."""
+        self._changed = on_change
         self._follower.worker.start()
 
     def refresh(self) -> None:
@@ -115,24 +115,31 @@ class PodSourceRunner:
         self.publish(replace(self._view, fault=_format_source_error(error)))
 
 
-def _needs_reconcile(before: SourceView, now: SourceView) -> bool:
-    if len(before.wanted) != len(now.wanted) or replace(before, heard=now.heard, wanted=now.wanted) != now:
+def _needs_reconcile(old_view: SourceView, new_view: SourceView) -> bool:
+    if (
+        len(old_view.wanted) != len(new_view.wanted)
+        or replace(old_view, heard=new_view.heard, wanted=new_view.wanted) != new_view
+    ):
         return True
-    pairs = zip(before.wanted, now.wanted, strict=True)
-    return any(_without_metadata(old) != _without_metadata(new) for old, new in pairs if old is not new)
+    pairs = zip(old_view.wanted, new_view.wanted, strict=True)
+    return any(
+        _without_labels_and_annotations(old) != _without_labels_and_annotations(new)
+        for old, new in pairs
+        if old is not new
+    )
 
 
-def _without_metadata(wanted: DesiredPod) -> DesiredPod:
+def _without_labels_and_annotations(desired_pod: DesiredPod) -> DesiredPod:
     """Return the pod without its labels and annotations. Changes to them do not trigger admission, resize or eviction."""
 
     def strip_metadata(pod: Pod) -> Pod:
         return replace(pod, labels={}, annotations={}, generation=0)
 
-    desired, actual = wanted.resize.desired, wanted.resize.actual
+    desired, actual = desired_pod.resize.desired, desired_pod.resize.actual
     resize = replace(
-        wanted.resize, desired=desired and strip_metadata(desired), actual=actual and strip_metadata(actual)
+        desired_pod.resize, desired=desired and strip_metadata(desired), actual=actual and strip_metadata(actual)
     )
-    return replace(wanted, pod=strip_metadata(wanted.pod), resize=resize)
+    return replace(desired_pod, pod=strip_metadata(desired_pod.pod), resize=resize)
 
 
 def _format_source_error(error: Exception) -> str:

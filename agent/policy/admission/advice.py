@@ -39,7 +39,7 @@ def advised(
 ) -> AdmissionResult:
     """Return the rejection with advice on how to get the pod admitted, such as a smaller CPU request that fits now.
 
-    Each suggestion is verified by a trial admission. At most seven trials run, or nine with isolated CPUs.
+    Each suggestion is verified by a trial admission. At most seven trials are run, or nine if the node has isolated CPUs.
 
     amounts: a cache of the pods' requests, to reuse when checking many pods.
     """
@@ -88,16 +88,16 @@ def _largest_admitted_cpu_count(
     node: NodeCapacity | None,
     state: State,
     pod: Pod,
-    refused: AdmissionResult,
+    rejection: AdmissionResult,
     devices: PodDevices | None,
-    amounts: PodAmounts,
+    request_cache: PodAmounts,
 ) -> int:
     """Return the largest CPU request with which this pod would be admitted now, or 0 if none is found.
 
     Two sizes are tried: the number of free CPUs on the machine, and the largest number free on one NUMA node.
     Returns 0 unless exactly one container of the pod requests exclusive CPUs.
     """
-    asked = refused.claims
+    asked = rejection.claims
     if managers.cpu is None or len(asked.cpus) != 1 or asked.pod_cpus:
         return 0
     ((name, count),) = asked.cpus.items()
@@ -108,14 +108,17 @@ def _largest_admitted_cpu_count(
         sizes |= {len(free) // step * step, widest // step * step}
     for most in sorted(sizes, reverse=True):
         fewer = _pod_with_cpu_count(pod, name, most)
-        if 0 < most < count and admit_pod(managers, node, state, fewer, devices=devices, amounts=amounts).admitted:
+        if (
+            0 < most < count
+            and admit_pod(managers, node, state, fewer, devices=devices, amounts=request_cache).admitted
+        ):
             return most
     return 0
 
 
-def _pod_with_cpu_count(pod: Pod, name: str, count: int) -> Pod:
-    """Return the pod with one container's CPU request and limit set to `count`."""
-    amount = {"cpu": Quantity.of(count)}
+def _pod_with_cpu_count(pod: Pod, container_name: str, cpu_count: int) -> Pod:
+    """Return the pod with one container's CPU request and limit set to `cpu_count`."""
+    amount = {"cpu": Quantity.of(cpu_count)}
     containers = tuple(
         replace(
             each,
@@ -125,7 +128,7 @@ def _pod_with_cpu_count(pod: Pod, name: str, count: int) -> Pod:
                 limits={**each.resources.limits, **amount},
             ),
         )
-        if each.name == name
+        if each.name == container_name
         else each
         for each in pod.containers
     )

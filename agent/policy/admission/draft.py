@@ -66,15 +66,15 @@ class AdmissionDraft:
         parts = [(self.kinds[container], count)] if container in self.kinds else []
         if counts is not None:
             parts = [
-                (kind, self._peak_request_for_cpu_kind(kind, counts)) for kind in dict.fromkeys(self.kinds.values())
+                (kind, self._peak_request_from_cpu_pool(kind, counts)) for kind in dict.fromkeys(self.kinds.values())
             ]
         free, reusable = self.shared - manager.reserved, self.filter_by_cpu_kind(self.cpu_reuse, container)
         by_socket = manager.options.align_by_socket
         return {"cpu": cpu_hints(manager.topology, free, reusable, count, align_by_socket=by_socket, parts=parts)}
 
-    def _peak_request_for_cpu_kind(self, kind: CPUSet, counts: Mapping[str, int]) -> int:
-        containers = (each for each in self.pod.containers if self.kinds.get(each.name) == kind)
-        return most_at_once((each.kind, counts[each.name]) for each in containers)
+    def _peak_request_from_cpu_pool(self, cpu_pool: CPUSet, cpus_by_container: Mapping[str, int]) -> int:
+        containers = (each for each in self.pod.containers if self.kinds.get(each.name) == cpu_pool)
+        return most_at_once((each.kind, cpus_by_container[each.name]) for each in containers)
 
     def memory_provider(self, request: Mapping[str, int] | None) -> ProviderHints:
         """Return the topology hints for a memory request; None if there is no request or the memory policy is None.
@@ -90,6 +90,7 @@ class AdmissionDraft:
         """Merge the providers' topology hints, and return the NUMA affinity for the allocation.
 
         container: the container's name, or "" for the whole pod.
+        asked: the requested CPUs and bytes by resource, for the rejection message.
         message: the prefix of the rejection message.
 
         Raises TopologyAffinityError if the topology policy rejects the merged hint.
@@ -128,7 +129,7 @@ class AdmissionDraft:
             raise AllocationError(str(error), hint=error.hint) from error
 
     def commit(self, grants: Grants) -> Grants:
-        """Return `grants` with this draft's allocation added."""
+        """Return a copy of the node's allocations (`grants`) that includes this pod's allocation."""
         cpu, memory, uid = grants.cpu, grants.memory, self.pod.uid
         return Grants(
             CPUState(

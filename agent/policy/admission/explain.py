@@ -136,28 +136,28 @@ def derive(
     )
 
 
-def _numa_nodes_by_container(managers: Managers, pod: Pod, verdict: AdmissionResult) -> dict[str, NodeMask]:
-    """Return the NUMA nodes of each container's exclusive CPUs. These can differ from the nodes in the topology hint."""
-    entries = verdict.grants.cpu.entries.get(pod.uid, {})
+def _numa_nodes_by_container(managers: Managers, pod: Pod, result: AdmissionResult) -> dict[str, NodeMask]:
+    """Return the NUMA nodes on which each container was allocated exclusive CPUs, which can differ from the hinted nodes."""
+    entries = result.grants.cpu.entries.get(pod.uid, {})
     found = {}
-    for name in {step.container for step in verdict.merges} if verdict.admitted else ():
-        cpus = entries.get(name, CPUSet()) if name else verdict.grants.cpu.held_by(pod.uid)
+    for name in {step.container for step in result.merges} if result.admitted else ():
+        cpus = entries.get(name, CPUSet()) if name else result.grants.cpu.held_by(pod.uid)
         found[name] = numa_nodes_of(managers.machine.topology, cpus) or 0
     return found
 
 
-def _describe_admission_rule(managers: Managers, grants: Grants, pod: Pod, verdict: AdmissionResult) -> str:
+def _describe_admission_rule(managers: Managers, grants: Grants, pod: Pod, result: AdmissionResult) -> str:
     """Describe the rule under which the pod was admitted."""
     policy = managers.topology.name
     if holds(grants, pod.uid):
         return "already admitted; its allocation is unchanged"
     if managers.cpu is None:
         return "cpuManagerPolicy is none: no container gets exclusive CPUs"
-    if not holds(verdict.grants, pod.uid):
+    if not holds(result.grants, pod.uid):
         return "no container qualifies for exclusive CPUs, so the pod runs in the shared pool"
     if not managers.aligned:
         return "topologyManagerPolicy none requires no NUMA alignment, and the requested resources are free"
-    if all(step.merged.best.preferred for step in verdict.merges):
+    if all(step.merged.best.preferred for step in result.merges):
         return f"topologyManagerPolicy {policy} found a preferred NUMA alignment"
     return f"topologyManagerPolicy {policy} found no preferred NUMA alignment and uses the best available one"
 
@@ -182,31 +182,40 @@ def _build_resource_reports(
     managers: Managers,
     grants: Grants,
     pod: Pod,
-    owners: Mapping[str, str],
-    room: Mapping[int, Mapping[str, int]],
+    pod_names: Mapping[str, str],
+    available_by_numa_node: Mapping[int, Mapping[str, int]],
 ) -> Iterator[ResourceReport]:
     for resource, amount in asked_amounts(managers, pod).items():
         if resource == "cpu":
             assert managers.cpu is not None
-            yield ResourceReport(resource, amount, tuple(_cpu_usage_by_numa_node(managers.cpu, grants, owners, room)))
+            yield ResourceReport(
+                resource,
+                amount,
+                tuple(_cpu_usage_by_numa_node(managers.cpu, grants, pod_names, available_by_numa_node)),
+            )
         else:
-            yield ResourceReport(resource, amount, tuple(_memory_usage_by_numa_node(grants, resource, owners, room)))
+            yield ResourceReport(
+                resource, amount, tuple(_memory_usage_by_numa_node(grants, resource, pod_names, available_by_numa_node))
+            )
 
 
 def _cpu_usage_by_numa_node(
-    manager: CPUManager, grants: Grants, owners: Mapping[str, str], room: Mapping[int, Mapping[str, int]]
+    manager: CPUManager,
+    grants: Grants,
+    pod_names: Mapping[str, str],
+    available_by_numa_node: Mapping[int, Mapping[str, int]],
 ) -> Iterator[NUMAReport]:
     cpu = grants.cpu
     for node, mask in manager.topology.numa_masks.items():
         held: dict[str, int] = {}
         for uid in {**cpu.entries, **cpu.pod_entries}:
             if owned := cpu.held_by(uid).mask & mask:
-                held[owners.get(uid, uid)] = owned.bit_count()
-        yield NUMAReport(node, (manager.allocatable.mask & mask).bit_count(), room[node]["cpu"], held)
+                held[pod_names.get(uid, uid)] = owned.bit_count()
+        yield NUMAReport(node, (manager.allocatable.mask & mask).bit_count(), available_by_numa_node[node]["cpu"], held)
 
 
 def _memory_usage_by_numa_node(
-    grants: Grants, resource: str, owners: Mapping[str, str], room: Mapping[int, Mapping[str, int]]
+    grants: Grants, resource: str, pod_names: Mapping[str, str], available_by_numa_node: Mapping[int, Mapping[str, int]]
 ) -> Iterator[NUMAReport]:
     """Yield the usage of one memory resource on each NUMA node.
 
@@ -223,9 +232,9 @@ def _memory_usage_by_numa_node(
             blocks = charged_blocks(memory, uid)
             size = sum(block.size for block in blocks if block.type == resource and block.nodes >> node & 1)
             if size:
-                held[owners.get(uid, uid)] = size
+                held[pod_names.get(uid, uid)] = size
         group = (state.cells, table.free) if state.cells.bit_count() > 1 else (0, 0)
-        yield NUMAReport(node, table.allocatable, room[node][resource], held, *group)
+        yield NUMAReport(node, table.allocatable, available_by_numa_node[node][resource], held, *group)
 
 
 def aligned_nodes(mask: NodeMask | None) -> str:
@@ -240,6 +249,7 @@ def nearest_fit(grants: Grants, pod: Pod, asked: ExclusiveRequests, judge: Judge
 
     Tries to reduce the CPUs of each container (or of the pod) first, then the memory.
 
+    judge: a function that runs a trial admission.
     cpu_step: the allocation granularity; exclusive CPU counts must be multiples of this number.
     """
     if asked.pod_cpus:
@@ -280,12 +290,12 @@ class _TrialAdmission:
         return self.judge(self.grants, changed).admitted
 
 
-def _bisect_largest_fitting_amount(top: int, fits: Callable[[int], bool]) -> int | None:
-    """Return the largest amount from 1 to `top` for which `fits` is true, or None if none is found.
+def _bisect_largest_fitting_amount(max_amount: int, fits: Callable[[int], bool]) -> int | None:
+    """Return the largest amount from 1 to `max_amount` for which `fits` is true, or None if none is found.
 
     The search is a bisection, so the result is approximate if `fits` is not monotonic.
     """
-    low, high, best = 1, top, None
+    low, high, best = 1, max_amount, None
     while low <= high:
         middle = (low + high + 1) // 2
         if fits(middle):
@@ -295,13 +305,13 @@ def _bisect_largest_fitting_amount(top: int, fits: Callable[[int], bool]) -> int
     return best
 
 
-def _pod_with_resource_amount(pod: Pod, name: str, resource: str, amount: int) -> Pod:
+def _pod_with_resource_amount(pod: Pod, container_name: str, resource: str, amount: int) -> Pod:
     """Return the pod with one container's request and limit set to `amount`.
 
-    name: the container's name, or "" to change the pod-level resources.
+    container_name: the container's name, or "" to change the pod-level resources.
     """
     quantity = Quantity.of(amount)
-    if name == "" and pod.resources is not None:
+    if container_name == "" and pod.resources is not None:
         return replace(
             pod,
             uid="",
@@ -310,7 +320,8 @@ def _pod_with_resource_amount(pod: Pod, name: str, resource: str, amount: int) -
             ).resources,
         )
     containers = tuple(
-        _container_with_resource_amount(c, resource, quantity) if c.name == name else c for c in pod.containers
+        _container_with_resource_amount(c, resource, quantity) if c.name == container_name else c
+        for c in pod.containers
     )
     return replace(pod, uid="", containers=containers)
 
@@ -327,7 +338,7 @@ def _container_with_resource_amount(container: Container, resource: str, quantit
 def pods_in_the_way(
     managers: Managers, grants: Grants, pod: Pod, owners: Mapping[str, str], judge: Judge
 ) -> tuple[str, ...]:
-    """Return the pods that block this pod's admission. Deleting any one of them would make room.
+    """Return the names of the pods that block this pod's admission: deleting any single one of them would make room.
 
     Only the first MAX_CANDIDATES pods with an allocation are tried.
     """

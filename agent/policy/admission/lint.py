@@ -142,7 +142,7 @@ def _lint_unequal_requests_and_limits(pod: Pod) -> Iterator[LintFinding]:
 
 
 def _lint_non_guaranteed_pod(pod: Pod) -> Iterator[LintFinding]:
-    """Yield the reasons why a pod is not Guaranteed, if a container appears intended for exclusive CPUs."""
+    """Yield findings that explain why a pod is not Guaranteed, if one of its containers seems to want exclusive CPUs."""
     wanting = [container for container in pod.containers if _appears_to_request_exclusive_cpus(container)]
     if not wanting:
         yield from _lint_requests_without_limits(pod)
@@ -175,7 +175,7 @@ def _lint_non_guaranteed_pod(pod: Pod) -> Iterator[LintFinding]:
 
 
 def _lint_requests_without_limits(pod: Pod) -> Iterator[LintFinding]:
-    """Yield a note for each integer CPU request without a limit. Users often wrongly expect it to get exclusive CPUs."""
+    """Yield a note for each container that has an integer CPU request but no CPU limit, and so gets no exclusive CPUs."""
     for path, container in pod.spec_paths():
         count = exclusive_cpus(container)
         if 0 < count <= _MAX_PLAUSIBLE_CPUS and CPU not in container.resources.limits:
@@ -237,7 +237,8 @@ def _build_pod_scope_finding(scope: TopologyScope | None) -> LintFinding:
         NEEDS_POD_SCOPE,
         LintSeverity.NOTE if scope is None else LintSeverity.WARNING,
         f"spec.resources.requests[{CPU}]",
-        "the pod gets these CPUs only with topologyManagerScope: pod; otherwise it runs in the node's shared pool",
+        "the pod-level CPU request gets exclusive CPUs only with topologyManagerScope: pod; otherwise the pod runs "
+        "in the node's shared pool",
         "set topologyManagerScope: pod and a topologyManagerPolicy other than none on the node",
     )
 
@@ -256,7 +257,7 @@ def _lint_empty_pod_level_resources(pod: Pod) -> Iterator[LintFinding]:
         )
 
 
-def _lint_pod_level_qos_class(pod: Pod, budget: ResourceRequirements, qos: QOSClass) -> Iterator[LintFinding]:
+def _lint_pod_level_qos_class(pod: Pod, pod_resources: ResourceRequirements, qos: QOSClass) -> Iterator[LintFinding]:
     """Yield the reasons why the pod-level resources are not Guaranteed.
 
     Unequal requests and limits are reported only if a container appears intended for exclusive CPUs.
@@ -275,7 +276,7 @@ def _lint_pod_level_qos_class(pod: Pod, budget: ResourceRequirements, qos: QOSCl
     if not wanting:
         return
     for name in (CPU, MEMORY):
-        request, limit = budget.requests.get(name, ZERO), budget.limits.get(name, ZERO)
+        request, limit = pod_resources.requests.get(name, ZERO), pod_resources.limits.get(name, ZERO)
         if not limit or request != limit:
             yield LintFinding(
                 "not-guaranteed",
@@ -289,8 +290,8 @@ def _lint_pod_level_qos_class(pod: Pod, budget: ResourceRequirements, qos: QOSCl
             )
 
 
-def _lint_disabled_pod_level_managers(asked: ExclusiveRequests) -> Iterator[LintFinding]:
-    if asked.cpus or asked.pod_cpus:
+def _lint_disabled_pod_level_managers(requests: ExclusiveRequests) -> Iterator[LintFinding]:
+    if requests.cpus or requests.pod_cpus:
         yield LintFinding(
             "managers-gate-off",
             LintSeverity.WARNING,
@@ -331,51 +332,51 @@ def _lint_container_eligibility(pod: Pod) -> Iterator[LintFinding]:
             )
 
 
-def _lint_pod_level_allocation(pod: Pod, asked: ExclusiveRequests, when: str) -> Iterator[LintFinding]:
+def _lint_pod_level_allocation(pod: Pod, requests: ExclusiveRequests, message_prefix: str) -> Iterator[LintFinding]:
     """Yield lint findings about the pod-level CPU and memory allocation under `topologyManagerScope: pod`."""
-    if not asked.pod_cpus:
+    if not requests.pod_cpus:
         request = pod.resources.requests[CPU] if pod.resources is not None else ZERO
         yield LintFinding(
             "fractional-budget",
             LintSeverity.WARNING,
             f"spec.resources.requests[{CPU}]",
-            f"{when}{request} is not a whole number, so neither the pod nor its containers get exclusive CPUs",
+            f"{message_prefix}{request} is not a whole number, so neither the pod nor its containers get exclusive CPUs",
             f"request {in_words(CPU, request.value())}",
         )
     else:
-        yield from _lint_empty_pod_shared_pool(pod, CPU, asked.cpus, asked.pod_cpus, when)
-        yield from _lint_unused_pod_cpus(pod, asked, when)
-    for resource, size in (asked.pod_memory or {}).items():
-        slices = {name: request.get(resource, 0) for name, request in asked.memory.items()}
+        yield from _lint_empty_pod_shared_pool(pod, CPU, requests.cpus, requests.pod_cpus, message_prefix)
+        yield from _lint_unused_pod_cpus(pod, requests, message_prefix)
+    for resource, size in (requests.pod_memory or {}).items():
+        slices = {name: request.get(resource, 0) for name, request in requests.memory.items()}
         yield from _lint_empty_pod_shared_pool(
-            pod, resource, slices, size, f"{when}with memory manager policy Static, "
+            pod, resource, slices, size, f"{message_prefix}with memory manager policy Static, "
         )
 
 
 def _lint_empty_pod_shared_pool(
-    pod: Pod, resource: str, slices: Mapping[str, int], budget: int, when: str
+    pod: Pod, resource: str, exclusive_by_container: Mapping[str, int], pod_amount: int, message_prefix: str
 ) -> Iterator[LintFinding]:
     try:
-        check_shared_pool(resource, pod.containers, slices, budget)
+        check_shared_pool(resource, pod.containers, exclusive_by_container, pod_amount)
     except EmptyPodSharedPoolError as error:
         yield LintFinding(
             "empty-shared-pool",
             LintSeverity.ERROR,
             f"spec.resources.requests[{resource}]",
-            f"{when}{error}",
+            f"{message_prefix}{error}",
             error.hint,
         )
 
 
-def _lint_unused_pod_cpus(pod: Pod, asked: ExclusiveRequests, when: str) -> Iterator[LintFinding]:
+def _lint_unused_pod_cpus(pod: Pod, requests: ExclusiveRequests, message_prefix: str) -> Iterator[LintFinding]:
     staying = [each for each in pod.containers if each.kind is not ContainerKind.INIT]
-    left = asked.pod_cpus - sum(asked.cpus.get(each.name, 0) for each in staying)
-    if left > 0 and all(each.name in asked.cpus for each in staying):
+    left = requests.pod_cpus - sum(requests.cpus.get(each.name, 0) for each in staying)
+    if left > 0 and all(each.name in requests.cpus for each in staying):
         yield LintFinding(
             "idle-cpus",
             LintSeverity.NOTE,
             f"spec.resources.requests[{CPU}]",
-            f"{when}{left} of the pod's {asked.pod_cpus} CPUs would be idle: no app container or sidecar uses "
+            f"{message_prefix}{left} of the pod's {requests.pod_cpus} CPUs would be idle: no app container or sidecar uses "
             "them, and they are unavailable to other pods",
-            f"request {in_words(CPU, asked.pod_cpus - left)} for the pod, or increase a container's request",
+            f"request {in_words(CPU, requests.pod_cpus - left)} for the pod, or increase a container's request",
         )

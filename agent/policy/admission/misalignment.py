@@ -65,80 +65,84 @@ def anchors(containers: Iterable[Container], held: Mapping[str, CPUSet], reusabl
     )
 
 
-def _format_requested_and_free_amounts(managers: Managers, now: Situation, resource: str) -> str:
+def _format_requested_and_free_amounts(managers: Managers, situation: Situation, resource: str) -> str:
     """Format the requested and free amounts: "cpu: requested 4; NUMA node 0 has 1 of 6 assignable CPUs free"."""
-    rows = _free_and_total_by_numa_node(managers, now, resource)
+    rows = _free_and_total_by_numa_node(managers, situation, resource)
     unit = "assignable CPUs" if resource == "cpu" else "allocatable bytes"
     listed = [f"NUMA node {node} has {free} of {total} {unit} free" for node, free, total in rows[:_LISTED_NODES]]
     if rest := rows[_LISTED_NODES:]:
         others = format_count(len(rest), "more node has", "more nodes have")
         listed.append(f"{others} {sum(free for _, free, _ in rest)} free")
-    return f"{resource}: requested {now.asked[resource]}; {', '.join(listed)}"
+    return f"{resource}: requested {situation.asked[resource]}; {', '.join(listed)}"
 
 
-def _free_and_total_by_numa_node(managers: Managers, now: Situation, resource: str) -> list[tuple[int, int, int]]:
+def _free_and_total_by_numa_node(managers: Managers, situation: Situation, resource: str) -> list[tuple[int, int, int]]:
     """Return (NUMA node, free, total) for each node. The total excludes reserved CPUs and reserved memory."""
     if resource == "cpu":
         assert managers.cpu is not None
-        free, assignable = (now.free | now.reusable).mask, managers.cpu.allocatable.mask
+        free, assignable = (situation.free | situation.reusable).mask, managers.cpu.allocatable.mask
         nodes = managers.machine.topology.numa_masks
         return [(node, (free & cpus).bit_count(), (assignable & cpus).bit_count()) for node, cpus in nodes.items()]
-    tables = {node: state.memory.get(resource) for node, state in sorted(now.machine.items())}
+    tables = {node: state.memory.get(resource) for node, state in sorted(situation.machine.items())}
     return [(node, table.free, table.allocatable) for node, table in tables.items() if table is not None]
 
 
-def _describe_violated_rule(managers: Managers, decided: Sequence[Considered], names: Sequence[str]) -> str:
+def _describe_violated_rule(
+    managers: Managers, blocking_resources: Sequence[Considered], resource_names: Sequence[str]
+) -> str:
     policy = managers.topology.name
     if policy is TopologyPolicyName.SINGLE_NUMA_NODE:
         wanted = "all resources on a single NUMA node"
     else:
-        sizes = sorted({item.hints.preferred_size for item in decided if isinstance(item.hints, CapacityHints)})
+        sizes = sorted(
+            {item.hints.preferred_size for item in blocking_resources if isinstance(item.hints, CapacityHints)}
+        )
         nodes = f" ({' and '.join(map(str, sizes))})" if sizes else ""
         wanted = f"the fewest NUMA nodes whose total capacity covers the request{nodes}"
-    who = " and ".join(names)
-    if len(decided) > 1:
+    who = " and ".join(resource_names)
+    if len(blocking_resources) > 1:
         return f"topologyManagerPolicy {policy} requires {wanted}; {who} have no preferred hint in common"
     return f"topologyManagerPolicy {policy} requires {wanted}; there is no such placement for {who}"
 
 
-def _suggest_fix(managers: Managers, decided: Sequence[Considered], names: Sequence[str], now: Situation) -> str:
-    cpu = next((item.hints for item in decided if item.resource == "cpu"), None)
+def _suggest_fix(
+    managers: Managers, blocking_resources: Sequence[Considered], resource_names: Sequence[str], situation: Situation
+) -> str:
+    cpu = next((item.hints for item in blocking_resources if item.resource == "cpu"), None)
     if isinstance(cpu, CapacityHints) and cpu.required:
         return (
-            f"the CPUs of init container {', '.join(now.anchors)} are reused, which ties the pod to NUMA node "
+            f"the CPUs of init container {', '.join(situation.anchors)} are reused, which ties the pod to NUMA node "
             f"{format_list(cpu.required)}: request fewer CPUs, make the init container's CPU request fractional or too "
             "large for that node, or set topologyManagerScope: pod"
         )
     lacking = [
         f"{in_words(item.resource, free)} {'is' if free == 1 else 'are'} free"
-        for item in decided
-        if item.resource in now.asked
-        and (free := sum(free for _, free, _ in _free_and_total_by_numa_node(managers, now, item.resource)))
-        < now.asked[item.resource]
+        for item in blocking_resources
+        if item.resource in situation.asked
+        and (free := sum(free for _, free, _ in _free_and_total_by_numa_node(managers, situation, item.resource)))
+        < situation.asked[item.resource]
     ]
     if lacking:
         return f"{'; '.join(lacking)}: request less, or delete other pods"
-    most = [text for item in decided if (text := _describe_largest_fit(item))]
+    most = [text for item in blocking_resources if (text := _describe_largest_fit(item))]
     if most:
-        return f"{'; '.join(most)}; or delete other pods, or use topologyManagerPolicy: best-effort"
-    if len(decided) > 1:
-        return (
-            f"request less {' or '.join(names)}, or delete pods until these resources are free on the same NUMA nodes"
-        )
+        return f"{'; '.join(most)}; request less, delete other pods, or use topologyManagerPolicy: best-effort"
+    if len(blocking_resources) > 1:
+        return f"request less {' or '.join(resource_names)}, or delete pods until these resources are free on the same NUMA nodes"
     if managers.topology.name is TopologyPolicyName.SINGLE_NUMA_NODE:
         return "no NUMA node is large enough; request less, or use topologyManagerPolicy: restricted"
     return "request less, or delete other pods"
 
 
-def _describe_largest_fit(item: Considered) -> str:
+def _describe_largest_fit(resource_hints: Considered) -> str:
     """Describe the largest request that would fit on a single NUMA node.
 
     Returns "" if the request may span several NUMA nodes, or if it already fits on one.
     """
-    hints = item.hints
+    hints = resource_hints.hints
     if not isinstance(hints, CapacityHints) or hints.preferred_size != 1 or len(hints.needs) != 1:
         return ""
     free = max(hints.needs[0].amounts.values(), default=0)
     if free >= hints.needs[0].at_least or any(map(hints.prefers, hints.others)):
         return ""
-    return f"at most {in_words(item.resource, free)} would fit on one NUMA node now"
+    return f"at most {in_words(resource_hints.resource, free)} would fit on one NUMA node now"

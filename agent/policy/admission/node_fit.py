@@ -108,18 +108,19 @@ def check_node_fit(
 
 
 def describe_resize_reservations(
-    resource: str, records: Iterable[PodRecord], charge: Callable[[PodRecord], Pod]
+    resource: str, records: Iterable[PodRecord], pod_with_counted_requests: Callable[[PodRecord], Pod]
 ) -> str:
     """Describe the unfinished pod resizes that reserve this resource, largest first, for a rejection message.
 
-    A resize reserves the part of the pod's counted request that exceeds min(allocated, desired).
+    The reserved amount is the request that is counted against the node, minus the smaller of the pod's allocated and
+    desired requests.
     Returns "" if no resize reserves the resource.
 
-    charge: a function that returns a pod with the requests that are counted against the node.
+    pod_with_counted_requests: a function that returns a pod with the requests that are counted against the node.
     """
     holders = []
     for record in records:
-        if (counted := charge(record)) is record.pod:
+        if (counted := pod_with_counted_requests(record)) is record.pod:
             continue
         deferred = record.resize.desired if record.resize.state is ResizeState.DEFERRED else None
         most, *sizes = (
@@ -145,8 +146,8 @@ def amount(resource: str, quantity: Quantity) -> int:
     return quantity.milli_value() if resource == "cpu" else quantity.value()
 
 
-def _format_amount(resource: str, whole: int) -> str:
-    return in_words(resource, whole / 1000 if resource == "cpu" else whole)
+def _format_amount(resource: str, kubelet_amount: int) -> str:
+    return in_words(resource, kubelet_amount / 1000 if resource == "cpu" else kubelet_amount)
 
 
 def in_words(resource: str, size: float) -> str:

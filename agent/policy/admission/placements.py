@@ -57,7 +57,10 @@ def placements(grants: Grants, pod: Pod, gates: FeatureGates) -> tuple[Placement
 
 
 def with_shared_pool(managers: Managers, grants: Grants) -> Grants:
-    """Return the allocations for display. With cpuManagerPolicy none, the shared pool is shown as all unallocated CPUs."""
+    """Return the allocations with the shared pool filled in for display.
+
+    With cpuManagerPolicy none, the state may record no shared pool. In that case, all unallocated CPUs are shown as shared.
+    """
     if managers.cpu is not None or grants.cpu.default:
         return grants
     return replace(grants, cpu=replace(grants.cpu, default=managers.machine.topology.all - grants.cpu.held))

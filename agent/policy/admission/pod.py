@@ -1,7 +1,7 @@
 """Admission of one pod: the ordered checks, and the kubelet's topology scopes.
 
 `admit_pod` runs all checks. `admit` runs only the resource managers' part: it merges topology hints, then allocates all or
-nothing. Both are pure functions that return the node's new allocations. A rejection leaves them unchanged.
+nothing. Both are pure functions that return the node's new allocations, or the unchanged ones if the pod is rejected.
 Pods with pod-level resources in scope pod are admitted by `agent.policy.admission.pod_level`.
 Source: kubelet cm/topologymanager scope_container.go, scope_pod.go, scope_none.go; KEP-693, KEP-5526.
 """
@@ -162,32 +162,34 @@ def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = N
 
 
 def _try_admit(
-    draft: AdmissionDraft, grants: Grants, asked: ExclusiveRequests, devices: DeviceHints
+    draft: AdmissionDraft, grants: Grants, requests: ExclusiveRequests, devices: DeviceHints
 ) -> AdmissionResult:
-    """Try to admit the pod, using the kind of CPUs (ordinary or isolated) that `draft.kinds` sets for each container."""
+    """Try to admit the pod, taking each container's CPUs from the pool (ordinary or isolated) chosen in `draft.kinds`."""
     managers, pod = draft.managers, draft.pod
     try:
-        if asked.pod_level and managers.effective_scope is TopologyScope.POD:
-            admit_pod_level(draft, asked, devices)
+        if requests.pod_level and managers.effective_scope is TopologyScope.POD:
+            admit_pod_level(draft, requests, devices)
         elif managers.effective_scope is TopologyScope.POD:
-            _admit_in_pod_scope(draft, asked, devices)
+            _admit_in_pod_scope(draft, requests, devices)
         else:
-            _admit_containers(draft, asked, devices)
+            _admit_containers(draft, requests, devices)
         check_minimum_shared_pool(managers, grants.cpu.default, draft.shared_pool, pod)
     except Refusal as refusal:
-        return AdmissionResult.refused(grants, asked, refusal, tuple(draft.merges))
-    return AdmissionResult(True, draft.commit(grants), asked, affinities=draft.affinities, merges=tuple(draft.merges))
+        return AdmissionResult.refused(grants, requests, refusal, tuple(draft.merges))
+    return AdmissionResult(
+        True, draft.commit(grants), requests, affinities=draft.affinities, merges=tuple(draft.merges)
+    )
 
 
-def _admit_containers(draft: AdmissionDraft, asked: ExclusiveRequests, devices: DeviceHints) -> None:
+def _admit_containers(draft: AdmissionDraft, requests: ExclusiveRequests, devices: DeviceHints) -> None:
     """Align and allocate resources for each container in turn (topology scope container, or topology policy none)."""
     message = NO_LOCALITY
-    if asked.pod_level:
+    if requests.pod_level:
         message = "Pod Scope pod with pod-level resources failed admission with a container-level topology manager"
     for container in draft.pod.containers:
         affinity = UNALIGNED
         if draft.managers.aligned:
-            count, request = asked.cpus.get(container.name, 0), asked.memory.get(container.name)
+            count, request = requests.cpus.get(container.name, 0), requests.memory.get(container.name)
             providers = [
                 devices.containers.get(container.name),
                 draft.cpu_provider(count, container.name),
@@ -195,27 +197,27 @@ def _admit_containers(draft: AdmissionDraft, asked: ExclusiveRequests, devices: 
             ]
             affinity = draft.merge(container.name, providers, {"cpu": count, **(request or {})}, message)
             draft.affinities[container.name] = affinity
-        _allocate_for_container(draft, container, asked, affinity, devices)
+        _allocate_for_container(draft, container, requests, affinity, devices)
 
 
-def _admit_in_pod_scope(draft: AdmissionDraft, asked: ExclusiveRequests, devices: DeviceHints) -> None:
+def _admit_in_pod_scope(draft: AdmissionDraft, requests: ExclusiveRequests, devices: DeviceHints) -> None:
     """Choose one NUMA affinity for the whole pod, then allocate each container's resources within it (pod scope)."""
     pod = draft.pod
-    total = most_at_once((c.kind, asked.cpus.get(c.name, 0)) for c in pod.containers)
-    request = memory_static.pod_request(pod) if asked.memory else None
-    providers = [devices.pod, draft.cpu_provider(total, counts=asked.cpus), draft.memory_provider(request)]
+    total = most_at_once((c.kind, requests.cpus.get(c.name, 0)) for c in pod.containers)
+    request = memory_static.pod_request(pod) if requests.memory else None
+    providers = [devices.pod, draft.cpu_provider(total, counts=requests.cpus), draft.memory_provider(request)]
     affinity = draft.merge("", providers, {"cpu": total, **(request or {})}, NO_LOCALITY)
     for container in pod.containers:
         draft.affinities[container.name] = affinity
-        _allocate_for_container(draft, container, asked, affinity, devices)
+        _allocate_for_container(draft, container, requests, affinity, devices)
 
 
 def _allocate_for_container(
-    draft: AdmissionDraft, container: Container, asked: ExclusiveRequests, affinity: Hint, devices: DeviceHints
+    draft: AdmissionDraft, container: Container, requests: ExclusiveRequests, affinity: Hint, devices: DeviceHints
 ) -> None:
     """Allocate CPUs, then memory, to one container within its NUMA affinity."""
     managers = draft.managers
-    count = asked.cpus.get(container.name)
+    count = requests.cpus.get(container.name)
     if managers.cpu is not None and count:
         cpus = draft.pick_cpus(
             count, affinity, devices=bool(devices.containers.get(container.name)), container=container.name
@@ -223,7 +225,7 @@ def _allocate_for_container(
         draft.cpus[container.name] = cpus
         draft.shared -= cpus
         draft.cpu_reuse = cpu_static.reusable_after(container.kind, draft.cpu_reuse, cpus)
-    request = asked.memory.get(container.name)
+    request = requests.memory.get(container.name)
     if managers.memory is not None and request:
         blocks, draft.machine = allocate_memory(draft.machine, request, affinity, draft.memory_reuse)
         draft.memory_reuse = memory_static.reusable_after(container.kind, draft.memory_reuse, blocks)

@@ -55,10 +55,10 @@ def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: De
 
 
 def check_shared_pool(resource: str, containers: tuple[Container, ...], slices: Mapping[str, int], budget: int) -> None:
-    """Check that the pod shared pool is not empty if any container needs it.
+    """Check that some of a pod-level resource is left for the containers that have no exclusive allocation.
 
-    The pool is the pod-level amount minus the exclusive allocations of sidecars and app containers. While a regular
-    init container runs, only the sidecars that started before it are subtracted.
+    These containers use the pod shared pool: the pod-level amount minus the exclusive allocations of sidecars and app
+    containers. While a regular init container runs, only the sidecars that started before it are subtracted.
 
     slices: each container's exclusive amount. Containers that are not listed use the pod shared pool.
     budget: the pod-level amount, in the same unit as `slices`.
@@ -127,41 +127,41 @@ def slice_memory(
     return entries
 
 
-def _reject_if_pod_shared_pool_is_empty(draft: AdmissionDraft, asked: ExclusiveRequests) -> None:
-    """Raise TopologyAffinityError if the pod shared pool would be empty. The error names the empty pool as the cause."""
+def _reject_if_pod_shared_pool_is_empty(draft: AdmissionDraft, requests: ExclusiveRequests) -> None:
+    """Raise TopologyAffinityError if the exclusive containers would leave no CPUs or memory for the pod's other containers."""
     managers, pod = draft.managers, draft.pod
     try:
-        if managers.cpu is not None and asked.pod_cpus:
-            check_shared_pool("cpu", pod.containers, asked.cpus, asked.pod_cpus)
-        if managers.memory is not None and asked.pod_memory:
-            _check_pod_shared_memory_pool(pod, asked, asked.pod_memory)
+        if managers.cpu is not None and requests.pod_cpus:
+            check_shared_pool("cpu", pod.containers, requests.cpus, requests.pod_cpus)
+        if managers.memory is not None and requests.pod_memory:
+            _check_pod_shared_memory_pool(pod, requests, requests.pod_memory)
     except EmptyPodSharedPoolError as empty:
         raise TopologyAffinityError(f"{POD_SCOPE_REJECTION}: {empty}", hint=empty.hint, rule=empty.rule) from empty
 
 
-def _check_pod_shared_memory_pool(pod: Pod, asked: ExclusiveRequests, memory: Mapping[str, int]) -> None:
-    for resource in sorted(memory):
-        slices = {name: request.get(resource, 0) for name, request in asked.memory.items()}
-        check_shared_pool(resource, pod.containers, slices, memory[resource])
+def _check_pod_shared_memory_pool(pod: Pod, requests: ExclusiveRequests, pod_memory: Mapping[str, int]) -> None:
+    for resource in sorted(pod_memory):
+        slices = {name: request.get(resource, 0) for name, request in requests.memory.items()}
+        check_shared_pool(resource, pod.containers, slices, pod_memory[resource])
 
 
-def _pod_level_cpu_hints(draft: AdmissionDraft, asked: ExclusiveRequests) -> ProviderHints:
-    if draft.managers.cpu is None or asked.pod_cpus == 0:
+def _pod_level_cpu_hints(draft: AdmissionDraft, requests: ExclusiveRequests) -> ProviderHints:
+    if draft.managers.cpu is None or requests.pod_cpus == 0:
         return None
     try:
-        check_shared_pool("cpu", draft.pod.containers, asked.cpus, asked.pod_cpus)
+        check_shared_pool("cpu", draft.pod.containers, requests.cpus, requests.pod_cpus)
     except EmptyPodSharedPoolError:
         return {"cpu": ()}  # Like the kubelet, return no hints, so that a strict topology policy rejects the pod first.
-    return draft.cpu_provider(asked.pod_cpus)
+    return draft.cpu_provider(requests.pod_cpus)
 
 
 def _pod_level_memory_hints(
-    draft: AdmissionDraft, asked: ExclusiveRequests, memory: Mapping[str, int] | None
+    draft: AdmissionDraft, requests: ExclusiveRequests, pod_memory: Mapping[str, int] | None
 ) -> ProviderHints:
-    if draft.managers.memory is None or memory is None:
+    if draft.managers.memory is None or pod_memory is None:
         return None
     try:
-        _check_pod_shared_memory_pool(draft.pod, asked, memory)
+        _check_pod_shared_memory_pool(draft.pod, requests, pod_memory)
     except EmptyPodSharedPoolError:
-        return dict.fromkeys(memory, ())
-    return draft.memory_provider(memory)
+        return dict.fromkeys(pod_memory, ())
+    return draft.memory_provider(pod_memory)

@@ -103,7 +103,10 @@ def find_sharing_reasons(
 
 
 def main_sharing_reason(pod: Pod, reasons: Mapping[str, SharingReason]) -> SharingReason | None:
-    """Return the main reason why a pod has no exclusive CPUs: the reason of the app container that requests most CPU."""
+    """Return the main reason why a pod has no exclusive CPUs.
+
+    Of the containers in `reasons`, the app container with the largest CPU request determines the result.
+    """
     shared = [each for each in pod.containers if each.name in reasons]
     main = max(
         shared, key=lambda each: (each.kind is ContainerKind.APP, _cpu_request(each.resources).number), default=None
@@ -157,10 +160,10 @@ def _node_config_reason(managers: Managers) -> SharingReason | None:
     )
 
 
-def _disabled_gates_reason(*names: str) -> SharingReason:
-    message = f"the pod has pod-level resources, and the feature gate {names[0]} is off"
+def _disabled_gates_reason(*gate_names: str) -> SharingReason:
+    message = f"the pod has pod-level resources, and the feature gate {gate_names[0]} is off"
     return _build_reason_with_config_fix(
-        SharedPoolCause.FEATURE_GATE, message, *(SuggestedChange(f"featureGates.{name}", "true") for name in names)
+        SharedPoolCause.FEATURE_GATE, message, *(SuggestedChange(f"featureGates.{name}", "true") for name in gate_names)
     )
 
 
@@ -179,7 +182,7 @@ def _format_setting_as_yaml(change: SuggestedChange) -> str:
 def _qos_class_reasons(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str, SharingReason]:
     """Return, for each container, the reason why its pod is not Guaranteed.
 
-    A correctly configured container gets the reason of the first misconfigured container.
+    For a container whose own requests equal its limits, the reason names the first container in which they differ.
     """
     cause, head = SharedPoolCause.QOS_CLASS, f"QoS class {qos}: "
     if qos_class(pod, pod_level_resources=gates.pod_level_resources) is QOSClass.GUARANTEED:
@@ -194,7 +197,7 @@ def _qos_class_reasons(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str
             pod, _unequal_request_and_limit_reason(cause, head + "{name} {facts}", _describe_pod_level_resources(pod))
         )
     if gates.pod_level_resources and pod.resources is not None:
-        message = head + "spec.resources is empty, and overrides the containers' resources"
+        message = head + "spec.resources is set but empty, and takes precedence over the containers' resources"
         return _assign_reason_to_all_containers(
             pod, SharingReason(cause, message, "remove spec.resources", (SuggestedChange("spec.resources", ""),))
         )
@@ -249,12 +252,12 @@ def _container_scope_reason(managers: Managers) -> SharingReason:
     if not managers.aligned:
         changes.append(SuggestedChange("topologyManagerPolicy", "best-effort"))
     return _build_reason_with_config_fix(
-        SharedPoolCause.TOPOLOGY_SCOPE, f"the CPUs of spec.resources are not allocated with {obstacle}", *changes
+        SharedPoolCause.TOPOLOGY_SCOPE, f"pod-level CPUs (spec.resources) are not pinned with {obstacle}", *changes
     )
 
 
-def _fractional_cpu_reason(holder: _SpecResourcesField) -> SharingReason:
-    name, path, resources = holder.name, holder.path, holder.resources
+def _fractional_cpu_reason(resources_field: _SpecResourcesField) -> SharingReason:
+    name, path, resources = resources_field.name, resources_field.path, resources_field.resources
     whole = str(max(_cpu_request(resources).value(), 1))
     return SharingReason(
         SharedPoolCause.FRACTIONAL_CPU,
@@ -265,13 +268,13 @@ def _fractional_cpu_reason(holder: _SpecResourcesField) -> SharingReason:
 
 
 def _unequal_request_and_limit_reason(
-    cause: SharedPoolCause, message: str, holder: _SpecResourcesField
+    cause: SharedPoolCause, message_template: str, resources_field: _SpecResourcesField
 ) -> SharingReason:
     """Explain that a container runs in a shared pool because requests and limits differ.
 
-    message: the template of the explanation, with the placeholders `{name}` and `{facts}`.
+    message_template: the template of the explanation, with the placeholders `{name}` and `{facts}`.
     """
-    name, path, resources = holder.name, holder.path, holder.resources
+    name, path, resources = resources_field.name, resources_field.path, resources_field.resources
     facts, steps, changes = list[str](), list[str](), list[SuggestedChange]()
     unlimited = [each for each in (CPU, MEMORY) if not resources.limits.get(each)]
     if unlimited:
@@ -282,14 +285,14 @@ def _unequal_request_and_limit_reason(
             continue
         if limit:
             facts.append(f"requests {request} {resource} with a limit of {limit}")
-        amount = max(limit, request, holder.least.get(resource, ZERO))
+        amount = max(limit, request, resources_field.least.get(resource, ZERO))
         value = str(amount) if amount else None
         steps.append(f"{resource} request and limit to {value or 'the same amount'}")
         changes += [SuggestedChange(f"{path}.{listed}[{resource}]", value) for listed in ("requests", "limits")]
     advice = f"set its {' and its '.join(steps)}"
     if changes[2:] and not any(each.value for each in changes):
         advice = "set cpu and memory limits, and set the requests equal to the limits"
-    return SharingReason(cause, message.format(name=name, facts=" and ".join(facts)), advice, tuple(changes))
+    return SharingReason(cause, message_template.format(name=name, facts=" and ".join(facts)), advice, tuple(changes))
 
 
 def _iter_container_resources(pod: Pod) -> Iterator[tuple[Container, _SpecResourcesField]]:

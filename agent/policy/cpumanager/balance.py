@@ -8,8 +8,8 @@ The split with the lowest standard deviation of the remaining free CPUs wins; on
 This module finds the same result by branch and bound. `_NUMACombinationSearch` visits the combinations in the same order
 and prunes those that cannot win, and `_RemainderDistributionSearch` does the same for the remainder.
 Adjacent nodes with equal counts are interchangeable, so only the first is tried.
-The result is exact within MAX_WORK, which machines of up to 12 nodes
-never reach, and larger ones only with very irregular free counts. Beyond that limit, the result is the best split so
+The result is exact unless the search exceeds MAX_WORK steps. Machines of up to 12 nodes never reach that limit, and
+larger ones reach it only with very irregular free counts. Beyond the limit, the result is the best split found so
 far, which is at least as good as that of the `width` nodes with the most free CPUs.
 
 There are two differences from the kubelet. It stores its best combination in a buffer that it keeps overwriting, so
@@ -60,7 +60,7 @@ def best_split(counts: Sequence[int], width: int, groups: int, group_size: int) 
 
 @dataclass(frozen=True)
 class _BalanceScoreConverter:
-    """A converter between a distribution's cost and the kubelet's balance score.
+    """A converter between the two measures of a CPU distribution's NUMA imbalance: pinfold's cost and the kubelet's score.
 
     The score is the standard deviation of the NUMA nodes' free CPUs, in thousandths, rounded half away from zero.
     The cost is the change in the sum of squares of the free counts, divided by the group size. Both order distributions
@@ -98,16 +98,26 @@ class _BalanceScoreConverter:
 
 
 class _NUMACombinationSearch:
-    """A branch-and-bound search for the best combination of `width` NUMA nodes, in lexicographic order."""
+    """A branch-and-bound search for the NUMA nodes to allocate from so that the remaining free CPUs are best balanced.
 
-    def __init__(self, counts: list[int], width: int, share: int, left: int, scale: _BalanceScoreConverter) -> None:
-        self._counts = counts
-        self._width = width
-        self._share = share
-        self._left = left
-        self._scale = scale
-        self._size = scale.group_size
-        self._largest = [sorted(counts[start:], reverse=True) for start in range(len(counts) + 1)]
+    Combinations of `node_count` nodes are tried in lexicographic order.
+    """
+
+    def __init__(
+        self,
+        free_cpu_counts: list[int],
+        node_count: int,
+        groups_per_node: int,
+        leftover_groups: int,
+        score_converter: _BalanceScoreConverter,
+    ) -> None:
+        self._counts = free_cpu_counts
+        self._width = node_count
+        self._share = groups_per_node
+        self._left = leftover_groups
+        self._scale = score_converter
+        self._size = score_converter.group_size
+        self._largest = [sorted(free_cpu_counts[start:], reverse=True) for start in range(len(free_cpu_counts) + 1)]
         self._best: Sequence[int] = ()
         self._best_cost = self._limit = 0
         self._work = 0
@@ -122,17 +132,17 @@ class _NUMACombinationSearch:
         extras = self._assign_remaining_cpu_groups(self._best, self._best_cost)
         return {index: extras.get(index, 0) for index in self._best}
 
-    def _search_combinations(self, start: int, chosen: list[int]) -> None:
-        missing = self._width - len(chosen)
+    def _search_combinations(self, start_index: int, chosen_nodes: list[int]) -> None:
+        missing = self._width - len(chosen_nodes)
         if not missing:
-            cost = self._min_combination_cost(chosen)
+            cost = self._min_combination_cost(chosen_nodes)
             if cost <= self._limit:
-                self._best, self._best_cost = chosen, cost
+                self._best, self._best_cost = chosen_nodes, cost
                 self._limit = self._scale.max_cost_for_score(self._scale.cost_to_score(cost) - 1)
             return
-        prefix = [self._counts[index] for index in chosen]
+        prefix = [self._counts[index] for index in chosen_nodes]
         before = None
-        for index in range(start, len(self._counts) - missing + 1):
+        for index in range(start_index, len(self._counts) - missing + 1):
             count = self._counts[index]
             if count == before:
                 continue  # equivalent to the previous node, which wins the tie
@@ -141,49 +151,49 @@ class _NUMACombinationSearch:
                 return
             self._work += self._width
             if self._cost_lower_bound([*prefix, count, *self._largest[index + 1][: missing - 1]]) <= self._limit:
-                self._search_combinations(index + 1, [*chosen, index])
+                self._search_combinations(index + 1, [*chosen_nodes, index])
 
-    def _even_split_cost(self, counts: Sequence[int]) -> int:
+    def _even_split_cost(self, free_cpu_counts: Sequence[int]) -> int:
         """Return the balance cost of taking an equal number of CPUs from NUMA nodes with these free CPU counts."""
-        return self._share * (self._width * self._size * self._share - 2 * sum(counts))
+        return self._share * (self._width * self._size * self._share - 2 * sum(free_cpu_counts))
 
-    def _cost_lower_bound(self, counts: Sequence[int]) -> int:
+    def _cost_lower_bound(self, free_cpu_counts: Sequence[int]) -> int:
         """Return a lower bound for the balance cost of any distribution over NUMA nodes with these free CPU counts."""
         taken = self._share * self._size
-        return self._even_split_cost(counts) + _remainder_cost_lower_bound(
-            [count - taken for count in counts], self._left, self._size
+        return self._even_split_cost(free_cpu_counts) + _remainder_cost_lower_bound(
+            [count - taken for count in free_cpu_counts], self._left, self._size
         )
 
-    def _create_remainder_search(self, chosen: Sequence[int]) -> tuple[list[int], _RemainderDistributionSearch]:
+    def _create_remainder_search(self, chosen_nodes: Sequence[int]) -> tuple[list[int], _RemainderDistributionSearch]:
         """Return the NUMA nodes that can provide more than the even share, and a search that assigns the remainder to them."""
         taken = self._share * self._size
-        able = [index for index in chosen if self._counts[index] - taken >= self._size]
+        able = [index for index in chosen_nodes if self._counts[index] - taken >= self._size]
         return able, _RemainderDistributionSearch(
             [self._counts[index] - taken for index in able], self._left, self._size
         )
 
-    def _min_combination_cost(self, chosen: Sequence[int]) -> int:
+    def _min_combination_cost(self, chosen_nodes: Sequence[int]) -> int:
         """Return the lowest balance cost of distributing the CPUs over these NUMA nodes.
 
         Costs that round to the same kubelet balance score are treated as equal.
         """
-        counts = [self._counts[index] for index in chosen]
+        counts = [self._counts[index] for index in chosen_nodes]
         if not self._left:
             return self._even_split_cost(counts)
         base = self._even_split_cost(counts)
-        _, remainder = self._create_remainder_search(chosen)
+        _, remainder = self._create_remainder_search(chosen_nodes)
         self._work += remainder.work
         return base + remainder.lowest_cost(self._scale.max_cost_with_same_score(self._cost_lower_bound(counts)) - base)
 
-    def _assign_remaining_cpu_groups(self, chosen: Sequence[int], cost: int) -> Mapping[int, int]:
+    def _assign_remaining_cpu_groups(self, chosen_nodes: Sequence[int], cost: int) -> Mapping[int, int]:
         """Distribute the remainder of the even split, and return the extra CPU groups per NUMA node.
 
-        The first assignment that has the same balance score as `cost` is used.
+        Of the assignments whose cost rounds to the same kubelet balance score as `cost`, the first is used.
         """
         if not self._left:
             return {}
-        able, remainder = self._create_remainder_search(chosen)
-        base = self._even_split_cost([self._counts[index] for index in chosen])
+        able, remainder = self._create_remainder_search(chosen_nodes)
+        base = self._even_split_cost([self._counts[index] for index in chosen_nodes])
         return dict(zip(able, remainder.first(self._scale.max_cost_with_same_score(cost) - base), strict=True))
 
 
@@ -223,7 +233,7 @@ class _RemainderDistributionSearch:
 
     @property
     def work(self) -> int:
-        """The maximum number of steps that `lowest_cost` takes."""
+        """The maximum number of search steps in one call of `lowest_cost`."""
         return len(self._spare) * self._left * len(self._round_robin_pass_counts)
 
     def lowest_cost(self, enough: int) -> int:
@@ -261,8 +271,8 @@ class _RemainderDistributionSearch:
     def _round_robin_pass_counts(self) -> range:
         return range(1, min(self._left, max(self._groups)) + 1)
 
-    def _find_single_pass_distribution(self, limit: int) -> Sequence[int] | None:
-        """Find the first distribution that takes at most one CPU group per NUMA node and costs at most `limit`.
+    def _find_single_pass_distribution(self, max_cost: int) -> Sequence[int] | None:
+        """Find the first distribution that takes at most one CPU group per NUMA node and costs at most `max_cost`.
 
         Returns the number of CPU groups for each node, or None if there is no such distribution.
 
@@ -270,7 +280,7 @@ class _RemainderDistributionSearch:
         subsets first and takes one group from each of a subset's first nodes.
         """
         left = self._left
-        wanted = -((limit - left * self._size) // 2)  # the total spare CPUs that the contributing nodes need
+        wanted = -((max_cost - left * self._size) // 2)  # the total spare CPUs that the contributing nodes need
         for reach in range(left, len(self._spare) + 1):
             spare = self._spare[:reach]
             if sum(sorted(spare)[-left:]) >= wanted:
@@ -288,19 +298,21 @@ class _RemainderDistributionSearch:
                     break
         return given
 
-    def _possible_cpu_group_counts(self, place: int, rounds: int, more: bool) -> list[tuple[int, bool]]:
+    def _possible_cpu_group_counts(
+        self, node_index: int, rounds: int, in_partial_round: bool
+    ) -> list[tuple[int, bool]]:
         """Return the possible numbers of CPU groups that one NUMA node contributes when groups are assigned round-robin.
 
         The last round may end before it reaches every node. Each item is (number of groups, whether the last round
         continues to the next node).
         """
-        groups = self._groups[place]
+        groups = self._groups[node_index]
         if groups <= rounds:
-            return [(groups, more)]
-        return [(rounds + 1, True), (rounds, False)] if more else [(rounds, False)]
+            return [(groups, in_partial_round)]
+        return [(rounds + 1, True), (rounds, False)] if in_partial_round else [(rounds, False)]
 
-    def _node_balance_cost(self, place: int, groups: int) -> int:
-        return groups * (self._size * groups - 2 * self._spare[place])
+    def _node_balance_cost(self, node_index: int, group_count: int) -> int:
+        return group_count * (self._size * group_count - 2 * self._spare[node_index])
 
     def _min_round_robin_cost(self, rounds: int) -> int:
         """Return the lowest balance cost of a round-robin distribution with `rounds` full rounds and one partial round.
@@ -326,31 +338,35 @@ class _RemainderDistributionSearch:
             ended = ended[:groups] + taken
         return going_on[self._left]
 
-    def _min_node_subset_cost(self, start: int, members: int, left: int, rounds: int, more: bool) -> int:
-        """Return the lowest balance cost of taking `left` CPU groups from exactly `members` NUMA nodes.
+    def _min_node_subset_cost(
+        self, start_index: int, node_count: int, leftover_groups: int, rounds: int, in_partial_round: bool
+    ) -> int:
+        """Return the lowest balance cost of taking `leftover_groups` CPU groups from exactly `node_count` NUMA nodes.
 
-        start: the index of the first NUMA node that may be used.
+        start_index: the index of the first NUMA node that may be used.
         """
-        if not members:
-            return _NEVER if left else 0
-        if len(self._spare) - start < members or not members <= left <= members * (rounds + 1):
+        if not node_count:
+            return _NEVER if leftover_groups else 0
+        if len(self._spare) - start_index < node_count or not node_count <= leftover_groups <= node_count * (
+            rounds + 1
+        ):
             return _NEVER
-        cost = self._cached_subset_cost(start + 1, members, left, rounds, more)
-        for groups, goes_on in self._possible_cpu_group_counts(start, rounds, more):
-            rest = self._cached_subset_cost(start + 1, members - 1, left - groups, rounds, goes_on)
-            cost = min(cost, rest + self._node_balance_cost(start, groups))
+        cost = self._cached_subset_cost(start_index + 1, node_count, leftover_groups, rounds, in_partial_round)
+        for groups, goes_on in self._possible_cpu_group_counts(start_index, rounds, in_partial_round):
+            rest = self._cached_subset_cost(start_index + 1, node_count - 1, leftover_groups - groups, rounds, goes_on)
+            cost = min(cost, rest + self._node_balance_cost(start_index, groups))
         return cost
 
-    def _find_distribution_by_node_count(self, members: int, limit: int) -> Sequence[int] | None:
-        """Find the first assignment that uses exactly `members` NUMA nodes and costs at most `limit`.
+    def _find_distribution_by_node_count(self, node_count: int, max_cost: int) -> Sequence[int] | None:
+        """Find the first assignment that uses exactly `node_count` NUMA nodes and costs at most `max_cost`.
 
-        Returns the CPU groups per node, or None. `members` must be less than the number of remaining groups.
+        Returns the CPU groups per node, or None. `node_count` must be less than the number of remaining groups.
         """
         alive = [
-            _RemainderSearchState(members, self._left, rounds, True, limit, ())
+            _RemainderSearchState(node_count, self._left, rounds, True, max_cost, ())
             for rounds in self._round_robin_pass_counts
-            if self._lowest_by_rounds(rounds) <= limit
-            and self._cached_subset_cost(0, members, self._left, rounds, True) <= limit
+            if self._lowest_by_rounds(rounds) <= max_cost
+            and self._cached_subset_cost(0, node_count, self._left, rounds, True) <= max_cost
         ]
         if not alive:
             return None

@@ -41,16 +41,16 @@ def grow(manager: CPUManager, free: CPUSet, held: CPUSet, count: int, affinity: 
 
 
 def _choose_enlarged_cpuset(
-    manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None
+    manager: CPUManager, usable_cpus: CPUSet, current_cpus: CPUSet, additional_count: int, affinity: NodeMask | None
 ) -> CPUSet:
-    ideal = _simulate_fresh_allocation(manager, usable, held, count, affinity)
-    if ideal is not None and held <= ideal:
+    ideal = _simulate_fresh_allocation(manager, usable_cpus, current_cpus, additional_count, affinity)
+    if ideal is not None and current_cpus <= ideal:
         return ideal
     if ideal is not None and manager.options.distribute_across_numa:
-        spread = _add_cpus_per_numa_node(manager, usable, held, ideal)
+        spread = _add_cpus_per_numa_node(manager, usable_cpus, current_cpus, ideal)
         if spread is not None:
             return spread
-    return held | _take_nearest_cpus(manager, usable, held, count, affinity)
+    return current_cpus | _take_nearest_cpus(manager, usable_cpus, current_cpus, additional_count, affinity)
 
 
 def shrink(manager: CPUManager, held: CPUSet, first: CPUSet, total: int) -> CPUSet:
@@ -68,55 +68,54 @@ def shrink(manager: CPUManager, held: CPUSet, first: CPUSet, total: int) -> CPUS
 
 
 def _simulate_fresh_allocation(
-    manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None
+    manager: CPUManager, usable_cpus: CPUSet, current_cpus: CPUSet, additional_count: int, affinity: NodeMask | None
 ) -> CPUSet | None:
     """Dry-run a fresh CPU allocation at the container's new size. Return the CPUs, or None on failure."""
     try:
-        return allocate(manager, usable, len(held) + count, affinity, held)
+        return allocate(manager, usable_cpus, len(current_cpus) + additional_count, affinity, current_cpus)
     except (NotEnoughCPUs, SMTAlignmentError):
         return None
 
 
-def _add_cpus_per_numa_node(manager: CPUManager, usable: CPUSet, held: CPUSet, ideal: CPUSet) -> CPUSet | None:
+def _add_cpus_per_numa_node(
+    manager: CPUManager, usable_cpus: CPUSet, current_cpus: CPUSet, target_cpus: CPUSet
+) -> CPUSet | None:
     """Grow a cpuset until it has as many CPUs on each NUMA node as a target cpuset.
 
     Returns None if the cpuset already exceeds the target on some node.
-
-    held: the current cpuset.
-    ideal: the target cpuset.
     """
-    result = held
+    result = current_cpus
     for mask in manager.topology.numa_masks.values():
         node = CPUSet(mask)
-        missing = len(ideal & node) - len(held & node)
+        missing = len(target_cpus & node) - len(current_cpus & node)
         if missing < 0:
             return None
-        result |= take_cpus(manager.topology, usable & node, missing, manager.pick)
+        result |= take_cpus(manager.topology, usable_cpus & node, missing, manager.pick)
     return result
 
 
 def _take_nearest_cpus(
-    manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None
+    manager: CPUManager, usable_cpus: CPUSet, current_cpus: CPUSet, additional_count: int, affinity: NodeMask | None
 ) -> CPUSet:
-    """Select `count` CPUs as close as possible to the current cpuset (`held`), starting within the NUMA affinity."""
+    """Select additional CPUs as close as possible to the current cpuset, starting within the NUMA affinity."""
     taken = CPUSet()
-    for region in _candidate_cpusets_nearest_first(manager, usable, held, affinity):
-        pool = (usable & region) - taken
-        taken |= take_cpus(manager.topology, pool, min(count - len(taken), len(pool)), manager.pick)
+    for region in _candidate_cpusets_nearest_first(manager, usable_cpus, current_cpus, affinity):
+        pool = (usable_cpus & region) - taken
+        taken |= take_cpus(manager.topology, pool, min(additional_count - len(taken), len(pool)), manager.pick)
     return taken
 
 
 def _candidate_cpusets_nearest_first(
-    manager: CPUManager, usable: CPUSet, held: CPUSet, affinity: NodeMask | None
+    manager: CPUManager, usable_cpus: CPUSet, current_cpus: CPUSet, affinity: NodeMask | None
 ) -> Iterator[CPUSet]:
     """Yield the CPU sets to take additional CPUs from, starting with those closest to the container's current CPUs."""
     topology = manager.topology
-    within = affine_cpus(manager, affinity) if affinity is not None else usable
-    own_cores = _expand_to_topology_boundaries(topology.core_masks.values(), held)
+    within = affine_cpus(manager, affinity) if affinity is not None else usable_cpus
+    own_cores = _expand_to_topology_boundaries(topology.core_masks.values(), current_cpus)
     levels = [topology.numa_masks, topology.socket_masks]
     if manager.options.prefer_uncore:
         levels.insert(0, topology.uncore_masks)
-    surroundings = [_expand_to_topology_boundaries(masks.values(), held) for masks in levels]
+    surroundings = [_expand_to_topology_boundaries(masks.values(), current_cpus) for masks in levels]
     if manager.options.distribute_across_cores:
         yield from ((within & region) - own_cores for region in surroundings)  # a separate core for every CPU
         yield within - own_cores
@@ -124,13 +123,13 @@ def _candidate_cpusets_nearest_first(
         yield within & own_cores  # fill a half-used core before opening another
     yield from (within & region for region in surroundings)
     yield within
-    yield usable
+    yield usable_cpus
 
 
-def _expand_to_topology_boundaries(masks: Iterable[int], held: CPUSet) -> CPUSet:
-    """Return the CPUs of every core, cache, NUMA node or socket in `masks` that overlaps the cpuset `held`."""
+def _expand_to_topology_boundaries(masks: Iterable[int], current_cpus: CPUSet) -> CPUSet:
+    """Return the CPUs of every core, cache, NUMA node or socket in `masks` that overlaps `current_cpus`."""
     result = 0
     for mask in masks:
-        if mask & held.mask:
+        if mask & current_cpus.mask:
             result |= mask
     return CPUSet(result)

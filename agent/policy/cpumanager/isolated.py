@@ -1,8 +1,8 @@
 """Decides which containers get the CPUs of the boot option `isolcpus=`, with `node.isolatedCPUs: exclusive`.
 
 The kernel does not balance threads across isolated CPUs, so they are never in the shared pool, and a container gets
-either isolated or ordinary CPUs. These are the two *kinds*; `CPUManager.ordinary_and_isolated_pools` has their CPUs. The order of
-preference is that of nri-plugins' topology-aware policy.
+either isolated or ordinary CPUs. `CPUManager.ordinary_and_isolated_pools` returns these two pools, which the code also
+calls *kinds*. The order of preference is that of nri-plugins' topology-aware policy.
 """
 
 from __future__ import annotations
@@ -44,36 +44,38 @@ def requests_isolated_cpus(pod: Pod, container: str) -> bool | None:
 
 
 def generate_cpu_pool_assignments(
-    manager: CPUManager, pod: Pod, counts: Mapping[str, int], free: CPUSet, min_shared: int
+    manager: CPUManager, pod: Pod, cpus_by_container: Mapping[str, int], free_cpus: CPUSet, min_shared_cpus: int
 ) -> Iterator[dict[str, CPUSet]]:
     """Yield the ways to assign ordinary or isolated CPUs to each container, in order of preference.
 
     Only assignments that fit in the free CPUs are yielded. If none fits, one fallback is yielded, which assigns each
     container to the pool with more free CPUs. The rejection message then reports that pool's free CPU count.
 
-    counts: the exclusive CPU count by container name, or under the key `POD` for the whole pod.
-    free: the unallocated CPUs, both ordinary and isolated.
-    min_shared: the number of CPUs that must stay in the shared pool.
+    cpus_by_container: the exclusive CPU count by container name, or under the key `POD` for the whole pod.
+    free_cpus: the unallocated CPUs, both ordinary and isolated.
+    min_shared_cpus: the number of CPUs that must stay in the shared pool.
     """
     ordinary, isolated = manager.ordinary_and_isolated_pools
-    requests = _exclusive_cpu_requests(manager, pod, counts)
-    room = {kind: len(manager.usable((free - manager.reserved) & kind)) for kind in (ordinary, isolated)}
-    spare = {**room, ordinary: min(room[ordinary], len(free - manager.isolated) - min_shared)}
+    requests = _exclusive_cpu_requests(manager, pod, cpus_by_container)
+    room = {kind: len(manager.usable((free_cpus - manager.reserved) & kind)) for kind in (ordinary, isolated)}
+    spare = {**room, ordinary: min(room[ordinary], len(free_cpus - manager.isolated) - min_shared_cpus)}
     dead_ends: set[tuple[int, int]] = set()
 
-    def generate_feasible_assignments(index: int, left: Mapping[CPUSet, int]) -> Iterator[dict[str, CPUSet]]:
-        if index == len(requests):
+    def generate_feasible_assignments(
+        request_index: int, free_by_pool: Mapping[CPUSet, int]
+    ) -> Iterator[dict[str, CPUSet]]:
+        if request_index == len(requests):
             yield {}
-        elif (index, left[isolated]) not in dead_ends:
-            request, found = requests[index], False
-            for kind in (kind for kind in request.kinds if request.count <= left[kind]):
+        elif (request_index, free_by_pool[isolated]) not in dead_ends:
+            request, found = requests[request_index], False
+            for kind in (kind for kind in request.kinds if request.count <= free_by_pool[kind]):
                 for rest in generate_feasible_assignments(
-                    index + 1, {**left, kind: left[kind] - request.count * request.is_lasting}
+                    request_index + 1, {**free_by_pool, kind: free_by_pool[kind] - request.count * request.is_lasting}
                 ):
                     found = True
                     yield {request.name: kind, **rest}
             if not found:
-                dead_ends.add((index, left[isolated]))
+                dead_ends.add((request_index, free_by_pool[isolated]))
 
     yield from generate_feasible_assignments(0, spare)
     if (0, spare[isolated]) in dead_ends:
@@ -81,39 +83,45 @@ def generate_cpu_pool_assignments(
 
 
 def generate_single_pool_assignments(
-    manager: CPUManager, pod: Pod, counts: Mapping[str, int]
+    manager: CPUManager, pod: Pod, cpus_by_container: Mapping[str, int]
 ) -> Iterator[dict[str, CPUSet]]:
     """Yield two fallback assignments of containers to CPU pools.
 
     The first uses ordinary CPUs for all containers. The second uses isolated CPUs for every container that accepts them.
     """
-    requests = _exclusive_cpu_requests(manager, pod, counts)
+    requests = _exclusive_cpu_requests(manager, pod, cpus_by_container)
     for kind in manager.ordinary_and_isolated_pools:
         yield {each.name: kind if kind in each.kinds else each.kinds[0] for each in requests}
 
 
-def _exclusive_cpu_requests(manager: CPUManager, pod: Pod, counts: Mapping[str, int]) -> list[_ExclusiveCPURequest]:
+def _exclusive_cpu_requests(
+    manager: CPUManager, pod: Pod, cpus_by_container: Mapping[str, int]
+) -> list[_ExclusiveCPURequest]:
     """Return the pod's requests for exclusive CPUs, in allocation order.
 
-    By default, a single-CPU init container prefers an isolated CPU only if a later container prefers one too.
+    Each request lists the acceptable CPU pools in order of preference. Unless an annotation says otherwise, an init
+    container that requests one CPU prefers the isolated pool only if a later container also prefers that pool.
     """
     ordinary, isolated = manager.ordinary_and_isolated_pools
 
-    def cpu_pools_by_preference(wish: bool | None, by_default: bool) -> tuple[CPUSet, ...]:
-        if wish is False:
+    def cpu_pools_by_preference(requests_isolated: bool | None, isolated_by_default: bool) -> tuple[CPUSet, ...]:
+        if requests_isolated is False:
             return (ordinary,)
-        return (isolated, ordinary) if wish or by_default else (ordinary, isolated)
+        return (isolated, ordinary) if requests_isolated or isolated_by_default else (ordinary, isolated)
 
-    if POD in counts:
+    if POD in cpus_by_container:
         wishes = {requests_isolated_cpus(pod, each.name) for each in pod.containers} - {None}
         return [
             _ExclusiveCPURequest(
-                POD, counts[POD], True, cpu_pools_by_preference(all(wishes) if wishes else None, counts[POD] == 1)
+                POD,
+                cpus_by_container[POD],
+                True,
+                cpu_pools_by_preference(all(wishes) if wishes else None, cpus_by_container[POD] == 1),
             )
         ]
     requests: list[_ExclusiveCPURequest] = []
     for container in reversed(pod.containers):
-        if count := counts.get(container.name):
+        if count := cpus_by_container.get(container.name):
             is_lasting = container.kind is not ContainerKind.INIT
             by_default = count == 1 and (is_lasting or any(each.kinds[0] == isolated for each in requests))
             accepted = cpu_pools_by_preference(requests_isolated_cpus(pod, container.name), by_default)
@@ -122,40 +130,42 @@ def _exclusive_cpu_requests(manager: CPUManager, pod: Pod, counts: Mapping[str, 
 
 
 def peak_cpu_demand_by_pool(
-    manager: CPUManager, sets: Iterable[tuple[ContainerKind, CPUSet, int]]
+    manager: CPUManager, container_sizes: Iterable[tuple[ContainerKind, CPUSet, int]]
 ) -> Sequence[tuple[CPUSet, int]]:
     """Return the peak number of ordinary CPUs and of isolated CPUs that a pod needs after a resize.
 
-    An isolated cpuset grows only by isolated CPUs, and any other cpuset only by ordinary CPUs.
+    A container that has only isolated CPUs gets additional isolated CPUs. Any other container gets ordinary CPUs.
 
-    sets: each container's kind, current cpuset and desired CPU count, in spec order.
+    container_sizes: each container's kind, current cpuset and desired CPU count, in spec order.
     """
-    sets = list(sets)
+    container_sizes = list(container_sizes)
 
-    def cpus_needed_from_pool(kind: CPUSet, held: CPUSet, total: int) -> int:
-        return len(held & kind) + (total - len(held) if manager.cpu_pool_for_resize(held) == kind else 0)
+    def cpus_needed_from_pool(cpu_pool: CPUSet, current_cpus: CPUSet, desired_count: int) -> int:
+        return len(current_cpus & cpu_pool) + (
+            desired_count - len(current_cpus) if manager.cpu_pool_for_resize(current_cpus) == cpu_pool else 0
+        )
 
     return [
-        (kind, most_at_once((life, cpus_needed_from_pool(kind, held, total)) for life, held, total in sets))
+        (kind, most_at_once((life, cpus_needed_from_pool(kind, held, total)) for life, held, total in container_sizes))
         for kind in manager.ordinary_and_isolated_pools
     ]
 
 
-def describe_free_ordinary_and_isolated_cpus(manager: CPUManager, free: CPUSet) -> str:
+def describe_free_ordinary_and_isolated_cpus(manager: CPUManager, free_cpus: CPUSet) -> str:
     """Return a rejection message suffix with the number of free ordinary and isolated CPUs."""
-    ordinary, isolated = (len((free - manager.reserved) & kind) for kind in manager.ordinary_and_isolated_pools)
+    ordinary, isolated = (len((free_cpus - manager.reserved) & kind) for kind in manager.ordinary_and_isolated_pools)
     return (
         "; a container gets either ordinary or isolated CPUs (node.isolatedCPUs: exclusive), "
         f"and {ordinary} ordinary and {isolated} isolated CPUs are free"
     )
 
 
-def describe_missing_load_balancing(manager: CPUManager | None, cpu: CPUState, pod: Pod) -> str:
+def describe_missing_load_balancing(manager: CPUManager | None, cpu_state: CPUState, pod: Pod) -> str:
     """Describe the pod's containers that lack kernel load balancing because they use isolated CPUs; "" if there are none."""
     if manager is None or not manager.isolated:
         return ""
     texts = []
-    for name, cpus in cpu.entries.get(pod.uid, {}).items():
+    for name, cpus in cpu_state.entries.get(pod.uid, {}).items():
         isolated = cpus & manager.isolated
         if isolated and isolated != cpus:
             texts.append(f"container {name} mixes isolated CPUs {isolated} with ordinary ones, so recreate the pod")

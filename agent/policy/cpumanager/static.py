@@ -38,9 +38,13 @@ class CPUManager:
     # isolated CPUs are never in the shared pool (see isolated.py); may include offline CPUs
     isolated: CPUSet = field(default_factory=CPUSet)
 
-    def unallocated_cpus(self, cpu: CPUState) -> CPUSet:
+    def unallocated_cpus(self, cpu_state: CPUState) -> CPUSet:
         """Return the CPUs of the shared pool, plus the isolated CPUs that are neither reserved nor allocated."""
-        return cpu.default | ((self.isolated & self.allocatable) - cpu.held) if self.isolated else cpu.default
+        return (
+            cpu_state.default | ((self.isolated & self.allocatable) - cpu_state.held)
+            if self.isolated
+            else cpu_state.default
+        )
 
     @property
     def ordinary_and_isolated_pools(self) -> tuple[CPUSet, ...]:
@@ -54,12 +58,12 @@ class CPUManager:
             return (online,)
         return self.usable(online - self.isolated), self.usable(online & self.isolated)
 
-    def cpu_pool_for_resize(self, held: CPUSet) -> CPUSet:
-        """Return the CPU pool that supplies additional CPUs when the cpuset `held` is scaled up.
+    def cpu_pool_for_resize(self, current_cpus: CPUSet) -> CPUSet:
+        """Return the CPU pool that supplies additional CPUs when a container with `current_cpus` is scaled up.
 
-        This is the isolated pool if all CPUs in `held` are isolated, and the ordinary pool otherwise.
+        This is the isolated pool if all CPUs in `current_cpus` are isolated, and the ordinary pool otherwise.
         """
-        return self.ordinary_and_isolated_pools[-1 if held and held <= self.isolated else 0]
+        return self.ordinary_and_isolated_pools[-1 if current_cpus and current_cpus <= self.isolated else 0]
 
     def usable(self, free: CPUSet) -> CPUSet:
         """Return the free CPUs that can be allocated exclusively. With full-pcpus-only, only whole free cores qualify."""
@@ -119,7 +123,7 @@ def reserve(
     """Create the static policy and reserve CPUs for the system.
 
     explicit: the CPUs to reserve. If empty, `count` CPUs are selected with the normal allocation algorithm.
-    isolated: the isolated CPUs, which are never shared. They are reserved only if there are too few other CPUs.
+    isolated: the isolated CPUs, which are never shared. Automatic selection uses them only if there are too few other CPUs.
 
     Raises CPUReservationError if the number of reserved CPUs differs from `count`, a reserved CPU does not exist, or the
     shared pool would be empty.

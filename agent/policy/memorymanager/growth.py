@@ -21,11 +21,11 @@ from agent.policy.topologymanager.providers import breaks_groups, memory_family
 def replace_blocks(
     machine: MachineState, request: Request, held: NodeMask, floor: NodeMask, affinity: Hint | None
 ) -> tuple[Blocks, dict[int, NUMANodeState]]:
-    """Return the memory blocks for a resized request, and the updated memory tables.
+    """Allocate memory at a container's new size, and return the memory blocks and the updated per-NUMA-node memory state.
 
     NUMA nodes that no longer exist are ignored.
 
-    machine: the NUMA nodes' memory tables, without the container's current allocation.
+    machine: the memory state of each NUMA node, without the container's current allocation.
     held: the NUMA nodes of the current allocation.
     floor: the NUMA nodes of the initial allocation. A decreased request moves back to these nodes if it fits there.
     affinity: the merged topology hint for an increase; None for a decrease.
@@ -68,9 +68,10 @@ def _is_member_of_multi_numa_group(machine: MachineState, nodes: NodeMask) -> bo
 def growth_hints(machine: MachineState, request: Request, held: NodeMask) -> ProviderHints:
     """Return the topology hints for a memory increase, by resource. Every hint includes the current NUMA nodes.
 
-    If the increase does not fit, each resource has an empty tuple.
+    If the increase does not fit, the hints of each resource are an empty tuple.
 
-    machine: the NUMA nodes' memory tables, without the container's current allocation.
+    machine: the memory state of each NUMA node, without the container's current allocation.
+    held: the NUMA nodes of the current allocation.
     """
     family = memory_family(machine, request, {})
     hints: ResourceHints = () if family is None else containing(family, held)

@@ -1,7 +1,8 @@
 """Compares the hugepages that a pod would be allocated with those that are actually free.
 
 The memory manager counts allocations, while the kernel counts pages. Pods that are not Guaranteed, and other programs
-on the node, use hugepages that are in no memory table (kubernetes/kubernetes#134395, KEP-5759). The caller reads sysfs.
+on the node, use hugepages that the memory manager does not track (kubernetes/kubernetes#134395, KEP-5759).
+The caller reads the free page counts from sysfs.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class MissingHugepages:
 
     def __str__(self) -> str:
         where = ", ".join(map(str, node_ids(self.nodes)))
-        return f"{self.resource}: requested={self.asked}, really free={self.free} on NUMA nodes {where}"
+        return f"{self.resource}: requested={self.asked}, actually free={self.free} on NUMA nodes {where}"
 
 
 class HugepagesInUse(AllocationError):  # noqa: N818 - a negative result, not a failure
@@ -84,18 +85,18 @@ def check_free_hugepages(grants: Grants, pod: Pod, hugepages: FreeHugepages) -> 
         raise HugepagesInUse(missing)
 
 
-def _hugepage_requests(grants: Grants, pod: Pod, known: NodeMask) -> Iterator[tuple[str, NodeMask, int]]:
+def _hugepage_requests(grants: Grants, pod: Pod, reported_numa_nodes: NodeMask) -> Iterator[tuple[str, NodeMask, int]]:
     sizes: dict[tuple[str, NodeMask], int] = {}
     for block in charged_blocks(grants.memory, pod.uid):
-        if is_hugepages(block.type) and not block.nodes & ~known:
+        if is_hugepages(block.type) and not block.nodes & ~reported_numa_nodes:
             sizes[block.type, block.nodes] = sizes.get((block.type, block.nodes), 0) + block.size
     if not charged_blocks(grants.memory, pod.uid):
         requests = pod_requests(pod, SizingOptions()).items()
-        sizes = {(name, known): amount.value() for name, amount in requests if is_hugepages(name)}
+        sizes = {(name, reported_numa_nodes): amount.value() for name, amount in requests if is_hugepages(name)}
     for (resource, nodes), size in sorted(sizes.items()):
         yield resource, nodes, size
 
 
 def asks_for_hugepages(pod: Pod) -> bool:
-    """Return whether the pod requests hugepages. If it does not, the caller can skip reading the free page counts."""
+    """Return whether the pod requests hugepages, so that the caller knows whether to read the free page counts from sysfs."""
     return any(is_hugepages(name) and amount for name, amount in pod_requests(pod, SizingOptions()).items())

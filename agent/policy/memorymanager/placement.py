@@ -22,7 +22,7 @@ _GROUP_RULE = "a NUMA node cannot serve both single-node and multi-node allocati
 def allocate_memory(
     machine: MachineState, request: Request, affinity: Hint, reusable: Reusable
 ) -> tuple[Blocks, dict[int, NUMANodeState]]:
-    """Allocate memory for one request, and return the memory blocks and the updated memory tables.
+    """Allocate memory for one request, and return the memory blocks and the updated per-NUMA-node memory state.
 
     If the hint's NUMA nodes have too little free memory, the hint is extended to more nodes. A preferred hint must remain
     preferred when it is extended.
@@ -63,7 +63,7 @@ def allocate_memory(
 
 
 def check_page_sizes(machine: MachineState, request: Request) -> None:
-    """Raise AllocationError if no NUMA node has the requested hugepage size. Kubelet 1.36 crashes on such a request."""
+    """Raise AllocationError if no NUMA node has the requested hugepage size (kubelet 1.36 crashes in this case)."""
     known = {resource for state in machine.values() for resource in state.memory}
     for resource, size in sorted(request.items()):
         if size and resource not in known:
@@ -116,6 +116,6 @@ def _describe_shortfall(machine: MachineState, request: Mapping[str, int]) -> st
     parts = []
     for resource, size in sorted(request.items()):
         free = ", ".join(f"{_free_bytes(machine, 1 << node, resource)} on NUMA node {node}" for node in sorted(machine))
-        parts.append(f"{size} bytes of {resource} were requested, and the free bytes are {free}")
+        parts.append(f"{size} bytes of {resource} were requested (free bytes: {free})")
     enough = all(size <= _free_bytes(machine, node_mask(machine), resource) for resource, size in request.items())
     return "; ".join([*parts, _GROUP_RULE] if enough else parts)

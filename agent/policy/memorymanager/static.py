@@ -1,4 +1,4 @@
-"""The Static memory manager policy: the memory tables of the NUMA nodes, and how a block is allocated and released.
+"""The Static memory manager policy: tracks each NUMA node's memory, and allocates and releases memory blocks.
 
 placement.py chooses the NUMA nodes of a block. Pods with pod-level resources in scope pod are admitted in
 `agent.policy.admission.pod_level`.
@@ -70,7 +70,7 @@ def reserve(machine: Machine, reserved: Mapping[int, Request], node_allocatable:
 
 
 def fresh_machine_state(manager: MemoryManager) -> dict[int, NUMANodeState]:
-    """Return the initial memory tables of all NUMA nodes, before any memory is allocated.
+    """Return the initial memory state of each NUMA node, before any memory is allocated.
 
     Allocatable memory is the total minus the reservation and pre-allocated hugepages, but never below zero. In the
     kubelet, this unsigned subtraction wraps around if the reservation exceeds the NUMA node's memory.
@@ -100,7 +100,7 @@ def container_request(container: Container) -> dict[str, int]:
 
 
 def pod_request(pod: Pod) -> dict[str, int]:
-    """Return the peak memory requests of a pod's containers, in bytes by resource (KEP-753's rule for sidecars)."""
+    """Return the peak memory requests of a pod's containers, in bytes by resource, counting sidecars as in KEP-753."""
     requests = [(container.kind, container_request(container)) for container in pod.containers]
     resources = dict.fromkeys(resource for _, request in requests for resource in request)
     return {
@@ -109,7 +109,7 @@ def pod_request(pod: Pod) -> dict[str, int]:
 
 
 def charge(state: MachineState, nodes: NodeMask, resource: str, size: int) -> dict[int, NUMANodeState]:
-    """Record one memory allocation in the tables of its NUMA nodes, using up each node's free memory in id order.
+    """Return the machine state with one memory allocation added, using up the NUMA nodes' free memory in node id order.
 
     Each node's assignment count increases by one, and the nodes are recorded as one NUMA group.
     """
@@ -127,7 +127,10 @@ def charge(state: MachineState, nodes: NodeMask, resource: str, size: int) -> di
 
 
 def release(state: MachineState, blocks: Iterable[MemoryBlock]) -> dict[int, NUMANodeState]:
-    """Release memory blocks. As in the kubelet, bytes are subtracted from each node's reserved amount in id order."""
+    """Return the machine state with these memory blocks released.
+
+    As in the kubelet, a block that spans several NUMA nodes is subtracted from their allocated bytes in node id order.
+    """
     result = dict(state)
     for block in blocks:
         size = block.size
@@ -148,7 +151,7 @@ def release(state: MachineState, blocks: Iterable[MemoryBlock]) -> dict[int, NUM
 
 
 def blocks_on(nodes: NodeMask, amounts: Request) -> Blocks:
-    """Return one block per resource on these NUMA nodes, sorted by resource name."""
+    """Create one memory block on these NUMA nodes for each resource in `amounts`, sorted by resource name."""
     return tuple(MemoryBlock(resource, amounts[resource], nodes) for resource in sorted(amounts))
 
 
@@ -168,7 +171,7 @@ def place(
 
 
 def reusable_after(kind: ContainerKind, reusable: Reusable, blocks: Blocks) -> dict[NodeMask, dict[str, int]]:
-    """Update the reusable init container memory after one container's allocation.
+    """Return the init container memory that later containers can reuse, after a container has been allocated `blocks`.
 
     An init container adds its blocks to the reusable memory; other containers consume it.
     """
@@ -187,7 +190,7 @@ def shrink_init_blocks(
 ) -> dict[str, Blocks]:
     """Subtract the memory that `container` reuses from the blocks of earlier init containers, stopping at zero.
 
-    This keeps the sum of the pod's blocks equal to the memory that the NUMA nodes' tables record for the pod.
+    This keeps the sum of the pod's blocks equal to the memory that the machine state records for the pod.
     Only blocks of the same type on the same NUMA nodes are reused.
     """
     result = dict(entries)

@@ -1,4 +1,4 @@
-"""Converts between the memory tables of the NUMA nodes and the memory blocks of pods.
+"""Converts between the pods' memory allocations (blocks) and the memory accounting of each NUMA node (tables).
 
 `count` recomputes the tables from the blocks, if the two disagree or the machine has changed. `pod_splits` computes
 each pod's bytes per NUMA node. A multi-node block records only its total; the per-node amounts are in the tables,
@@ -29,16 +29,16 @@ def _memory_blocks_by_container(memory: MemoryState, uid: str) -> Mapping[str, B
     return {"": memory.pod_entries[uid]} if uid in memory.pod_entries else memory.entries.get(uid, {})
 
 
-def _split_bytes_across_nodes(nodes: Sequence[int], room: Mapping[int, int], size: int) -> dict[int, int]:
+def _split_bytes_across_nodes(nodes: Sequence[int], available_bytes: Mapping[int, int], size: int) -> dict[int, int]:
     """Split `size` bytes over these NUMA nodes, filling them in id order as the kubelet does.
 
     Bytes that do not fit are assigned to the last node, which is then overcommitted.
 
-    room: the available bytes by NUMA node.
+    available_bytes: the available bytes by NUMA node.
     """
     parts: dict[int, int] = {}
     for node in nodes:
-        parts[node] = min(size, max(room.get(node, 0), 0))
+        parts[node] = min(size, max(available_bytes.get(node, 0), 0))
         size -= parts[node]
     if size and nodes:
         parts[nodes[-1]] += size
@@ -47,7 +47,7 @@ def _split_bytes_across_nodes(nodes: Sequence[int], room: Mapping[int, int], siz
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """Memory tables recomputed from the pods' blocks."""
+    """The memory usage of each NUMA node, recomputed from the pods' memory allocations."""
 
     machine: Mapping[int, NUMANodeState]
     reserved: Mapping[tuple[int, str], int]  # (NUMA node, resource) -> allocated bytes, even if there is no table
@@ -64,12 +64,12 @@ class Count:
 
 
 def count(fresh: MachineState, memory: MemoryState) -> Count:
-    """Recompute the memory tables of the NUMA nodes from the pods' memory blocks.
+    """Recompute the allocated and free memory of each NUMA node from the pods' memory blocks.
 
     A block that spans several NUMA nodes keeps its previous per-node amounts if they add up to its size. Otherwise the
     block is split again.
 
-    fresh: the memory tables of the machine without allocations. NUMA nodes that are missing from it are ignored.
+    fresh: the machine state without any allocations. NUMA nodes that are not in `fresh` are ignored.
     """
     assignments: dict[int, int] = {}
     cells: dict[int, NodeMask] = {node: 1 << node for node in fresh}
@@ -117,7 +117,7 @@ def _allocatable_bytes(machine: MachineState, node: int, resource: str) -> int:
 def pod_splits(memory: MemoryState, order: Iterable[str]) -> dict[str, dict[str, Split]]:
     """Return each container's memory in bytes per NUMA node, by pod UID and container name.
 
-    A pod-level allocation has the container name "". The results add up to the reserved amounts in the memory tables:
+    A pod-level allocation has the container name "". The results add up to each NUMA node's allocated memory:
     single-node blocks are counted first, and the remainder is attributed to multi-node blocks in admission order.
 
     order: the pod UIDs in admission order.
@@ -150,16 +150,18 @@ class PodNUMAMemoryCache:
         self._splits: IncrementalCache[str, dict[str, Split]] = IncrementalCache()
         self._shared: Mapping[str, dict[str, Split]] = {}
 
-    def bytes_by_pod(self, memory: MemoryState, order: Iterable[str]) -> Mapping[str, Mapping[str, Split]]:
+    def bytes_by_pod(self, memory: MemoryState, admission_order: Iterable[str]) -> Mapping[str, Mapping[str, Split]]:
         """Return the bytes per NUMA node by pod UID and container.
 
-        order: pod UIDs in admission order.
+        admission_order: pod UIDs in admission order.
         """
         held: Mapping[str, object] = {**memory.entries, **memory.pod_entries} if memory.pod_entries else memory.entries
         nodes = self._nodes.update(lambda uid: nodes_of(charged_blocks(memory, uid)), held)
         spanned = union_of(mask for mask in set(nodes.values()) if mask.bit_count() > 1)
         shared = (
-            pod_splits(_filter_memory_state_by_pods(memory, [uid for uid in nodes if nodes[uid] & spanned]), order)
+            pod_splits(
+                _filter_memory_state_by_pods(memory, [uid for uid in nodes if nodes[uid] & spanned]), admission_order
+            )
             if spanned
             else {}
         )
@@ -172,7 +174,7 @@ class PodNUMAMemoryCache:
 
 
 def _filter_memory_state_by_pods(memory: MemoryState, uids: Sequence[str]) -> MemoryState:
-    """Return a copy of the memory state that contains only these pods' blocks. The NUMA nodes' tables are unchanged."""
+    """Return a copy of the memory state that contains only these pods' blocks. The machine state is unchanged."""
     return MemoryState(
         memory.machine,
         {uid: memory.entries[uid] for uid in uids if uid in memory.entries},
@@ -180,20 +182,20 @@ def _filter_memory_state_by_pods(memory: MemoryState, uids: Sequence[str]) -> Me
     )
 
 
-def _block_bytes_by_numa_node(left: Split, blocks: Blocks) -> Split:
+def _block_bytes_by_numa_node(unattributed_bytes: Split, blocks: Blocks) -> Split:
     """Return how many bytes these memory blocks occupy on each NUMA node.
 
-    left: each node's allocated bytes that are not yet attributed to a block. Updated in place.
+    unattributed_bytes: each node's allocated bytes that are not yet attributed to a block. Updated in place.
     """
     result: Split = {}
     for block in blocks:
         nodes = node_ids(block.nodes)
-        room = {node: tables.get(block.type, 0) for node, tables in left.items()}
+        room = {node: tables.get(block.type, 0) for node, tables in unattributed_bytes.items()}
         for node, part in _split_bytes_across_nodes(nodes, room, block.size).items():
             if part:
                 _add_node_bytes(result, node, block.type, part)
                 if len(nodes) > 1:
-                    _subtract_node_bytes(left, node, block.type, part)
+                    _subtract_node_bytes(unattributed_bytes, node, block.type, part)
     return result
 
 
@@ -211,12 +213,12 @@ def cut(left: Split, blocks: Blocks) -> Split:
     return result
 
 
-def _subtract_node_bytes(left: Split, node: int, kind: str, size: int) -> None:
-    tables = left.get(node)
+def _subtract_node_bytes(bytes_by_node: Split, node: int, resource: str, size: int) -> None:
+    tables = bytes_by_node.get(node)
     if tables is not None:
-        tables[kind] = max(tables.get(kind, 0) - size, 0)
+        tables[resource] = max(tables.get(resource, 0) - size, 0)
 
 
-def _add_node_bytes(split: Split, node: int, kind: str, size: int) -> None:
-    tables = split.setdefault(node, {})
-    tables[kind] = tables.get(kind, 0) + size
+def _add_node_bytes(bytes_by_node: Split, node: int, resource: str, size: int) -> None:
+    tables = bytes_by_node.setdefault(node, {})
+    tables[resource] = tables.get(resource, 0) + size

@@ -66,21 +66,27 @@ def largest(one: Pod | None, other: Pod) -> Pod:
     return replace(other, containers=containers, resources=_max_pod_level_resources(one, other))
 
 
-def _max_pod_level_resources(one: Pod, other: Pod) -> ResourceRequirements | None:
+def _max_pod_level_resources(old_pod: Pod, new_pod: Pod) -> ResourceRequirements | None:
     """Return the maximum of the pod-level resources before and after a resize.
 
     If the pod had no pod-level resources before, the total requests of its containers are used instead.
     """
-    if other.resources is None:
+    if new_pod.resources is None:
         return None
-    own = _max_requests_and_limits(one.resources or other.resources, other.resources)
-    totals = maximum(own.requests, pod_requests(one, _WITHOUT_OVERHEAD), pod_requests(other, _WITHOUT_OVERHEAD))
+    own = _max_requests_and_limits(old_pod.resources or new_pod.resources, new_pod.resources)
+    totals = maximum(own.requests, pod_requests(old_pod, _WITHOUT_OVERHEAD), pod_requests(new_pod, _WITHOUT_OVERHEAD))
     return replace(own, requests={name: totals[name] for name in own.requests})
 
 
-def _max_requests_and_limits(one: ResourceRequirements, other: ResourceRequirements) -> ResourceRequirements:
-    limits = maximum(one.limits, other.limits)
+def _max_requests_and_limits(
+    old_resources: ResourceRequirements, new_resources: ResourceRequirements
+) -> ResourceRequirements:
+    limits = maximum(old_resources.limits, new_resources.limits)
     return ResourceRequirements(
-        maximum(one.requests, other.requests),
-        {name: amount for name, amount in limits.items() if name in one.limits and name in other.limits},
+        maximum(old_resources.requests, new_resources.requests),
+        {
+            name: amount
+            for name, amount in limits.items()
+            if name in old_resources.limits and name in new_resources.limits
+        },
     )

@@ -1,4 +1,4 @@
-"""Pods created by `pinfold pin`. Each represents a systemd service, or Podman or Docker containers, in one slice.
+"""Pods created by `pinfold pin`. Each represents one systemd slice, which runs a service or Podman or Docker containers.
 
 Such a pod has the UID `pin.NAME` and one container. The slice's name is derived from the UID, so it stays the same
 after a reboot, a resize or the loss of the state file. Every change to such a pod is applied as an in-place resize,
@@ -30,11 +30,12 @@ def is_host_workload(uid: str) -> bool:
     return _UID.fullmatch(uid) is not None
 
 
-def pod_name(name: str) -> str:
-    """Return the pod name for a service or container. A name that is not an RFC 1123 label is sanitized and gets a hash
-    suffix.
+def pod_name(workload_name: str) -> str:
+    """Return the pod name for a service or container.
+
+    A name that is not an RFC 1123 label is sanitized and gets a hash suffix.
     """
-    stem = name.removesuffix(".service")
+    stem = workload_name.removesuffix(".service")
     if re.fullmatch(_NAME, stem, re.ASCII):
         return stem
     words = "-".join(re.findall(r"[a-z0-9]+", stem.replace(r"\x2d", "-").lower()))[:54]

@@ -42,7 +42,8 @@ class GPURequest:
     def hundredths(self, device_memory_mib: int | None) -> int:
         """Return the request in hundredths of a GPU, the unit that KAI-Scheduler uses.
 
-        A request for GPU memory is rounded up to whole hundredths per device. It counts as 0 while the pod's node is unknown.
+        A request for GPU memory is rounded up to whole hundredths per device.
+        Such a request counts as 0 until the pod's node, and thus its GPU size, is known.
 
         device_memory_mib: the memory of one GPU on the pod's node (label nvidia.com/gpu.memory).
         """
@@ -58,7 +59,7 @@ class GPURequest:
 
 
 def whole(amount: float) -> int:
-    """Round a positive amount to the nearest integer, with halves rounded up as in Go. Python's `round` rounds to even."""
+    """Round a positive amount to the nearest integer. Halves round up as in Go, not to even as with Python's `round`."""
     below = int(amount)
     return below + (amount - below >= 0.5)
 

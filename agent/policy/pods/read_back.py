@@ -13,19 +13,19 @@ from agent.policy.cgroups.settings import MAX_SHARES, MIN_SHARES, quota_of, shar
 _PAGE_BYTES = (1, 4 << 10, 16 << 10, 64 << 10)  # unrounded, and the base page sizes of Linux
 
 
-def request_matches_after_rounding(resource: str, written: Quantity, reported: Quantity) -> bool:
-    """Return whether `reported` equals the request `written`, allowing for rounding through `cpu.shares` or `cpu.weight`."""
-    if resource != CPU or written == reported:
-        return written.value() == reported.value()
-    shares = shares_of(written.milli_value())
+def request_matches_after_rounding(resource: str, configured: Quantity, reported: Quantity) -> bool:
+    """Return whether the reported request equals the configured one, allowing for `cpu.shares` and `cpu.weight` rounding."""
+    if resource != CPU or configured == reported:
+        return configured.value() == reported.value()
+    shares = shares_of(configured.milli_value())
     from_weight = (weight_of(shares) - 1) * (MAX_SHARES - MIN_SHARES) // 9999 + MIN_SHARES
     return any(abs(reported.milli_value() * 1024 - each * 1000) < 1024 for each in (shares, from_weight))
 
 
-def limit_matches_after_rounding(resource: str, written: Quantity, reported: Quantity) -> bool:
-    """Return whether `reported` equals the limit `written`, allowing for the minimum CFS quota and page rounding."""
+def limit_matches_after_rounding(resource: str, configured: Quantity, reported: Quantity) -> bool:
+    """Return whether the reported limit equals the configured one, allowing for the minimum CFS quota and page rounding."""
     if resource == CPU:
-        return quota_of(written.milli_value()) == quota_of(reported.milli_value())
+        return quota_of(configured.milli_value()) == quota_of(reported.milli_value())
     if resource == MEMORY:
-        return any(reported.value() == written.value() // page * page for page in _PAGE_BYTES)
-    return written == reported
+        return any(reported.value() == configured.value() // page * page for page in _PAGE_BYTES)
+    return configured == reported

@@ -107,15 +107,15 @@ def _validate_amounts(path: str, resources: ResourceList, check_name: Callable[[
         if amount.number < 0:
             yield Violation(where, str(amount), "must be greater than or equal to 0")
         if is_hugepages(name):
-            if not _is_page_multiple(name, amount):
+            if not _is_multiple_of_page_size(name, amount):
                 yield Violation(where, str(amount), f"{amount} is not positive integer multiple of {name}")
         elif name not in _OVERCOMMITTABLE and not amount.is_whole:
             yield Violation(where, str(amount), "must be an integer")
 
 
-def _is_page_multiple(name: str, amount: Quantity) -> bool:
+def _is_multiple_of_page_size(hugepage_resource: str, amount: Quantity) -> bool:
     try:
-        page = Quantity.parse(name.removeprefix(HUGEPAGES_PREFIX))
+        page = Quantity.parse(hugepage_resource.removeprefix(HUGEPAGES_PREFIX))
     except QuantityError:
         return False
     return page.is_whole and page.number > 0 and (amount.number / page.number).denominator == 1
@@ -133,22 +133,22 @@ def _pod_resource_name_error(name: str) -> str:
     return "" if is_pod_level_resource(name) else "must be a standard resource for pods"
 
 
-def _validate_containers_within_pod(pod: Pod, budget: ResourceRequirements) -> Iterator[Violation]:
-    """Check the containers against the pod-level resources: total requests, each limit, and total hugepages limits."""
+def _validate_containers_within_pod(pod: Pod, pod_resources: ResourceRequirements) -> Iterator[Violation]:
+    """Check that the containers' total requests, individual limits and total hugepages limits fit the pod-level resources."""
     for name, total in aggregate((each.kind, each.resources.requests) for each in pod.containers).items():
-        if name in budget.requests and total > budget.requests[name]:
+        if name in pod_resources.requests and total > pod_resources.requests[name]:
             rule = f"must be greater than or equal to aggregate container requests of {total}"
-            yield Violation(f"spec.resources.requests[{name}]", str(budget.requests[name]), rule)
+            yield Violation(f"spec.resources.requests[{name}]", str(pod_resources.requests[name]), rule)
     for name, total in aggregate((each.kind, each.resources.limits) for each in pod.containers).items():
-        if is_hugepages(name) and name in budget.limits and total > budget.limits[name]:
+        if is_hugepages(name) and name in pod_resources.limits and total > pod_resources.limits[name]:
             rule = f"must be greater than or equal to aggregate container limits of {total}"
-            yield Violation(f"spec.resources.limits[{name}]", str(budget.limits[name]), rule)
+            yield Violation(f"spec.resources.limits[{name}]", str(pod_resources.limits[name]), rule)
     for path, container in pod.spec_paths():
         if not path.startswith("spec.containers"):
             continue  # upstream lets an init container's limit exceed the pod's, which caps it anyway
         for name, limit in container.resources.limits.items():
-            if name in budget.limits and limit > budget.limits[name]:
-                rule = f"must be less than or equal to pod limits of {budget.limits[name]}"
+            if name in pod_resources.limits and limit > pod_resources.limits[name]:
+                rule = f"must be less than or equal to pod limits of {pod_resources.limits[name]}"
                 yield Violation(f"{path}.resources.limits[{name}]", str(limit), rule)
 
 

@@ -68,7 +68,8 @@ def recover(
 
     Returns the same state if nothing is added. A pod without a recoverable allocation is admitted later, like a new pod.
 
-    refused: the pods rejected by the last reconciliation. If their recovery fails, it is not reported again.
+    seen: the inputs of this reconciliation, including the desired pods.
+    refused: the pods rejected by the last reconciliation. A failed recovery is not reported again for these pods.
     """
     unknown = {uid for uid in running.containers if uid not in state.pods and not holds(state.grants, uid)}
     if not unknown:
@@ -119,23 +120,23 @@ def recover(
 
 
 def _match_desired_to_running_pods(
-    state: State, wanted: Iterable[DesiredPod], unknown: Iterable[str], names: Mapping[str, str]
+    state: State, desired_pods: Iterable[DesiredPod], unknown_uids: Iterable[str], names_by_uid: Mapping[str, str]
 ) -> dict[str, DesiredPod]:
     """Match the desired pods to running pods that are missing from the state, and return them by UID.
 
     A pod whose manifest has no UID is matched by the name recorded on its cgroup.
     """
-    uids = {name: uid for uid, name in names.items() if uid in unknown}
+    uids = {name: uid for uid, name in names_by_uid.items() if uid in unknown_uids}
     found: dict[str, DesiredPod] = {}
-    for each in wanted:
+    for each in desired_pods:
         uid = each.pod.uid or uids.get(each.pod.namespaced_name, "")
-        if uid in unknown and uid not in state.pods and not each.terminal:
+        if uid in unknown_uids and uid not in state.pods and not each.terminal:
             found.setdefault(uid, replace(each, pod=replace(each.pod, uid=uid)))
     return found
 
 
 def _reserve_cpus_of_unlisted_pods(
-    managers: Managers, grants: Grants, unlisted: Mapping[str, Mapping[str, EffectiveCpuset]]
+    managers: Managers, grants: Grants, cpusets_by_pod: Mapping[str, Mapping[str, EffectiveCpuset]]
 ) -> tuple[Grants, list[Decision]]:
     """Remove from the shared pool the exclusive CPUs of running pods that no pod source reports.
 
@@ -145,11 +146,11 @@ def _reserve_cpus_of_unlisted_pods(
     decisions: list[Decision] = []
     if managers.cpu is None:
         return grants, decisions
-    for uid, containers in sorted(unlisted.items()):
+    for uid, containers in sorted(cpusets_by_pod.items()):
         cpu = grants.cpu
         sets = {name: seen.cpus for name, seen in sorted(containers.items()) if seen.cpus}
         mine = union(sets.values())
-        others = _cpus_of_pinned_containers(managers, (each for other, each in unlisted.items() if other != uid))
+        others = _cpus_of_pinned_containers(managers, (each for other, each in cpusets_by_pod.items() if other != uid))
         free = managers.cpu.unallocated_cpus(cpu) & managers.cpu.allocatable
         if not mine or mine & others or not mine <= free or mine == cpu.default:
             continue
@@ -203,23 +204,25 @@ def _cpus_of_pinned_containers(managers: Managers, pods: Iterable[Mapping[str, E
 
 def _recover_cpu_allocation(
     manager: CPUManager | None,
-    cpu: CPUState,
-    asked: ExclusiveRequests,
-    running: RunningPod,
-    others: CPUSet,
+    cpu_state: CPUState,
+    requests: ExclusiveRequests,
+    running_pod: RunningPod,
+    other_pods_cpus: CPUSet,
     *,
     pod_level: bool,
 ) -> tuple[dict[str, CPUSet], CPUSet]:
     """Recover a pod's exclusive CPUs from its cgroups, and return (cpusets by container, pod-level cpuset)."""
     if manager is None:
         return {}, CPUSet()
-    free = (manager.unallocated_cpus(cpu) & manager.allocatable) - others
-    seen = {name: observed.cpus for name, observed in running.containers.items()}
+    free = (manager.unallocated_cpus(cpu_state) & manager.allocatable) - other_pods_cpus
+    seen = {name: observed.cpus for name, observed in running_pod.containers.items()}
     if pod_level:
         whole = union(seen.values())
-        return (seen, whole) if asked.pod_cpus and len(whole) == asked.pod_cpus and whole <= free else ({}, CPUSet())
+        return (
+            (seen, whole) if requests.pod_cpus and len(whole) == requests.pod_cpus and whole <= free else ({}, CPUSet())
+        )
     found: dict[str, CPUSet] = {}
-    for name, wanted in asked.cpus.items():
+    for name, wanted in requests.cpus.items():
         cpus = seen.get(name, CPUSet())
         kin = union(other for container, other in seen.items() if container != name)
         if len(cpus) == wanted and cpus <= free and not cpus & kin:
@@ -228,7 +231,7 @@ def _recover_cpu_allocation(
 
 
 def _recover_memory_allocation(
-    managers: Managers, asked: ExclusiveRequests, running: RunningPod, *, pod_level: bool
+    managers: Managers, requests: ExclusiveRequests, running_pod: RunningPod, *, pod_level: bool
 ) -> tuple[dict[str, Blocks], Blocks]:
     """Return the memory recovered from a pod's cgroups: the blocks by container, and the pod-level blocks.
 
@@ -238,34 +241,34 @@ def _recover_memory_allocation(
         return {}, ()
     every = managers.machine.numa_mask
     found: dict[str, Blocks] = {}
-    for name, request in asked.memory.items():
-        nodes = running.containers[name].nodes & every if name in running.containers else 0
-        if _is_numa_bound(nodes, every):
+    for name, request in requests.memory.items():
+        nodes = running_pod.containers[name].nodes & every if name in running_pod.containers else 0
+        if _is_pinned_to_numa_nodes(nodes, every):
             found[name] = blocks_on(nodes, request)
     if not pod_level:
         return found, ()
-    whole = union_of(observed.nodes & every for observed in running.containers.values())
-    if not asked.pod_memory or not _is_numa_bound(whole, every):
+    whole = union_of(observed.nodes & every for observed in running_pod.containers.values())
+    if not requests.pod_memory or not _is_pinned_to_numa_nodes(whole, every):
         return {}, ()
-    return found, blocks_on(whole, asked.pod_memory)
+    return found, blocks_on(whole, requests.pod_memory)
 
 
-def _is_numa_bound(nodes: NodeMask, every: NodeMask) -> bool:
-    return nodes != 0 and (nodes != every or every.bit_count() == 1)
+def _is_pinned_to_numa_nodes(nodes: NodeMask, all_nodes: NodeMask) -> bool:
+    return nodes != 0 and (nodes != all_nodes or all_nodes.bit_count() == 1)
 
 
 def _add_allocation(
     managers: Managers,
     grants: Grants,
     uid: str,
-    proven: CPUState,
+    recovered_cpus: CPUState,
     blocks: Mapping[str, Blocks],
     pod_blocks: Blocks,
 ) -> Grants:
     cpu, memory = grants.cpu, grants.memory
-    sets, pod_cpus = proven.entries[uid], proven.pod_entries[uid]
+    sets, pod_cpus = recovered_cpus.entries[uid], recovered_cpus.pod_entries[uid]
     cpu = CPUState(
-        cpu.default - proven.held_by(uid),
+        cpu.default - recovered_cpus.held_by(uid),
         {**cpu.entries, uid: sets} if sets else cpu.entries,
         {**cpu.pod_entries, uid: pod_cpus} if pod_cpus else cpu.pod_entries,
     )

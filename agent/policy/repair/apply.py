@@ -1,6 +1,6 @@
 """Plans and applies the changes that make a state match the machine and the configuration.
 
-`plan_repair` only compares. A step is safe if it affects no running pod; safe steps are applied immediately. The
+`plan_repair` changes nothing. A step is safe if it affects no running pod; safe steps are applied immediately. The
 others wait for an administrator (`pinfold checkpoint repair --apply`); until then, the affected pods keep their
 allocations and are marked degraded. When CPUs or memory are replaced, the recorded initial allocation is updated too.
 docs/concepts/state.md describes each rule. `agent.policy.repair.adoption` handles containers that are not in the state.
@@ -71,54 +71,58 @@ def with_all_steps(state: State, plan: RepairPlan, change: Change) -> State:
 
 
 def _update_degraded_reasons(
-    records: Mapping[str, PodRecord], marks: Mapping[str, PodProblem]
+    records: Mapping[str, PodRecord], reasons_by_uid: Mapping[str, PodProblem]
 ) -> Mapping[str, PodRecord]:
-    """Replace the repair-related degraded reasons in the pod records with `marks`.
+    """Return the pod records, with each pod in `reasons_by_uid` marked as degraded for the given reason.
 
-    Unchanged records are reused.
+    For other pods, a reason that applies only while a repair is pending is cleared. Unchanged records are reused.
     """
     changed = dict(records)
     for uid, record in records.items():
         old = record.degraded
-        mark = marks.get(uid, old if old is not None and old.reason not in _WAITING_MARKS else None)
+        mark = reasons_by_uid.get(uid, old if old is not None and old.reason not in _WAITING_MARKS else None)
         if mark != old:
             changed[uid] = replace(record, degraded=mark)
     return changed
 
 
-def _repair_initial_allocation(first: FirstGrant, uid: str, before: Grants, after: Grants) -> FirstGrant:
-    old, new = FirstGrant.of(before, uid), FirstGrant.of(after, uid)
+def _repair_initial_allocation(
+    initial_allocation: FirstGrant, uid: str, grants_before: Grants, grants_after: Grants
+) -> FirstGrant:
+    old, new = FirstGrant.of(grants_before, uid), FirstGrant.of(grants_after, uid)
     return FirstGrant(
         cpus={
             name: swapped
-            for name, cpus in first.cpus.items()
+            for name, cpus in initial_allocation.cpus.items()
             if (swapped := _replace_lost_initial_cpus(cpus, old.cpus.get(name, CPUSet()), new.cpus.get(name, CPUSet())))
         },
         memory={
             name: shortened
-            for name, blocks in first.memory.items()
+            for name, blocks in initial_allocation.memory.items()
             if (shortened := _clamp_initial_memory_blocks(blocks, new.memory.get(name, ())))
         },
-        pod_cpus=_replace_lost_initial_cpus(first.pod_cpus, old.pod_cpus or CPUSet(), new.pod_cpus or CPUSet())
-        if first.pod_cpus is not None
+        pod_cpus=_replace_lost_initial_cpus(
+            initial_allocation.pod_cpus, old.pod_cpus or CPUSet(), new.pod_cpus or CPUSet()
+        )
+        if initial_allocation.pod_cpus is not None
         else None,
-        pod_memory=_clamp_initial_memory_blocks(first.pod_memory, new.pod_memory or ())
-        if first.pod_memory is not None
+        pod_memory=_clamp_initial_memory_blocks(initial_allocation.pod_memory, new.pod_memory or ())
+        if initial_allocation.pod_memory is not None
         else None,
     )
 
 
-def _replace_lost_initial_cpus(first: CPUSet, before: CPUSet, after: CPUSet) -> CPUSet:
+def _replace_lost_initial_cpus(initial_cpus: CPUSet, cpus_before_repair: CPUSet, cpus_after_repair: CPUSet) -> CPUSet:
     """Update a pod's initial cpuset after a repair: substitute each replaced CPU, and drop CPUs that have no replacement."""
-    lost, gained = first - after, after - before
-    return (first & after) | CPUSet.of(cpu for cpu, _ in zip(gained, lost, strict=False))
+    lost, gained = initial_cpus - cpus_after_repair, cpus_after_repair - cpus_before_repair
+    return (initial_cpus & cpus_after_repair) | CPUSet.of(cpu for cpu, _ in zip(gained, lost, strict=False))
 
 
-def _clamp_initial_memory_blocks(first: Blocks, after: Blocks) -> Blocks:
+def _clamp_initial_memory_blocks(initial_blocks: Blocks, repaired_blocks: Blocks) -> Blocks:
     """Clamp the initial memory blocks to the sizes and NUMA nodes of the repaired allocation."""
-    left = {(block.type, number): block for number, block in enumerate(after)}
+    left = {(block.type, number): block for number, block in enumerate(repaired_blocks)}
     result = []
-    for block in first:
+    for block in initial_blocks:
         match = next((key for key, held in left.items() if key[0] == block.type and held.nodes & block.nodes), None)
         if match is not None:
             held = left.pop(match)

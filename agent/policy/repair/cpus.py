@@ -66,25 +66,27 @@ def repair_cpus(
 
 
 def _plan_repair_for_none_policy(
-    cpu: CPUState, change: Change, holders: Holders, held: Mapping[str, CPUSet]
+    cpu_state: CPUState, change: Change, allocated_pods: Holders, allocated_cpus: Mapping[str, CPUSet]
 ) -> CPURepair:
     # if there was a shared pool, widen it to all CPUs so that containers are no longer restricted
     widened = CPUState(change.now.online)
-    if held:
-        pods = ", ".join(f"{holders.name(uid)} ({cpus})" for uid, cpus in held.items())
+    if allocated_cpus:
+        pods = ", ".join(f"{allocated_pods.name(uid)} ({cpus})" for uid, cpus in allocated_cpus.items())
         text = f"cpuManagerPolicy is now none, but these pods keep their exclusive CPUs until they terminate: {pods}"
-        return CPURepair((RepairStep(RepairRule.POLICY_CHANGED, False, text, tuple(held)),), cpu, widened)
-    if change.was is not None and change.was.cpu_policy != "none" and cpu.default:
+        return CPURepair(
+            (RepairStep(RepairRule.POLICY_CHANGED, False, text, tuple(allocated_cpus)),), cpu_state, widened
+        )
+    if change.was is not None and change.was.cpu_policy != "none" and cpu_state.default:
         text = "cpuManagerPolicy is now none; no pod has exclusive CPUs"
         return CPURepair((RepairStep(RepairRule.POLICY_CHANGED, True, text),), widened, widened)
-    left = widened if cpu.default else CPUState()
+    left = widened if cpu_state.default else CPUState()
     return CPURepair((), left, left)
 
 
 def _report_config_changes(
-    manager: CPUManager, cpu: CPUState, change: Change, held: Mapping[str, CPUSet]
+    manager: CPUManager, cpu_state: CPUState, change: Change, allocated_cpus: Mapping[str, CPUSet]
 ) -> list[RepairStep]:
-    """Return the repair steps that report configuration changes. In the plan, they precede the resulting repairs."""
+    """Return the repair steps that report configuration changes. The plan lists them before the repairs that they cause."""
     was, now = change.was, change.now
     steps = []
     if was is not None and was.cpu_policy == "none":
@@ -101,7 +103,7 @@ def _report_config_changes(
         texts = [f"{name} from {old} to {new}" for name, (old, new) in options.items() if old != new]
         if texts:
             text = f"cpuManagerPolicyOptions changed: {', '.join(texts)}; existing allocations are unchanged"
-            steps.append(RepairStep(RepairRule.OPTIONS_CHANGED, True, text, tuple(held)))
+            steps.append(RepairStep(RepairRule.OPTIONS_CHANGED, True, text, tuple(allocated_cpus)))
         if was.reserved_cpus != manager.reserved:
             text = f"reserved CPUs changed from {was.reserved_cpus or 'none'} to {manager.reserved}"
             steps.append(RepairStep(RepairRule.RESERVATION_CHANGED, True, text, cpus=manager.reserved))
@@ -109,36 +111,41 @@ def _report_config_changes(
 
 
 def _plan_shared_pool_repair(
-    manager: CPUManager, cpu: CPUState, change: Change, holders: Holders, held: Mapping[str, CPUSet], isolated: CPUSet
+    manager: CPUManager,
+    cpu_state: CPUState,
+    change: Change,
+    allocated_pods: Holders,
+    allocated_cpus: Mapping[str, CPUSet],
+    isolated: CPUSet,
 ) -> list[RepairStep]:
     """Return a repair step for each difference between the saved shared pool and the expected one."""
-    online, taken = manager.topology.all, union(held.values())
+    online, taken = manager.topology.all, union(allocated_cpus.values())
     steps = [
         RepairStep(
             RepairRule.OWNER_KEEPS,
             True,
-            f"CPUs {both} are both in the shared pool and allocated to pod {holders.name(uid)}: the pod keeps them",
+            f"CPUs {both} are both in the shared pool and allocated to pod {allocated_pods.name(uid)}: the pod keeps them",
             (uid,),
             both,
         )
-        for uid, cpus in held.items()
-        if (both := cpus & cpu.default & online)
+        for uid, cpus in allocated_cpus.items()
+        if (both := cpus & cpu_state.default & online)
     ]
-    gone = cpu.default - online - taken
+    gone = cpu_state.default - online - taken
     if gone:
         steps.append(
             RepairStep(RepairRule.CPUS_GONE, True, f"CPUs {gone} are offline: removed from the shared pool", cpus=gone)
         )
-    leaving = (cpu.default & online) - taken - manager.managed
+    leaving = (cpu_state.default & online) - taken - manager.managed
     for rule, cpus, why in (
         (RepairRule.RESERVATION_CHANGED, leaving - manager.isolated, "strictly reserved"),
         (RepairRule.ISOLATION_CHANGED, leaving & manager.isolated, "isolated"),
     ):
         if cpus:
             steps.append(RepairStep(rule, True, f"CPUs {cpus} are {why}: removed from the shared pool", cpus=cpus))
-    fresh_start = (not cpu.default and not taken) or (change.was is not None and change.was.cpu_policy == "none")
-    joining = CPUSet() if fresh_start else manager.managed - taken - cpu.default
-    for rule, cpus, text in _classify_cpus_joining_shared_pool(joining, cpu.default | taken, change, isolated):
+    fresh_start = (not cpu_state.default and not taken) or (change.was is not None and change.was.cpu_policy == "none")
+    joining = CPUSet() if fresh_start else manager.managed - taken - cpu_state.default
+    for rule, cpus, text in _classify_cpus_joining_shared_pool(joining, cpu_state.default | taken, change, isolated):
         if cpus:
             safe = not (rule is RepairRule.CPUS_ADDED and change.confirm_added)
             steps.append(RepairStep(rule, safe, f"CPUs {cpus} {text}", cpus=cpus))
@@ -146,7 +153,7 @@ def _plan_shared_pool_repair(
 
 
 def _classify_cpus_joining_shared_pool(
-    joining: CPUSet, written: CPUSet, change: Change, isolated: CPUSet
+    added_cpus: CPUSet, cpus_in_state: CPUSet, change: Change, isolated: CPUSet
 ) -> list[tuple[RepairRule, CPUSet, str]]:
     """Group the CPUs that are added to the shared pool by cause.
 
@@ -154,10 +161,10 @@ def _classify_cpus_joining_shared_pool(
     is new on the machine.
     """
     was = change.was
-    unreserved = joining & was.reserved_cpus if was is not None and change.was_strict else CPUSet()
+    unreserved = added_cpus & was.reserved_cpus if was is not None and change.was_strict else CPUSet()
     # a kubelet checkpoint does not list the online CPUs, so those above its highest CPU count as new
-    known = was.online if was is not None and was.online else CPUSet((1 << written.mask.bit_length()) - 1)
-    rest = joining - unreserved
+    known = was.online if was is not None and was.online else CPUSet((1 << cpus_in_state.mask.bit_length()) - 1)
+    rest = added_cpus - unreserved
     return [
         (RepairRule.RESERVATION_CHANGED, unreserved, "are no longer strictly reserved: added to the shared pool"),
         (
@@ -175,7 +182,7 @@ def _classify_cpus_joining_shared_pool(
 
 
 def _find_invalid_cpu_allocations(
-    manager: CPUManager, holders: Holders, held: Mapping[str, CPUSet]
+    manager: CPUManager, allocated_pods: Holders, allocated_cpus: Mapping[str, CPUSet]
 ) -> tuple[dict[str, CPUSet], dict[str, PodProblem], list[RepairStep]]:
     """Find the allocated CPUs that are offline, allocated twice, or now reserved.
 
@@ -185,8 +192,8 @@ def _find_invalid_cpu_allocations(
     marks: dict[str, PodProblem] = {}
     steps = []
     before = CPUSet()
-    for uid, cpus in held.items():
-        name = holders.name(uid)
+    for uid, cpus in allocated_cpus.items():
+        name = allocated_pods.name(uid)
         offline, twice, reserved = (
             cpus - manager.topology.all,
             cpus & before & manager.topology.all,
@@ -210,27 +217,31 @@ def _find_invalid_cpu_allocations(
 
 
 def _replace_lost_cpus(
-    manager: CPUManager, safe: CPUState, lost: Mapping[str, CPUSet], holders: Holders, min_shared_cpus: int
+    manager: CPUManager,
+    cpu_state: CPUState,
+    lost_cpus_by_pod: Mapping[str, CPUSet],
+    allocated_pods: Holders,
+    min_shared_cpus: int,
 ) -> tuple[CPUState, dict[str, PodProblem]]:
     """Replace the pods' offline, reserved or doubly allocated CPUs with free ones, preferably on the same NUMA nodes.
 
     At least `min_shared_cpus` CPUs stay in the shared pool.
     """
-    state, marks = safe, {}
-    for uid, cpus in lost.items():
+    state, marks = cpu_state, {}
+    for uid, cpus in lost_cpus_by_pod.items():
         swap = _map_lost_cpus_to_replacements(manager, state, state.held_by(uid), cpus, min_shared_cpus)
         state = _apply_cpu_replacements(state, uid, swap)
-        others = union(state.held_by(other) for other in holders.order)
+        others = union(state.held_by(other) for other in allocated_pods.order)
         state = replace(state, default=manager.managed - others)
         missing = sum(new is None for new in swap.values())
         if missing:
-            text = f"pod {holders.name(uid)} lost {missing} of its exclusive CPUs: no replacements are free"
+            text = f"pod {allocated_pods.name(uid)} lost {missing} of its exclusive CPUs: no replacements are free"
             marks[uid] = PodProblem("CPUsMissing", text)
     return state, marks
 
 
 def _map_lost_cpus_to_replacements(
-    manager: CPUManager, state: CPUState, held: CPUSet, lost: CPUSet, min_shared_cpus: int
+    manager: CPUManager, state: CPUState, allocated_cpus: CPUSet, lost_cpus: CPUSet, min_shared_cpus: int
 ) -> dict[int, int | None]:
     """Map each CPU that a pod must give up to its replacement, or to None if no CPU is free.
 
@@ -238,10 +249,10 @@ def _map_lost_cpus_to_replacements(
     replacements may come from the other pool.
     """
     swap: dict[int, int | None] = {}
-    free, nodes = manager.unallocated_cpus(state), numa_nodes_of(manager.topology, held)
-    for part in filter(None, (lost - manager.isolated, lost & manager.isolated)):
+    free, nodes = manager.unallocated_cpus(state), numa_nodes_of(manager.topology, allocated_cpus)
+    for part in filter(None, (lost_cpus - manager.isolated, lost_cpus & manager.isolated)):
         own = manager.cpu_pool_for_resize(part)
-        is_whole = part in (held - manager.isolated, held & manager.isolated)
+        is_whole = part in (allocated_cpus - manager.isolated, allocated_cpus & manager.isolated)
         kinds = dict.fromkeys((own, *manager.ordinary_and_isolated_pools) if is_whole else (own,))
         gained = max(
             (_pick_replacement_cpus(manager, free, kind, len(part), nodes, min_shared_cpus) for kind in kinds), key=len
@@ -252,12 +263,17 @@ def _map_lost_cpus_to_replacements(
 
 
 def _pick_replacement_cpus(
-    manager: CPUManager, free: CPUSet, kind: CPUSet, most: int, nodes: NodeMask | None, min_shared_cpus: int
+    manager: CPUManager,
+    free_cpus: CPUSet,
+    cpu_pool: CPUSet,
+    max_count: int,
+    nodes: NodeMask | None,
+    min_shared_cpus: int,
 ) -> CPUSet:
-    shared = free & kind
-    count = min(most, len(shared - manager.reserved))
-    if not kind <= manager.isolated:
-        count = min(count, len(free - manager.isolated) - min_shared_cpus)
+    shared = free_cpus & cpu_pool
+    count = min(max_count, len(shared - manager.reserved))
+    if not cpu_pool <= manager.isolated:
+        count = min(count, len(free_cpus - manager.isolated) - min_shared_cpus)
     if count <= 0:
         return CPUSet()
     try:
@@ -266,11 +282,11 @@ def _pick_replacement_cpus(
         return CPUSet()
 
 
-def _apply_cpu_replacements(state: CPUState, uid: str, swap: Mapping[int, int | None]) -> CPUState:
-    """Apply the CPU replacements in `swap` to each cpuset of the pod. A cpuset that becomes empty is removed."""
+def _apply_cpu_replacements(state: CPUState, uid: str, replacements: Mapping[int, int | None]) -> CPUState:
+    """Replace CPUs in each cpuset of the pod according to `replacements`. A cpuset that becomes empty is removed."""
 
     def substitute_cpus(cpus: CPUSet) -> CPUSet:
-        return CPUSet.of(new for cpu in cpus if (new := swap.get(cpu, cpu)) is not None)
+        return CPUSet.of(new for cpu in cpus if (new := replacements.get(cpu, cpu)) is not None)
 
     entries = {name: new for name, cpus in state.entries.get(uid, {}).items() if (new := substitute_cpus(cpus))}
     pod_cpus = substitute_cpus(state.pod_entries.get(uid, CPUSet()))

@@ -1,4 +1,4 @@
-"""Repairs the memory state by recomputing the NUMA nodes' memory tables from the pods' allocations.
+"""Repairs the memory state by recomputing each NUMA node's allocated and free memory from the pods' allocations.
 
 On each NUMA node, free memory must equal the total minus the reservation, hugepages and allocations.
 Totals differ slightly after every boot. This is harmless as long as all allocations still fit.
@@ -42,7 +42,7 @@ def repair_memory(manager: MemoryManager | None, memory: MemoryState, change: Ch
         text = "memoryManagerPolicy is now Static; pods that are already running have no pinned memory"
         steps.append(RepairStep(RepairRule.POLICY_CHANGED, True, text))
     if memory.machine:
-        steps += _plan_memory_table_repair(memory.machine, counted)
+        steps += _plan_memory_accounting_repair(memory.machine, counted)
         steps += _report_numa_memory_changes(memory.machine, fresh, change)
     trimmed, gone_steps, gone_marks = _drop_removed_numa_nodes(memory, fresh, holders)
     whole, short_steps, short_marks = _shrink_allocations_to_fit(
@@ -62,10 +62,10 @@ def repair_memory(manager: MemoryManager | None, memory: MemoryState, change: Ch
     )
 
 
-def _plan_repair_for_none_policy(memory: MemoryState, change: Change, holders: Holders) -> MemoryRepair:
-    held = tuple(uid for uid in holders.order if charged_blocks(memory, uid))
+def _plan_repair_for_none_policy(memory: MemoryState, change: Change, allocated_pods: Holders) -> MemoryRepair:
+    held = tuple(uid for uid in allocated_pods.order if charged_blocks(memory, uid))
     if held:
-        pods = ", ".join(map(holders.name, held))
+        pods = ", ".join(map(allocated_pods.name, held))
         text = f"memoryManagerPolicy is now None, but these pods keep their pinned memory until they terminate: {pods}"
         return MemoryRepair((RepairStep(RepairRule.POLICY_CHANGED, False, text, held),), memory, MemoryState())
     if change.was is not None and change.was.memory_policy != "None":
@@ -74,17 +74,20 @@ def _plan_repair_for_none_policy(memory: MemoryState, change: Change, holders: H
     return MemoryRepair((), MemoryState(), MemoryState())
 
 
-def _plan_memory_table_repair(old: MachineState, counted: Count) -> Iterator[RepairStep]:
-    """Yield a step for each NUMA node whose tables do not match the pods' blocks, for example after a lost write."""
-    for node, state in old.items():
-        new = counted.machine.get(node)
+def _plan_memory_accounting_repair(saved_state: MachineState, recomputed: Count) -> Iterator[RepairStep]:
+    """Yield a repair step for each NUMA node whose recorded memory usage does not match the pods' allocations.
+
+    This can happen after a lost write, for example.
+    """
+    for node, state in saved_state.items():
+        new = recomputed.machine.get(node)
         if new is None:
             continue
         faults = [
-            f"the {resource} table shows {print_bytes(table.reserved)} reserved and {print_bytes(table.free)} free of "
-            f"{print_bytes(table.allocatable)}, but pods are allocated {print_bytes(held)}"
+            f"the state records {print_bytes(table.reserved)} of {resource} as allocated and {print_bytes(table.free)} as free "
+            f"(allocatable: {print_bytes(table.allocatable)}), but the pods' allocations total {print_bytes(held)}"
             for resource, table in state.memory.items()
-            if (held := counted.reserved.get((node, resource), 0)) != table.reserved
+            if (held := recomputed.reserved.get((node, resource), 0)) != table.reserved
             or (table.reserved + table.free != table.allocatable and table.reserved <= table.allocatable)
         ]
         if state.assignments != new.assignments:
@@ -99,17 +102,19 @@ def _plan_memory_table_repair(old: MachineState, counted: Count) -> Iterator[Rep
             yield RepairStep(
                 RepairRule.MEMORY_RECOUNTED,
                 True,
-                f"the memory tables of NUMA node {node} were recomputed: {'; '.join(faults)}",
+                f"the memory usage of NUMA node {node} was recomputed: {'; '.join(faults)}",
             )
 
 
-def _report_numa_memory_changes(old: MachineState, fresh: MachineState, change: Change) -> Iterator[RepairStep]:
-    """Yield a step for each memory size or reservation that has changed since the state was written."""
-    for node, state in fresh.items():
-        if node not in old:
+def _report_numa_memory_changes(
+    saved_state: MachineState, empty_state: MachineState, change: Change
+) -> Iterator[RepairStep]:
+    """Yield a repair step for each memory size or reservation that has changed since the state was written."""
+    for node, state in empty_state.items():
+        if node not in saved_state:
             yield RepairStep(RepairRule.NUMA_NODE_ADDED, True, f"NUMA node {node} is new: its memory can be allocated")
             continue
-        tables = old[node].memory
+        tables = saved_state[node].memory
         for resource in sorted({*tables, *state.memory}):
             before, after = tables.get(resource), state.memory.get(resource)
             was, now = (before.total if before else 0), (after.total if after else 0)
@@ -126,18 +131,18 @@ def _report_numa_memory_changes(old: MachineState, fresh: MachineState, change: 
 
 
 def _drop_removed_numa_nodes(
-    memory: MemoryState, fresh: MachineState, holders: Holders
+    memory: MemoryState, empty_state: MachineState, allocated_pods: Holders
 ) -> tuple[MemoryState, list[RepairStep], dict[str, PodProblem]]:
     """Remove the NUMA nodes that no longer exist from all memory blocks. A block is dropped if all its nodes are gone."""
-    present = node_mask(fresh)
+    present = node_mask(empty_state)
     steps, marks = [], {}
-    for uid in holders.order:
+    for uid in allocated_pods.order:
         gone = nodes_of(charged_blocks(memory, uid)) & ~present
         if gone:
-            text = f"pod {holders.name(uid)} has memory on NUMA nodes {format_list(gone)}, which no longer exist"
+            text = f"pod {allocated_pods.name(uid)} has memory on NUMA nodes {format_list(gone)}, which no longer exist"
             marks[uid] = PodProblem("NUMANodeGone", text)
             steps.append(RepairStep(RepairRule.NUMA_NODE_GONE, False, text, (uid,)))
-    idle = sorted(node for node in memory.machine if node not in fresh)
+    idle = sorted(node for node in memory.machine if node not in empty_state)
     if idle:
         text = f"NUMA nodes {format_list(node_mask(idle))} no longer exist: their memory is no longer allocatable"
         steps.insert(0, RepairStep(RepairRule.NUMA_NODE_GONE, True, text))
@@ -151,14 +156,14 @@ def _drop_removed_numa_nodes(
 
 
 def _shrink_allocations_to_fit(
-    fresh: MachineState, memory: MemoryState, change: Change, holders: Holders
+    empty_state: MachineState, memory: MemoryState, change: Change, allocated_pods: Holders
 ) -> tuple[MemoryState, list[RepairStep], dict[str, PodProblem]]:
     """Shrink memory blocks on overcommitted NUMA nodes until they fit, newest pod first."""
     given: dict[tuple[str, int, str], int] = {}
     while True:
-        counted = count(fresh, memory)
+        counted = count(empty_state, memory)
         memory = replace(memory, machine=counted.machine)
-        taken = _shrink_newest_pod_memory(memory, counted, change, holders)
+        taken = _shrink_newest_pod_memory(memory, counted, change, allocated_pods)
         if taken is None:
             break
         memory, key, size = taken
@@ -166,23 +171,26 @@ def _shrink_allocations_to_fit(
     steps: list[RepairStep] = []
     marks: dict[str, PodProblem] = {}
     for (uid, node, resource), size in given.items():
-        text = f"pod {holders.name(uid)} is allocated {size} bytes of {resource} on NUMA node {node}, but that memory is missing"
+        text = (
+            f"pod {allocated_pods.name(uid)} is allocated {size} bytes of {resource} on NUMA node {node}, "
+            "but that memory is missing"
+        )
         marks.setdefault(uid, PodProblem("MemoryMissing", text))
         steps.append(RepairStep(RepairRule.MEMORY_SHORT, False, text, (uid,)))
     return memory, steps, marks
 
 
 def _shrink_newest_pod_memory(
-    memory: MemoryState, counted: Count, change: Change, holders: Holders
+    memory: MemoryState, recomputed: Count, change: Change, allocated_pods: Holders
 ) -> tuple[MemoryState, tuple[str, int, str], int] | None:
     """Reduce the newest pod's memory on the first overcommitted NUMA node.
 
     Returns None if no NUMA node is overcommitted by more than the tolerance.
     """
-    for (node, resource), missing in counted.shortages().items():
+    for (node, resource), missing in recomputed.shortages().items():
         if resource == "memory" and missing <= change.tolerance_bytes:
             continue
-        for uid in reversed(holders.order):
+        for uid in reversed(allocated_pods.order):
             shorter, taken = _reduce_pod_memory_on_node(memory, uid, node, resource, missing)
             if taken:
                 return shorter, (uid, node, resource), taken
@@ -190,10 +198,10 @@ def _shrink_newest_pod_memory(
 
 
 def _reduce_pod_memory_on_node(
-    memory: MemoryState, uid: str, node: int, resource: str, missing: int
+    memory: MemoryState, uid: str, node: int, resource: str, max_bytes: int
 ) -> tuple[MemoryState, int]:
-    """Remove up to `missing` bytes from a pod's blocks on one NUMA node. Return the new state and the bytes removed."""
-    left = missing
+    """Remove up to `max_bytes` bytes from a pod's blocks on one NUMA node. Return the new state and the bytes removed."""
+    left = max_bytes
 
     def shrink_blocks(blocks: Blocks) -> Blocks:
         nonlocal left
@@ -206,16 +214,18 @@ def _reduce_pod_memory_on_node(
             result.append(block)
         return tuple(result)
 
-    return _transform_memory_blocks(memory, {uid: shrink_blocks}), missing - left
+    return _transform_memory_blocks(memory, {uid: shrink_blocks}), max_bytes - left
 
 
-def _transform_memory_blocks(memory: MemoryState, changes: Mapping[str, Callable[[Blocks], Blocks]]) -> MemoryState:
-    """Apply the function in `changes` to each pod's memory blocks.
+def _transform_memory_blocks(
+    memory: MemoryState, transforms_by_pod: Mapping[str, Callable[[Blocks], Blocks]]
+) -> MemoryState:
+    """Return the memory state with each pod's memory blocks transformed by that pod's function.
 
     If a pod has pod-level blocks, only those are changed. Otherwise, its containers' blocks are changed.
     """
     entries, pod_entries = dict(memory.entries), dict(memory.pod_entries)
-    for uid, change in changes.items():
+    for uid, change in transforms_by_pod.items():
         if uid in pod_entries:
             pod_entries[uid] = change(pod_entries[uid])
         elif uid in entries:

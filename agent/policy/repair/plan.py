@@ -51,7 +51,7 @@ class RepairStep:
 
 @dataclass(frozen=True, slots=True)
 class RepairPlan:
-    """The steps of a state repair, with the allocations that result from the automatic steps and from all steps."""
+    """The steps of a state repair, and the resulting allocations: after only the automatic steps, and after all steps."""
 
     steps: tuple[RepairStep, ...]
     safe: Grants  # the allocations after the safe steps; those of running pods are unchanged
@@ -63,7 +63,8 @@ class RepairPlan:
         """Return the policy settings to save in the state while repair steps await confirmation.
 
         The old settings are kept for those steps, so that the agent detects the same steps again after a restart.
-        A disabled policy is kept while pods still have allocations from it. New CPUs are omitted until they are confirmed.
+        A policy that was changed to none stays recorded while pods still have allocations from it.
+        New CPUs are omitted until they are confirmed.
         """
         was, now = change.was, change.now
         unconfirmed = union(step.cpus for step in self.waiting if step.rule is RepairRule.CPUS_ADDED)
@@ -77,7 +78,7 @@ class RepairPlan:
         return now
 
     def applied(self) -> RepairPlan:
-        """Return the plan reworded for display after the repair, with each pod's new CPUs in the step text."""
+        """Return a copy of the plan for display after the repair, in which the step messages show each pod's new CPUs."""
         return replace(self, steps=tuple(map(self._describe_applied_step, self.steps)))
 
     def _describe_applied_step(self, step: RepairStep) -> RepairStep:
@@ -122,7 +123,7 @@ class Holders:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """The previous and the current policy configuration, and the options for repairing the difference."""
+    """A policy configuration change (previous and current settings), with the options that control the resulting repair."""
 
     was: PolicyInForce | None  # None if the file does not record it, as in a kubelet checkpoint
     now: PolicyInForce

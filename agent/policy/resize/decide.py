@@ -156,8 +156,8 @@ def _check_node_capacity(node: NodeCapacity, grants: Grants, allocated: Pod, des
     return None
 
 
-def _append_shortfall_to_message(message: str, lacks: tuple[Shortfall, ...]) -> str:
-    return f"{message}; {describe(lacks)}" if lacks else message
+def _append_shortfall_to_message(message: str, shortfalls: tuple[Shortfall, ...]) -> str:
+    return f"{message}; {describe(shortfalls)}" if shortfalls else message
 
 
 def describe(lacks: Iterable[Shortfall]) -> str:
@@ -165,19 +165,19 @@ def describe(lacks: Iterable[Shortfall]) -> str:
     return "lacks " + ", ".join(map(_format_shortfall, lacks))
 
 
-def _format_shortfall(lack: Shortfall) -> str:
-    what = in_words(lack.resource, lack.amount / 1000 if lack.resource == "cpu" else lack.amount)
-    if not lack.nodes:
+def _format_shortfall(shortfall: Shortfall) -> str:
+    what = in_words(shortfall.resource, shortfall.amount / 1000 if shortfall.resource == "cpu" else shortfall.amount)
+    if not shortfall.nodes:
         return what
-    nodes = node_ids(lack.nodes)
+    nodes = node_ids(shortfall.nodes)
     return f"{what} on NUMA node{'s' if len(nodes) > 1 else ''} {','.join(map(str, nodes))}"
 
 
 def retry_order(records: Iterable[PodRecord], *, pod_level_resources: bool) -> list[PodRecord]:
     """Return the pod records that have a pending resize, in retry order.
 
-    Resizes that increase no request come first. Ties are broken by highest priority, then Guaranteed QoS class, then
-    deferred before new, then longest wait.
+    Resizes that do not increase any request come first. Ties go to the higher priority, then to Guaranteed pods, then to
+    resizes that were already deferred, then to the longest wait.
     """
 
     def retry_sort_key(record: PodRecord) -> tuple[bool, int, bool, bool, float]:

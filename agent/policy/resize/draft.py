@@ -97,8 +97,10 @@ class ResizeDraft:
         return result
 
     def resize_blocks(self, blocks: Blocks, first: Blocks, wanted: Mapping[str, int], affinity: Hint | None) -> Blocks:
-        """Return the resized memory blocks, and update the memory tables.
+        """Return the resized memory blocks, and update the draft's per-NUMA-node memory state.
 
+        first: the memory blocks of the initial allocation.
+        wanted: the desired bytes by resource.
         affinity: the merged topology hint for an increase; None for a decrease.
 
         Raises AllocationError if the new size does not fit.
@@ -108,7 +110,7 @@ class ResizeDraft:
         return result
 
     def merged(self, cpus: ProviderHints, memory: ProviderHints) -> Hint:
-        """Merge the CPU and memory hints for an increase. With topology policy `none`, return UNALIGNED.
+        """Merge the CPU and memory topology hints for a scale-up. With topology policy `none`, the result has no NUMA affinity.
 
         Raises TopologyAffinityError if the topology policy rejects the result.
         """

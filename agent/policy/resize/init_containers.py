@@ -1,7 +1,7 @@
 """Resizes regular init containers, which the kubelet allows since 1.36 (InPlacePodVerticalScalingInitContainers).
 
-An init container runs only alongside the sidecars before it. So it reuses the allocations of the pod's other
-containers, and takes only the remainder from the node.
+While an init container runs, the only other running containers are the sidecars that started before it. The init
+container can therefore reuse the allocations of all remaining containers, and takes only the rest from the node.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from agent.policy.topologymanager.hints import Hint
 _Align = Callable[[Container], Hint]
 
 
-def resize_init_containers(draft: ResizeDraft, align: _Align) -> None:
+def resize_init_containers(draft: ResizeDraft, get_numa_affinity: _Align) -> None:
     """Resize the allocations of the init containers. Call this after resizing all other containers.
 
-    align: a function that returns the NUMA affinity for an init container that needs more resources from the node.
+    get_numa_affinity: a function that returns the NUMA affinity for an init container that needs more resources from the node.
 
     Raises Refusal or NotEnoughCPUs.
     """
@@ -30,11 +30,11 @@ def resize_init_containers(draft: ResizeDraft, align: _Align) -> None:
         if container.kind is ContainerKind.SIDECAR:
             sidecars.append(container.name)
         elif container.kind is ContainerKind.INIT:
-            _resize_cpus(draft, container, sidecars, align)
-            _resize_memory(draft, container, sidecars, align)
+            _resize_cpus(draft, container, sidecars, get_numa_affinity)
+            _resize_memory(draft, container, sidecars, get_numa_affinity)
 
 
-def _resize_cpus(draft: ResizeDraft, container: Container, sidecars: list[str], align: _Align) -> None:
+def _resize_cpus(draft: ResizeDraft, container: Container, sidecars: list[str], get_numa_affinity: _Align) -> None:
     name, manager = container.name, draft.managers.cpu
     held, total = draft.cpus.get(name, CPUSet()), draft.asked.cpus.get(name, 0)
     if manager is None or not held or total in (0, len(held)):
@@ -49,10 +49,10 @@ def _resize_cpus(draft: ResizeDraft, container: Container, sidecars: list[str], 
         reusable &= manager.cpu_pool_for_resize(held)
     draft.cpus[name] = held = grow(manager, reusable, held, min(total - len(held), len(reusable - held)), None)
     if total > len(held):
-        draft.cpus[name] = draft.grown(held, total, align(container))
+        draft.cpus[name] = draft.grown(held, total, get_numa_affinity(container))
 
 
-def _resize_memory(draft: ResizeDraft, container: Container, sidecars: list[str], align: _Align) -> None:
+def _resize_memory(draft: ResizeDraft, container: Container, sidecars: list[str], get_numa_affinity: _Align) -> None:
     """Resize an init container's memory allocation, not counting the memory that it shares with later containers."""
     name = container.name
     held, wanted = bytes_of(draft.memory, name), draft.asked.memory.get(name, {}).get(MEMORY)
@@ -63,5 +63,5 @@ def _resize_memory(draft: ResizeDraft, container: Container, sidecars: list[str]
     if size != held[MEMORY]:
         blocks = draft.memory[name]
         draft.memory[name] = draft.resize_blocks(
-            blocks, blocks, {**held, MEMORY: size}, align(container) if missing > 0 else None
+            blocks, blocks, {**held, MEMORY: size}, get_numa_affinity(container) if missing > 0 else None
         )

@@ -59,9 +59,10 @@ def resize_pinned(
 ) -> PinnedResize:
     """Resize a pod that has exclusive CPUs or pinned memory, or would have them at its new size.
 
-    first: the pod's initial allocation. For a container that is missing from it, the current allocation is used.
+    first: the pod's initial allocation. For a container without one, the current allocation is used.
     old: the pod at its allocated size.
     new: the pod at its desired size, which must have the same QoS class.
+    keep_first: whether the pod must keep its initial allocation. If False, it may shrink below that size.
 
     Raises PinnedResizeRefusal if the resize is deferred or infeasible.
     """
@@ -92,7 +93,7 @@ def _rejection_reason(refusal: Refusal | NotEnoughCPUs) -> str:
 
 
 def _minimum_allocation(grants: Grants, first: FirstGrant, uid: str) -> FirstGrant:
-    """Return the minimum that a pod keeps in a resize: its initial allocation, or its current one if that was not saved."""
+    """Return the allocation that a pod cannot shrink below: its initial allocation if recorded, otherwise its current one."""
     return FirstGrant(
         {**grants.cpu.entries.get(uid, {}), **first.cpus},
         {**grants.memory.entries.get(uid, {}), **first.memory},
@@ -101,21 +102,21 @@ def _minimum_allocation(grants: Grants, first: FirstGrant, uid: str) -> FirstGra
     )
 
 
-def _relax_minimum_allocation(floor: FirstGrant, asked: ExclusiveRequests) -> FirstGrant:
+def _relax_minimum_allocation(minimum: FirstGrant, requests: ExclusiveRequests) -> FirstGrant:
     """Lower the pod's minimum allocation so that it can scale down below its initial size.
 
     Each CPU or memory minimum that exceeds the new request is removed.
     """
     return FirstGrant(
-        {name: cpus if len(cpus) <= asked.cpus.get(name, 0) else CPUSet() for name, cpus in floor.cpus.items()},
-        {name: _relax_minimum_memory(blocks, asked.memory.get(name)) for name, blocks in floor.memory.items()},
-        CPUSet() if floor.pod_cpus is not None and len(floor.pod_cpus) > asked.pod_cpus else floor.pod_cpus,
-        None if floor.pod_memory is None else _relax_minimum_memory(floor.pod_memory, asked.pod_memory),
+        {name: cpus if len(cpus) <= requests.cpus.get(name, 0) else CPUSet() for name, cpus in minimum.cpus.items()},
+        {name: _relax_minimum_memory(blocks, requests.memory.get(name)) for name, blocks in minimum.memory.items()},
+        CPUSet() if minimum.pod_cpus is not None and len(minimum.pod_cpus) > requests.pod_cpus else minimum.pod_cpus,
+        None if minimum.pod_memory is None else _relax_minimum_memory(minimum.pod_memory, requests.pod_memory),
     )
 
 
-def _relax_minimum_memory(blocks: Blocks, wanted: Mapping[str, int] | None) -> Blocks:
-    return blocks if all((wanted or {}).get(block.type, 0) >= block.size for block in blocks) else ()
+def _relax_minimum_memory(blocks: Blocks, desired_bytes: Mapping[str, int] | None) -> Blocks:
+    return blocks if all((desired_bytes or {}).get(block.type, 0) >= block.size for block in blocks) else ()
 
 
 def alone(managers: Managers, grants: Grants, uid: str) -> Grants:
@@ -141,44 +142,55 @@ def _app_and_sidecar_containers(pod: Pod) -> list[Container]:
 
 
 def _check_against_initial_allocation(
-    managers: Managers, grants: Grants, floor: FirstGrant, was: ExclusiveRequests, asked: ExclusiveRequests, pod: Pod
+    managers: Managers,
+    grants: Grants,
+    minimum: FirstGrant,
+    old_requests: ExclusiveRequests,
+    new_requests: ExclusiveRequests,
+    pod: Pod,
 ) -> None:
     """Reject a resize that goes below the initial allocation, or switches a container between exclusive and shared CPUs.
 
-    A pod-level allocation lasts for the pod's lifetime, even if the topology scope has changed since.
+    A pod that has a pod-level allocation is checked at the pod level, even if the topology scope changed after admission.
     """
     pod_cpus = grants.cpu.pod_entries.get(pod.uid)
     if managers.cpu is not None:
         entries = grants.cpu.entries.get(pod.uid, {})
-        pod_level = asked.pod_level and (pod_cpus is not None or managers.effective_scope is TopologyScope.POD)
-        if pod_level and (pod_cpus or asked.pod_cpus):
+        pod_level = new_requests.pod_level and (pod_cpus is not None or managers.effective_scope is TopologyScope.POD)
+        if pod_level and (pod_cpus or new_requests.pod_cpus):
             _validate_cpu_resize(
-                managers.cpu, f"pod {pod.name}", asked.pod_cpus, pod_cpus or CPUSet(), floor.pod_cpus or CPUSet()
+                managers.cpu,
+                f"pod {pod.name}",
+                new_requests.pod_cpus,
+                pod_cpus or CPUSet(),
+                minimum.pod_cpus or CPUSet(),
             )
         for container in _app_and_sidecar_containers(pod) if pod_cpus or not pod_level else ():
             name = container.name
-            held = entries.get(name, CPUSet()) if pod_cpus is None or name in was.cpus else CPUSet()
-            target = asked.cpus.get(name, 0)
+            held = entries.get(name, CPUSet()) if pod_cpus is None or name in old_requests.cpus else CPUSet()
+            target = new_requests.cpus.get(name, 0)
             if held or target:
-                _validate_cpu_resize(managers.cpu, f'container "{name}"', target, held, floor.cpus.get(name, CPUSet()))
+                _validate_cpu_resize(
+                    managers.cpu, f'container "{name}"', target, held, minimum.cpus.get(name, CPUSet())
+                )
     else:
-        _reject_cpu_resize_under_none_policy(grants, was, asked, pod)
+        _reject_cpu_resize_under_none_policy(grants, old_requests, new_requests, pod)
     if managers.memory is not None:
         if pod.uid in grants.memory.pod_entries:
-            _validate_memory_resize(f"pod {pod.name}", asked.pod_memory or {}, floor.pod_memory or ())
+            _validate_memory_resize(f"pod {pod.name}", new_requests.pod_memory or {}, minimum.pod_memory or ())
         for container in _app_and_sidecar_containers(pod):
-            if container.name in was.memory:
-                wanted = asked.memory.get(container.name, {})
-                _validate_memory_resize(f'container "{container.name}"', wanted, floor.memory.get(container.name, ()))
+            if container.name in old_requests.memory:
+                wanted = new_requests.memory.get(container.name, {})
+                _validate_memory_resize(f'container "{container.name}"', wanted, minimum.memory.get(container.name, ()))
 
 
 def _reject_cpu_resize_under_none_policy(
-    grants: Grants, was: ExclusiveRequests, asked: ExclusiveRequests, pod: Pod
+    grants: Grants, old_requests: ExclusiveRequests, new_requests: ExclusiveRequests, pod: Pod
 ) -> None:
     """Reject a change of the CPU count after the CPU policy has become `none`. The pod keeps its allocation."""
     pod_cpus = grants.cpu.pod_entries.get(pod.uid, CPUSet())
     held = union([pod_cpus, *grants.cpu.entries.get(pod.uid, {}).values()])
-    if held and (was.cpus, was.pod_cpus) != (asked.cpus, asked.pod_cpus):
+    if held and (old_requests.cpus, old_requests.pod_cpus) != (new_requests.cpus, new_requests.pod_cpus):
         raise PinnedResizeRefusal(
             f"Resize is infeasible: pod {pod.name} keeps the exclusive CPUs {held} until it terminates; "
             "they cannot be resized with cpuManagerPolicy none",
@@ -188,41 +200,44 @@ def _reject_cpu_resize_under_none_policy(
         )
 
 
-def _validate_cpu_resize(manager: CPUManager, owner: str, target: int, held: CPUSet, first: CPUSet) -> None:
-    if held and not target:
+def _validate_cpu_resize(
+    manager: CPUManager, display_name: str, desired_count: int, current_cpus: CPUSet, initial_cpus: CPUSet
+) -> None:
+    if current_cpus and not desired_count:
         raise PinnedResizeRefusal(
-            f"Resize is infeasible: {owner} keeps the exclusive CPUs {held} for its lifetime, but "
+            f"Resize is infeasible: {display_name} keeps the exclusive CPUs {current_cpus} for its lifetime, but "
             "its new request is not a whole number of CPUs",
             never=True,
             detail="exclusiveness_changed",
             hint="request a whole number of CPUs",
         )
-    if target and not held:
+    if desired_count and not current_cpus:
         raise PinnedResizeRefusal(
-            f"Resize is infeasible: {owner} would need exclusive CPUs, but a running container cannot leave the shared pool",
+            f"Resize is infeasible: {display_name} would need exclusive CPUs, "
+            "but a running container cannot leave the shared pool",
             never=True,
             detail="exclusiveness_changed",
             hint="recreate the pod with this request, or use a fractional CPU request",
         )
-    if target < len(first):
+    if desired_count < len(initial_cpus):
         raise PinnedResizeRefusal(
-            f"Resize is infeasible: {owner} cannot shrink to {in_words('cpu', target)}, below its initial allocation "
-            f"of {len(first)} (CPUs {first})",
+            f"Resize is infeasible: {display_name} cannot shrink to {in_words('cpu', desired_count)}, "
+            f"below its initial allocation of {len(initial_cpus)} (CPUs {initial_cpus})",
             never=True,
             detail="below_first_admission",
-            hint=f"request at least {len(first)} CPUs",
+            hint=f"request at least {len(initial_cpus)} CPUs",
         )
-    if target != len(held) and not manager.allows(target):
-        smt = SMTAlignmentError.not_multiple(target, manager.group_size)
+    if desired_count != len(current_cpus) and not manager.allows(desired_count):
+        smt = SMTAlignmentError.not_multiple(desired_count, manager.group_size)
         raise PinnedResizeRefusal(str(smt), never=True, detail=smt.reason, hint=smt.hint)
 
 
-def _validate_memory_resize(owner: str, wanted: Mapping[str, int], first: Blocks) -> None:
-    for block in first:
-        if wanted.get(block.type, 0) < block.size:
+def _validate_memory_resize(display_name: str, desired_bytes: Mapping[str, int], initial_blocks: Blocks) -> None:
+    for block in initial_blocks:
+        if desired_bytes.get(block.type, 0) < block.size:
             raise PinnedResizeRefusal(
-                f"Resize is infeasible: {owner} cannot shrink to {wanted.get(block.type, 0)} bytes of {block.type}, "
-                f"below its initial allocation of {block.size}",
+                f"Resize is infeasible: {display_name} cannot shrink to {desired_bytes.get(block.type, 0)} "
+                f"bytes of {block.type}, below its initial allocation of {block.size}",
                 never=True,
                 detail="below_first_admission",
                 hint=f"request at least {block.size} bytes",
@@ -230,9 +245,9 @@ def _validate_memory_resize(owner: str, wanted: Mapping[str, int], first: Blocks
 
 
 def _try_resize(
-    managers: Managers, grants: Grants, floor: FirstGrant, asked: ExclusiveRequests, pod: Pod
+    managers: Managers, grants: Grants, minimum: FirstGrant, requests: ExclusiveRequests, pod: Pod
 ) -> PinnedResize:
-    draft = ResizeDraft.of(managers, grants, floor, asked, pod)
+    draft = ResizeDraft.of(managers, grants, minimum, requests, pod)
     if draft.pod_cpus is not None or draft.pod_memory is not None:
         resize_pod_level(draft)
     else:
@@ -351,7 +366,7 @@ def _init_container_numa_affinity(draft: ResizeDraft, container: Container) -> H
 
 
 def _pod_numa_affinity(draft: ResizeDraft) -> Hint:
-    """Return the merged topology hint for the pod's total request. It includes the pod's current NUMA nodes."""
+    """Return the merged topology hint for the pod's total request. The hint includes the pod's current NUMA nodes."""
     pod, asked = draft.pod, draft.asked
     held = union(draft.cpus.values())
     total = most_at_once((each.kind, asked.cpus.get(each.name, 0)) for each in pod.containers)

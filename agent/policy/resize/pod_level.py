@@ -56,7 +56,7 @@ def _resize_cpus(draft: ResizeDraft, pod_cpus: CPUSet, affinity: Hint | None) ->
     _resize_container_cpusets(draft)
 
 
-def _cpus_retained_on_scale_down(draft: ResizeDraft, pod_cpus: CPUSet, total: int) -> CPUSet:
+def _cpus_retained_on_scale_down(draft: ResizeDraft, pod_cpus: CPUSet, desired_count: int) -> CPUSet:
     """Return the CPUs that a pod must keep when it scales down.
 
     The pod always keeps its initial CPUs. Containers that do not scale down also keep their exclusive CPUs, provided
@@ -68,7 +68,7 @@ def _cpus_retained_on_scale_down(draft: ResizeDraft, pod_cpus: CPUSet, total: in
         for each in _containers_with_exclusive_cpus(draft)
         if each.name in draft.cpus and draft.asked.cpus[each.name] >= len(draft.cpus[each.name])
     )
-    return first | slices if len(first | slices) <= total else first
+    return first | slices if len(first | slices) <= desired_count else first
 
 
 def _containers_with_exclusive_cpus(draft: ResizeDraft) -> list[Container]:
@@ -94,8 +94,8 @@ def _resize_container_cpusets(draft: ResizeDraft) -> None:
     draft.cpus = _assign_cpus_to_containers(draft, slices)
 
 
-def _assign_cpus_to_containers(draft: ResizeDraft, slices: dict[str, CPUSet]) -> dict[str, CPUSet]:
-    """Return every container's CPUs, assigned in the order of `agent.policy.admission.pod_level.slice_cpus`.
+def _assign_cpus_to_containers(draft: ResizeDraft, exclusive_cpusets: dict[str, CPUSet]) -> dict[str, CPUSet]:
+    """Divide the pod's CPUs among its containers, in the same order as at admission (`slice_cpus`).
 
     An init container keeps its exclusive CPUs if all of them are still available.
     """
@@ -105,9 +105,9 @@ def _assign_cpus_to_containers(draft: ResizeDraft, slices: dict[str, CPUSet]) ->
     pool = draft.pod_cpus
     for container in draft.pod.containers:
         name, count = container.name, draft.asked.cpus.get(container.name)
-        if name in slices:
+        if name in exclusive_cpusets:
             if container.kind is ContainerKind.SIDECAR:
-                pool -= slices[name]
+                pool -= exclusive_cpusets[name]
         elif count is None:
             if container.kind is ContainerKind.INIT:
                 entries[name] = pool
@@ -115,19 +115,19 @@ def _assign_cpus_to_containers(draft: ResizeDraft, slices: dict[str, CPUSet]) ->
             kept = draft.cpus.get(name, CPUSet()) & pool
             manager = draft.managers.cpu
             entries[name] = kept if len(kept) == count else take_cpus(manager.topology, pool, count, manager.pick)
-    rest = draft.pod_cpus - union(slices.values())
-    return {each.name: slices.get(each.name, entries.get(each.name, rest)) for each in draft.pod.containers}
+    rest = draft.pod_cpus - union(exclusive_cpusets.values())
+    return {each.name: exclusive_cpusets.get(each.name, entries.get(each.name, rest)) for each in draft.pod.containers}
 
 
-def _resize_memory(draft: ResizeDraft, held: Blocks, affinity: Hint | None) -> None:
+def _resize_memory(draft: ResizeDraft, current_blocks: Blocks, affinity: Hint | None) -> None:
     wanted = draft.asked.pod_memory or {}
     for resource in sorted(wanted):
         slices = {name: request.get(resource, 0) for name, request in draft.asked.memory.items()}
         check_shared_pool(resource, draft.pod.containers, slices, wanted[resource])
-    first = draft.floor.pod_memory or held
-    if {block.type: block.size for block in held} != dict(wanted):
+    first = draft.floor.pod_memory or current_blocks
+    if {block.type: block.size for block in current_blocks} != dict(wanted):
         growth = affinity if _is_memory_increased(draft) else None
-        draft.pod_memory = draft.resize_blocks(held, first, wanted, growth)
+        draft.pod_memory = draft.resize_blocks(current_blocks, first, wanted, growth)
     nodes: NodeMask = nodes_of(draft.pod_memory or ())
     entries = slice_memory(draft.pod, draft.asked.memory, wanted, nodes)
     # terminated init containers have no entry

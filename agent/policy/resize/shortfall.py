@@ -37,78 +37,84 @@ def pinned_shortfall(managers: Managers, grants: Grants, pod: Pod) -> tuple[Shor
 
 
 def _compute_cpu_shortfalls(
-    managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests
+    managers: Managers, grants: Grants, pod: Pod, requests: ExclusiveRequests
 ) -> Iterator[Shortfall]:
     manager = managers.cpu
     if manager is None:
         return
     for kind in dict.fromkeys(manager.ordinary_and_isolated_pools):
         free = manager.usable((manager.unallocated_cpus(grants.cpu) - manager.reserved) & kind)
-        units = _current_and_desired_cpus(managers, grants, pod, asked, kind)
+        units = _current_and_desired_cpus(managers, grants, pod, requests, kind)
         spare = len(free) if kind <= manager.isolated else max(len(grants.cpu.default) - managers.min_shared_cpus, 0)
         yield from _compute_cpu_pool_shortfalls(managers, manager, units, free, spare)
 
 
 def _compute_cpu_pool_shortfalls(
-    managers: Managers, manager: CPUManager, units: list[tuple[CPUSet, int]], free: CPUSet, spare: int
+    managers: Managers,
+    manager: CPUManager,
+    current_and_desired: list[tuple[CPUSet, int]],
+    free_cpus: CPUSet,
+    max_additional_cpus: int,
 ) -> Iterator[Shortfall]:
     """Yield the CPU shortfalls of a resize within one CPU pool (ordinary or isolated).
 
-    spare: the maximum number of CPUs that the resize may take from the pool.
+    max_additional_cpus: the maximum number of CPUs that the resize may take from the pool.
     """
-    growths = [(held, total) for held, total in units if held and total > len(held)]
+    growths = [(held, total) for held, total in current_and_desired if held and total > len(held)]
     more = sum(total - len(held) for held, total in growths)
-    anywhere = more - min(len(free), spare)
+    anywhere = more - min(len(free_cpus), max_additional_cpus)
     if anywhere > 0:
         yield Shortfall("cpu", 1000 * anywhere)
         return
     for held, total in growths:
-        nodes = _required_numa_nodes(managers, manager, free, held, total)
+        nodes = _required_numa_nodes(managers, manager, free_cpus, held, total)
         if nodes:
-            lack = total - len(held) - len(free & _cpus_of_numa_nodes(manager, nodes))
+            lack = total - len(held) - len(free_cpus & _cpus_of_numa_nodes(manager, nodes))
             if lack > 0:
                 yield Shortfall("cpu", 1000 * lack, nodes)
 
 
 def _current_and_desired_cpus(
-    managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests, kind: CPUSet
+    managers: Managers, grants: Grants, pod: Pod, requests: ExclusiveRequests, cpu_pool: CPUSet
 ) -> list[tuple[CPUSet, int]]:
     """Return (current CPUs, desired CPU count) for each container, or for the whole pod if it is NUMA-aligned as one unit.
 
-    kind: the CPU pool (ordinary or isolated). Only allocations that take additional CPUs from this pool are included.
+    cpu_pool: the CPU pool (ordinary or isolated). Only allocations that take additional CPUs from this pool are included.
     """
     assert managers.cpu is not None
     kind_of = managers.cpu.cpu_pool_for_resize
     if (pod_cpus := grants.cpu.pod_entries.get(pod.uid)) is not None:
-        return [(pod_cpus, asked.pod_cpus)] if kind_of(pod_cpus) == kind else []
-    entries = {name: cpus for name, cpus in grants.cpu.entries.get(pod.uid, {}).items() if kind_of(cpus) == kind}
+        return [(pod_cpus, requests.pod_cpus)] if kind_of(pod_cpus) == cpu_pool else []
+    entries = {name: cpus for name, cpus in grants.cpu.entries.get(pod.uid, {}).items() if kind_of(cpus) == cpu_pool}
     if managers.effective_scope is TopologyScope.POD:
-        counts = [(each.kind, asked.cpus.get(each.name, 0)) for each in pod.containers if each.name in entries]
+        counts = [(each.kind, requests.cpus.get(each.name, 0)) for each in pod.containers if each.name in entries]
         return [(union(entries.values()), most_at_once(counts))]
     return [
-        (entries.get(each.name, CPUSet()), asked.cpus.get(each.name, 0))
+        (entries.get(each.name, CPUSet()), requests.cpus.get(each.name, 0))
         for each in pod.containers
         if each.kind is not ContainerKind.INIT
     ]
 
 
-def _required_numa_nodes(managers: Managers, manager: CPUManager, free: CPUSet, held: CPUSet, total: int) -> NodeMask:
+def _required_numa_nodes(
+    managers: Managers, manager: CPUManager, free_cpus: CPUSet, current_cpus: CPUSet, desired_count: int
+) -> NodeMask:
     """Return the NUMA nodes that a scaled-up cpuset may use under the restricted or single-numa-node policy.
 
     These are the current nodes, plus as many others as the new size needs. Nodes with more free CPUs are added first.
     Returns 0 if any node may be used.
     """
     topology = manager.topology
-    own = node_mask(node for node, mask in topology.numa_masks.items() if mask & held.mask)
+    own = node_mask(node for node, mask in topology.numa_masks.items() if mask & current_cpus.mask)
     if not managers.aligned or managers.topology.name not in _STRICT_POLICIES:
         return 0
     size = 1
     if managers.topology.name is TopologyPolicyName.RESTRICTED:
-        hints = cpu_hints(topology, topology.all, CPUSet(), total, align_by_socket=False)
+        hints = cpu_hints(topology, topology.all, CPUSet(), desired_count, align_by_socket=False)
         size = len(topology.numa_masks) if not hints or isinstance(hints, tuple) else hints.preferred_size
     others = sorted(
         (node for node in topology.numa_masks if not own >> node & 1),
-        key=lambda node: (-len(free & CPUSet(topology.numa_masks[node])), node),
+        key=lambda node: (-len(free_cpus & CPUSet(topology.numa_masks[node])), node),
     )
     missing = size - own.bit_count()
     return own | node_mask(others[:missing]) if missing >= 0 else 0
@@ -119,11 +125,11 @@ def _cpus_of_numa_nodes(manager: CPUManager, nodes: NodeMask) -> CPUSet:
 
 
 def _compute_memory_shortfalls(
-    managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests
+    managers: Managers, grants: Grants, pod: Pod, requests: ExclusiveRequests
 ) -> Iterator[Shortfall]:
     if managers.memory is None:
         return
-    for blocks, wanted in _current_and_desired_memory(managers, grants, pod, asked):
+    for blocks, wanted in _current_and_desired_memory(managers, grants, pod, requests):
         if not blocks or not wanted:
             continue
         machine = grants.memory.machine
@@ -143,15 +149,15 @@ def _compute_memory_shortfalls(
 
 
 def _current_and_desired_memory(
-    managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests
+    managers: Managers, grants: Grants, pod: Pod, requests: ExclusiveRequests
 ) -> list[tuple[list[Blocks], Mapping[str, int]]]:
     entries = grants.memory.entries.get(pod.uid, {})
     if pod.uid in grants.memory.pod_entries:
-        return [([grants.memory.pod_entries[pod.uid]], asked.pod_memory or {})]
+        return [([grants.memory.pod_entries[pod.uid]], requests.pod_memory or {})]
     if managers.effective_scope is TopologyScope.POD:
-        return [(list(entries.values()), pod_request(pod) if asked.memory else {})]
+        return [(list(entries.values()), pod_request(pod) if requests.memory else {})]
     return [
-        ([entries[each.name]], asked.memory.get(each.name, {}))
+        ([entries[each.name]], requests.memory.get(each.name, {}))
         for each in pod.containers
         if each.kind is not ContainerKind.INIT and each.name in entries
     ]

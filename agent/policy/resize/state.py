@@ -37,7 +37,10 @@ _PENDING_REASONS = {ResizeState.DEFERRED: "Deferred", ResizeState.INFEASIBLE: "I
 
 
 def conditions(resize: Resize) -> tuple[PodCondition, ...]:
-    """Return the kubelet's pod conditions for a resize. Both are set if one resize is in progress and the next is pending."""
+    """Return the pod conditions for a resize: PodResizePending, PodResizeInProgress, both or neither.
+
+    Both are set if one resize is in progress and the next one is deferred or infeasible.
+    """
     result = []
     if resize.desired is not None and resize.state in _PENDING_REASONS:
         result.append(PodCondition(RESIZE_PENDING, "True", _PENDING_REASONS[resize.state], resize.message))
@@ -47,7 +50,7 @@ def conditions(resize: Resize) -> tuple[PodCondition, ...]:
 
 
 def headline(resize: Resize) -> ResizeState:
-    """Return the resize state of a pod that has no pending resize."""
+    """Return the state (none, in progress or error) of a pod's already allocated resize, ignoring any pending resize."""
     if resize.actual is None:
         return ResizeState.NONE
     return ResizeState.ERROR if resize.error else ResizeState.IN_PROGRESS
@@ -111,7 +114,7 @@ def _all_resource_requirements(pod: Pod) -> object:
 
 
 def edited(record: PodRecord, pod: Pod, now_seconds: float) -> PodRecord:
-    """Set the record's desired sizes from `pod`. Return the same record if they are unchanged."""
+    """Return a copy of the pod record with the desired sizes of `pod`, or the same record if the sizes are unchanged."""
     resize = record.resize
     wanted = resize.desired if resize.desired is not None else record.pod
     if same_sizes(wanted, pod):
@@ -180,7 +183,10 @@ class Actuation:
 
 
 def settled(record: PodRecord, done: Actuation) -> PodRecord:
-    """Update the resize status with the result of the cgroup writes. Return the same record if no resize is in progress."""
+    """Return the pod record with its resize status updated from the result of the cgroup writes (`done`).
+
+    Returns the same record if no resize is in progress.
+    """
     resize, uid = record.resize, record.pod.uid
     if resize.actual is None:
         return record

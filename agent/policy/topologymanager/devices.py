@@ -59,43 +59,45 @@ def _merge_container_devices(containers: Iterable[DeviceNodes]) -> DeviceNodes:
     return total
 
 
-def _hints_by_device_resource(nodes: NodeMask, held: DeviceNodes, allocatable: DeviceNodes) -> ProviderHints:
+def _hints_by_device_resource(
+    nodes: NodeMask, allocated_devices: DeviceNodes, allocatable: DeviceNodes
+) -> ProviderHints:
     by_resource = {
         resource: _hints_for_device_resource(nodes, masks, allocatable.get(resource, ()))
-        for resource, masks in held.items()
+        for resource, masks in allocated_devices.items()
     }
     return by_resource if any(hints is not None for hints in by_resource.values()) else None
 
 
 def _hints_for_device_resource(
-    nodes: NodeMask, held: Sequence[NodeMask], existing: Sequence[NodeMask]
+    nodes: NodeMask, allocated_devices: Sequence[NodeMask], all_devices: Sequence[NodeMask]
 ) -> ResourceHints:
     """Return the hints for one device resource; None (no preference) if a device has no NUMA affinity.
 
     The kubelet would treat such a request as unsatisfiable. pinfold accepts it, because the device is already allocated.
     """
-    near = [mask & nodes for mask in held]
+    near = [mask & nodes for mask in allocated_devices]
     if not near or not all(near):
         return None
-    every = [mask & nodes for mask in existing]
+    every = [mask & nodes for mask in all_devices]
     size, exact = _min_numa_node_count(nodes, every if len(every) >= len(near) else near, len(near))
     needs = tuple(Requirement(dict.fromkeys(node_ids(mask), 1), 1) for mask in sorted(set(near)))
     return CapacityHints(nodes, needs, size, exact=exact)
 
 
-def _min_numa_node_count(nodes: NodeMask, existing: Sequence[NodeMask], count: int) -> tuple[int, bool]:
-    """Return the minimum number of NUMA nodes that together have `count` devices, and whether that number is exact.
+def _min_numa_node_count(nodes: NodeMask, all_devices: Sequence[NodeMask], device_count: int) -> tuple[int, bool]:
+    """Return the minimum number of NUMA nodes that together have `device_count` devices, and whether that number is exact.
 
     An inexact number is a lower bound.
     """
-    per_node = {node: sum(mask >> node & 1 for mask in existing) for node in node_ids(nodes)}
+    per_node = {node: sum(mask >> node & 1 for mask in all_devices) for node in node_ids(nodes)}
     total = size = 0
     # exact if no device is local to two nodes, otherwise a lower bound
     for amount in sorted(per_node.values(), reverse=True):
-        if total >= count:
+        if total >= device_count:
             break
         total, size = total + amount, size + 1
-    if all(mask.bit_count() <= 1 for mask in existing):
+    if all(mask.bit_count() <= 1 for mask in all_devices):
         return size, True
     everywhere = nodes.bit_count()
     visited = 0
@@ -104,12 +106,13 @@ def _min_numa_node_count(nodes: NodeMask, existing: Sequence[NodeMask], count: i
         if visited > _MAX_MASKS:
             return size, False
         if any(
-            _count_devices_on_nodes(existing, node_mask(some)) >= count for some in combinations(node_ids(nodes), size)
+            _count_devices_on_nodes(all_devices, node_mask(some)) >= device_count
+            for some in combinations(node_ids(nodes), size)
         ):
             return size, True
         size += 1
     return everywhere, True
 
 
-def _count_devices_on_nodes(existing: Sequence[NodeMask], mask: NodeMask) -> int:
-    return sum(1 for nodes in existing if nodes & mask)
+def _count_devices_on_nodes(all_devices: Sequence[NodeMask], mask: NodeMask) -> int:
+    return sum(1 for nodes in all_devices if nodes & mask)

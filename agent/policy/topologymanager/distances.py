@@ -24,7 +24,8 @@ class NUMADistances:
     def total(self, mask: NodeMask) -> int:
         """Return the total distance between the mask's NUMA nodes, summed over all ordered pairs, including self-distances.
 
-        The kubelet compares average distances. It compares only masks of equal size, so sums give the same order.
+        The kubelet compares average distances instead. Totals give the same order, because only masks of equal size are
+        compared.
         """
         ranks = [rank for rank, node in enumerate(self.nodes) if mask >> node & 1]
         result = 0

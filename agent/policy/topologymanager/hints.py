@@ -56,11 +56,14 @@ class CapacityHints:
         return self.nodes != 0 and self.admits_within(self.nodes)
 
     def admits_within(self, mask: NodeMask) -> bool:
-        """Return whether a non-empty mask has the required NUMA nodes and enough capacity. Hints in `others` are ignored."""
+        """Return whether a non-empty NUMA node mask includes the required nodes and has enough capacity.
+
+        Unlike `admits`, this ignores the explicitly listed hints (`others`).
+        """
         return not mask & ~self.nodes and not self.required & ~mask and all(need.met_by(mask) for need in self.needs)
 
     def admits(self, mask: NodeMask) -> bool:
-        """Return whether the mask is one of these hints."""
+        """Return whether this NUMA node mask is a valid topology hint for the resource."""
         return mask != 0 and (mask in self.others or self.admits_within(mask))
 
     def prefers(self, mask: NodeMask) -> bool:

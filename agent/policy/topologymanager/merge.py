@@ -24,7 +24,7 @@ from agent.policy.topologymanager.search import CommonMasks
 
 @dataclass(frozen=True, slots=True)
 class Considered:
-    """The hints of one provider for one resource, as considered in a merge."""
+    """One input of a topology hint merge: the hints of one provider for one resource."""
 
     provider: int  # its index in the provider order
     resource: str  # "" if the provider returned no hints
@@ -53,7 +53,7 @@ def merge(
 
     Each candidate is the intersection of one hint per resource. It is preferred if those hints are all preferred and
     have the same NUMA nodes. The preferred candidate with the fewest nodes wins. If no candidate is preferred, the
-    target size is the largest minimum NUMA node count of any resource.
+    merge aims for as many NUMA nodes as the resource that needs the most.
 
     A resource without a NUMA preference accepts any node. A resource that fits nowhere also accepts any node, but makes
     the result non-preferred. With policy `none`, nothing is merged.
@@ -105,35 +105,37 @@ def _normalize_hints_for_merge(hints: ResourceHints) -> MergeHints:
 
 
 def _best_hint(
-    offers: Sequence[MergeHints], numa_nodes: NodeMask, distances: NUMADistances | None
+    hints_per_resource: Sequence[MergeHints], numa_nodes: NodeMask, distances: NUMADistances | None
 ) -> tuple[Hint, bool]:
-    named = [offer for offer in offers if offer.hints]
+    named = [offer for offer in hints_per_resource if offer.hints]
     exact = True
     search = CommonMasks(named, numa_nodes, distances)
-    if named and all(offer.hints or offer.anywhere_preferred for offer in offers):
+    if named and all(offer.hints or offer.anywhere_preferred for offer in hints_per_resource):
         found = search.best_preferred()
         exact = found.exact
         if found.mask is not None:
             return Hint(found.mask, True), exact
-    if all(offer.anywhere_preferred for offer in offers):
+    if all(offer.anywhere_preferred for offer in hints_per_resource):
         return Hint(numa_nodes, True), exact
     found = search.best_intersection() if named else SearchResult(numa_nodes)
     return Hint(numa_nodes if found.mask is None else found.mask, False), exact and found.exact
 
 
-def _best_single_node_hint(offers: Sequence[MergeHints], numa_nodes: NodeMask) -> Hint:
+def _best_single_node_hint(hints_per_resource: Sequence[MergeHints], numa_nodes: NodeMask) -> Hint:
     """Return the best hint for the single-numa-node policy: the lowest NUMA node that is acceptable to every resource."""
     for node in bits(numa_nodes):
-        having = [_has_preferred_hint_for_node(offer, 1 << node) for offer in offers]
-        if any(having) and all(has or offer.anywhere_preferred for has, offer in zip(having, offers, strict=True)):
+        having = [_has_preferred_hint_for_node(offer, 1 << node) for offer in hints_per_resource]
+        if any(having) and all(
+            has or offer.anywhere_preferred for has, offer in zip(having, hints_per_resource, strict=True)
+        ):
             return Hint(1 << node, True)
-    return Hint(numa_nodes, all(offer.anywhere_preferred for offer in offers))
+    return Hint(numa_nodes, all(offer.anywhere_preferred for offer in hints_per_resource))
 
 
-def _has_preferred_hint_for_node(offer: MergeHints, node: NodeMask) -> bool:
-    if isinstance(offer.hints, CapacityHints):
-        return offer.hints.prefers(node) and offer.hints.admits(node)
-    return any(hint.preferred and hint.affinity == node for hint in offer.hints)
+def _has_preferred_hint_for_node(resource_hints: MergeHints, node: NodeMask) -> bool:
+    if isinstance(resource_hints.hints, CapacityHints):
+        return resource_hints.hints.prefers(node) and resource_hints.hints.admits(node)
+    return any(hint.preferred and hint.affinity == node for hint in resource_hints.hints)
 
 
 def deciding(merged: Merged, numa_nodes: NodeMask, policy: TopologyPolicy) -> tuple[Considered, ...]:

@@ -43,7 +43,8 @@ class TopologyOptionError(BadInputError):
 class TopologyPolicy:
     """The topology policy, its scope, and the options that affect decisions.
 
-    max-allowable-numa-nodes is omitted: it only protects the kubelet from work that doubles with every NUMA node.
+    max-allowable-numa-nodes is omitted: the kubelet needs that limit because its hint merge takes exponential time, but
+    pinfold does not.
     """
 
     name: TopologyPolicyName = TopologyPolicyName.NONE

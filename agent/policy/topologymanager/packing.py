@@ -1,7 +1,7 @@
 """Finds intersections of topology hints by bin packing, without enumerating the hints.
 
-A resource's slack is its spare capacity beyond the request. Its hint can exclude NUMA nodes until the slack is
-used up. A set of nodes is a possible intersection if each remaining node can be excluded by some resource.
+A resource's slack is its spare capacity beyond the request. The resource's hint can exclude NUMA nodes until the slack
+is used up. A set of nodes is a possible intersection if each remaining node can be excluded by some resource.
 Bin packing is hard in theory, but fast on machines with similar nodes.
 The result is exact unless the search budget runs out, in which case it is marked as inexact.
 
@@ -41,7 +41,7 @@ class Slack:
 
 @dataclass(slots=True)
 class Budget:
-    """The number of search steps left for one decision."""
+    """The number of steps that a topology hint search may still take."""
 
     steps: int = BUDGET_STEPS
 
@@ -69,6 +69,7 @@ def best_of_size(
     """Return the best set of `size` NUMA nodes that is an intersection of the resources' topology hints.
 
     distances: the NUMA distances. If given, the nodes that are closest together win. If None, the lowest bitmask wins.
+    beat: the best NUMA node mask found so far; used only with `distances`.
     """
     return packing.lowest(size) if distances is None else closest(packing, size, distances, beat)
 
@@ -94,25 +95,28 @@ class Packing:
         self.start(BEAMS[0])
 
     def start(self, beam: int) -> None:
-        """Start a search with this beam width. Afterwards, `doubtful` is True if the beam may have missed a solution."""
+        """Prepare a new beam search that tracks at most `beam` states at once.
+
+        This clears `doubtful`, which the search sets if the beam limit may have made it miss a solution.
+        """
         self._beam, self.doubtful = beam, False
 
-    def _capacity_lost_without_node(self, node: int) -> list[Room]:
+    def _capacity_lost_without_node(self, node_id: int) -> list[Room]:
         """Return the spare capacity that each resource would lose if its hint excluded this NUMA node.
 
         If a resource can exclude the node without any loss, only that resource's entry is returned.
         """
         ways = []
         for slack, span in zip(self.slacks, self._index_ranges_by_resource, strict=True):
-            if node in slack.costs:
+            if node_id in slack.costs:
                 way = [0] * len(self.room)
-                way[span] = slack.costs[node]
+                way[span] = slack.costs[node_id]
                 ways.append(tuple(way))
         free = [way for way in ways if not any(way)]
         return free[:1] or ways
 
     def lowest(self, size: int) -> SearchResult:
-        """Return the intersection of exactly `size` nodes that has the lowest mask value."""
+        """Return the topology hint intersection that has exactly `size` NUMA nodes and the lowest bitmask."""
         best = None
         for beam in BEAMS:
             self.start(beam)
@@ -126,17 +130,23 @@ class Packing:
                 return SearchResult(best)
         return SearchResult(best, False)
 
-    def _search_lowest_mask(self, index: int, drops: int, kept: NodeMask, rooms: Rooms) -> NodeMask | None:
+    def _search_lowest_mask(
+        self, undecided_count: int, exclude_count: int, chosen_nodes: NodeMask, search_states: Rooms
+    ) -> NodeMask | None:
         """Find the lowest NUMA node mask by depth-first search, trying to exclude the highest-numbered nodes first."""
-        if self._can_one_resource_exclude_nodes(index, drops, rooms):
-            return kept | sum(1 << node for node in self.ids[: index - drops])
-        rooms = self.promising(index, drops, kept, rooms)
-        if not rooms.each:
+        if self._can_one_resource_exclude_nodes(undecided_count, exclude_count, search_states):
+            return chosen_nodes | sum(1 << node for node in self.ids[: undecided_count - exclude_count])
+        search_states = self.promising(undecided_count, exclude_count, chosen_nodes, search_states)
+        if not search_states.each:
             return None
-        found = self._search_lowest_mask(index - 1, drops - 1, kept, self.charge(index - 1, rooms))
+        found = self._search_lowest_mask(
+            undecided_count - 1, exclude_count - 1, chosen_nodes, self.charge(undecided_count - 1, search_states)
+        )
         if found is not None:
             return found
-        return self._search_lowest_mask(index - 1, drops, kept | 1 << self.ids[index - 1], rooms)
+        return self._search_lowest_mask(
+            undecided_count - 1, exclude_count, chosen_nodes | 1 << self.ids[undecided_count - 1], search_states
+        )
 
     def allows(self, mask: NodeMask) -> bool:
         """Return whether the mask can be formed by intersecting one hint per resource.
@@ -176,41 +186,43 @@ class Packing:
             return Rooms(best, rooms.complete)
         return Rooms([best[rank * len(best) // self._beam] for rank in range(self._beam)], complete=False)
 
-    def _normalize_search_state(self, room: Room) -> Room:
+    def _normalize_search_state(self, search_state: Room) -> Room:
         """Normalize a search state so that equivalent states compare equal.
 
         Resources with identical hints are interchangeable, so their spare capacities are sorted.
         """
         if not self._identical_families:
-            return room
-        result = list(room)
+            return search_state
+        result = list(search_state)
         for spans in self._identical_families:
-            for span, part in zip(spans, sorted((room[span] for span in spans), reverse=True), strict=True):
+            for span, part in zip(spans, sorted((search_state[span] for span in spans), reverse=True), strict=True):
                 result[span] = part
         return tuple(result)
 
-    def _can_one_resource_exclude_nodes(self, index: int, drops: int, rooms: Rooms) -> bool:
+    def _can_one_resource_exclude_nodes(self, undecided_count: int, exclude_count: int, search_states: Rooms) -> bool:
         """Return whether a single resource has enough spare capacity to exclude several NUMA nodes.
 
-        index, drops: the nodes to exclude are the `drops` nodes directly below position `index`.
+        The nodes to exclude are the last `exclude_count` of the first `undecided_count` NUMA nodes.
         """
-        if drops > index or not rooms.each:
+        if exclude_count > undecided_count or not search_states.each:
             return False
-        if drops == 0:
+        if exclude_count == 0:
             return True
         self.budget.spend(1)
         return any(
-            _has_enough_spare_capacity(room, tuple(map(sub, sums[index], sums[index - drops])))
+            _has_enough_spare_capacity(
+                room, tuple(map(sub, sums[undecided_count], sums[undecided_count - exclude_count]))
+            )
             for sums, stuck in self._cumulative_capacity_loss
-            if stuck[index] == stuck[index - drops]
-            for room in rooms.each
+            if stuck[undecided_count] == stuck[undecided_count - exclude_count]
+            for room in search_states.each
         )
 
     @cached_property
     def _cumulative_capacity_loss(self) -> list[tuple[list[Room], list[int]]]:
-        """Two prefix sums over the NUMA nodes, for each resource.
+        """For each resource, the running totals that give the effect of excluding a range of NUMA nodes.
 
-        The first sums the capacity that is lost by excluding the nodes. The second counts the nodes that cannot be excluded.
+        One total is the spare capacity that would be lost. The other is the number of nodes that cannot be excluded.
         """
         result = []
         for slack, span in zip(self.slacks, self._index_ranges_by_resource, strict=True):
@@ -244,12 +256,13 @@ class Packing:
             self.doubtful = not self._exceeds_total_spare_capacity(index, drops, kept)
         return Rooms(each, rooms.complete)
 
-    def _exceeds_total_spare_capacity(self, index: int, drops: int, kept: NodeMask) -> bool:
-        """Return whether excluding `drops` more NUMA nodes would exceed the combined spare capacity of all resources."""
-        out = [rank for rank in range(index, len(self.ids)) if not kept >> self.ids[rank] & 1]
+    def _exceeds_total_spare_capacity(self, undecided_count: int, exclude_count: int, chosen_nodes: NodeMask) -> bool:
+        """Return whether excluding `exclude_count` more NUMA nodes would exceed the combined spare capacity of all resources."""
+        out = [rank for rank in range(undecided_count, len(self.ids)) if not chosen_nodes >> self.ids[rank] & 1]
         self.budget.spend(len(out))
         return any(
-            sum(costs[rank] for rank in out) + cheapest[index][drops] > sum(map(mul, weights, self.room))
+            sum(costs[rank] for rank in out) + cheapest[undecided_count][exclude_count]
+            > sum(map(mul, weights, self.room))
             for weights, costs, cheapest in self._pruning_bounds
         )
 
@@ -284,23 +297,23 @@ class Packing:
         return result
 
 
-def _index_ranges_by_resource(slacks: Sequence[Slack]) -> list[slice]:
-    """Return each resource's index range within a tuple of spare capacities (`Room`)."""
-    ends = list(accumulate((len(slack.limits) for slack in slacks), initial=0))
+def _index_ranges_by_resource(spare_capacities: Sequence[Slack]) -> list[slice]:
+    """Return the slice that each resource occupies in the flat tuple of all resources' spare capacities."""
+    ends = list(accumulate((len(slack.limits) for slack in spare_capacities), initial=0))
     return [slice(start, end) for start, end in pairwise(ends)]
 
 
-def _has_enough_spare_capacity(room: Room, load: Room) -> bool:
-    return min(map(sub, room, load), default=0) >= 0
+def _has_enough_spare_capacity(spare_capacity: Room, capacity_loss: Room) -> bool:
+    return min(map(sub, spare_capacity, capacity_loss), default=0) >= 0
 
 
-def _drop_dominated_search_states(rooms: list[Room], budget: Budget) -> list[Room]:
+def _drop_dominated_search_states(search_states: list[Room], budget: Budget) -> list[Room]:
     """Return the Pareto-optimal search states, dropping any state that another matches or beats in every resource.
 
-    `rooms` must be sorted, largest first.
+    `search_states` must be sorted, largest first.
     """
     best: list[Room] = []
-    for room in rooms:
+    for room in search_states:
         budget.spend(len(best) // 4 + 1)
         if not any(_has_enough_spare_capacity(other, room) for other in best):
             best.append(room)
@@ -331,19 +344,21 @@ class _ClosestNodesSearch:
     mask values are visited first. Distances are doubled so that they stay integers.
     """
 
-    def __init__(self, packing: Packing, size: int, distances: NUMADistances, beat: NodeMask | None) -> None:
-        self._packing, self._size, self._distances = packing, size, distances
+    def __init__(
+        self, packing: Packing, node_count: int, distances: NUMADistances, mask_to_beat: NodeMask | None
+    ) -> None:
+        self._packing, self._size, self._distances = packing, node_count, distances
         self._ids = packing.ids
         ranks = [rank for rank, node in enumerate(distances.nodes) if packing.nodes >> node & 1]
         self._pair = [[distances.pair[one][other] for other in ranks] for one in ranks]
         self._own = [2 * distances.own[rank] for rank in ranks]
         self._near = {len(ranks): distances.near} if len(ranks) == len(distances.nodes) else {}
-        self._kinds = _EquidistantNodeGroups.from_distances(self._ids, self._own, self._pair, size)
+        self._kinds = _EquidistantNodeGroups.from_distances(self._ids, self._own, self._pair, node_count)
         self.best: NodeMask | None = None
-        self._bound = None if beat is None else (2 * distances.total(beat), beat)
+        self._bound = None if mask_to_beat is None else (2 * distances.total(mask_to_beat), mask_to_beat)
 
     def run(self) -> None:
-        """Run the search, improving `best` until no better mask can exist."""
+        """Run the search, and store the NUMA node mask with the shortest total distance in `best`."""
         index, rooms = len(self._ids), Rooms([self._packing.room])
         cross = [0] * index
         near = self._cumulative_neighbour_distances(index)
@@ -362,71 +377,94 @@ class _ClosestNodesSearch:
             self.best, self._bound = mask, found
 
     def _branch_on_next_numa_node(
-        self, index: int, kept: NodeMask, inside: int, cross: list[int], rooms: Rooms
+        self,
+        undecided_count: int,
+        chosen_nodes: NodeMask,
+        chosen_distance: int,
+        distances_to_chosen: list[int],
+        search_states: Rooms,
     ) -> None:
         """Search recursively, first without and then with the next undecided NUMA node.
 
-        index: the number of NUMA nodes that are still undecided.
-        kept: the NUMA nodes chosen so far.
-        inside: the total distance between the chosen nodes.
-        cross: each node's total distance to the chosen nodes.
+        undecided_count: the number of NUMA nodes that are still undecided.
+        chosen_nodes: the NUMA nodes chosen so far.
+        chosen_distance: the total distance between the chosen nodes.
+        distances_to_chosen: each node's total distance to the chosen nodes.
         """
-        wanted = self._size - kept.bit_count()
-        if wanted > index or not self._can_improve_best_mask(index, kept, inside, cross, wanted):
+        wanted = self._size - chosen_nodes.bit_count()
+        if wanted > undecided_count or not self._can_improve_best_mask(
+            undecided_count, chosen_nodes, chosen_distance, distances_to_chosen, wanted
+        ):
             return
-        rooms = self._packing.promising(index, index - wanted, kept, rooms)
-        if not rooms.each:
+        search_states = self._packing.promising(undecided_count, undecided_count - wanted, chosen_nodes, search_states)
+        if not search_states.each:
             return
-        if wanted == index:
-            mask = kept | sum(1 << node for node in self._ids[:index])
+        if wanted == undecided_count:
+            mask = chosen_nodes | sum(1 << node for node in self._ids[:undecided_count])
             found = (2 * self._distances.total(mask), mask)
             if self._bound is None or found < self._bound:
                 self.best, self._bound = mask, found
             return
-        node = index - 1
-        self._branch_on_next_numa_node(node, kept, inside, cross, self._packing.charge(node, rooms))
+        node = undecided_count - 1
+        self._branch_on_next_numa_node(
+            node, chosen_nodes, chosen_distance, distances_to_chosen, self._packing.charge(node, search_states)
+        )
         if wanted:
-            nearer = [so_far + 2 * more for so_far, more in zip(cross[:node], self._pair[node], strict=False)]
+            nearer = [
+                so_far + 2 * more for so_far, more in zip(distances_to_chosen[:node], self._pair[node], strict=False)
+            ]
             self._branch_on_next_numa_node(
-                node, kept | 1 << self._ids[node], inside + self._own[node] + cross[node], nearer, rooms
+                node,
+                chosen_nodes | 1 << self._ids[node],
+                chosen_distance + self._own[node] + distances_to_chosen[node],
+                nearer,
+                search_states,
             )
 
-    def _can_improve_best_mask(self, index: int, kept: NodeMask, inside: int, cross: list[int], wanted: int) -> bool:
+    def _can_improve_best_mask(
+        self,
+        undecided_count: int,
+        chosen_nodes: NodeMask,
+        chosen_distance: int,
+        distances_to_chosen: list[int],
+        nodes_needed: int,
+    ) -> bool:
         """Return whether this branch of the search can still find a better NUMA node mask than the best so far."""
         if self._bound is None:
             return True
         total, mask = self._bound
-        self._packing.budget.spend(index // 4 + 1)
+        self._packing.budget.spend(undecided_count // 4 + 1)
         if self._kinds is not None:
-            least = self._kinds.min_total_distance(index, kept)
+            least = self._kinds.min_total_distance(undecided_count, chosen_nodes)
         else:
-            least = inside + self._min_added_distance(index, cross, wanted)
+            least = chosen_distance + self._min_added_distance(undecided_count, distances_to_chosen, nodes_needed)
         if least != total:
             return least < total
-        return kept | sum(1 << node for node in self._ids[:wanted]) < mask
+        return chosen_nodes | sum(1 << node for node in self._ids[:nodes_needed]) < mask
 
-    def _min_added_distance(self, index: int, cross: list[int], wanted: int) -> int:
-        """Return a lower bound on the distance added by choosing `wanted` more NUMA nodes below `index`.
+    def _min_added_distance(self, undecided_count: int, distances_to_chosen: list[int], nodes_needed: int) -> int:
+        """Return a lower bound on the distance added by choosing `nodes_needed` more of the undecided NUMA nodes.
 
         The bound assumes that each node is chosen together with its nearest neighbours.
         """
-        if wanted == 0:
+        if nodes_needed == 0:
             return 0
-        near = self._cumulative_neighbour_distances(index)
+        near = self._cumulative_neighbour_distances(undecided_count)
         each = [
-            own + so_far + sums[wanted - 1] for own, so_far, sums in zip(self._own[:index], cross, near, strict=False)
+            own + so_far + sums[nodes_needed - 1]
+            for own, so_far, sums in zip(self._own[:undecided_count], distances_to_chosen, near, strict=False)
         ]
-        return sum(sorted(each)[:wanted])
+        return sum(sorted(each)[:nodes_needed])
 
-    def _cumulative_neighbour_distances(self, index: int) -> Sequence[Sequence[int]]:
+    def _cumulative_neighbour_distances(self, undecided_count: int) -> Sequence[Sequence[int]]:
         """Return a table in which entry [i][k] is the total distance from NUMA node i to its k nearest neighbours.
 
-        Only the first `index` nodes are considered. The result is cached.
+        Only the first `undecided_count` nodes are considered. The result is cached.
         """
-        if index not in self._near:
-            self._packing.budget.spend(4 * index)
-            self._near[index] = nearest([row[:index] for row in self._pair[:index]])
-        return self._near[index]
+        if undecided_count not in self._near:
+            self._packing.budget.spend(4 * undecided_count)
+            self._near[undecided_count] = nearest([row[:undecided_count] for row in self._pair[:undecided_count]])
+        return self._near[undecided_count]
 
 
 @dataclass
@@ -446,42 +484,48 @@ class _EquidistantNodeGroups:
 
     @classmethod
     def from_distances(
-        cls, ids: Sequence[int], own: Sequence[int], pair: Sequence[Sequence[int]], size: int
+        cls,
+        numa_ids: Sequence[int],
+        self_distances: Sequence[int],
+        pair_distances: Sequence[Sequence[int]],
+        node_count: int,
     ) -> _EquidistantNodeGroups | None:
         """Group the NUMA nodes by their distances.
 
         Returns None if there are too many groups, or if nodes are closer to another group than to their own.
         """
         groups: list[list[int]] = []
-        for rank in range(len(ids)):
+        for rank in range(len(numa_ids)):
             for group in groups:
                 twin = group[0]
-                others = (k for k in range(len(ids)) if k not in (rank, twin))
-                if own[rank] == own[twin] and all(pair[rank][other] == pair[twin][other] for other in others):
+                others = (k for k in range(len(numa_ids)) if k not in (rank, twin))
+                if self_distances[rank] == self_distances[twin] and all(
+                    pair_distances[rank][other] == pair_distances[twin][other] for other in others
+                ):
                     group.append(rank)
                     break
             else:
                 groups.append([rank])
             if len(groups) > MOST_KINDS:
                 return None
-        within = [2 * pair[group[0]][group[1]] if len(group) > 1 else 0 for group in groups]
-        between = [[2 * pair[one[0]][other[0]] for other in groups] for one in groups]
+        within = [2 * pair_distances[group[0]][group[1]] if len(group) > 1 else 0 for group in groups]
+        between = [[2 * pair_distances[one[0]][other[0]] for other in groups] for one in groups]
         ranks = range(len(groups))
         if any(within[one] + within[other] > 2 * between[one][other] for one in ranks for other in range(one)):
             return None
-        masks = [sum(1 << ids[rank] for rank in group) for group in groups]
-        return cls(size, ids, masks, [own[group[0]] for group in groups], within, between)
+        masks = [sum(1 << numa_ids[rank] for rank in group) for group in groups]
+        return cls(node_count, numa_ids, masks, [self_distances[group[0]] for group in groups], within, between)
 
-    def min_total_distance(self, index: int, kept: NodeMask) -> int:
-        """Return the smallest total distance achievable by adding NUMA nodes below `index` to `kept`.
+    def min_total_distance(self, undecided_count: int, chosen_nodes: NodeMask) -> int:
+        """Return the smallest total distance achievable by adding undecided NUMA nodes to `chosen_nodes`.
 
         Nodes are closest to others of their own group. The best choice therefore adds all or none of each group's nodes,
         except for at most one group. Only such choices are tried.
         """
-        least = [(kept & mask).bit_count() for mask in self.masks]
-        key = (index, *least)
+        least = [(chosen_nodes & mask).bit_count() for mask in self.masks]
+        key = (undecided_count, *least)
         if key not in self._cache:
-            below = sum(1 << node for node in self.ids[:index])
+            below = sum(1 << node for node in self.ids[:undecided_count])
             most = [count + (below & mask).bit_count() for count, mask in zip(least, self.masks, strict=True)]
             totals = []
             for between in range(len(least)):
@@ -496,9 +540,9 @@ class _EquidistantNodeGroups:
             self._cache[key] = min(totals)
         return self._cache[key]
 
-    def _total_distance(self, counts: Sequence[int]) -> int:
+    def _total_distance(self, nodes_per_group: Sequence[int]) -> int:
         result = 0
-        for kind, count in enumerate(counts):
+        for kind, count in enumerate(nodes_per_group):
             result += count * self.own[kind] + count * (count - 1) // 2 * self.within[kind]
-            result += sum(count * counts[other] * self.between[kind][other] for other in range(kind))
+            result += sum(count * nodes_per_group[other] * self.between[kind][other] for other in range(kind))
         return result

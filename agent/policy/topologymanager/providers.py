@@ -49,8 +49,8 @@ def cpu_hints(
     """
     nodes = topology.numa_masks
 
-    def count_cpus_per_numa_node(*sets: CPUSet) -> dict[int, int]:
-        return {node: sum((each.mask & cpus).bit_count() for each in sets) for node, cpus in nodes.items()}
+    def count_cpus_per_numa_node(*cpusets: CPUSet) -> dict[int, int]:
+        return {node: sum((each.mask & cpus).bit_count() for each in cpusets) for node, cpus in nodes.items()}
 
     parts = [(part, count) for part, count in parts if count] or [(topology.all, n)]
     smallest = max(
@@ -78,17 +78,17 @@ def cpu_hints(
     return hints if hints.is_open() else ()
 
 
-def _min_numa_node_count(amounts: Mapping[int, int], n: int) -> int:
-    """Return the minimum number of NUMA nodes whose amounts add up to at least `n`.
+def _min_numa_node_count(amounts_by_node: Mapping[int, int], required_amount: int) -> int:
+    """Return the minimum number of NUMA nodes whose amounts add up to at least `required_amount`.
 
-    Returns the total number of nodes if all of them together have less than `n`.
+    Returns the total number of nodes if all of them together have less than `required_amount`.
     """
     total = 0
-    for count, amount in enumerate(sorted(amounts.values(), reverse=True), 1):
+    for count, amount in enumerate(sorted(amounts_by_node.values(), reverse=True), 1):
         total += amount
-        if total >= n:
+        if total >= required_amount:
             return count
-    return len(amounts)
+    return len(amounts_by_node)
 
 
 def memory_hints(
@@ -206,7 +206,7 @@ def breaks_groups(machine: Mapping[int, NUMANodeState], mask: NodeMask) -> bool:
 def enumerate_hints(hints: ResourceHints) -> tuple[Hint, ...]:
     """List every hint in the kubelet's order: by number of nodes, then by node ids.
 
-    The list doubles with every NUMA node, so it is used only for replay, explain and tests.
+    The number of hints doubles with every NUMA node, so this function is used only for replay, explain and tests.
     Raises TooManyHintsError for large machines.
     """
     if not isinstance(hints, CapacityHints):

@@ -58,7 +58,7 @@ class CommonMasks:
 
 
 def narrowest(hints: CapacityHints, containing: NodeMask) -> SearchResult:
-    """Return the hint that includes `containing` and has the fewest nodes; on a tie, the lowest mask value."""
+    """Return the hint with the fewest NUMA nodes that includes all nodes in `containing`. Ties go to the lowest bitmask."""
     nodes = _numa_nodes_in_any_hint([MergeHints(hints)], containing)
     if nodes.bit_count() <= TABLE_NODES:
         return SearchResult(hint_tables.narrowest(hints, containing, nodes))
@@ -78,9 +78,9 @@ def narrowest_size(hints: CapacityHints) -> tuple[int, bool]:
     return size, exact
 
 
-def _numa_nodes_in_any_hint(offers: Sequence[MergeHints], default: NodeMask) -> NodeMask:
-    nodes = default
-    for offer in offers:
+def _numa_nodes_in_any_hint(hints_per_resource: Sequence[MergeHints], extra_nodes: NodeMask) -> NodeMask:
+    nodes = extra_nodes
+    for offer in hints_per_resource:
         if isinstance(offer.hints, CapacityHints):
             nodes |= offer.hints.nodes
         for mask in offer.listed:
@@ -89,7 +89,7 @@ def _numa_nodes_in_any_hint(offers: Sequence[MergeHints], default: NodeMask) -> 
 
 
 def search_narrowest(hints: CapacityHints, containing: NodeMask) -> SearchResult:
-    """Use bin packing to find the hint with the fewest NUMA nodes that includes `containing`.
+    """Use bin packing to find the hint with the fewest NUMA nodes that includes all nodes in `containing`.
 
     On a tie, the lowest mask value wins.
     """
@@ -98,14 +98,14 @@ def search_narrowest(hints: CapacityHints, containing: NodeMask) -> SearchResult
     return SearchResult(fittest([mask for mask in (listed, ruled.mask) if mask is not None], 1, None), ruled.exact)
 
 
-def _find_narrowest_fitting_mask(hints: CapacityHints, containing: NodeMask, budget: Budget) -> SearchResult:
-    slack = _compute_spare_capacity((hints,), hints.nodes, containing)
+def _find_narrowest_fitting_mask(hints: CapacityHints, required_nodes: NodeMask, budget: Budget) -> SearchResult:
+    slack = _compute_spare_capacity((hints,), hints.nodes, required_nodes)
     if slack is None:
         return SearchResult(None)
-    some = _select_numa_nodes_greedily(hints, containing)
+    some = _select_numa_nodes_greedily(hints, required_nodes)
     packing = Packing(hints.nodes, (slack,), budget)
     exact = True
-    for size in range(max(least_size(hints), (hints.required | containing).bit_count(), 1), some.bit_count() + 1):
+    for size in range(max(least_size(hints), (hints.required | required_nodes).bit_count(), 1), some.bit_count() + 1):
         found = packing.lowest(size)
         exact &= found.exact
         if found.mask is not None:
@@ -137,9 +137,12 @@ def _search_min_numa_node_count(hints: CapacityHints, budget: Budget) -> tuple[i
     return most, exact
 
 
-def _select_numa_nodes_greedily(hints: CapacityHints, containing: NodeMask) -> NodeMask:
-    """Greedily choose a small set of NUMA nodes with enough capacity, largest contribution first. Such a set must exist."""
-    staying = hints.required | containing
+def _select_numa_nodes_greedily(hints: CapacityHints, required_nodes: NodeMask) -> NodeMask:
+    """Choose a small set of NUMA nodes with enough capacity, adding the nodes that cover most of the request first.
+
+    The caller must ensure that such a set exists.
+    """
+    staying = hints.required | required_nodes
 
     def fraction_of_request_on_node(node: int) -> float:
         return sum(need.amounts.get(node, 0) / need.at_least for need in hints.needs if need.at_least > 0)
@@ -168,7 +171,11 @@ def least_size(hints: CapacityHints) -> int:
 
 
 def _compute_spare_capacity(families: Iterable[CapacityHints], nodes: NodeMask, staying: NodeMask = 0) -> Slack | None:
-    """Return the spare capacity of `nodes` after meeting these hints' requirements; None if the capacity is insufficient."""
+    """Return how much capacity these NUMA nodes have beyond the requests; None if they have too little.
+
+    families: the hints of each resource, which contain its request and its capacity per NUMA node.
+    staying: the NUMA nodes that must not be excluded.
+    """
     needs: list[Requirement] = []
     for family in families:
         if family.required & ~nodes:
@@ -207,10 +214,10 @@ class _CandidateNUMANodes:
     def node_count(self) -> int:
         return self.nodes.bit_count()
 
-    def mask_of_first_n_nodes(self, size: int) -> NodeMask:
-        """Return the mask of the `size` lowest-numbered NUMA nodes in `nodes`."""
+    def mask_of_first_n_nodes(self, node_count: int) -> NodeMask:
+        """Return the mask of the `node_count` lowest-numbered NUMA nodes in `nodes`."""
         rest = self.nodes
-        for _ in range(size):
+        for _ in range(node_count):
             rest &= rest - 1
         return self.nodes ^ rest
 
@@ -222,8 +229,10 @@ class _HintIntersectionSearch:
     intersection are searched only once.
     """
 
-    def __init__(self, offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> None:
-        self._offers, self._default, self._distances = offers, default, distances
+    def __init__(
+        self, hints_per_resource: Sequence[MergeHints], all_nodes: NodeMask, distances: NUMADistances | None
+    ) -> None:
+        self._offers, self._default, self._distances = hints_per_resource, all_nodes, distances
         self._budget = Budget()
         self._exact = True
 
@@ -237,10 +246,10 @@ class _HintIntersectionSearch:
             best = self._best_mask_near_target_size(parts, target)
         return SearchResult(best, self._exact)
 
-    def _min_node_count(self, offer: MergeHints) -> int:
-        if not isinstance(offer.hints, CapacityHints):
-            return min(mask.bit_count() for mask in offer.listed)
-        size, exact = _search_min_numa_node_count(offer.hints, self._budget)
+    def _min_node_count(self, resource_hints: MergeHints) -> int:
+        if not isinstance(resource_hints.hints, CapacityHints):
+            return min(mask.bit_count() for mask in resource_hints.listed)
+        size, exact = _search_min_numa_node_count(resource_hints.hints, self._budget)
         self._exact &= exact
         return size
 
@@ -275,40 +284,46 @@ class _HintIntersectionSearch:
             for nodes, chosen in ways
         ]
 
-    def _best_mask_with_node_count(self, parts: Sequence[_CandidateNUMANodes], size: int) -> NodeMask | None:
-        if size < 1:
+    def _best_mask_with_node_count(
+        self, subproblems: Sequence[_CandidateNUMANodes], node_count: int
+    ) -> NodeMask | None:
+        if node_count < 1:
             return None
-        best = fittest((part.nodes for part in parts if part.node_count == size), size, self._distances)
-        wider = [part for part in parts if part.node_count > size and part.slacks]
-        for part in sorted(wider, key=lambda part: part.mask_of_first_n_nodes(size)):
-            if best is not None and self._distances is None and part.mask_of_first_n_nodes(size) >= best:
+        best = fittest(
+            (part.nodes for part in subproblems if part.node_count == node_count), node_count, self._distances
+        )
+        wider = [part for part in subproblems if part.node_count > node_count and part.slacks]
+        for part in sorted(wider, key=lambda part: part.mask_of_first_n_nodes(node_count)):
+            if best is not None and self._distances is None and part.mask_of_first_n_nodes(node_count) >= best:
                 break
-            found = best_of_size(Packing(part.nodes, part.slacks, self._budget), size, self._distances, best)
+            found = best_of_size(Packing(part.nodes, part.slacks, self._budget), node_count, self._distances, best)
             self._exact &= found.exact
             if found.mask is not None:
-                best = fittest([found.mask] if best is None else [found.mask, best], size, self._distances)
+                best = fittest([found.mask] if best is None else [found.mask, best], node_count, self._distances)
         return best
 
-    def _find_fallback_mask(self, parts: Sequence[_CandidateNUMANodes], size: int) -> NodeMask | None:
-        """Find a fallback mask of `size` NUMA nodes after the search budget runs out, trying one resource at a time."""
-        for part in parts:
-            for slack in part.slacks if part.node_count >= size else ():
-                found = Packing(part.nodes, (slack,), Budget(LAST_STEPS)).lowest(size)
+    def _find_fallback_mask(self, subproblems: Sequence[_CandidateNUMANodes], node_count: int) -> NodeMask | None:
+        """Find a fallback mask of `node_count` NUMA nodes after the search budget runs out, trying one resource at a time."""
+        for part in subproblems:
+            for slack in part.slacks if part.node_count >= node_count else ():
+                found = Packing(part.nodes, (slack,), Budget(LAST_STEPS)).lowest(node_count)
                 if found.mask is not None:
                     return found.mask
         return None
 
-    def _best_mask_near_target_size(self, parts: Sequence[_CandidateNUMANodes], target: int) -> NodeMask | None:
-        """Return the best hint intersection when none has exactly `target` NUMA nodes.
+    def _best_mask_near_target_size(
+        self, subproblems: Sequence[_CandidateNUMANodes], target_size: int
+    ) -> NodeMask | None:
+        """Return the best hint intersection when none has exactly `target_size` NUMA nodes.
 
         The largest intersection below the target is preferred. If there is none, the smallest one above it is returned.
         """
         # each part's full node set is itself an intersection, so the smaller sizes need no search
-        smaller = [part.nodes for part in parts if part.node_count < target]
+        smaller = [part.nodes for part in subproblems if part.node_count < target_size]
         if smaller:
-            return fittest(smaller, target, self._distances)
-        for size in range(target + 1, max((part.node_count for part in parts), default=0) + 1):
-            best = self._best_mask_with_node_count(parts, size)
+            return fittest(smaller, target_size, self._distances)
+        for size in range(target_size + 1, max((part.node_count for part in subproblems), default=0) + 1):
+            best = self._best_mask_with_node_count(subproblems, size)
             if best is not None:
                 return best
         return None
@@ -325,11 +340,13 @@ def best_preferred(offers: Sequence[MergeHints], default: NodeMask, distances: N
 class _PreferredHintSearch:
     """A search for the best NUMA node mask that is a preferred hint of every resource."""
 
-    def __init__(self, offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> None:
-        self._offers, self._default, self._distances = offers, default, distances
+    def __init__(
+        self, hints_per_resource: Sequence[MergeHints], all_nodes: NodeMask, distances: NUMADistances | None
+    ) -> None:
+        self._offers, self._default, self._distances = hints_per_resource, all_nodes, distances
         self._budget = Budget()
         self._exact = True
-        self._preferred = [_preferred_masks(offer.hints) for offer in offers]
+        self._preferred = [_preferred_masks(offer.hints) for offer in hints_per_resource]
 
     def run(self) -> SearchResult:
         listed = {mask for offer in self._offers for mask in offer.listed if self._is_preferred_by_all_resources(mask)}
@@ -359,29 +376,33 @@ class _PreferredHintSearch:
     def _select_best_numa_mask(self, masks: Iterable[NodeMask]) -> NodeMask | None:
         return fittest(masks, 1, self._distances)
 
-    def _find_preferred_mask_by_capacity(self, families: list[CapacityHints], best: NodeMask | None) -> NodeMask | None:
+    def _find_preferred_mask_by_capacity(
+        self, hints_per_resource: list[CapacityHints], best_so_far: NodeMask | None
+    ) -> NodeMask | None:
         nodes = self._default
-        for family in families:
+        for family in hints_per_resource:
             nodes &= family.nodes
-        fixed = {family.preferred_size for family in families if not family.sockets}
+        fixed = {family.preferred_size for family in hints_per_resource if not family.sockets}
         if len(fixed) > 1:
-            return best
-        least = max(map(least_size, families))
-        most = nodes.bit_count() if best is None else best.bit_count()
+            return best_so_far
+        least = max(map(least_size, hints_per_resource))
+        most = nodes.bit_count() if best_so_far is None else best_so_far.bit_count()
         for size in fixed or range(max(least, 1), most + 1):
-            found = self._best_mask_with_node_count(families, nodes, size)
+            found = self._best_mask_with_node_count(hints_per_resource, nodes, size)
             if found is not None:
-                return found if best is None else self._select_best_numa_mask([found, best])
-        return best
+                return found if best_so_far is None else self._select_best_numa_mask([found, best_so_far])
+        return best_so_far
 
-    def _best_mask_with_node_count(self, families: list[CapacityHints], nodes: NodeMask, size: int) -> NodeMask | None:
-        by_socket = [family for family in families if family.sockets and family.preferred_size != size]
+    def _best_mask_with_node_count(
+        self, hints_per_resource: list[CapacityHints], nodes: NodeMask, node_count: int
+    ) -> NodeMask | None:
+        by_socket = [family for family in hints_per_resource if family.sockets and family.preferred_size != node_count]
         found = []
         for part, touching in _socket_combinations(by_socket, nodes):
             self._budget.spend(part.bit_count())
-            slack = _compute_spare_capacity([*families, *touching], part)
-            if slack is not None and size <= part.bit_count():
-                found.append(best_of_size(Packing(part, (slack,), self._budget), size, self._distances))
+            slack = _compute_spare_capacity([*hints_per_resource, *touching], part)
+            if slack is not None and node_count <= part.bit_count():
+                found.append(best_of_size(Packing(part, (slack,), self._budget), node_count, self._distances))
         self._exact &= all(result.exact for result in found)
         return self._select_best_numa_mask(result.mask for result in found if result.mask is not None)
 
@@ -394,16 +415,19 @@ def _preferred_masks(hints: CapacityHints | tuple[Hint, ...]) -> frozenset[NodeM
 
 
 def _socket_combinations(
-    aligned: list[CapacityHints], nodes: NodeMask
+    socket_aligned_hints: list[CapacityHints], nodes: NodeMask
 ) -> Iterable[tuple[NodeMask, list[CapacityHints]]]:
     """Yield each set of sockets that a preferred hint can span with align-by-socket.
 
     Each item is (the NUMA nodes of those sockets, hints that require at least one node from each socket).
     """
-    if not aligned:
+    if not socket_aligned_hints:
         yield nodes, []
         return
-    sockets, count = aligned[0].sockets, aligned[0].socket_count  # only the CPU hints use align-by-socket
+    sockets, count = (
+        socket_aligned_hints[0].sockets,
+        socket_aligned_hints[0].socket_count,
+    )  # only the CPU hints use align-by-socket
     every = 0
     for node in bits(nodes):
         every |= sockets.get(node, 0)

@@ -64,7 +64,7 @@ def table_of(masks: Iterable[NodeMask], universe: Universe) -> Table:
 
 
 def hint_table(hints: CapacityHints | Sequence[Hint], universe: Universe) -> Table:
-    """Build the table of the hints' masks. Hints without a mask are omitted."""
+    """Build a lookup table that marks which NUMA node sets are among these hints. Hints without NUMA affinity are omitted."""
     if not isinstance(hints, CapacityHints):
         return table_of((hint.affinity for hint in hints if hint.affinity is not None), universe)
     table = _build_node_subsets_table(universe, hints.nodes, hints.required)
@@ -105,7 +105,10 @@ def _build_node_subsets_table(universe: Universe, nodes: NodeMask, required: Nod
 
 @cache
 def sizes(nodes: int) -> bytes:
-    """Return the number of NUMA nodes in each node set, by table index."""
+    """Return the size of every set of NUMA nodes, by table index.
+
+    nodes: the number of NUMA nodes that the table covers.
+    """
     return bytes(number.bit_count() for number in range(1 << nodes))
 
 
@@ -144,16 +147,19 @@ def _count_supersets_per_node_set(table: Table, universe: Universe) -> tuple[int
     return struct.unpack(f"<{universe.size}I", lanes.to_bytes(4 * universe.size, "little"))
 
 
-def _superset_counter_bit_offset(step: int) -> int:
+def _superset_counter_bit_offset(node_index: int) -> int:
     # Each node set has a 32-bit counter, enough for 4096 * 4096 pairs. Return the distance in bits from a set's counter
-    # to that of the same set plus node `step`.
-    return 32 << step
+    # to that of the same set plus node `node_index`.
+    return 32 << node_index
 
 
 @cache
-def _bitmask_of_sets_without_node(step: int, count: int) -> int:
-    """Return a bitmask over packed 32-bit counters, one per NUMA node set, that selects the sets without node `step`."""
-    lanes = b"".join(bytes(4) if number >> step & 1 else b"\xff" * 4 for number in range(1 << count))
+def _bitmask_of_sets_without_node(node_index: int, node_count: int) -> int:
+    """Return a bitmask that selects the counters of all NUMA node sets that do not contain the given node.
+
+    The mask applies to an integer that packs one 32-bit counter per node set.
+    """
+    lanes = b"".join(bytes(4) if number >> node_index & 1 else b"\xff" * 4 for number in range(1 << node_count))
     return int.from_bytes(lanes, "little")
 
 
@@ -201,19 +207,19 @@ class TableSearch:
         common = reduce(lambda one, other: intersections(one, other, self._universe), tables)
         return SearchResult(self._select_best_numa_mask(common, target))
 
-    def _cached_hint_table(self, offer: MergeHints) -> Table:
-        key = id(offer.hints)  # memory and hugepages share their hints
+    def _cached_hint_table(self, resource_hints: MergeHints) -> Table:
+        key = id(resource_hints.hints)  # memory and hugepages share their hints
         if key not in self._tables:
-            self._tables[key] = hint_table(offer.hints, self._universe)
+            self._tables[key] = hint_table(resource_hints.hints, self._universe)
         return self._tables[key]
 
-    def _select_best_numa_mask(self, table: Table, target: int) -> NodeMask | None:
+    def _select_best_numa_mask(self, table: Table, target_size: int) -> NodeMask | None:
         universe = self._universe
         if self._default.bit_count() < len(universe.nodes):
             masks = {universe.mask(number) & self._default for number in numbers(table, universe)}
-            return fittest(masks - {0}, target, self._distances)
+            return fittest(masks - {0}, target_size, self._distances)
         count = len(universe.nodes)
-        for size in sorted(range(1, count + 1), key=lambda size: (size > target, abs(size - target))):
+        for size in sorted(range(1, count + 1), key=lambda size: (size > target_size, abs(size - target_size))):
             found = table & of_size(size, count)
             if found:
                 masks = set(map(universe.mask, numbers(found, universe)))
@@ -228,7 +234,7 @@ def narrowest_size(table: Table, universe: Universe) -> int:
 
 
 def narrowest(hints: CapacityHints, containing: NodeMask, nodes: NodeMask) -> NodeMask | None:
-    """Return the hint that includes `containing` and has the fewest nodes; on a tie, the lowest mask value."""
+    """Return the hint with the fewest NUMA nodes that includes all nodes in `containing`. Ties go to the lowest bitmask."""
     universe = Universe.of(nodes)
     masks = map(universe.mask, numbers(hint_table(hints, universe), universe))
     return fittest((mask for mask in masks if not containing & ~mask), 1, None)

@@ -80,17 +80,19 @@ class Session:
     def kubectl(self) -> Kubectl:
         return Kubectl(self.flags, self.chunk_size)
 
-    def fetch_fleet(self, node: str = "") -> Fleet:
-        """Read the data that the agents have published.
+    def fetch_fleet(self, node_name: str = "") -> Fleet:
+        """Read the node status that the pinfold agents have published, and list the agent pods.
 
-        node: read only this node's data; "" for all nodes.
+        node_name: read only this node's data; "" for all nodes.
         """
-        objects = self.kubectl.list(TOPOLOGIES, fields=node and f"metadata.name={node}")
+        objects = self.kubectl.list(TOPOLOGIES, field_selector=node_name and f"metadata.name={node_name}")
         published = {decode_object_name(each): decode_published_topology(each) for each in objects}
         now = time.time()
         try:
             pods = index_agent_pods_by_node(
-                self.kubectl.list(PODS, labels=self.agent_selector, fields=node and f"spec.nodeName={node}")
+                self.kubectl.list(
+                    PODS, label_selector=self.agent_selector, field_selector=node_name and f"spec.nodeName={node_name}"
+                )
             )
         except ForbiddenError:
             _print_to_stderr(
@@ -169,8 +171,8 @@ def _add_output_options(function: _F) -> _F:
     return function
 
 
-def _selector_option(what: str) -> Callable[[_F], _F]:
-    return click.option("-l", "--selector", default="", metavar="LABELS", help=f"Label selector for {what}.")
+def _selector_option(resource_name: str) -> Callable[[_F], _F]:
+    return click.option("-l", "--selector", default="", metavar="LABELS", help=f"Label selector for {resource_name}.")
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
@@ -203,7 +205,9 @@ def nodes(session: Session, names: tuple[str, ...], selector: str, output: str, 
     only = names[0] if len(names) == 1 else ""
     found = [
         decode_object_name(each)
-        for each in session.kubectl.list(NODES, labels=selector, fields=only and f"metadata.name={only}")
+        for each in session.kubectl.list(
+            NODES, label_selector=selector, field_selector=only and f"metadata.name={only}"
+        )
     ]
     _raise_if_not_found(names, found, "nodes")
     fleet = session.fetch_fleet(only)
@@ -257,7 +261,7 @@ def pods(
     node_of = cache(session.fetch_fleet().get_node)
     found = [
         decode_fleet_pod(each, node_of)
-        for each in session.kubectl.list(PODS, namespace=namespace, labels=selector, fields=fields)
+        for each in session.kubectl.list(PODS, namespace=namespace, label_selector=selector, field_selector=fields)
     ]
     _raise_if_not_found(names, (each.name for each in found), "pods", f" in namespace {namespace}")
     shown = [
@@ -295,7 +299,7 @@ def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, n
     if not workloads:
         hint = "specify a Pod, or an object with a pod template such as a Deployment"
         raise WorkloadError(f"{', '.join(map(str, files))}: no workload found", hint=hint)
-    listed = [decode_node(each) for each in session.kubectl.list(NODES, labels=selector)]
+    listed = [decode_node(each) for each in session.kubectl.list(NODES, label_selector=selector)]
     fleet = session.fetch_fleet()
     candidates = [(node, fleet.get_node(node.name)) for node in listed]
     fits = [evaluate_workload_fit(workload, candidates) for workload in workloads]
@@ -312,13 +316,15 @@ def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, n
 
 
 def _strip_kind_prefix(names: Sequence[str], *kinds: str) -> tuple[str, ...]:
-    """Strip the KIND/ prefix that `-o name` prints from each name."""
+    """Return the names without the KIND/ prefix that `kubectl get -o name` prints, so that pod/web becomes web."""
     return tuple(name.partition("/")[2] if "/" in name and name.partition("/")[0] in kinds else name for name in names)
 
 
-def _raise_if_not_found(names: Sequence[str], found: Iterable[str], kind: str, where: str = "") -> None:
-    if missing := sorted(set(names) - set(found)):
-        raise NotFoundError(f"{kind} {', '.join(missing)} not found{where}")
+def _raise_if_not_found(
+    requested_names: Sequence[str], existing_names: Iterable[str], kind: str, message_suffix: str = ""
+) -> None:
+    if missing := sorted(set(requested_names) - set(existing_names)):
+        raise NotFoundError(f"{kind} {', '.join(missing)} not found{message_suffix}")
 
 
 def _print_to_stderr(text: str) -> None:

@@ -38,7 +38,7 @@ class KubectlError(AgentError):
 
 
 class ForbiddenError(KubectlError):
-    """The user lacks a permission."""
+    """The API server denied a request because the user lacks an RBAC permission."""
 
 
 class MissingCRDError(KubectlError):
@@ -49,7 +49,7 @@ class MissingCRDError(KubectlError):
 
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """A kind of object that the plugin lists."""
+    """A Kubernetes API resource type that the plugin lists, such as pods."""
 
     name: str  # the resource name as shown in RBAC errors
     group_path: str
@@ -78,15 +78,20 @@ class Kubectl:
         return str(self._kubeconfig_context.get("namespace") or "default")
 
     def list(
-        self, resource: Resource, *, namespace: str = "", labels: str = "", fields: str = ""
+        self, resource: Resource, *, namespace: str = "", label_selector: str = "", field_selector: str = ""
     ) -> Iterator[dict[str, Any]]:
-        """Yield the objects of a resource, with only one chunk in memory at a time. Raises AgentError.
+        """Yield the objects of one resource type, keeping only one chunk in memory at a time. Raises AgentError.
 
         namespace: "" for all namespaces.
         """
         scope = f"/namespaces/{quote(namespace, safe='')}" if namespace else ""
         path = f"{self._server_path_prefix}{resource.group_path}{scope}/{resource.plural}"
-        query = {"labelSelector": labels, "fieldSelector": fields, "limit": self._chunk_size, "continue": ""}
+        query = {
+            "labelSelector": label_selector,
+            "fieldSelector": field_selector,
+            "limit": self._chunk_size,
+            "continue": "",
+        }
         while True:
             try:
                 page = _parse_json_object(
@@ -116,7 +121,7 @@ class Kubectl:
     def _server_path_prefix(self) -> str:
         """The path prefix to add to each request, taken from the API server URL; "" if none is needed.
 
-        Proxies such as Rancher serve the API under a path prefix. Before 1.34, `kubectl get --raw` drops that prefix
+        Proxies such as Rancher serve the API under a path prefix. Before kubectl 1.34, `get --raw` drops that prefix
         (kubernetes/kubernetes#131165).
         """
         cluster = self._find_kubeconfig_entry(
@@ -132,8 +137,8 @@ class Kubectl:
     def _find_kubeconfig_entry(self, kind: str, name: object) -> Mapping[str, Any]:
         return next((each[kind] for each in self._kubeconfig.get(f"{kind}s") or () if each["name"] == name), {})
 
-    def _get_flag_value(self, name: str) -> str:
-        return (self._flags.get(name) or [""])[-1]
+    def _get_flag_value(self, flag_name: str) -> str:
+        return (self._flags.get(flag_name) or [""])[-1]
 
     def _run(self, *arguments: str) -> bytes:
         flags = [f"--{name}={value}" for name, values in self._flags.items() for value in values]

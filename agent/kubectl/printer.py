@@ -53,7 +53,7 @@ class Printer:
     def print(self, results: Sequence[OutputItem], *, wide_columns: Collection[str] = (), single: bool = False) -> None:
         """Print the results to standard output.
 
-        single: one object was requested by name, so it is not wrapped in a List.
+        single: whether to print the only result without a List around it, as kubectl does for an object requested by name.
         """
         if self.sort_by:
             keys = [
@@ -107,7 +107,7 @@ def _evaluate_jsonpaths(results: Sequence[OutputItem], paths: Sequence[str]) -> 
     return rows
 
 
-def _render_with_kubectl(value: Mapping[str, Any], output: str) -> str:
+def _render_with_kubectl(value: Mapping[str, Any], output_format: str) -> str:
     """Format a value with one of kubectl's template output formats.
 
     This uses `kubectl patch --local` on an empty object, because other kubectl commands would split a List into its items.
@@ -125,9 +125,9 @@ def _render_with_kubectl(value: Mapping[str, Any], output: str) -> str:
             f"--patch-file={patch}",
         ]
         try:
-            return run_kubectl([*arguments, f"--output={output}"]).decode(errors="replace")
+            return run_kubectl([*arguments, f"--output={output_format}"]).decode(errors="replace")
         except KubectlError as error:  # keep only the first line; the rest is a dump of the object
-            raise OutputError(f"-o {output.partition('=')[0]}: {str(error).splitlines()[0][:300]}") from error
+            raise OutputError(f"-o {output_format.partition('=')[0]}: {str(error).splitlines()[0][:300]}") from error
 
 
 def _escape_control_characters(value: object) -> object:

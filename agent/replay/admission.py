@@ -125,20 +125,20 @@ def _replay_admit(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
     devices = decode_devices(op["devices"], "devices") if "devices" in op else None
     if op.get("placed"):
         node.pods.pop(pod.uid, None)
-    return _admit_simulated_pod(node, pod, devices, second=bool(op.get("second")))
+    return _admit_simulated_pod(node, pod, devices, kubelet_admitted=bool(op.get("second")))
 
 
 def _admit_simulated_pod(
-    node: _SimulatedNode, pod: Pod, devices: PodDevices | None = None, *, second: bool = False
+    node: _SimulatedNode, pod: Pod, devices: PodDevices | None = None, *, kubelet_admitted: bool = False
 ) -> dict[str, Any]:
     if pod.uid in node.pods:  # a running pod's allocation is unchanged
         return {"admitted": True, "pod": _encode_pod_outcome(node, node.pods[pod.uid])}
     if node.fit is not None:
-        verdict = _admit_with_capacity_check(node, node.fit, pod, devices, second=second)
+        verdict = _admit_with_capacity_check(node, node.fit, pod, devices, kubelet_admitted=kubelet_admitted)
     else:
         verdict = admit(node.managers, node.grants, pod, device_hints(node.machine.numa_mask, devices))
     if not verdict.admitted:
-        if second:
+        if kubelet_admitted:
             node.pods[pod.uid] = pod  # the kubelet still runs it, without an exclusive allocation
         return {"admitted": False, "reason": verdict.reason, "message": verdict.message}
     node.grants = verdict.grants
@@ -147,11 +147,11 @@ def _admit_simulated_pod(
 
 
 def _admit_with_capacity_check(
-    node: _SimulatedNode, fit: NodeCapacity, pod: Pod, devices: PodDevices | None, *, second: bool
+    node: _SimulatedNode, capacity: NodeCapacity, pod: Pod, devices: PodDevices | None, *, kubelet_admitted: bool
 ) -> AdmissionResult:
-    """Run the daemon's full admission, which also checks the node's allocatable resources.
+    """Admit a pod as the daemon does, including the check against the node's allocatable resources.
 
-    second: whether a kubelet has already admitted the pod. If so, the allocatable resources are not checked.
+    kubelet_admitted: whether a kubelet has already admitted the pod. If so, the allocatable resources are not checked.
     """
     known = node.records
     node.records = {
@@ -159,7 +159,9 @@ def _admit_with_capacity_check(
         for uid, each in node.pods.items()
     }
     state = State(Epoch(0, "0" * 16), grants=node.grants, pods=node.records)
-    return admit_pod(node.managers, None if second else fit, state, pod, devices=devices, amounts=node.amounts)
+    return admit_pod(
+        node.managers, None if kubelet_admitted else capacity, state, pod, devices=devices, amounts=node.amounts
+    )
 
 
 def _replay_restart(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:

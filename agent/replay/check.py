@@ -1,8 +1,8 @@
-"""Compares the result of a replayed decision with the record's `want`, and detects unsafe results.
+"""Compares the result of a replayed decision with the record's expected result (`want`), and detects unsafe results.
 
-Only the keys in `want` are compared, except in maps whose keys are data. Messages and errors match by prefix. Hints
-and memory blocks are compared as sets. For allocations, null, absent and empty are equal. Floats have a tolerance of
-1e-9, and integers must be equal.
+Only the keys in `want` are compared, except in maps keyed by names such as pod UIDs, where an extra key is a mismatch.
+Messages and errors match by prefix. Hints and memory blocks are compared as sets. For allocations, null, absent and
+empty are equal. Floats have a tolerance of 1e-9, and integers must be equal.
 
 A result is unsafe if a CPU is allocated to two pods, or a terminated pod still has an allocation. `KNOWN` lists the
 deliberate differences from recorded decisions. docs/reference/differences.md describes each under the same name.
@@ -128,12 +128,14 @@ def _collect_cpus_by_pod(state: Mapping[str, Any]) -> dict[str, CPUSet]:
     }
 
 
-def _find_state_violation(state: Mapping[str, Any], owned: Mapping[str, CPUSet], running: set[str]) -> str | None:
-    holders = {*owned, *(state.get("memory_entries") or {}), *(state.get("memory_pod_entries") or {})}
-    if gone := sorted(holders - running):
+def _find_state_violation(
+    state: Mapping[str, Any], cpus_by_pod: Mapping[str, CPUSet], running_uids: set[str]
+) -> str | None:
+    holders = {*cpus_by_pod, *(state.get("memory_entries") or {}), *(state.get("memory_pod_entries") or {})}
+    if gone := sorted(holders - running_uids):
         return f"removed pods still have allocations: {gone}"
     seen = CPUSet.parse(state.get("shared_cpus") or "")
-    for uid, cpus in sorted(owned.items()):
+    for uid, cpus in sorted(cpus_by_pod.items()):
         if cpus & seen:
             return f"pod {uid} shares CPUs {cpus & seen} with another pod or the shared pool"
         seen |= cpus
@@ -204,8 +206,8 @@ def check(record: object, line: JSONObject, tally: Tally, profile: str = "0.18")
     return None
 
 
-def _is_known_difference(record: object, line: JSONObject) -> bool:
-    output = line.get("output")
+def _is_known_difference(record: object, result: JSONObject) -> bool:
+    output = result.get("output")
     return (
         isinstance(record, Mapping)
         and isinstance(output, Mapping)
@@ -213,12 +215,12 @@ def _is_known_difference(record: object, line: JSONObject) -> bool:
     )
 
 
-def _find_difference(record: object, line: JSONObject, profile: str) -> str | None:
-    if not isinstance(record, Mapping) or "output" not in line:
-        return str(line.get("error"))
+def _find_difference(record: object, result: JSONObject, profile: str) -> str | None:
+    if not isinstance(record, Mapping) or "output" not in result:
+        return str(result.get("error"))
     if "want" not in record:
         return "the record has no expected result (`want` field)"
-    want, output, kind = record["want"], line["output"], record.get("kind")
+    want, output, kind = record["want"], result["output"], record.get("kind")
     if profile == "main" and isinstance(want, Mapping):
         want = {**want, **(record.get("want_later") or {})}
     if want is None:
@@ -240,15 +242,18 @@ def _find_difference(record: object, line: JSONObject, profile: str) -> str | No
     return compare(output, _without_informational_fields(kind, want))
 
 
-def _without_informational_fields(kind: object, want: Any) -> Any:
-    """Return a record's expected result (`want`) without the informational fields, which are not compared."""
-    if kind == "capacity_policy":  # its message is informational
-        return {rule: {k: v for k, v in answer.items() if k != "message"} for rule, answer in want.items()}
-    if kind == "resize_admission":
-        return {k: v for k, v in want.items() if k not in ("message", "oldSpec", "newSpec", "effectiveOld")}
-    if kind == "fair_share":  # shares are floats, but whole ones are recorded without a decimal point
-        return {**want, "fairShare": {queue: _convert_to_floats(shares) for queue, shares in want["fairShare"].items()}}
-    return want
+def _without_informational_fields(record_kind: object, expected: Any) -> Any:
+    """Return a record's expected result without the informational fields, which are not compared."""
+    if record_kind == "capacity_policy":  # its message is informational
+        return {rule: {k: v for k, v in answer.items() if k != "message"} for rule, answer in expected.items()}
+    if record_kind == "resize_admission":
+        return {k: v for k, v in expected.items() if k not in ("message", "oldSpec", "newSpec", "effectiveOld")}
+    if record_kind == "fair_share":  # shares are floats, but whole ones are recorded without a decimal point
+        return {
+            **expected,
+            "fairShare": {queue: _convert_to_floats(shares) for queue, shares in expected["fairShare"].items()},
+        }
+    return expected
 
 
 def _find_safety_violation(record: JSONObject, output: JSONObject) -> str | None:
@@ -266,7 +271,7 @@ def _find_safety_violation(record: JSONObject, output: JSONObject) -> str | None
 def _compare_admission_result(record: JSONObject, output: JSONObject) -> str | None:
     """Compare a replayed `admission` record with its expected result, and return the first difference or None.
 
-    The initial state must match, and so must as many operations as the record's `parity_until` field specifies.
+    The initial state and the first `parity_until` operations (by default, all of them) must match.
     Every operation is also checked for unsafe results, such as a CPU that is allocated to two pods.
     """
     want, ops = record["want"], output.get("ops") or []
@@ -309,37 +314,37 @@ def compare(have: Any, want: Any, where: str = "", key: str = "") -> str | None:
             return None if _is_same_scalar(have, want, key) else difference
 
 
-def _compare_lists(have: Any, want: list[Any], where: str, difference: str) -> str | None:
-    if not want and not have:
+def _compare_lists(actual: Any, expected: list[Any], path: str, mismatch_message: str) -> str | None:
+    if not expected and not actual:
         return None
-    if not isinstance(have, list) or len(have) != len(want):
-        return difference
-    pairs = enumerate(zip(have, want, strict=True))
-    return next((d for i, (a, b) in pairs if (d := compare(a, b, f"{where}[{i}]"))), None)
+    if not isinstance(actual, list) or len(actual) != len(expected):
+        return mismatch_message
+    pairs = enumerate(zip(actual, expected, strict=True))
+    return next((d for i, (a, b) in pairs if (d := compare(a, b, f"{path}[{i}]"))), None)
 
 
-def _is_same_scalar(have: Any, want: Any, key: str) -> bool:
-    if isinstance(want, bool | None):
-        return have is want or (want is None and have in ([], {}))
-    if isinstance(want, str):
-        return isinstance(have, str) and (have.startswith(want) if key in _BY_PREFIX else have == want)
-    if isinstance(have, bool) or not isinstance(have, int | float):
+def _is_same_scalar(actual: Any, expected: Any, key: str) -> bool:
+    if isinstance(expected, bool | None):
+        return actual is expected or (expected is None and actual in ([], {}))
+    if isinstance(expected, str):
+        return isinstance(actual, str) and (actual.startswith(expected) if key in _BY_PREFIX else actual == expected)
+    if isinstance(actual, bool) or not isinstance(actual, int | float):
         return False
-    if isinstance(have, int) and isinstance(want, int):  # bytes, CPUs and counts must match exactly
-        return have == want
-    return bool(abs(have - want) <= _FLOAT_TOLERANCE * max(1.0, abs(want)))
+    if isinstance(actual, int) and isinstance(expected, int):  # bytes, CPUs and counts must match exactly
+        return actual == expected
+    return bool(abs(actual - expected) <= _FLOAT_TOLERANCE * max(1.0, abs(expected)))
 
 
-def _compare_maps(have: Any, want: JSONObject, where: str, key: str, difference: str) -> str | None:
-    if not want and not have:
+def _compare_maps(actual: Any, expected: JSONObject, path: str, key: str, mismatch_message: str) -> str | None:
+    if not expected and not actual:
         return None
-    if not isinstance(have, Mapping):
-        return difference
+    if not isinstance(actual, Mapping):
+        return mismatch_message
     if key == "delta":
-        return None if _parse_nonzero_amounts(have) == _parse_nonzero_amounts(want) else difference
-    if key in _EXACT_KEY_MAPS and (extra := {k for k, v in have.items() if v} - set(want)):
-        return f"{where}: unexpected keys {sorted(extra)}"
-    for name, wanted in want.items():
+        return None if _parse_nonzero_amounts(actual) == _parse_nonzero_amounts(expected) else mismatch_message
+    if key in _EXACT_KEY_MAPS and (extra := {k for k, v in actual.items() if v} - set(expected)):
+        return f"{path}: unexpected keys {sorted(extra)}"
+    for name, wanted in expected.items():
         if name in _IGNORED_KEYS:
             continue
         # memory blocks are keyed by container name here, and are still compared as sets
@@ -352,18 +357,18 @@ def _compare_maps(have: Any, want: JSONObject, where: str, key: str, difference:
             inner = "table"
         elif key == "hints":  # of the memory manager: a list for each resource
             inner = "hints"
-        if found := compare(have.get(name), wanted, f"{where}.{name}" if where else name, inner):
+        if found := compare(actual.get(name), wanted, f"{path}.{name}" if path else name, inner):
             return found
     return None
 
 
-def _is_same_quantity(have: JSONObject, want: JSONObject) -> bool:
-    """Return whether two quantities have the same value, regardless of spelling."""
+def _is_same_quantity(actual: JSONObject, expected: JSONObject) -> bool:
+    """Return whether two quantities have the same value, even if written differently, such as 1000m and 1."""
     try:
-        same = Quantity.parse(have.get("q", "")).number == Quantity.parse(want["q"]).number
+        same = Quantity.parse(actual.get("q", "")).number == Quantity.parse(expected["q"]).number
     except AgentError:
         return False
-    return same and all(have.get(k) == v for k, v in want.items() if k != "q")
+    return same and all(actual.get(k) == v for k, v in expected.items() if k != "q")
 
 
 def _parse_nonzero_amounts(quantities: JSONObject) -> dict[str, Any]:

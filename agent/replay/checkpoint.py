@@ -15,9 +15,11 @@ READERS = {"cpu": read_cpu_checkpoint, "memory": read_memory_checkpoint}
 
 
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Return the verdict and state of the record's checkpoint file. The machine and configuration are not used.
+    """Parse the checkpoint file in a record, and return its verification result and its state.
 
-    Raises BadInputError if the manager is neither cpu nor memory.
+    The result does not depend on the machine or the configuration.
+
+    Raises BadInputError if the record's `manager` field is neither "cpu" nor "memory".
     """
     manager = record_input["manager"]
     if manager not in READERS:

@@ -36,7 +36,8 @@ _BOOLEAN_OPTIONS = (
 def effective_requests(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     """Replay an `effective_requests` record.
 
-    Return the pod's requests and limits for each set of `options`, and its resize and pod-level resource flags.
+    Return the pod's requests and limits for each entry in the record's `options`. The result also shows whether a
+    resize is deferred or infeasible, and whether the pod sets pod-level resources.
     """
     pod = decode_pod(record_input["pod"])
     return {
@@ -75,7 +76,7 @@ def _encode_amounts(resources: ResourceList) -> Mapping[str, Any]:
 
 
 def qos_classes(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Return the QoS classes of the record's pod. The PodLevelResources gate is enabled by default."""
+    """Replay a `pod_qos` record, and return the pod's QoS class. The PodLevelResources feature gate defaults to enabled."""
     pod = decode_pod(record_input["pod"])
     gate = bool((record_input.get("feature_gates") or {}).get("PodLevelResources", True))
     return {

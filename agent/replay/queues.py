@@ -37,8 +37,8 @@ def _decode_quantities(record: Mapping[str, Any] | None) -> ResourceQuantities:
 def _decode_queue_share(record: JSONObject) -> QueueShare:
     """Decode a recorded queue and its per-resource amounts. An absent amount is 0."""
 
-    def decode_resource_amounts(key: str) -> ResourceQuantities:
-        return ResourceQuantities(*(float((record.get(resource) or {}).get(key, 0)) for resource in RESOURCES))
+    def decode_resource_amounts(field_name: str) -> ResourceQuantities:
+        return ResourceQuantities(*(float((record.get(resource) or {}).get(field_name, 0)) for resource in RESOURCES))
 
     queue = Queue(
         name=record["name"],
@@ -65,7 +65,7 @@ def _decode_queue_shares(records: Iterable[JSONObject]) -> dict[str, QueueShare]
 
 
 def fair_share(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Replay a `fair_share` record. As in KAI-Scheduler, queues that are not in the queue hierarchy get no result."""
+    """Replay a `fair_share` record. As in KAI-Scheduler, queues that are not connected to the hierarchy are omitted."""
     shares = _decode_queue_shares(record_input["queues"])
     tree, _ = build(share.queue for share in shares.values())
     options = QueueOptions(k_value=record_input.get("kValue", 1.0), profile=Profile.parse(context.profile))
@@ -164,15 +164,15 @@ def capacity_policy(record_input: JSONObject, context: Context) -> Mapping[str, 
     }
 
 
-def _encode_capacity_result(answer: CapacityAnswer) -> Mapping[str, Any]:
-    if (step := answer.failed) is None:
+def _encode_capacity_result(result: CapacityAnswer) -> Mapping[str, Any]:
+    if (step := result.failed) is None:
         return {"schedulable": True}
     return {
         "schedulable": False,
-        "reason": answer.reason,
+        "reason": result.reason,
         "queue": step.queue,
         "resource": step.resource.value if step.resource is not None else "",
-        "message": answer.message,
+        "message": result.message,
     }
 
 

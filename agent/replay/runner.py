@@ -1,4 +1,4 @@
-"""Replays records in order, producing one result per record. The result of an invalid record is its error.
+"""Replays records in order, producing one result per record. An invalid record produces an error result.
 
 Each record kind has a handler in this package, which is imported on first use.
 """

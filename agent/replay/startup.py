@@ -1,4 +1,4 @@
-"""Replays `startup` records, which check whether a configuration starts with an empty state directory."""
+"""Replays `startup` records, which check whether the agent can start with a given configuration and no saved state."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from agent.replay.runner import Context, JSONObject
 
 
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Return the reserved, allocatable and shared CPUs of the empty node, or `{"stage", "error"}` if startup fails."""
+    """Return the reserved, allocatable and shared CPUs of a node without pods, or `{"stage", "error"}` if startup fails."""
     managers, error = start_or_error(context.machine(record_input["topology"]), decode_config(record_input["config"]))
     if managers is None:
         return error

@@ -1,4 +1,4 @@
-"""Replays `take_cpus` records, each one call of the CPU selection algorithm."""
+"""Replays `take_cpus` records. Each record describes one call of the CPU selection algorithm."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from agent.policy.cpumanager.assignment import NotEnoughCPUs, PickOptions, take_
 from agent.replay.runner import Context, JSONObject
 
 
-def _field_equals(record_input: JSONObject, field: str, word: str, other: str) -> bool:
-    """Return True if the field's value is `word`, and False if it is `other` (the default).
+def _read_two_valued_field(record_input: JSONObject, field: str, true_value: str, false_value: str) -> bool:
+    """Return True if the field's value is `true_value`, and False if it is `false_value` (the default).
 
     Raises BadInputError for any other value.
     """
-    value = record_input.get(field, other)
-    if value not in (word, other):
-        raise BadInputError(f"{field} {value!r} is neither {word!r} nor {other!r}")
-    return bool(value == word)
+    value = record_input.get(field, false_value)
+    if value not in (true_value, false_value):
+        raise BadInputError(f"{field} {value!r} is neither {true_value!r} nor {false_value!r}")
+    return bool(value == true_value)
 
 
-def _read_integer_field(record_input: JSONObject, field: str, least: int) -> int:
+def _read_integer_field(record_input: JSONObject, field: str, minimum: int) -> int:
     value = record_input.get(field)
     if value is None and field != "n":
-        return least
-    if type(value) is not int or value < least:
-        raise BadInputError(f"{field} {value!r} must be an integer of {least} or more")
+        return minimum
+    if type(value) is not int or value < minimum:
+        raise BadInputError(f"{field} {value!r} must be an integer of {minimum} or more")
     return value
 
 
@@ -37,8 +37,8 @@ def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     `min_numa_nodes` is optional in the input. Raises BadInputError if a field has an invalid value.
     """
     options = PickOptions(
-        distribute_across_numa=_field_equals(record_input, "algo", "distributed", "packed"),
-        distribute_across_cores=_field_equals(record_input, "sort", "spread", "packed"),
+        distribute_across_numa=_read_two_valued_field(record_input, "algo", "distributed", "packed"),
+        distribute_across_cores=_read_two_valued_field(record_input, "sort", "spread", "packed"),
         prefer_uncore=bool(record_input.get("prefer_uncore")),
         cpu_group_size=_read_integer_field(record_input, "cpu_group_size", 1),
     )

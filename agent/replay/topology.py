@@ -1,4 +1,4 @@
-"""Replays `topology` records, which convert CPUs as Linux reports them to the kubelet's discovered topology."""
+"""Replays `topology` records, which derive the kubelet's CPU topology from the CPU list that Linux reports."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from agent.replay.runner import Context, JSONObject, decode_machine
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     """Replay a `topology` record, and return the CPU topology as the kubelet would discover it.
 
-    The runner saves the machine for later records.
+    The replay runner also saves this topology, so that later records can refer to it by ID.
     """
     topology = decode_machine(record_input).topology
     return {

@@ -1,4 +1,4 @@
-"""Replays `topology_hints` records: the CPU and memory managers' hints, and the topology manager's merge."""
+"""Replays `topology_hints` records: hint generation by the CPU and memory managers, and hint merging by the topology manager."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks of queue limits and quotas, for current allocations and for starting a job.
+"""Checks whether a queue exceeds its limits or quotas, either now or after a job starts.
 
 The quota applies only to non-preemptible workloads.
 
@@ -68,7 +68,10 @@ class CapacityAnswer:
 
 
 def explained(answer: CapacityAnswer) -> str:
-    """Return the rejection message with a hint on the limit or quota that the job needs, or "" if the job is schedulable."""
+    """Return the rejection message, followed by the limit or quota that would let the job start.
+
+    Returns "" if the job is schedulable.
+    """
     step = answer.failed
     if step is None or step.resource is None:
         return ""
@@ -90,7 +93,8 @@ def explained(answer: CapacityAnswer) -> str:
 def requested_by(tasks: Iterable[Task], node_gpu_memory_mib: float | None) -> ResourceQuantities:
     """Return the total requests of a job's tasks.
 
-    GPU memory counts as devices x memory / the memory of one GPU, or as 0 if that is unknown.
+    A GPU memory request is converted to GPUs by dividing it by the memory size of one GPU. If that size is unknown,
+    the request counts as 0.
     """
     total = ResourceQuantities()
     for task in tasks:
@@ -105,9 +109,10 @@ def requested_by(tasks: Iterable[Task], node_gpu_memory_mib: float | None) -> Re
 def job_over_capacity(
     shares: QueueShares, queue: str, requested: ResourceQuantities, *, preemptible: bool, options: QueueOptions
 ) -> CapacityAnswer:
-    """Check a job against the limits of its queue and ancestors, then against their quotas if it is non-preemptible.
+    """Check whether a job fits the limits of its queue and the queue's ancestors.
 
-    An exceeded limit at the root is therefore reported before an exceeded quota at the leaf. An unknown queue passes.
+    A non-preemptible job must also fit their quotas. All limits are checked before any quota, so an exceeded limit at
+    the root is reported before an exceeded quota at the leaf. A job in an unknown queue passes the check.
     """
     limit = _check_limits(ancestry(shares, queue), requested, options)
     if not limit.schedulable or preemptible:
@@ -129,24 +134,26 @@ def non_preemptible_over_quota(
     )
 
 
-def _check_limits(path: Sequence[QueueShare], requested: ResourceQuantities, options: QueueOptions) -> CapacityAnswer:
-    checks = [(share, share.allocated, share.queue.limit) for share in path]
+def _check_limits(
+    queue_path: Sequence[QueueShare], requested: ResourceQuantities, options: QueueOptions
+) -> CapacityAnswer:
+    checks = [(share, share.allocated, share.queue.limit) for share in queue_path]
     return _check_limits_or_quotas(QueueRule.LIMIT, OVER_LIMIT, checks, requested, options.profile.tolerance)
 
 
 def _check_limits_or_quotas(
     rule: QueueRule,
-    reason: str,
-    checks: Iterable[tuple[QueueShare, ResourceQuantities, ResourceQuantities]],
+    failure_reason: str,
+    queue_usage_and_bounds: Iterable[tuple[QueueShare, ResourceQuantities, ResourceQuantities]],
     requested: ResourceQuantities,
     tolerance: float,
 ) -> CapacityAnswer:
     """Check a request against each queue's limits or quotas from leaf to root, stopping at the first failure.
 
-    Only a limit or quota of -1 means "unlimited". If the allocation plus the request is -1, it is an ordinary number.
+    A limit or quota of -1 means unlimited. In an allocation or a request, -1 has no special meaning.
     """
     steps = []
-    for share, allocated, bounds in checks:
+    for share, allocated, bounds in queue_usage_and_bounds:
         for resource, held, more, bound in zip(RESOURCES, allocated, requested, bounds, strict=True):
             if bound == UNLIMITED or more == 0:
                 continue
@@ -157,7 +164,7 @@ def _check_limits_or_quotas(
             values = (("limit", NOT_SET),) if unset and not holds else ()
             steps.append(QueueStep(rule, share.queue.name, holds, resource, amounts, values))
             if not holds:
-                return CapacityAnswer(False, tuple(steps), reason)
+                return CapacityAnswer(False, tuple(steps), failure_reason)
     return CapacityAnswer(True, tuple(steps))
 
 

@@ -1,8 +1,8 @@
 """The resources that each pod counts against its queue (its charge), and their sums for every queue.
 
 Amounts are exact integers in billionths of a CPU, byte or GPU. This is finer than any Kubernetes quantity, so sums have
-no rounding errors. Only the queue rules use floats in the scheduler's units. The time for an update is proportional
-to the depth of the tree.
+no rounding errors. The sums are converted to floats only for the queue rules. Adding or removing a pod takes time
+proportional to the depth of the queue tree.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class QueueAmounts(NamedTuple):
         return ResourceQuantities(self.cpu / _MILLI, self.memory / NANO, self.gpu / NANO)
 
     def cpu_memory(self) -> CPUMemory:
-        """Convert to the resize check's units, whole millicores and bytes, rounding up."""
+        """Convert to whole millicores and bytes for the resize check, rounding up."""
         return CPUMemory(-(-self.cpu // _MILLI), -(-self.memory // NANO))
 
 
@@ -63,7 +63,7 @@ _interned = lru_cache(4096)(QueueAmounts)  # thousands of pods have the same siz
 
 
 def _to_billionths(amount: Quantity | None) -> int:
-    """Convert a quantity to billionths, which is always exact. Integer arithmetic is ten times faster than Fraction."""
+    """Convert a quantity exactly to billionths. This uses integer arithmetic, which is ten times faster than Fraction."""
     return 0 if amount is None else amount.number.numerator * NANO // amount.number.denominator
 
 
@@ -92,9 +92,9 @@ def larger(a: PodCharge, b: PodCharge) -> PodCharge:
 
 
 def with_core(charge: PodCharge, core: Collection[str] | None) -> PodCharge:
-    """Return a pod's usage record with its preemptibility set according to its semi-preemptible pod group.
+    """Return a pod's usage record, marked as non-preemptible if the pod is listed in `core` and as preemptible otherwise.
 
-    core: the names of the group's non-preemptible pods. If None, the record is returned unchanged.
+    core: the names of the non-preemptible pods of a semi-preemptible pod group. If None, the record is returned unchanged.
     """
     return charge if core is None else charge._replace(preemptible=charge.pod not in core)
 
@@ -172,14 +172,14 @@ def _compute_allocated_and_requested(pod: Pod, options: ChargeOptions) -> tuple[
 
 
 def _build_pod_charge(
-    pod: Pod, amounts: tuple[QueueAmounts, QueueAmounts], directory: Directory, options: ChargeOptions
+    pod: Pod, allocated_and_requested: tuple[QueueAmounts, QueueAmounts], directory: Directory, options: ChargeOptions
 ) -> PodCharge:
     group = pod_group_of(pod, directory)
     return PodCharge(
         pod.namespaced_name,
         queue_of(pod, group, options.queue_label, options.scheduler_name),
         is_preemptible(group, directory) if group is not None else pod_preemptibility(pod) is not False,
-        *amounts,
+        *allocated_and_requested,
     )
 
 
@@ -216,7 +216,7 @@ class QueueTotals:
 
 
 class Totals:
-    """The running totals of pod resources for each queue. Pods in an unknown queue are still summed, under that name."""
+    """The running totals of pod resources for each queue. Totals are also kept for queue names that do not exist."""
 
     def __init__(self, tree: QueueTree) -> None:
         self._tree = tree
@@ -227,11 +227,11 @@ class Totals:
 
     @property
     def tree(self) -> QueueTree:
-        """The queue tree that the sums are based on."""
+        """The queue tree over which the totals are computed."""
         return self._tree
 
     def copy(self) -> Totals:
-        """Return a copy of the current sums that can be read without the lock."""
+        """Return a snapshot of the queue totals, which can be read without locking while the original is updated."""
         copied = Totals(self._tree)
         copied._own, copied._sums = dict(self._own), dict(self._sums)  # sums are replaced, never edited in place
         return copied
@@ -248,7 +248,7 @@ class Totals:
         return part
 
     def move_to(self, tree: QueueTree) -> None:
-        """Switch to a new tree, and recompute the sums if queues were added, removed or reparented."""
+        """Switch to a new queue tree, and recompute the totals if queues were added, removed or reparented."""
         before, self._tree = self._tree, tree
         if before.children == tree.children:
             return  # only limits or status changed
@@ -262,7 +262,7 @@ class Totals:
         self._update_sums(charge, 1)
 
     def remove(self, charge: PodCharge) -> None:
-        """Subtract a pod's resources, which were added earlier, from the queue totals."""
+        """Subtract a previously added pod's resources from the queue totals."""
         self._update_sums(charge, -1)
 
     def of(self, queue: str) -> QueueTotals:
@@ -320,13 +320,13 @@ class Totals:
         return path
 
 
-def _add_to_sums(sums: dict[str, Sequence[int]], name: str, amounts: Sequence[int]) -> None:
-    held = sums.get(name)
+def _add_to_sums(sums_by_queue: dict[str, Sequence[int]], queue_name: str, amounts: Sequence[int]) -> None:
+    held = sums_by_queue.get(queue_name)
     total = list(amounts) if held is None else list(map(add, held, amounts))
     if total[-1]:
-        sums[name] = total
+        sums_by_queue[queue_name] = total
     elif held is not None:
-        del sums[name]  # no pods are left, and the amounts are exact, so they are zero too
+        del sums_by_queue[queue_name]  # no pods are left, and the amounts are exact, so they are zero too
 
 
 def _sums_to_queue_totals(sums: Sequence[int] | None) -> QueueTotals:
@@ -341,7 +341,7 @@ def quantities_of(resources: ResourceList) -> ResourceQuantities:
 
 
 def compute_max_node_charge(allocatable: ResourceList) -> QueueAmounts | None:
-    """Return the most that a node's pods can count against queues in total, or None if the node lists no CPU or memory."""
+    """Return the maximum total queue usage of the pods on a node, or None if its allocatable CPU or memory is missing."""
     if CPU not in allocatable or MEMORY not in allocatable:
         return None
     return QueueAmounts.of(allocatable, ceil(resource_gpus(allocatable) * 100))
@@ -350,7 +350,7 @@ def compute_max_node_charge(allocatable: ResourceList) -> QueueAmounts | None:
 def charge_shares(
     shares: MutableMapping[str, QueueShare], queue: str, amounts: ResourceQuantities, fixed: ResourceQuantities = ZERO
 ) -> None:
-    """Add amounts to the allocation of a queue and its ancestors; negative amounts subtract.
+    """Add resource amounts to the allocation of a queue and its ancestors. Pass negative amounts to subtract.
 
     fixed: the non-preemptible part of the amounts.
     """

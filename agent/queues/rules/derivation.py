@@ -14,28 +14,36 @@ _DISPLAY_LABELS = {"held": "allocated", "way": "kind"}  # by JSON key
 class QueueRule(StrEnum):
     """A queue rule. Its value is the displayed text, which states the condition for the rule to pass."""
 
-    CAN_RECLAIM_FAIR_SHARE = "allocated + request fits the fair share"
-    CAN_RECLAIM_QUOTA = "non-preemptible allocated + request fits the quota"
-    UNDER_QUOTA = "the reclaiming queue's branch stays within its quota"
-    MAINTAIN_FAIR_SHARE = "maintain fair share: the victim queue's branch is over its allocatable share"
-    GUARANTEE_QUOTA = "guarantee deserved quota: the reclaiming branch stays in quota, the victim branch is over quota"
-    IN_QUOTA_PRIORITY = "in-quota queue priority: the reclaiming branch stays in quota and has the higher priority"
-    QUOTA_CANDIDATE = (
-        "the victim queue's branch is over quota in any requested resource, or exactly at quota in all of them"
+    CAN_RECLAIM_FAIR_SHARE = "the allocation plus the request is within the fair share"
+    CAN_RECLAIM_QUOTA = "with the request added, non-preemptible pods stay within the quota"
+    UNDER_QUOTA = "the queue that contains the reclaiming job stays within its quota"
+    MAINTAIN_FAIR_SHARE = "maintain fair share: the queue that contains the victim is over its allocatable share"
+    GUARANTEE_QUOTA = (
+        "guarantee deserved quota: the reclaiming queue stays within quota, and the victim's queue is over quota"
     )
-    SATURATION = "the reclaiming queue's branch is no more saturated than a sibling queue that loses resources"
-    NON_PREEMPTIBLE_QUOTA = "non-preemptible allocated + request fits the quota of the queue and its ancestors"
+    IN_QUOTA_PRIORITY = "in-quota queue priority: the reclaiming queue stays within quota and has the higher priority"
+    QUOTA_CANDIDATE = (
+        "the queue that contains the victim is over quota in any requested resource, or exactly at quota in all of them"
+    )
+    SATURATION = (
+        "relative to its fair share, the reclaiming queue uses no more than a sibling queue that loses resources"
+    )
+    NON_PREEMPTIBLE_QUOTA = (
+        "with the request added, non-preemptible pods stay within the quota of the queue and its ancestors"
+    )
     NO_TAKE_BACK = "no victim could immediately reverse the reclaim"
-    LIMIT = "allocated + request fits the limit"
-    QUOTA = "non-preemptible allocated + request fits the quota"
+    LIMIT = "the allocation plus the request is within the limit"
+    QUOTA = "with the request added, non-preemptible pods stay within the quota"
     STRICT_LIMIT = "strict mode: pods cannot be upsized if the queue has a limit"
     STRICT_QUOTA = "strict mode: non-preemptible pods cannot be upsized if the queue has a quota"
-    RESERVED_LIMIT = "allocated + reserved + request fits the limit"
-    RESERVED_QUOTA = "non-preemptible allocated + reserved + request fits the quota"
+    RESERVED_LIMIT = "the allocation plus reservations and the request is within the limit"
+    RESERVED_QUOTA = "with reservations and the request added, non-preemptible pods stay within the quota"
     DESERVED = "deserved quota: capped at the request and the limit"
     DESERVED_BY_PRIORITY = "deserved quota, assigned by priority: reduced because quotas exceed the capacity"
-    OVER_QUOTA = "over-quota: by priority level, weight and past usage, in whole units"
-    LEFT_OVER = "rounding remainder: one unit per queue, largest fraction first, within each priority level"
+    OVER_QUOTA = "over-quota share: the surplus is divided in whole units by priority, weight and past usage"
+    LEFT_OVER = (
+        "rounding remainder: in each priority level, the queues that lost most to rounding get up to one unit each"
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +58,7 @@ class QueueStep:
     values: tuple[tuple[str, float | str], ...] = ()  # labelled plain numbers or names
 
     def format_details(self) -> list[str]:
-        """Return the step's amounts and values as labelled text."""
+        """Return the values that the rule compared as labelled strings, such as "allocated 2 cores"."""
         amounts = [(label, format_amount(self.resource, amount)) for label, amount in self.amounts if self.resource]
         return [f"{_DISPLAY_LABELS.get(label, label)} {value}" for label, value in (*amounts, *self.values)]
 

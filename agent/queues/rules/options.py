@@ -13,7 +13,7 @@ from agent.model.queue import ResourceQuantities
 
 
 class Profile(StrEnum):
-    """The KAI-Scheduler release whose behaviour is reproduced: v0.18.0, or main of October 2026."""
+    """The KAI-Scheduler version whose behaviour is reproduced: v0.18.0, or the main branch as of October 2026."""
 
     V0_18 = "0.18"
     MAIN = "main"
@@ -71,7 +71,7 @@ class QueueOptions:
         object.__setattr__(self, "saturation_multiplier", max(1.0, self.saturation_multiplier))
 
     def with_settings(self, settings: Mapping[str, object], given: Collection[str] = ()) -> QueueOptions:
-        """Return a copy of these options with the settings from KAI's objects applied.
+        """Return a copy of these options with the settings from KAI's Config and SchedulingShard objects applied.
 
         given: the names of the explicitly set options, which KAI's settings do not override.
         """

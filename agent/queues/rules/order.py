@@ -1,7 +1,7 @@
 """The scheduling order of queues. Two queues are ordered by the first criterion on which they differ.
 
-Source: KAI-Scheduler plugins/proportion/queue_order. The first criterion, queue priority within quota, belongs to
-in-quota reclaim by priority (docs/concepts/queue-rules.md).
+Source: KAI-Scheduler plugins/proportion/queue_order. The first criterion, queue priority within quota, applies only
+if `queuePriorityInQuotaReclaim` is enabled (docs/concepts/queue-rules.md).
 """
 
 from __future__ import annotations
@@ -100,7 +100,8 @@ def standing(contender: Contender, total: ResourceQuantities, options: QueueOpti
 def compare(left: Contender, right: Contender, total: ResourceQuantities, options: QueueOptions) -> Order:
     """Return which of two queues is scheduled first, and which rule decided it.
 
-    As in KAI-Scheduler, `right` wins if the queues tie on every rule. `in_order` breaks such ties by name instead.
+    As in KAI-Scheduler, `right` comes first if the queues tie on every rule. The `in_order` function instead breaks
+    such ties by name.
 
     total: the cluster capacity, which is used if a queue's share is unlimited.
     """
@@ -125,14 +126,16 @@ def _is_ordered_by_in_quota_priority(left: Standing, right: Standing) -> bool:
     return not left.values[1] and not right.values[1] and left.values[2] != right.values[2]
 
 
-def _build_comparison_result(rule: OrderRule, left: float, right: float) -> Order:
-    return Order(left < right, rule, left, right)
+def _build_comparison_result(rule: OrderRule, left_value: float, right_value: float) -> Order:
+    return Order(left_value < right_value, rule, left_value, right_value)
 
 
-def _compute_dominant_share(held: ResourceQuantities, share: ResourceQuantities, total: ResourceQuantities) -> float:
+def _compute_dominant_share(
+    allocated: ResourceQuantities, allocatable: ResourceQuantities, cluster_capacity: ResourceQuantities
+) -> float:
     """Return the dominant share: the highest ratio of allocation to share among the resources, clamped at 0."""
     dominant = 0.0
-    for amount, due, whole in zip(held, share, total, strict=True):
+    for amount, due, whole in zip(allocated, allocatable, cluster_capacity, strict=True):
         basis = whole if due == UNLIMITED else due
         value = amount * _NO_SHARE_FACTOR if basis == 0 else amount / basis
         if value > dominant:

@@ -48,7 +48,7 @@ def minus(a: ResourceQuantities, b: ResourceQuantities) -> ResourceQuantities:
 def exceeds(amount: float, bound: float, tolerance: float) -> bool:
     """Return whether `amount` is larger than `bound`. -1 (unlimited) is larger than every number and equal to itself.
 
-    As upstream, an amount that becomes -1 through subtraction is also treated as unlimited.
+    As in KAI-Scheduler, an amount that becomes -1 through subtraction is also treated as unlimited.
     """
     if bound == UNLIMITED:
         return False
@@ -95,7 +95,10 @@ def allocatable_share(share: QueueShare) -> ResourceQuantities:
 
 
 def over_fair_share(share: QueueShare) -> bool:
-    """Return whether a queue's allocation exceeds its fair share in every resource. -1 counts as a number, not as unlimited."""
+    """Return whether a queue's allocation exceeds its fair share in every resource.
+
+    A fair share of -1 is compared as an ordinary number, and does not mean unlimited here.
+    """
     return all(fair < held for fair, held in zip(share.fair_share, share.allocated, strict=True))
 
 
@@ -122,7 +125,7 @@ def format_amount(resource: ResourceName, amount: float) -> str:
 
 
 def format_together(resource: ResourceName, amounts: Iterable[float]) -> list[str]:
-    """Format amounts that appear in one sentence as `format_amount` does, but with a common unit for memory."""
+    """Format several amounts of one resource for a message, using the same unit for all memory amounts."""
     found = list(amounts)
     if resource is not ResourceName.MEMORY or any(each != int(each) or each < 0 for each in found):
         return [format_amount(resource, each) for each in found]

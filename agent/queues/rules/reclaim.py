@@ -2,8 +2,8 @@
 
 As in KAI-Scheduler, three checks must pass: the reclaimer is eligible (`can_reclaim`), the victim's queue is a
 candidate (`keeps_victim`), and the scenario is valid as a whole (`reclaimable`). Two queues are compared through
-their ancestors just below the lowest common ancestor. Victims are evicted in the given order; KAI iterates over a
-hash map in one place, so its result can depend on that order.
+their ancestors just below the lowest common ancestor. Victims are evicted in the given order. KAI takes part of that
+order from a hash map, so its result can vary between runs.
 
 Source: KAI-Scheduler plugins/proportion/reclaimable, and its design of in-quota reclaim by queue priority.
 """
@@ -94,7 +94,7 @@ def _find_diverging_queues(
 
 
 def explain(taken: AllowedVictim, options: QueueOptions) -> QueueStep:
-    """Return the explanation step that shows why a reclaim strategy allowed a victim's eviction."""
+    """Return the rule and the values that explain why a reclaim strategy allowed a victim's eviction."""
     theirs = taken.level.victim_side
     match taken.strategy:
         case Strategy.MAINTAIN_FAIR_SHARE | Strategy.STEADY_FAIR_SHARE:
@@ -113,31 +113,33 @@ def _check_within_bounds(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
     """Check that every resource is within its bound. On failure, the result names the resource that exceeds its bound."""
-    return _compare_with_bounds(rule, share, held, bounds, options, holds_within=True, label="would be")
+    return _compare_with_bounds(rule, share, held, bounds, options, pass_if_within_bounds=True, amount_label="would be")
 
 
 def _check_exceeds_bound(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
     """Check that at least one resource exceeds its bound. If one does, the result names that resource."""
-    return _compare_with_bounds(rule, share, held, bounds, options, holds_within=False, label="held")
+    return _compare_with_bounds(rule, share, held, bounds, options, pass_if_within_bounds=False, amount_label="held")
 
 
 def _compare_with_bounds(
     rule: QueueRule,
     share: QueueShare,
-    held: ResourceQuantities,
+    allocated: ResourceQuantities,
     bounds: ResourceQuantities,
     options: QueueOptions,
     *,
-    holds_within: bool,
-    label: str,
+    pass_if_within_bounds: bool,
+    amount_label: str,
 ) -> QueueStep:
-    excess = first_excess(held, bounds, options.profile.tolerance)
+    excess = first_excess(allocated, bounds, options.profile.tolerance)
     if excess is None:
-        return QueueStep(rule, share.queue.name, holds_within)
+        return QueueStep(rule, share.queue.name, pass_if_within_bounds)
     resource, amount, bound = excess
-    return QueueStep(rule, share.queue.name, not holds_within, resource, ((label, amount), ("bound", bound)))
+    return QueueStep(
+        rule, share.queue.name, not pass_if_within_bounds, resource, ((amount_label, amount), ("bound", bound))
+    )
 
 
 def _explain_priority_check(level: QueueLevel, *, holds: bool) -> QueueStep:
@@ -217,7 +219,7 @@ class ReclaimScenario:
         return None
 
     def add(self, group: Victims) -> QueueStep | None:
-        """Try to add victims to the proposed reclaim. On failure, roll back and return the failed check."""
+        """Add victims to the proposed reclaim and return None. If a check fails, roll back and return that check."""
         remaining, involved, taken = dict(self._remaining), dict(self._involved), len(self.taken)
         refusal = self.take(group) or self.out_of_bounds()
         if refusal is not None:
@@ -225,13 +227,17 @@ class ReclaimScenario:
             del self.taken[taken:]
         return refusal
 
-    def _select_quota_strategy(self, level: QueueLevel, held: ResourceQuantities) -> Strategy | QueueStep:
+    def _select_quota_strategy(
+        self, level: QueueLevel, victim_queue_allocation: ResourceQuantities
+    ) -> Strategy | QueueStep:
         """Return the quota-based reclaim strategy that allows an eviction, or the failed check if none does."""
         theirs = level.victim_side
         under_quota = self._check_reclaimer_under_quota(level.reclaimer_side)
         if not under_quota.holds:
             return under_quota
-        over_quota = _check_exceeds_bound(QueueRule.GUARANTEE_QUOTA, theirs, held, theirs.queue.deserved, self._options)
+        over_quota = _check_exceeds_bound(
+            QueueRule.GUARANTEE_QUOTA, theirs, victim_queue_allocation, theirs.queue.deserved, self._options
+        )
         if over_quota.holds:
             return Strategy.GUARANTEE_DESERVED_QUOTA
         if not self._options.queue_priority_in_quota_reclaim:
@@ -240,20 +246,20 @@ class ReclaimScenario:
             return Strategy.IN_QUOTA_QUEUE_PRIORITY
         return _explain_priority_check(level, holds=False)
 
-    def _check_reclaimer_under_quota(self, side: QueueShare) -> QueueStep:
-        name = side.queue.name
+    def _check_reclaimer_under_quota(self, reclaimer_share: QueueShare) -> QueueStep:
+        name = reclaimer_share.queue.name
         if name not in self._under_quota:
-            held = plus(side.allocated, self._reclaimer.resources)
+            held = plus(reclaimer_share.allocated, self._reclaimer.resources)
             self._under_quota[name] = _check_within_bounds(
-                QueueRule.UNDER_QUOTA, side, held, side.queue.deserved, self._options
+                QueueRule.UNDER_QUOTA, reclaimer_share, held, reclaimer_share.queue.deserved, self._options
             )
         return self._under_quota[name]
 
     def out_of_bounds(self) -> QueueStep | None:
-        """Check the reclaiming queue and its ancestors, and return the first failed check or None.
+        """Check that the reclaim is fair and within quota, and return the first failed check or None.
 
-        Each queue must pass the saturation check (allocation relative to fair share) against every sibling that
-        loses resources. For a non-preemptible job, each queue must also stay within its quota.
+        The reclaiming queue and each of its ancestors must stay within their fair share, or use a smaller proportion of
+        it than every sibling queue that loses resources. For a non-preemptible job, they must also stay within quota.
         """
         request = self._reclaimer.resources
         wanted = _nonzero_resource_bitmask(request)
@@ -280,22 +286,26 @@ class ReclaimScenario:
         return None
 
     def _check_saturation(
-        self, ours: QueueShare, held: ResourceQuantities, sibling: QueueShare, involved: int
+        self,
+        reclaimer_share: QueueShare,
+        reclaimer_allocation: ResourceQuantities,
+        sibling: QueueShare,
+        resource_mask: int,
     ) -> QueueStep | None:
         left = self._remaining[sibling.queue.name]
-        for position in bits(involved):
-            our_share, their_share = ours.fair_share[position], sibling.fair_share[position]
+        for position in bits(resource_mask):
+            our_share, their_share = reclaimer_share.fair_share[position], sibling.fair_share[position]
             if their_share <= 0:  # zero or unlimited: upstream never fails this comparison
                 continue
-            our_saturation = _compute_saturation_ratio(held[position], our_share)
+            our_saturation = _compute_saturation_ratio(reclaimer_allocation[position], our_share)
             their_saturation = left[position] / their_share
             if our_saturation > 1 and our_saturation * self._options.saturation_multiplier >= their_saturation:
                 return QueueStep(
                     QueueRule.SATURATION,
-                    ours.queue.name,
+                    reclaimer_share.queue.name,
                     False,
                     RESOURCES[position],
-                    (("held", held[position]), ("fair share", our_share)),
+                    (("held", reclaimer_allocation[position]), ("fair share", our_share)),
                     (
                         ("saturation", our_saturation),
                         ("times", self._options.saturation_multiplier),
@@ -311,17 +321,17 @@ def _nonzero_resource_bitmask(amounts: ResourceQuantities) -> int:
     return (amounts[0] > 0) | (amounts[1] > 0) << 1 | (amounts[2] > 0) << 2
 
 
-def _compute_saturation_ratio(held: float, fair_share: float) -> float:
+def _compute_saturation_ratio(allocated: float, fair_share: float) -> float:
     if fair_share == 0:
-        return inf if held > 0 else 0.0
-    return 0.0 if fair_share == UNLIMITED else held / fair_share
+        return inf if allocated > 0 else 0.0
+    return 0.0 if fair_share == UNLIMITED else allocated / fair_share
 
 
 def can_reclaim(shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions) -> ReclaimResult:
     """Check whether a job is eligible to reclaim.
 
     With the job's request added, its own queue must stay within its fair share and, for a non-preemptible job, within
-    its quota. Ancestors are not checked, and the in-quota priority option has no effect here.
+    its quota. The queue's ancestors are not checked, and `queuePriorityInQuotaReclaim` has no effect here.
     """
     share = _get_reclaimer_share(shares, reclaimer.queue)
     steps = [
@@ -359,19 +369,21 @@ def keeps_victim(shares: QueueShares, reclaimer: Reclaimer, victim_queue: str, o
     return ReclaimResult(candidate.holds, (under_quota, candidate))
 
 
-def _check_victim_queue_quota(victim: QueueShare, wanted: ResourceQuantities) -> QueueStep:
+def _check_victim_queue_quota(victim_share: QueueShare, requested: ResourceQuantities) -> QueueStep:
     """Check whether a queue is a reclaim candidate based on its quota.
 
     Only requested resources with a finite quota are compared. The queue is a candidate if it is above quota in any of
-    them, or exactly at quota in all of them. The comparison is exact in every profile.
+    them, or exactly at quota in all of them. No floating-point tolerance is applied, in any KAI version.
     """
     under: QueueStep | None = None
-    for resource, more, held, quota in zip(RESOURCES, wanted, victim.allocated, victim.queue.deserved, strict=True):
+    for resource, more, held, quota in zip(
+        RESOURCES, requested, victim_share.allocated, victim_share.queue.deserved, strict=True
+    ):
         if more <= 0 or quota == UNLIMITED or held == quota:
             continue
         step = QueueStep(
             QueueRule.QUOTA_CANDIDATE,
-            victim.queue.name,
+            victim_share.queue.name,
             held > quota,
             resource,
             (("allocated", held), ("quota", quota)),
@@ -379,7 +391,7 @@ def _check_victim_queue_quota(victim: QueueShare, wanted: ResourceQuantities) ->
         if step.holds:
             return step
         under = under or step
-    return under or QueueStep(QueueRule.QUOTA_CANDIDATE, victim.queue.name, True)
+    return under or QueueStep(QueueRule.QUOTA_CANDIDATE, victim_share.queue.name, True)
 
 
 def reclaimable(
@@ -402,9 +414,9 @@ def reclaimable(
     return ReclaimResult(refusal is None, () if refusal is None else (refusal,), tuple(scenario.taken))
 
 
-def _get_reclaimer_share(shares: QueueShares, name: str) -> QueueShare:
-    if (share := shares.get(name)) is None:
+def _get_reclaimer_share(shares: QueueShares, queue_name: str) -> QueueShare:
+    if (share := shares.get(queue_name)) is None:
         raise BadInputError(
-            f"the reclaimer's queue {name!r} does not exist", hint="use a queue that exists in the snapshot"
+            f"the reclaimer's queue {queue_name!r} does not exist", hint="use a queue that exists in the snapshot"
         )
     return share

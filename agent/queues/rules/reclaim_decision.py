@@ -3,8 +3,8 @@
 A take-back is a reclaim that the evicted jobs could immediately reverse. To detect one, the reverse reclaim is
 simulated for each victim, and then for all victims of a queue together.
 
-KAI's in-quota design argues that reclaim by queue priority never loops. That holds under two conditions: only the
-in-quota strategy allows the victims, and the reclaimer's limit is at least its quota.
+KAI's design document argues that in-quota reclaim by queue priority never loops. That is true only if all victims are
+evicted under that strategy, and the reclaiming queue's limit is at least its quota.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from agent.queues.rules.tree import ancestry
 class TakeBackKind(StrEnum):
     """The reason why the evicted jobs could immediately reverse a reclaim.
 
-    If only the in-quota priority strategy allowed the evictions, the reason is always LIMIT_BELOW_QUOTA.
+    If all victims were evicted under the InQuotaQueuePriority strategy, the reason is always LIMIT_BELOW_QUOTA.
     """
 
     # the scenario mixes victims of the in-quota strategy with victims of another strategy
@@ -76,7 +76,7 @@ def take_backs(
 ) -> Iterator[TakeBack]:
     """Yield the ways in which the evicted jobs could immediately reverse an accepted reclaim.
 
-    verdict: the result of `reclaimable` for this scenario.
+    verdict: the result of `reclaimable` for these victims.
 
     Yields nothing if the reclaiming job is non-preemptible.
     """
@@ -101,28 +101,36 @@ def take_backs(
             if answer.allowed:
                 by = answer.by_strategy(reclaimer.queue)
                 yield TakeBack(
-                    _classify_reversible_reclaim(strategies, by, mixed=mixed), group.queue, resources, strategies, by
+                    _classify_reversible_reclaim(strategies, by, mixes_strategies=mixed),
+                    group.queue,
+                    resources,
+                    strategies,
+                    by,
                 )
 
 
 def _list_reverse_reclaims(
-    group: Victims, released: tuple[Strategy, ...]
+    victims: Victims, eviction_strategies: tuple[Strategy, ...]
 ) -> Iterator[tuple[ResourceQuantities, tuple[Strategy, ...]]]:
     """Yield the reverse reclaims to try: each victim alone, then all victims of the queue together."""
-    for resources, strategy in zip(group.resources, released, strict=True):
+    for resources, strategy in zip(victims.resources, eviction_strategies, strict=True):
         yield resources, (strategy,)
-    if len(group.resources) > 1:
-        yield summed(group.resources), released
+    if len(victims.resources) > 1:
+        yield summed(victims.resources), eviction_strategies
 
 
 def _classify_reversible_reclaim(
-    released: tuple[Strategy, ...], by: tuple[Strategy, ...], *, mixed: bool
+    original_strategies: tuple[Strategy, ...], reverse_strategies: tuple[Strategy, ...], *, mixes_strategies: bool
 ) -> TakeBackKind:
-    if all(strategy is Strategy.IN_QUOTA_QUEUE_PRIORITY for strategy in released):
+    if all(strategy is Strategy.IN_QUOTA_QUEUE_PRIORITY for strategy in original_strategies):
         return TakeBackKind.LIMIT_BELOW_QUOTA
-    if mixed:
+    if mixes_strategies:
         return TakeBackKind.MIXED_STRATEGIES
-    return TakeBackKind.PRIORITY_BOUNCE if Strategy.IN_QUOTA_QUEUE_PRIORITY in by else TakeBackKind.WITHOUT_PRIORITY
+    return (
+        TakeBackKind.PRIORITY_BOUNCE
+        if Strategy.IN_QUOTA_QUEUE_PRIORITY in reverse_strategies
+        else TakeBackKind.WITHOUT_PRIORITY
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +165,8 @@ def decide_reclaim(
     evictions must also satisfy the fair-share and quota rules. With `forbid_take_back`, a reclaim that the victims could
     immediately reverse is rejected.
 
-    whole: the entire job, if `reclaimer` covers only its first pods. It determines the queues to reclaim from.
+    whole: the entire job, if `reclaimer` covers only some of its pods. The entire job's request then determines
+        which queues are candidates for reclaim.
     """
     gate = can_reclaim(shares, reclaimer, options)
     filtered = filter_victims(shares, whole or reclaimer, (group.queue for group in victims), options)
@@ -177,6 +186,6 @@ def decide_reclaim(
     return ReclaimDecision(True, steps, gate, filtered, scenario, found)
 
 
-def _explain_reversible_reclaim(found: TakeBack) -> QueueStep:
-    values = (("way", found.kind.value), ("by", ", ".join(dict.fromkeys(found.by))))
-    return QueueStep(QueueRule.NO_TAKE_BACK, found.queue, False, values=values)
+def _explain_reversible_reclaim(take_back: TakeBack) -> QueueStep:
+    values = (("way", take_back.kind.value), ("by", ", ".join(dict.fromkeys(take_back.by))))
+    return QueueStep(QueueRule.NO_TAKE_BACK, take_back.queue, False, values=values)

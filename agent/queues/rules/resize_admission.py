@@ -57,11 +57,11 @@ def growth(old: Pod, new: Pod, *, pod_level: bool) -> dict[str, Quantity]:
     """Return how much a resize increases each of the pod's resources.
 
     The increase is the new total request minus the pod's current size, which is the largest of its desired,
-    allocated and actual resources. Lowering an infeasible request can therefore still be an increase. Resources
-    whose total request is unchanged are omitted.
+    allocated and actual resources. An infeasible request is not part of that size, so lowering one can still be an
+    increase. Resources whose total request is unchanged are omitted.
 
-    pod_level: whether to count pod-level requests, within which containers can be upsized.
-        If False, only container requests count.
+    pod_level: whether to use pod-level requests if the pod has them, so that a container upsize within those
+        requests is not an increase. If False, only container requests count.
     """
     requests = pod_requests if pod_level else aggregate_container_requests
     before, after, occupied = requests(old, _SPEC), requests(new, _SPEC), requests(old, _EFFECTIVE)
@@ -70,7 +70,7 @@ def growth(old: Pod, new: Pod, *, pod_level: bool) -> dict[str, Quantity]:
 
 
 class BoundKind(StrEnum):
-    """The kind of bound on a queue: its limit or its deserved quota."""
+    """The queue setting that restricts an allocation: the limit or the deserved quota."""
 
     LIMIT = "limit"
     QUOTA = "quota"
@@ -78,7 +78,7 @@ class BoundKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class QueueCharge:
-    """A queue's current allocated and reserved amounts, as the resize check uses them."""
+    """The CPU and memory that are allocated and reserved in a queue, as input to the resize check."""
 
     allocated: CPUMemory = NOTHING
     allocated_non_preemptible: CPUMemory = NOTHING
@@ -133,7 +133,7 @@ def _check_limits_and_quotas(
 
     The caller stops at the first failed check.
 
-    charges: the resource usage of each queue, or None to read them from `Queue.status`.
+    charges: the resource usage of each queue, or None to read it from `Queue.status`.
     strict: whether to reject every upsize in a queue that has a limit or an applicable quota.
     """
     more = dict(zip((ResourceName.CPU, ResourceName.MEMORY), CPUMemory.of(delta), strict=True))
@@ -146,11 +146,11 @@ def _check_limits_and_quotas(
         if strict:
             for bound in sorted(bounds, key=lambda each: each.resource):  # cpu: limit, quota; then memory
                 rule = QueueRule.STRICT_LIMIT if bound.kind is BoundKind.LIMIT else QueueRule.STRICT_QUOTA
-                yield _build_explanation_step(rule, queue, bound, more[bound.resource], holds=False), bound
+                yield _build_explanation_step(rule, queue, bound, more[bound.resource], passed=False), bound
         for bound in bounds:
             amount = more[bound.resource]
             holds = bound.allocated + bound.reserved + amount <= bound.bound
-            yield _build_explanation_step(_rule_for_limit_or_quota(bound), queue, bound, amount, holds=holds), bound
+            yield _build_explanation_step(_rule_for_limit_or_quota(bound), queue, bound, amount, passed=holds), bound
 
 
 def _rule_for_limit_or_quota(bound: _LimitOrQuota) -> QueueRule:
@@ -160,12 +160,12 @@ def _rule_for_limit_or_quota(bound: _LimitOrQuota) -> QueueRule:
 
 
 def _build_explanation_step(
-    rule: QueueRule, queue: Queue, bound: _LimitOrQuota, delta: int, *, holds: bool
+    rule: QueueRule, queue: Queue, bound: _LimitOrQuota, increase: int, *, passed: bool
 ) -> QueueStep:
-    amounts = [("allocated", float(bound.allocated)), ("growth", float(delta)), (bound.kind.value, bound.bound)]
+    amounts = [("allocated", float(bound.allocated)), ("growth", float(increase)), (bound.kind.value, bound.bound)]
     if bound.reserved:
         amounts.insert(1, ("reserved", float(bound.reserved)))
-    return QueueStep(rule, queue.name, holds, bound.resource, tuple(amounts))
+    return QueueStep(rule, queue.name, passed, bound.resource, tuple(amounts))
 
 
 def _compute_headroom(
@@ -185,7 +185,7 @@ def _compute_headroom(
 
 @dataclass(frozen=True, slots=True)
 class ResizeOptions:
-    """KAI's `spec.admission.inPlacePodResize` settings and scheduler name, plus pinfold's `pod_level`."""
+    """The settings of the resize check: KAI's scheduler name and `spec.admission.inPlacePodResize`, plus `pod_level`."""
 
     scheduler_name: str = SCHEDULER_NAME
     validate_quota: bool = True
@@ -194,7 +194,7 @@ class ResizeOptions:
 
 
 class ResizeReason(StrEnum):
-    """The reason why a resize was admitted or rejected. The first one that applies is used."""
+    """The reason why a resize was admitted or rejected. If several reasons apply, the first one listed is reported."""
 
     NOT_MANAGED = "the pod is not scheduled by KAI"
     VALIDATION_OFF = "validateQuota is off"
@@ -274,7 +274,7 @@ def decide_resize(
     `spec.resources` are skipped. Each queue is checked for strict mode, then limits, then quotas (non-preemptible
     workloads only), with CPU before memory. A negative limit or quota means unlimited.
 
-    charges: the resource usage of each queue, or None to read them from `Queue.status`.
+    charges: the resource usage of each queue, or None to read it from `Queue.status`.
     delta: the increase of each resource, if the caller has already computed it with `growth`.
     preemptible: whether the pod is preemptible, if it is in a semi-preemptible pod group. None uses the group's setting.
     """
@@ -285,7 +285,7 @@ def decide_resize(
         preemptible = None
     elif preemptible is None:
         preemptible = is_preemptible(group, directory)
-    early = _reason_to_skip_check(old, new, group, delta, options, allocated=allocated)
+    early = _reason_to_skip_check(old, new, group, delta, options, pod_allocated=allocated)
     if early is not None or group is None or preemptible is None:
         reason = early or ResizeReason.POD_GROUP_NOT_FOUND
         return ResizeAnswer(True, reason, reason.value, delta, allocated, preemptible, group)
@@ -303,32 +303,32 @@ def decide_resize(
 
 
 def _reason_to_skip_check(
-    old: Pod,
-    new: Pod,
+    old_pod: Pod,
+    new_pod: Pod,
     group: PodGroup | None,
     delta: Mapping[str, Quantity],
     options: ResizeOptions,
     *,
-    allocated: bool,
+    pod_allocated: bool,
 ) -> ResizeReason | None:
     """Return the reason to admit a resize without checking its queues, or None if they must be checked.
 
     The conditions are tested in the same order as in KAI-Scheduler.
     """
-    if new.scheduler_name != options.scheduler_name:
+    if new_pod.scheduler_name != options.scheduler_name:
         return ResizeReason.NOT_MANAGED
     if not options.validate_quota:
         return ResizeReason.VALIDATION_OFF
-    if not allocated:
+    if not pod_allocated:
         return ResizeReason.NOT_ALLOCATED
-    if not old.annotations.get(POD_GROUP_ANNOTATION):
+    if not old_pod.annotations.get(POD_GROUP_ANNOTATION):
         return ResizeReason.NO_POD_GROUP
     if group is None:
         return ResizeReason.POD_GROUP_NOT_FOUND
     return None if delta else ResizeReason.NO_GROWTH
 
 
-def _build_rejection(step: QueueStep, bound: _LimitOrQuota, room: int) -> Rejection:
+def _build_rejection(step: QueueStep, bound: _LimitOrQuota, headroom: int) -> Rejection:
     mode = (
         AdmissionMode.STRICT
         if step.rule in (QueueRule.STRICT_LIMIT, QueueRule.STRICT_QUOTA)
@@ -336,7 +336,7 @@ def _build_rejection(step: QueueStep, bound: _LimitOrQuota, room: int) -> Reject
     )
     delta = int(dict(step.amounts)["growth"])
     return Rejection(
-        step.queue, bound.resource, bound.kind, mode, bound.allocated, bound.reserved, delta, bound.bound, room
+        step.queue, bound.resource, bound.kind, mode, bound.allocated, bound.reserved, delta, bound.bound, headroom
     )
 
 

@@ -47,7 +47,7 @@ class QueueTree:
     children: Mapping[str, tuple[str, ...]]
 
     def path(self, name: str) -> tuple[Queue, ...]:
-        """Return the queue and its ancestors from leaf to root, or nothing for an unknown name."""
+        """Return the queue and its ancestors from leaf to root, or an empty tuple if the queue does not exist."""
         return tuple(ancestry(self.queues, name))
 
     def is_leaf(self, name: str) -> bool:
@@ -78,7 +78,7 @@ def ancestry(queues: Mapping[str, _Q], name: str) -> list[_Q]:
 def build(queues: Iterable[Queue], unreadable: Collection[str] = ()) -> tuple[QueueTree, tuple[QueueProblem, ...]]:
     """Build the queue tree, and return it with the rejected queues in input order.
 
-    unreadable: the names of further queues that could not be decoded.
+    unreadable: the names of the queues that are missing from `queues` because they could not be decoded.
 
     For a duplicate name, the first queue wins. A queue is rejected if it has an empty name, an invalid number or a
     missing parent, is part of a cycle, or descends from a rejected queue.
@@ -114,24 +114,30 @@ def build(queues: Iterable[Queue], unreadable: Collection[str] = ()) -> tuple[Qu
 
 
 def _classify_ancestry(
-    name: str, queues: Mapping[str, Queue], refused: dict[str, QueueRefusal], rooted: set[str]
+    queue_name: str, queues: Mapping[str, Queue], rejected_queues: dict[str, QueueRefusal], connected_to_root: set[str]
 ) -> None:
     """Follow a queue's parents, and record each visited queue as either connected to the root or rejected."""
     walked: dict[str, int] = {}
-    while name and name not in rooted and name not in refused and name in queues and name not in walked:
-        walked[name] = len(walked)
-        name = queues[name].parent
-    if not name or name in rooted:
-        rooted.update(walked)
+    while (
+        queue_name
+        and queue_name not in connected_to_root
+        and queue_name not in rejected_queues
+        and queue_name in queues
+        and queue_name not in walked
+    ):
+        walked[queue_name] = len(walked)
+        queue_name = queues[queue_name].parent
+    if not queue_name or queue_name in connected_to_root:
+        connected_to_root.update(walked)
         return
     chain = list(walked)
-    if name in walked:
-        for member in chain[walked[name] :]:
-            refused[member] = QueueRefusal.CYCLE
-    elif name not in queues:
-        refused[chain[-1]] = QueueRefusal.MISSING_PARENT
+    if queue_name in walked:
+        for member in chain[walked[queue_name] :]:
+            rejected_queues[member] = QueueRefusal.CYCLE
+    elif queue_name not in queues:
+        rejected_queues[chain[-1]] = QueueRefusal.MISSING_PARENT
     for member in chain:
-        refused.setdefault(member, QueueRefusal.REFUSED_PARENT)
+        rejected_queues.setdefault(member, QueueRefusal.REFUSED_PARENT)
 
 
 def _find_invalid_number(queue: Queue) -> str | None:
@@ -152,11 +158,14 @@ def _build_queue_problem(queue: Queue, refusal: QueueRefusal, message: str, hint
     return QueueProblem(queue.name, refusal, message, hint)
 
 
-def _explain_rejection(queue: Queue, refusal: QueueRefusal, reason: str) -> QueueProblem:
+def _explain_rejection(queue: Queue, refusal: QueueRefusal, invalid_number_message: str) -> QueueProblem:
     match refusal:
         case QueueRefusal.NUMBER:
             return _build_queue_problem(
-                queue, refusal, reason, f"use a finite number, or {UNLIMITED:g} for an unlimited quota or limit"
+                queue,
+                refusal,
+                invalid_number_message,
+                f"use a finite number, or {UNLIMITED:g} for an unlimited quota or limit",
             )
         case QueueRefusal.CYCLE:
             return _build_queue_problem(

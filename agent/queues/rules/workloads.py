@@ -40,7 +40,7 @@ class Directory:
     topologies: Mapping[str, Topology] = field(default_factory=dict)  # empty if the input has none
 
     def levels(self, topology: str, level: str) -> tuple[str, ...]:
-        """Return a topology's node label keys from the widest level down to `level`, which may be an alias.
+        """Return the node label keys of a topology's levels, from the widest level down to `level` (a label key or its alias).
 
         The result is empty if `level` is empty.
         """
@@ -52,7 +52,7 @@ class Directory:
         return (level,) if asked is None else tuple(names[: asked + 1])
 
     def lost_topologies(self, group: PodGroup) -> list[str]:
-        """Return the topologies that a pod group refers to but that do not exist. The check is skipped if none are known."""
+        """Return the missing topologies that a pod group refers to. If the input has no Topology objects, return []."""
         named = [group.topology, *(each.topology for each in group.subgroups)]
         return [name for name in named if name and self.topologies and name not in self.topologies]
 
@@ -90,10 +90,10 @@ def kept_once(text: str) -> str:
 def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
     """Return a compact copy of a pod with only the fields that queues need.
 
-    With 50,000 pods, the other fields would take most of the memory. Limits are dropped, and so is any container status
-    that matches the spec.
+    This saves memory in large clusters: with 50,000 pods, the unused fields would take most of it. Resource limits are
+    dropped, and so is any container status that matches the spec.
 
-    shared: a cache by hash that deduplicates equal parts; pods of one template have most parts in common.
+    shared: a cache, keyed by hash, through which pods share equal field values, such as those from one pod template.
     kept_labels: the label keys to retain in addition to KAI's own.
     """
 
@@ -105,10 +105,10 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
         shared[place] = value
         return value
 
-    def compact_container(each: Container) -> Container:
-        requests = each.resources.requests
-        found = Container(each.name, each.kind, ResourceRequirements(requests, _NO_RESOURCES))
-        return deduplicate(found, (each.name, each.kind, tuple(requests.items())))
+    def compact_container(container: Container) -> Container:
+        requests = container.resources.requests
+        found = Container(container.name, container.kind, ResourceRequirements(requests, _NO_RESOURCES))
+        return deduplicate(found, (container.name, container.kind, tuple(requests.items())))
 
     spec = {each.name: each for each in pod.containers}
     statuses = tuple(
@@ -149,12 +149,12 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
     )
 
 
-def filter_queue_labels(labels: Mapping[str, _T], more: Collection[str]) -> dict[str, _T]:
-    """Return the pod labels that queue accounting uses: KAI's labels, plus the keys in `more`."""
+def filter_queue_labels(labels: Mapping[str, _T], extra_keys: Collection[str]) -> dict[str, _T]:
+    """Return the pod labels that queue accounting uses: KAI's labels, plus the keys in `extra_keys`."""
     return {
         key: value
         for key, value in labels.items()
-        if key in more or key in _LABELS or key.startswith("runai-gpu-group") or "kai.scheduler/" in key
+        if key in extra_keys or key in _LABELS or key.startswith("runai-gpu-group") or "kai.scheduler/" in key
     }
 
 
@@ -177,7 +177,7 @@ def _status_matches_spec(status: ContainerStatus, container: Container | None) -
 def changed_groups(before: Directory, after: Directory) -> set[GroupKey]:
     """Return the pod groups that were added, removed or edited.
 
-    Groups whose preemptibility changed through a priority class are included.
+    This includes groups whose preemptibility changed because a PriorityClass changed.
     """
     old, new = before.pod_groups, after.pod_groups
     if old is new and before.priority_classes is after.priority_classes:

@@ -1,6 +1,6 @@
-"""Inference of the pod groups and priority classes that manifests and partial exports omit, with notes on each assumption.
+"""Infers the PodGroups and PriorityClasses that are missing from the input, and reports each assumption that it makes.
 
-The content of a pod group comes from `agent.queues.scheduler.pod_grouper`.
+The inferred PodGroups are built by `agent.queues.scheduler.pod_grouper`.
 Source: KAI-Scheduler pkg/podgrouper/pod_controller.go, deployments/kai-scheduler/templates/priorityclasses.
 """
 
@@ -70,15 +70,18 @@ def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_1
         gaps.append(no_defaults)
     if own := (used & assumed.keys()) - {DEFAULT_CLASS}:
         notes.append(
-            f"PriorityClass {_shorten_list(own)} is not in the input: assuming the value that KAI-Scheduler installs"
+            f"PriorityClass {_format_names(own)} is not in the input: assuming the value that KAI-Scheduler installs"
         )
     advice = "" if exported else "; add `priorityclasses` to the kubectl get command"
     if unknown := used - existing - {"", DEFAULT_CLASS}:
         gaps.append(
-            f"PriorityClass {_shorten_list(unknown)} is not in the input: its pod groups are treated as preemptible{advice}"
+            f"PriorityClass {_format_names(unknown)} is not in the input: its pod groups are treated as preemptible{advice}"
         )
     if unknown := grouping.requested_classes - existing - used - {""}:
-        text = f"PriorityClass {_shorten_list(unknown)} is not in the input: its workloads use their kind's default class{advice}"
+        text = (
+            f"PriorityClass {_format_names(unknown)} is not in the input: "
+            f"workloads that name it get the default class for their kind{advice}"
+        )
         (notes if exported else gaps).append(text)
     added = {**{name: value for name, value in assumed.items() if name in used}, **carried}
     return replace(
@@ -93,7 +96,7 @@ def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_1
 
 
 def find_job_without_pods(objects: QueueObjects, name: str) -> Job | None:
-    """Return an empty job for the workload "namespace/name" if its manifest creates no pods, such as a suspended Job."""
+    """Return an empty job if the workload "namespace/name" creates no pods (for example, a suspended Job), or else None."""
     found = next((each for each in objects.workloads if each.idle and f"{each.namespace}/{each.name}" == name), None)
     return None if found is None else Job(name, "", True, hindrance=f"the {found.kind} creates no pods: {found.idle}")
 
@@ -138,18 +141,18 @@ class _PodGroupAssignment:
         yield from planned
 
     def describe_assumptions(self) -> Iterator[str]:
-        """Yield notes about the assumptions that were made."""
+        """Yield notes about the assumptions that were made while assigning pods to pod groups."""
         if made := [f"{each.namespace}/{each.name}" for each in self._reported if each.queue]:
-            yield f"PodGroup {_shorten_list(made)} is not in the input: deriving it from its pods, as KAI-Scheduler does"
+            yield f"PodGroup {_format_names(made)} is not in the input: deriving it from its pods, as KAI-Scheduler does"
         yield from dict.fromkeys(self._remarks)
 
     def describe_missing_input(self) -> Iterator[str]:
-        """Yield messages about missing input."""
+        """Yield messages about PodGroups that are missing from the input and cannot be fully inferred."""
         if lost := [f"{each.namespace}/{each.name}" for each in self._reported if not each.queue]:
-            yield f"PodGroup {_shorten_list(lost)} is not in the input, and its pods name no queue: they count against no queue"
+            yield f"PodGroup {_format_names(lost)} is not in the input, and its pods name no queue: they count against no queue"
         if missing := self._external - {f"{namespace}/{name}" for namespace, name in self._known}:
             yield (
-                f"PodGroup {_shorten_list(missing)} is not in the input, and its pods have {SKIP_GROUPER_ANNOTATION}: "
+                f"PodGroup {_format_names(missing)} is not in the input, and its pods have {SKIP_GROUPER_ANNOTATION}: "
                 "add the PodGroup to the input"
             )
 
@@ -190,34 +193,34 @@ class _PodGroupAssignment:
             self._add_group(name, owner, pod)
         return _with_group_annotation(pod, name)
 
-    def _add_missing_group(self, name: str, pod: Pod) -> None:
-        """Create a pod group that a pod refers to but the input lacks, using the pod's metadata in place of its owner's."""
+    def _add_missing_group(self, group_name: str, pod: Pod) -> None:
+        """Create the missing pod group that a pod refers to. The pod's owner is unknown, so the pod's metadata is used."""
         owner = pod_as_workload(pod)
-        if workload_of(name) != pod.name:  # KAI reads topology annotations from the owner only
+        if workload_of(group_name) != pod.name:  # KAI reads topology annotations from the owner only
             owner = replace(owner, annotations={})
-        group = self._add_group(name, owner, pod)
+        group = self._add_group(group_name, owner, pod)
         if (least := parse_min_member(pod.annotations.get(MIN_MEMBER_ANNOTATION, ""))) is not None:
             group = self.groups[-1] = replace(group, min_member=least)
         self._reported.append(group)
 
-    def _add_group(self, name: str, owner: Workload, pod: Pod) -> PodGroup:
+    def _add_group(self, group_name: str, owner: Workload, pod: Pod) -> PodGroup:
         created = _parse_creation_time(pod)
         unknown = 0 if pod.node_name or pod.uid else self._newest
-        group = self._grouper.build_pod_group(name, owner, pod, created or unknown, created or self._now)
+        group = self._grouper.build_pod_group(group_name, owner, pod, created or unknown, created or self._now)
         self.groups.append(group)
         self.requested_classes.add(self._grouper.requested_priority_class(owner, pod))
-        self._known.add((pod.namespace, name))
-        self._taken.add((pod.namespace, name))
+        self._known.add((pod.namespace, group_name))
+        self._taken.add((pod.namespace, group_name))
         return group
 
-    def _unique_group_name(self, namespace: str, name: str) -> str:
-        """Return a group name: the owner's name if it is free, otherwise a name of the form pg-NAME-UID, as in KAI."""
-        if (namespace, name) not in self._taken:
-            return name
-        return f"pg-{name}-00000000-0000-0000-0000-{next(self._serial):012x}"
+    def _unique_group_name(self, namespace: str, owner_name: str) -> str:
+        """Return an unused pod group name: the owner's name if possible, and otherwise pg-NAME-UID, as in KAI."""
+        if (namespace, owner_name) not in self._taken:
+            return owner_name
+        return f"pg-{owner_name}-00000000-0000-0000-0000-{next(self._serial):012x}"
 
     def _with_unique_name(self, pod: Pod) -> Pod:
-        """Return a manifest's pod, renamed if another pod already has its name."""
+        """Return the pod, with a number appended to its name if another pod already has that name."""
         while pod.namespaced_name in self._pod_names:
             pod = replace(pod, name=f"{pod.name}-{next(self._serial)}")
         self._pod_names.add(pod.namespaced_name)
@@ -240,17 +243,17 @@ def _with_default_scheduler(pod: Pod) -> Pod:
     return pod if pod.scheduler_name or pod.node_name else replace(pod, scheduler_name=_OTHER_SCHEDULER)
 
 
-def _with_group_annotation(pod: Pod, name: str) -> Pod:
-    if _pod_group_name(pod) == name:
+def _with_group_annotation(pod: Pod, group_name: str) -> Pod:
+    if _pod_group_name(pod) == group_name:
         return pod
-    return replace(pod, annotations={**pod.annotations, POD_GROUP_ANNOTATION: name})
+    return replace(pod, annotations={**pod.annotations, POD_GROUP_ANNOTATION: group_name})
 
 
-def _defaults_by_workload_kind(objects: QueueObjects, part: Part) -> tuple[Mapping[str, WorkloadKindDefaults], str]:
+def _defaults_by_workload_kind(objects: QueueObjects, shard: Part) -> tuple[Mapping[str, WorkloadKindDefaults], str]:
     """Return the per-workload-kind defaults from KAI's ConfigMap, and an error message if they cannot be read."""
-    if not (name := str(part.settings.get(DEFAULTS_CONFIG_MAP, ""))):
+    if not (name := str(shard.settings.get(DEFAULTS_CONFIG_MAP, ""))):
         return {}, ""
-    subject = f"ConfigMap {visible(name)}, which has KAI's default priority classes,"
+    subject = f"ConfigMap {visible(name)} (KAI's default priority classes)"
     if name not in objects.kind_defaults:
         return {}, f"{subject} is not in the input: add the ConfigMap to the input"
     try:
@@ -259,7 +262,7 @@ def _defaults_by_workload_kind(objects: QueueObjects, part: Part) -> tuple[Mappi
         return {}, f"{subject} is ignored: {error}"
 
 
-def _shorten_list(names: Iterable[str]) -> str:
+def _format_names(names: Iterable[str]) -> str:
     ordered = sorted(names)
     more = f" and {len(ordered) - 3} more" if len(ordered) > 3 else ""
     return f"{', '.join(ordered[:3])}{more}"

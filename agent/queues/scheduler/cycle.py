@@ -162,7 +162,7 @@ class Cycle:
         self._open: set[str] = set()  # jobs that the current action has not tried yet
 
     def run(self, number: int = 1) -> Iterator[SimulatedEvent]:
-        """Run all configured actions in order, and yield their events."""
+        """Run one scheduling cycle: run all configured scheduler actions in order, and yield their events."""
         self.attempts = {}
         if number > 1:
             self._prepare_next_cycle()
@@ -186,11 +186,11 @@ class Cycle:
                 self._update_job_order(work)
 
     def has_room(self, work: Work) -> bool:
-        """Return whether the next pods of a job could start now."""
+        """Return whether the job's next pending pods could start now, without any eviction."""
         return bool(work.next_pods()) and Trial(work, self.shares, self._room, self._options).nodes() is not None
 
     def evict_stale(self, number: int, *, later: bool = False) -> Iterator[SimulatedEvent]:
-        """Evict gangs that have run with too few pods for longer than the grace period.
+        """Evict gangs that have run below their minimum size for longer than the grace period.
 
         later: whether to treat the grace period as already expired.
         """
@@ -225,20 +225,20 @@ class Cycle:
         )
         return frozenset((name, now) for name, now, before in found if now != before)
 
-    def _jobs_in_scheduling_order(self, kind: EventKind) -> Turns:
-        """Return the jobs that an action considers, in scheduling order."""
+    def _jobs_in_scheduling_order(self, action: EventKind) -> Turns:
+        """Return the pending jobs that a scheduler action may try to start, in scheduling order."""
         works = [
             work
             for work in self._pending.values()
             if work.next_pods()
-            and (kind is EventKind.ALLOCATED or work.job.delayed_until <= self._now)
-            and (kind is not EventKind.CONSOLIDATED or work.preemptible)
+            and (action is EventKind.ALLOCATED or work.job.delayed_until <= self._now)
+            and (action is not EventKind.CONSOLIDATED or work.preemptible)
         ]
         self._open = {work.job.name for work in works}
         enters = None if self._steady is None else self._steady.may_enter
         return Turns(works, self.shares, self._total, self._options, enters=enters)
 
-    def _run_allocate_action(self, number: int) -> Iterator[SimulatedEvent]:
+    def _run_allocate_action(self, cycle_number: int) -> Iterator[SimulatedEvent]:
         turns, started = self._jobs_in_scheduling_order(EventKind.ALLOCATED), dict[str, list[tuple[str, str]]]()
         self._waiting = None
         while (work := turns.next()) is not None:
@@ -248,9 +248,9 @@ class Cycle:
         for name, pods in started.items():
             names, nodes = zip(*pods, strict=True)
             queue = self.works[name].job.queue
-            yield SimulatedEvent(number, EventKind.ALLOCATED, name, queue, pods=names, nodes=nodes)
+            yield SimulatedEvent(cycle_number, EventKind.ALLOCATED, name, queue, pods=names, nodes=nodes)
 
-    def _start_without_eviction(self, work: Work, started: dict[str, list[tuple[str, str]]]) -> str | None:
+    def _start_without_eviction(self, work: Work, started_pods_by_job: dict[str, list[tuple[str, str]]]) -> str | None:
         """Start the next pods of a job on free capacity. Return None on success, or the reason why they cannot start."""
         pods, job = work.next_pods(), work.job
         bounded = summed(pod.bounded or pod.amounts for pod in pods)
@@ -263,8 +263,10 @@ class Cycle:
         if nodes is None:
             return no_room(pods, self._room)
         located = [self._room.located(pod, node) for pod, node in zip(pods, nodes, strict=True)]
-        self._start_pods(work, located, at_once=self._bind_to_idle_capacity(located))
-        started.setdefault(job.name, []).extend((pod.name, node) for pod, node in zip(pods, nodes, strict=True))
+        self._start_pods(work, located, immediately=self._bind_to_idle_capacity(located))
+        started_pods_by_job.setdefault(job.name, []).extend(
+            (pod.name, node) for pod, node in zip(pods, nodes, strict=True)
+        )
         return None
 
     def _exclude_terminating_pods(self) -> None:
@@ -282,7 +284,7 @@ class Cycle:
             self.shares = {name: replace(share, fair_share=fair[name]) for name, share in self.shares.items()}
 
     def _bind_to_idle_capacity(self, pods: Sequence[JobPod]) -> bool:
-        """Bind all pods to idle node capacity, and return whether that succeeded.
+        """Bind the pods to node capacity that is free right now, and return whether all of them fit.
 
         If any pod must wait for a terminating pod, no pod is bound.
         """
@@ -294,16 +296,18 @@ class Cycle:
             self._idle.take(pod, pod.node or "")
         return True
 
-    def _run_evicting_action(self, number: int, kind: EventKind) -> Iterator[SimulatedEvent]:
+    def _run_evicting_action(self, cycle_number: int, action: EventKind) -> Iterator[SimulatedEvent]:
         """Run a consolidation, reclaim or preempt action, trying each pending job once."""
-        turns = self._waiting = self._jobs_in_scheduling_order(kind)
+        turns = self._waiting = self._jobs_in_scheduling_order(action)
         search = VictimSearch(self._create_scheduling_session(), self._now, self._effort)
-        failures = Failures(by_queue=kind is not EventKind.CONSOLIDATED)
+        failures = Failures(by_queue=action is not EventKind.CONSOLIDATED)
         while (work := turns.next()) is not None:
             self._open.discard(work.job.name)
-            event = self._try_start_with_victims(work, kind, search, failures, number) if work.next_pods() else None
-            if event is None and kind is EventKind.RECLAIMED and work.next_pods():
-                event = self._reclaim_steady_fair_share(work, number)
+            event = (
+                self._try_start_with_victims(work, action, search, failures, cycle_number) if work.next_pods() else None
+            )
+            if event is None and action is EventKind.RECLAIMED and work.next_pods():
+                event = self._reclaim_steady_fair_share(work, cycle_number)
             turns.done()
             if event is not None:
                 yield event
@@ -317,52 +321,54 @@ class Cycle:
         return Session(self.works, waiting, self.shares, self._total, self._room, self._options)
 
     def _try_start_with_victims(
-        self, work: Work, kind: EventKind, search: VictimSearch, failures: Failures, number: int
+        self, work: Work, action: EventKind, search: VictimSearch, failures: Failures, cycle_number: int
     ) -> SimulatedEvent | None:
         """Search for victims for one job. If the search succeeds, evict or move them and start the job."""
         reclaimer = Reclaimer(work.job.queue, summed(pod.amounts for pod in work.next_pods()), work.preemptible)
         precedent = failures.precedent(work) if self._options.scheduling_signatures else ""
-        barred = kind is EventKind.RECLAIMED and not can_reclaim(self.shares, reclaimer, self._options).allowed
+        barred = action is EventKind.RECLAIMED and not can_reclaim(self.shares, reclaimer, self._options).allowed
         if barred or precedent:
             found = Finding()
-        elif kind is EventKind.CONSOLIDATED:
+        elif action is EventKind.CONSOLIDATED:
             found = search.consolidate(work, self._get_eviction_order)
-        elif kind is EventKind.RECLAIMED:
+        elif action is EventKind.RECLAIMED:
             found = search.reclaim(work, reclaimer, self._get_eviction_order())
         else:
             found = search.preempt(work, self._find_lower_priority_jobs(work))
         self.shortened |= found.shortened
         if work.job.name == self._explained:
-            self._record_search_reasons(work, kind, found, precedent)
+            self._record_search_reasons(work, action, found, precedent)
         if found.outcome is None:
             if not barred and not precedent:
                 failures.add(work)
             return None
-        event = self._evict_victims_and_start_job(work, found.outcome, number, kind)
+        event = self._evict_victims_and_start_job(work, found.outcome, cycle_number, action)
         if found.proposal is None or (scenario := found.proposal.decision.scenario) is None:
             return event
         strategies = tuple(dict.fromkeys(each.strategy for each in scenario.taken))
         return replace(event, strategies=strategies, take_backs=found.proposal.decision.take_backs)
 
-    def _record_search_reasons(self, work: Work, kind: EventKind, found: Finding, precedent: str) -> None:
-        """Record the reasons for the result of a victim search."""
+    def _record_search_reasons(
+        self, work: Work, action: EventKind, search_result: Finding, similar_failed_job: str
+    ) -> None:
+        """Record the explanation of a job's victim search, including why the search failed if it did."""
         attempts, shares, options = self.attempts.setdefault(work.job.name, Attempts()), self.shares, self._options
-        if kind is EventKind.RECLAIMED:
-            proposal = found.proposal or search_reclaim(
+        if action is EventKind.RECLAIMED:
+            proposal = search_result.proposal or search_reclaim(
                 work, self._get_eviction_order(), shares, self._room, options, self._now
             )
             every = candidates(self.works.values(), shares, proposal.reclaimer, options)
             attempts.proposal = replace(proposal, candidates=every)
             why = "" if proposal.possible else why_no_reclaim(attempts.proposal)
-        elif kind is EventKind.PREEMPTED:
+        elif action is EventKind.PREEMPTED:
             why = why_no_preemption(work, self._find_lower_priority_jobs(work), shares, self._room, options, self._now)
         else:
             return
-        if found.outcome is None:
-            attempts.refused[kind] = why or why_no_scenario(found, precedent)
-            attempts.surprise = attempts.surprise if why else attempts.refused[kind]
+        if search_result.outcome is None:
+            attempts.refused[action] = why or why_no_scenario(search_result, similar_failed_job)
+            attempts.surprise = attempts.surprise if why else attempts.refused[action]
 
-    def _reclaim_steady_fair_share(self, work: Work, number: int) -> SimulatedEvent | None:
+    def _reclaim_steady_fair_share(self, work: Work, cycle_number: int) -> SimulatedEvent | None:
         if self._steady is None:
             return None
         steady, shares = self._steady, self.shares
@@ -372,17 +378,19 @@ class Cycle:
             return None
         self.attempts.setdefault(work.job.name, Attempts()).note = told(steady, work.job.queue)
         pods = [pod._replace(node=node) for pod, node in zip(trial.pods, nodes, strict=True)]
-        event = self._evict_victims_and_start_job(work, Outcome(trial.taken, pods), number, EventKind.RECLAIMED)
+        event = self._evict_victims_and_start_job(work, Outcome(trial.taken, pods), cycle_number, EventKind.RECLAIMED)
         return replace(event, strategies=(Strategy.STEADY_FAIR_SHARE,))
 
-    def _evict_for_resizes(self, number: int, kind: EventKind) -> Iterator[SimulatedEvent]:
+    def _evict_for_resizes(self, cycle_number: int, action: EventKind) -> Iterator[SimulatedEvent]:
         """Evict pods to make room for deferred resizes."""
         for work in sorted(self._growing, key=Work.rank):
             if not is_met(work.job.gang, work.held) or work.job.delayed_until > self._now:
                 continue
             for pod in growing(work, self._room):
                 order = (
-                    self._get_eviction_order() if kind is EventKind.RECLAIMED else self._find_lower_priority_jobs(work)
+                    self._get_eviction_order()
+                    if action is EventKind.RECLAIMED
+                    else self._find_lower_priority_jobs(work)
                 )
                 pieces = make_room_for(
                     pod,
@@ -392,7 +400,7 @@ class Cycle:
                     self._room,
                     self._options,
                     self._now,
-                    reclaims=kind is EventKind.RECLAIMED,
+                    reclaims=action is EventKind.RECLAIMED,
                 )
                 if pieces is not None:
                     self.victims[work.job.name] = tuple(pieces)
@@ -400,7 +408,9 @@ class Cycle:
                     self._evict(pieces)
                     victims = tuple(dict.fromkeys(piece.job.name for piece in pieces))
                     name, queue = work.job.name, work.job.queue
-                    yield SimulatedEvent(number, kind, name, queue, victims, pods=(pod.name,), nodes=(pod.node or "",))
+                    yield SimulatedEvent(
+                        cycle_number, action, name, queue, victims, pods=(pod.name,), nodes=(pod.node or "",)
+                    )
 
     def _get_eviction_order(self) -> Turns:
         if self._order is None:
@@ -413,7 +423,7 @@ class Cycle:
         return victim_order(lower, self.shares, self._total, self._options)
 
     def _evict_victims_and_start_job(
-        self, work: Work, outcome: Outcome, number: int, kind: EventKind
+        self, work: Work, outcome: Outcome, cycle_number: int, action: EventKind
     ) -> SimulatedEvent:
         """Evict or move the victims, and start the job on the freed capacity."""
         job, pieces = work.job, outcome.displaced()
@@ -422,12 +432,12 @@ class Cycle:
         for owner, pods in (*((self.works[name], [pod]) for name, pod in outcome.placed), (work, outcome.started)):
             for pod in pods:
                 self._room.take(pod, pod.node or "")
-            self._start_pods(owner, pods, at_once=False)
+            self._start_pods(owner, pods, immediately=False)
         if not outcome.evicted():  # no eviction was needed: pods moved, or an earlier job's victims freed enough
-            kind = EventKind.CONSOLIDATED if pieces else EventKind.ALLOCATED
+            action = EventKind.CONSOLIDATED if pieces else EventKind.ALLOCATED
         return SimulatedEvent(
-            number,
-            kind,
+            cycle_number,
+            action,
             job.name,
             job.queue,
             tuple(dict.fromkeys(piece.job.name for piece in pieces)),
@@ -436,9 +446,9 @@ class Cycle:
             moves={pod.name: pod.node or "" for _, pod in outcome.placed},
         )
 
-    def _evict(self, pieces: Sequence[VictimPiece]) -> None:
+    def _evict(self, victims: Sequence[VictimPiece]) -> None:
         """Evict the victims' pods and release their resources."""
-        for piece in pieces:
+        for piece in victims:
             victim, gone = self.works[piece.job.name], {pod.name for pod in piece.pods}
             fixed = summed(pod.amounts for pod in victim.job.core(victim.held) if pod.name in gone)
             victim.held = [pod for pod in victim.held if pod.name not in gone]
@@ -448,10 +458,10 @@ class Cycle:
                 self._room.give_back(pod)
             self._update_job_order(victim)
 
-    def _start_pods(self, work: Work, pods: Sequence[JobPod], *, at_once: bool) -> None:
-        """Start pods on the nodes where their resources are already allocated.
+    def _start_pods(self, work: Work, pods: Sequence[JobPod], *, immediately: bool) -> None:
+        """Mark pods as started, and add them to their queues' allocations. Their node capacity must already be allocated.
 
-        at_once: whether the pods start immediately, rather than after terminating pods have exited.
+        immediately: whether the pods start immediately, rather than after terminating pods have exited.
         """
         names = {pod.name for pod in pods}
         # fast path for the usual case, which must not scan all pods
@@ -464,7 +474,7 @@ class Cycle:
             places = {pod.name: place for place, pod in enumerate(work.job.pods)}
             work.held.sort(key=lambda pod: places[pod.name])
             work.evicted = tuple(pod for pod in work.evicted if pod.name not in names)
-        if not at_once:
+        if not immediately:
             work.promised = (*work.promised, *sorted(names))
         core = work.job.core(work.held if work.job.semi_preemptible else pods)
         fixed = summed(pod.amounts for pod in core if pod.name in names)
@@ -483,8 +493,8 @@ class Cycle:
         if self._waiting is not None:
             self._waiting.changed(work, belongs=work.job.name in self._open)
 
-    def _record_failure(self, work: Work, kind: EventKind, why: str) -> None:
-        self.attempts.setdefault(work.job.name, Attempts()).refused[kind] = why
+    def _record_failure(self, work: Work, action: EventKind, reason: str) -> None:
+        self.attempts.setdefault(work.job.name, Attempts()).refused[action] = reason
 
 
 def ask(
@@ -497,7 +507,7 @@ def ask(
     options: QueueOptions,
     now: float = 0.0,
 ) -> JobAnswer:
-    """Run one scheduling cycle, as a simulation does, and return the decision for the named job with its reasons."""
+    """Simulate one scheduling cycle, and return the decision for the named job with its reasons."""
     jobs = tuple(jobs)
     cycle = Cycle(tree, jobs, shares, total, room, options, now, name)
     answer = _run_cycle_for_job(name, cycle, tree, shares, total, options, now)
@@ -506,7 +516,7 @@ def ask(
 
 
 def _run_cycle_for_job(
-    name: str,
+    job_name: str,
     cycle: Cycle,
     tree: QueueTree,
     shares: QueueShares,
@@ -515,22 +525,22 @@ def _run_cycle_for_job(
     now: float,
 ) -> JobAnswer:
     """Run the scheduling cycle until the named job starts or the cycle ends, and return the decision for that job."""
-    work = cycle.works[name]
+    work = cycle.works[job_name]
     job, pods = work.job, work.next_pods()
     waits = next((pod for pod in work.held if pod.deferred), None)
     if why := hindrance(job, tree) or ("" if pods or (waits and options.deferred_resize_preemption) else job.idle):
         if waits is not None and not pods:
             why += (
-                f"; the resize of pod {waits.name} is deferred, and KAI evicts no pods for it "
-                "unless the scheduler has --deferred-resize-preemption"
+                f"; the resize of pod {waits.name} is deferred, and KAI does not evict pods to make room for a resize "
+                "unless the scheduler runs with --deferred-resize-preemption"
             )
         return JobAnswer(job, None, why)
     at_first = cycle.has_room(work)
     before = list[SimulatedEvent]()
     for event in cycle.run():
-        if event.job == name and event.kind is not EventKind.EVICTED:
-            attempts = cycle.attempts.get(name, Attempts())
-            reason, victims = attempts.note, cycle.victims.get(name, ())
+        if event.job == job_name and event.kind is not EventKind.EVICTED:
+            attempts = cycle.attempts.get(job_name, Attempts())
+            reason, victims = attempts.note, cycle.victims.get(job_name, ())
             if work.promised and not victims:
                 late = ", ".join(dict.fromkeys(pod.node or "nodes" for pod in work.held if pod.name in work.promised))
                 reason = f"the job starts when the terminating pods on {late} have exited"
@@ -538,7 +548,7 @@ def _run_cycle_for_job(
                 job, event, _append_truncated_search_note(reason, cycle), attempts.refused, attempts.proposal, victims
             )
         before.append(event)
-    attempts = cycle.attempts.get(name, Attempts())
+    attempts = cycle.attempts.get(job_name, Attempts())
     refused = attempts.refused
     if not pods:
         return JobAnswer(

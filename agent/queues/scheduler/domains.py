@@ -1,7 +1,8 @@
 """Topology constraints: the sets of nodes on which a gang may start, in the order in which they are tried.
 
-A domain is a set of nodes with the same labels down to a level. Domains of the preferred level come first, then
-those of each wider level up to the required one. Within a level, the fullest domain comes first.
+A domain, such as a rack, is a set of nodes that share the label values of a topology level and all wider levels.
+Domains of the preferred level come first, then those of each wider level up to the required one. Within a level, the
+fullest domain comes first.
 Source: KAI-Scheduler plugins/topology.
 """
 
@@ -55,15 +56,17 @@ def domains(
                 yield nodes
 
 
-def _split_into_subdomains(room: Room, outer: _Domain, label: str, wanted: ResourceQuantities) -> list[_Domain]:
+def _split_into_subdomains(
+    room: Room, parent_domain: _Domain, label_key: str, requested: ResourceQuantities
+) -> list[_Domain]:
     """Split a topology domain into its subdomains, fullest first. Nodes without the next level's label are excluded."""
     inner: dict[str, list[str]] = {}
-    for node in outer:
-        if value := room.labels.get(node, {}).get(label):
+    for node in parent_domain:
+        if value := room.labels.get(node, {}).get(label_key):
             inner.setdefault(value, []).append(node)
 
-    def request_to_free_ratio(value: str) -> float:
-        pairs = zip(wanted, summed(room.free[node] for node in inner[value]), strict=True)
+    def request_to_free_ratio(label_value: str) -> float:
+        pairs = zip(requested, summed(room.free[node] for node in inner[label_value]), strict=True)
         return max((want / free if free > 0 else _LACKING for want, free in pairs if want > 0), default=0.0)
 
     return [inner[value] for value in sorted(inner, key=lambda value: (-request_to_free_ratio(value), value))]

@@ -1,4 +1,4 @@
-"""Gangs: which pods of a job start together, which are evicted together, and which are never evicted.
+"""Gang scheduling: which pods of a job start together, which are evicted together, and which are never evicted.
 
 A job may have nested subgroups, and pods belong to the leaves. A leaf needs a minimum number of pods, and every
 other level a minimum number of subgroups. The job starts with the pods needed to reach all these minimums. It then
@@ -47,7 +47,7 @@ Levels: TypeAlias = Callable[[str, str], tuple[str, ...]]  # the node labels dow
 
 
 def gang_of(group: PodGroup, levels: Levels = lambda _, level: (level,) if level else ()) -> Gang:
-    """Build the gang of a pod group."""
+    """Build the gang scheduling constraints of a pod group, including those of its subgroups."""
     topology = levels(group.topology, group.topology_level), levels(group.topology, group.preferred_level)
     if not group.subgroups:
         return _build_gang("", group.min_member, (), group.min_non_preemptible, topology)
@@ -55,16 +55,16 @@ def gang_of(group: PodGroup, levels: Levels = lambda _, level: (level,) if level
     for each in group.subgroups:
         below.setdefault(each.parent, []).append(each)
 
-    def build_subgroup(each: Subgroup, depth: int) -> Gang:
+    def build_subgroup(subgroup: Subgroup, depth: int) -> Gang:
         parts = tuple(
-            build_subgroup(child, depth + 1) for child in below.get(each.name, ()) if depth < len(group.subgroups)
+            build_subgroup(child, depth + 1) for child in below.get(subgroup.name, ()) if depth < len(group.subgroups)
         )
-        least = each.min_member or 0
+        least = subgroup.min_member or 0
         if parts:
-            least = len(parts) if each.min_subgroups is None else each.min_subgroups
-        named = each.topology or group.topology
-        own = levels(named, each.topology_level), levels(named, each.preferred_level)
-        return _build_gang(each.name, least, parts, each.min_non_preemptible, own)
+            least = len(parts) if subgroup.min_subgroups is None else subgroup.min_subgroups
+        named = subgroup.topology or group.topology
+        own = levels(named, subgroup.topology_level), levels(named, subgroup.preferred_level)
+        return _build_gang(subgroup.name, least, parts, subgroup.min_non_preemptible, own)
 
     parts = tuple(build_subgroup(each, 1) for each in below.get("", ()))
     least = len(parts) if group.min_subgroups is None else group.min_subgroups
@@ -72,9 +72,19 @@ def gang_of(group: PodGroup, levels: Levels = lambda _, level: (level,) if level
 
 
 def _build_gang(
-    name: str, least: int, parts: tuple[Gang, ...], core: int | None, levels: Sequence[tuple[str, ...]]
+    name: str,
+    min_size: int,
+    subgroups: tuple[Gang, ...],
+    min_non_preemptible: int | None,
+    topology_levels: Sequence[tuple[str, ...]],
 ) -> Gang:
-    return Gang(name, least, parts, least if core is None else max(core, least), *levels)
+    return Gang(
+        name,
+        min_size,
+        subgroups,
+        min_size if min_non_preemptible is None else max(min_non_preemptible, min_size),
+        *topology_levels,
+    )
 
 
 def is_met(gang: Gang, pods: Sequence[JobPod]) -> bool:
@@ -85,7 +95,7 @@ def is_met(gang: Gang, pods: Sequence[JobPod]) -> bool:
 
 
 def beyond_minimum(gang: Gang, pods: Sequence[JobPod]) -> int:
-    """Compare the pods with the gang's minimums.
+    """Compare the number of pods in each subgroup of a gang with that subgroup's minimum size.
 
     Returns -1 if any subgroup has too few pods, 0 if all have exactly enough, and 1 otherwise.
     """
@@ -113,12 +123,16 @@ def next_to_start(gang: Gang, held: Sequence[JobPod], waiting: Sequence[JobPod])
 
 
 def next_to_go(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
-    """Return the next pods to evict: a pod above the gang's minimum size, else a subgroup above it, else all pods."""
+    """Return the gang's next pods to evict.
+
+    Pods and subgroups in excess of the gang's minimum size are evicted first, one at a time. After that, all remaining
+    pods are evicted together.
+    """
     return next_surplus(gang, held) or tuple(held)
 
 
 def next_surplus(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
-    """Return the next pod or subgroup that can be evicted without taking the gang below its minimum size, if any."""
+    """Return the next pods that can be evicted without taking the gang below its minimum size: one pod or one subgroup."""
     if not gang.parts:
         return (held[-1],) if len(held) > gang.least else ()
     parts = [(part, _pods_of_subgroup(part, held)) for part in reversed(_subgroups_in_scheduling_order(gang, held))]
@@ -138,7 +152,8 @@ def next_elastic(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
 def core_of(gang: Gang, held: Sequence[JobPod]) -> Sequence[JobPod]:
     """Return the non-preemptible running pods of a semi-preemptible job.
 
-    Subgroups that meet their minimum are preferred, and ties are broken by name, so that the result is stable.
+    The pods are taken first from subgroups that have reached their minimum size. Ties are broken by subgroup name, so
+    that the result is stable.
     """
     if not gang.parts:
         return held[: gang.core]
@@ -163,22 +178,24 @@ def place(
 
 
 def _place_gang_recursively(
-    gang: Gang, room: Room, pods: Sequence[JobPod], held: Sequence[JobPod], among: Among | None
+    gang: Gang, room: Room, pods: Sequence[JobPod], running_pods: Sequence[JobPod], candidate_nodes: Among | None
 ) -> dict[str, str] | None:
     """Assign a gang's pods to nodes, subgroup by subgroup. Return the node by pod name, or None if the pods do not fit."""
     if not pods:
         return {}
-    beside = [pod.node for pod in held if pod.node is not None]
+    beside = [pod.node for pod in running_pods if pod.node is not None]
     is_bound = gang.topology or gang.preferred
-    for nodes in domains(room, gang.topology, gang.preferred, pods, among, beside) if is_bound else [among]:
+    for nodes in (
+        domains(room, gang.topology, gang.preferred, pods, candidate_nodes, beside) if is_bound else [candidate_nodes]
+    ):
         if not gang.parts:
             if (placed := room.place(pods, nodes)) is not None:
                 return {pod.name: node for pod, node in zip(pods, placed, strict=True)}
             continue
         found: dict[str, str] = {}
-        for part in _subgroups_in_scheduling_order(gang, held):
+        for part in _subgroups_in_scheduling_order(gang, running_pods):
             inside = _place_gang_recursively(
-                part, room, _pods_of_subgroup(part, pods), _pods_of_subgroup(part, held), nodes
+                part, room, _pods_of_subgroup(part, pods), _pods_of_subgroup(part, running_pods), nodes
             )
             if inside is None:
                 for pod in pods:
@@ -196,21 +213,26 @@ def _with_non_preemptible_minimums(gang: Gang) -> Gang:
     return replace(gang, least=gang.core, parts=tuple(map(_with_non_preemptible_minimums, gang.parts)))
 
 
-def _subgroups_in_scheduling_order(gang: Gang, held: Sequence[JobPod]) -> list[Gang]:
-    """Return the subgroups in scheduling order: first those below their minimum size, then those least above it."""
+def _subgroups_in_scheduling_order(gang: Gang, running_pods: Sequence[JobPod]) -> list[Gang]:
+    """Return the subgroups in scheduling order.
 
-    def subgroup_sort_key(part: Gang) -> tuple[bool, bool, float, str]:
-        pods = _pods_of_subgroup(part, held)
-        has = sum(is_met(each, _pods_of_subgroup(each, pods)) for each in part.parts) if part.parts else len(pods)
-        met = has >= part.least
-        return met, met and not part.least, has / (part.least or 1) if met else 0.0, part.name
+    Subgroups below their minimum size come first. The others are sorted by the ratio of their size to their minimum.
+    """
+
+    def subgroup_sort_key(subgroup: Gang) -> tuple[bool, bool, float, str]:
+        pods = _pods_of_subgroup(subgroup, running_pods)
+        has = (
+            sum(is_met(each, _pods_of_subgroup(each, pods)) for each in subgroup.parts) if subgroup.parts else len(pods)
+        )
+        met = has >= subgroup.least
+        return met, met and not subgroup.least, has / (subgroup.least or 1) if met else 0.0, subgroup.name
 
     return sorted(gang.parts, key=subgroup_sort_key)
 
 
-def _pods_of_subgroup(part: Gang, pods: Sequence[JobPod]) -> Sequence[JobPod]:
+def _pods_of_subgroup(subgroup: Gang, pods: Sequence[JobPod]) -> Sequence[JobPod]:
     """Return the pods that belong to a subgroup."""
-    if not part.name:
+    if not subgroup.name:
         return pods
-    names = {leaf.name for leaf in part.leaves()}
+    names = {leaf.name for leaf in subgroup.leaves()}
     return [pod for pod in pods if pod.part in names]

@@ -18,7 +18,7 @@ _EFFECTS = {
     UncheckedConstraint.RUNTIME_CLASS: "the RuntimeClass's overhead, node selector and tolerations are not applied",
     UncheckedConstraint.CONFIG_MAPS: "KAI waits until the ConfigMaps exist",
     UncheckedConstraint.NODE_PLACEMENT: (
-        "the cluster counts as one node, because the input has no Nodes or the total capacity is set"
+        "the cluster is treated as a single node, because the input has no Nodes or a total capacity was specified"
     ),
 }
 
@@ -40,22 +40,26 @@ class IgnoredConstraint:
 
 
 def find_ignored_constraints(
-    jobs: Iterable[Job], room: Room, options: QueueOptions, displaced: Collection[str] = (), first: str = ""
+    jobs: Iterable[Job],
+    room: Room,
+    options: QueueOptions,
+    displaced_jobs: Collection[str] = (),
+    job_to_list_first: str = "",
 ) -> tuple[IgnoredConstraint, ...]:
-    """Return the scheduling constraints of these jobs that the simulation ignores, followed by the ignored settings.
+    """Return what the simulation ignores: first the jobs' unchecked constraints, then unsupported scheduler settings.
 
-    displaced: the names of the jobs whose running pods are evicted or moved, and so must be rescheduled.
-    first: the name of the job to list first under each constraint.
+    displaced_jobs: the names of the jobs whose running pods are evicted or moved, and so must be rescheduled.
+    job_to_list_first: the name of the job to list first under each constraint.
     """
     found: dict[str, list[str]] = {}
     without_nodes = WHOLE in room.free
     for job in jobs:
         for constraint in set(
-            _find_unchecked_constraints(job, displaced=job.name in displaced, without_nodes=without_nodes)
+            _find_unchecked_constraints(job, is_displaced=job.name in displaced_jobs, nodes_unknown=without_nodes)
         ):
             found.setdefault(constraint, []).append(job.name)
     ignored = [
-        IgnoredConstraint(each, tuple(sorted(found[each], key=lambda name: (name != first, name))))
+        IgnoredConstraint(each, tuple(sorted(found[each], key=lambda name: (name != job_to_list_first, name))))
         for each in UncheckedConstraint
         if each in found
     ]
@@ -64,13 +68,13 @@ def find_ignored_constraints(
     return tuple(ignored)
 
 
-def _find_unchecked_constraints(job: Job, *, displaced: bool, without_nodes: bool) -> Iterator[str]:
+def _find_unchecked_constraints(job: Job, *, is_displaced: bool, nodes_unknown: bool) -> Iterator[str]:
     for pod in job.pods:
-        if pod.node is not None and not displaced:
+        if pod.node is not None and not is_displaced:
             yield from (each for each in pod.unchecked if each in _WHILE_RUNNING)
         elif job.queue:
             yield from pod.unchecked
-            if without_nodes and (pod.selector or pod.needs.affinity or _has_topology_constraint(job)):
+            if nodes_unknown and (pod.selector or pod.needs.affinity or _has_topology_constraint(job)):
                 yield UncheckedConstraint.NODE_PLACEMENT
 
 

@@ -111,9 +111,9 @@ def _sum_pending_requests(pods: Sequence[JobPod]) -> ResourceQuantities:
     return summed(pod.amounts for pod in pods if pod.node is None)
 
 
-def _eviction_unit_sizes(pods: Sequence[JobPod], core: int) -> tuple[ResourceQuantities, ...]:
+def _eviction_unit_sizes(pods: Sequence[JobPod], min_gang_size: int) -> tuple[ResourceQuantities, ...]:
     held = [pod for pod in pods if pod.node is not None]
-    return tuple(summed(pod.amounts for pod in piece) for piece in pieces_of(held, core))
+    return tuple(summed(pod.amounts for pod in piece) for piece in pieces_of(held, min_gang_size))
 
 
 def pieces_of(pods: Sequence[JobPod], core: int) -> list[tuple[JobPod, ...]]:
@@ -158,7 +158,7 @@ def jobs_of_members(
     """
     groups = {f"{group.namespace}/{group.name}": group for group in directory.pod_groups.values()}
     return [
-        _build_job(name, found, groups.get(name), directory, options, profile, succeeded=name in succeeded)
+        _build_job(name, found, groups.get(name), directory, options, profile, has_succeeded_pod=name in succeeded)
         for name, found in sorted(members.items())
     ]
 
@@ -179,7 +179,7 @@ def _build_job(
     options: ChargeOptions,
     profile: Profile,
     *,
-    succeeded: bool = False,
+    has_succeeded_pod: bool = False,
 ) -> Job:
     if len(members) > 1:
         members.sort(key=_pod_start_sort_key)
@@ -217,7 +217,7 @@ def _build_job(
         gang,
         semi,
         group.stale_since,
-        group.stale_seconds if not succeeded else -1.0,
+        group.stale_seconds if not has_succeeded_pod else -1.0,
     )
 
 
@@ -234,8 +234,8 @@ def _find_unschedulable_reason(
     pods: Sequence[JobPod],
     gang: Gang,
     members: Sequence[Member],
-    gated: int,
-    gates: str,
+    gated_pod_count: int,
+    gate_names: str,
     group: PodGroup | None,
     directory: Directory,
     options: ChargeOptions,
@@ -253,16 +253,16 @@ def _find_unschedulable_reason(
             and not each.node
             and pod.annotations.get(SKIP_GROUPER_ANNOTATION) == "true"
         ):
-            return f"pod {each.charge.pod} has no PodGroup, and KAI creates none because of {SKIP_GROUPER_ANNOTATION}"
+            return f"pod {each.charge.pod} has no PodGroup, and {SKIP_GROUPER_ANNOTATION} stops KAI from creating one"
     living = [pod for pod in pods if not pod.leaving]
     if not is_met(gang, living):
-        if gated and not living:
-            return f"the job's pending pods have the scheduling gate {gates}, which must be removed first"
+        if gated_pod_count and not living:
+            return f"the job's pending pods have the scheduling gate {gate_names}, which must be removed first"
         if gang.parts:
             found = (leaf for leaf in gang.leaves() if sum(leaf.name == pod.part for pod in living) < leaf.least)
             names = ", ".join(f"{leaf.name} (minimum {leaf.least})" for leaf in found)
             return f"these subgroups have too few pods: {names}"
-        more = f" and {gated} with the scheduling gate {gates}" if gated else ""
+        more = f" and {gated_pod_count} with the scheduling gate {gate_names}" if gated_pod_count else ""
         found_pods = format_count(len(living), "pod is", "pods are")
         return (
             f"{found_pods} running or pending{more}, but minMember is {gang.least}: create {gang.least - len(living)} more "
@@ -271,7 +271,7 @@ def _find_unschedulable_reason(
     if group is not None and (lost := directory.lost_topologies(group)):
         return f"the job's pod group uses topology {lost[0]}, which does not exist"
     if group is not None and group.backed_off:
-        return f"the scheduler failed to schedule the job in node pool {group.backed_off}, and schedulingBackoff is 1"
+        return f"scheduling failed in node pool {group.backed_off}, and is not retried there because schedulingBackoff is 1"
     return ""
 
 
@@ -309,7 +309,7 @@ def _get_fractional_gpus(pod: Pod) -> tuple[int, tuple[str, ...]]:
 
 
 def _pod_start_sort_key(member: Member) -> tuple[object, ...]:
-    """Return the key that sorts a job's pods into start order.
+    """Return the key that sorts a job's pods into the order in which they start.
 
     Running pods come first, then leader pods. The remaining criteria are task priority, age and name.
     """
@@ -344,9 +344,9 @@ def workload_of(group: str) -> str:
     return group if made is None else made[1]
 
 
-def first_pod_name(workload: str) -> str:
-    """Return the name of the first pod generated for a workload manifest, which can be used to look up its job."""
-    return f"{workload}-0"
+def first_pod_name(workload_name: str) -> str:
+    """Return the name of the first pod that is generated from a workload manifest. The name identifies the pod's job."""
+    return f"{workload_name}-0"
 
 
 def job_named(jobs: Iterable[Job], name: str) -> Job | None:

@@ -106,18 +106,24 @@ def _tolerates_taint(toleration: Toleration, taint: Taint) -> bool:
     return (toleration.key, toleration.value) == (taint.key, taint.value)
 
 
-def _matches_requirement(wanted: NodeRequirement, labels: Mapping[str, str]) -> bool:
-    value = labels.get(wanted.key)
-    match wanted.operator:
+def _matches_requirement(requirement: NodeRequirement, labels: Mapping[str, str]) -> bool:
+    value = labels.get(requirement.key)
+    match requirement.operator:
         case "In":
-            return value in wanted.values
+            return value in requirement.values
         case "NotIn":
-            return value not in wanted.values
+            return value not in requirement.values
         case "Exists":
             return value is not None
         case "DoesNotExist":
             return value is None
-        case "Gt" | "Lt" if value is not None and value.isdecimal() and wanted.values and wanted.values[0].isdecimal():
-            return int(value) > int(wanted.values[0]) if wanted.operator == "Gt" else int(value) < int(wanted.values[0])
+        case "Gt" | "Lt" if (
+            value is not None and value.isdecimal() and requirement.values and requirement.values[0].isdecimal()
+        ):
+            return (
+                int(value) > int(requirement.values[0])
+                if requirement.operator == "Gt"
+                else int(value) < int(requirement.values[0])
+            )
         case _:
             return False

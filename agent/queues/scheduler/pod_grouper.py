@@ -41,11 +41,13 @@ class PodGrouper:
     defaults: Mapping[str, WorkloadKindDefaults] = field(default_factory=dict)  # by "Kind.group" or "Kind"
     profile: Profile = Profile.V0_18
 
-    def build_pod_group(self, name: str, owner: Workload, pod: Pod, created: int, delay_start: float) -> PodGroup:
+    def build_pod_group(
+        self, name: str, owner: Workload, pod: Pod, creation_time: int, preemption_delay_start: float
+    ) -> PodGroup:
         """Return the pod group for a pod and its owner. A pod without an owner is its own owner.
 
-        created: the pod group's creation time in Unix seconds, which orders jobs of equal priority.
-        delay_start: the Unix time at which the pod group's preemption delay starts.
+        creation_time: the pod group's creation time in Unix seconds, which orders jobs of equal priority.
+        preemption_delay_start: the Unix time at which the pod group's preemption delay starts.
         """
         topology = owner.annotations.get(_TOPOLOGY, "")
         delay = _parse_duration_annotation(_PREEMPTION_DELAY, owner, pod)
@@ -57,12 +59,12 @@ class PodGrouper:
             priority_class=self._resolve_priority_class(owner, pod),
             preemptibility=self._resolve_preemptibility(owner, pod),
             min_member=self._resolve_min_member(owner),
-            created=created,
-            delayed_until=delay_start + delay if delay else 0.0,
+            created=creation_time,
+            delayed_until=preemption_delay_start + delay if delay else 0.0,
             topology=topology,
             topology_level=owner.annotations.get(_REQUIRED_LEVEL, "") if topology else "",
             preferred_level=owner.annotations.get(_PREFERRED_LEVEL, "") if topology else "",
-            stale_seconds=_parse_duration_annotation(_STALENESS, owner, pod, signed=True),
+            stale_seconds=_parse_duration_annotation(_STALENESS, owner, pod, allow_negative=True),
             labels={**node_pool, **owner.labels},
         )
 
@@ -132,10 +134,10 @@ def _get_label_from_owner_or_pod(key: str, owner: Workload, pod: Pod) -> str | N
     return owner.labels.get(key, pod.labels.get(key))
 
 
-def _parse_duration_annotation(key: str, owner: Workload, pod: Pod, *, signed: bool = False) -> float | None:
-    """Return the duration in the annotation `key` in seconds. The owner's value is used if valid, otherwise the pod's."""
+def _parse_duration_annotation(key: str, owner: Workload, pod: Pod, *, allow_negative: bool = False) -> float | None:
+    """Return the duration in the annotation `key` in seconds. A valid value on the owner overrides the pod's."""
     for text in (each.annotations[key] for each in (owner, pod) if key in each.annotations):
-        negative = signed and text.startswith("-")
+        negative = allow_negative and text.startswith("-")
         if (seconds := duration(text[1:] if negative else text)) is not None:
             return -seconds if negative else seconds
     return None

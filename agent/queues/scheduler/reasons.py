@@ -74,7 +74,7 @@ def why_first(first: Job, job: Job, shares: QueueShares, total: ResourceQuantiti
     if first.queue == job.queue:
         if first.priority != job.priority:
             return f"{first.name} has priority {first.priority}, and {job.name} has {job.priority}"
-        return f"{first.name} has the same priority, but comes first by gang minimum, age or name"
+        return f"{first.name} has the same priority, but is ordered first by its size relative to minMember, its age or its name"
     level = level_queues(shares, job.queue, first.queue)
     if level is None:
         return ""
@@ -133,32 +133,32 @@ def no_room(pods: Sequence[JobPod], room: Room) -> str:
         return f"{before}{'every node' if not barred else 'every eligible node'} lacks at least {lacking}{also}"
     if rest.has_only_parts(pod):
         wanted = (
-            f"a fraction of {format_amount(ResourceName.GPU, pod.amounts.gpu / pod.shares)}"
+            f"{format_amount(ResourceName.GPU, pod.amounts.gpu / pod.shares)} on one device"
             if pod.shares
             else "a whole GPU"
         )
-        return f"{before}the free GPU capacity is in fractions of shared devices, and the pod needs {wanted}{also}"
+        return f"{before}the free GPU capacity is fragmented across shared GPUs, and the pod needs {wanted}{also}"
     return f"no topology domain can fit all of the job's pods{also}"
 
 
 _MAX_NODES_COUNTED = 500  # the maximum number of nodes whose rejection reasons are counted
 
 
-def _describe_ineligible_nodes(barred: Counter[str], nodes: int) -> str:
+def _describe_ineligible_nodes(node_counts_by_reason: Counter[str], total_nodes: int) -> str:
     """Describe why nodes are ineligible, most frequent reason first."""
     parts = []
-    for why, count in barred.most_common(3):
+    for why, count in node_counts_by_reason.most_common(3):
         which = (
             "no node is eligible"
-            if count == nodes
-            else f"{count} of {nodes} nodes {'is' if count == 1 else 'are'} ineligible"
+            if count == total_nodes
+            else f"{count} of {total_nodes} nodes {'is' if count == 1 else 'are'} ineligible"
         )
         parts.append(f"{which}: {why}")
     return "; ".join(parts)
 
 
 def why_no_reclaim(proposal: ReclaimProposal) -> str:
-    """Describe the condition that prevents a reclaim, with its values."""
+    """Describe why a job cannot reclaim resources, including the values that were compared."""
     if not proposal.decision.gate.allowed:
         return f"the job is not eligible to reclaim: {_describe_failure(proposal.decision.gate.steps[-1])}"
     if proposal.nodes is not None:
@@ -196,14 +196,14 @@ def why_no_preemption(
 def why_no_scenario(found: Finding, precedent: str) -> str:
     """Explain why the scheduler's victim search fails for a job even though evictions could free enough resources.
 
-    precedent: a similar job for which the search already failed.
+    precedent: the name of a similar job for which the search already failed.
     """
     if precedent:
         return f"the scheduler skips this job: it found no victims for {precedent}, and this job is at least as large"
     if found.refusal is not None:
         return f"after evicting the victims that the scheduler picks, {_describe_failure(found.refusal)}"
     if found.ahead:
-        return f"evicting {found.ahead} would free enough resources, but that job is scheduled first and would take them back"
+        return f"evicting {found.ahead} would free enough resources, but that job would be rescheduled first and reuse them"
     return "no set of victims that the scheduler tries frees enough resources"
 
 
@@ -216,7 +216,7 @@ _FAILURE_TEXTS = {
     QueueRule.CAN_RECLAIM_QUOTA: "would have non-preemptible pods above its quota",
     QueueRule.NON_PREEMPTIBLE_QUOTA: "would have non-preemptible pods above its quota",
     QueueRule.UNDER_QUOTA: "would be above its quota",
-    QueueRule.SATURATION: "would be more saturated than a victim's queue",
+    QueueRule.SATURATION: "would use more, relative to its fair share, than a victim's queue",
     QueueRule.NO_TAKE_BACK: "could immediately reverse the reclaim",
 }
 

@@ -1,4 +1,4 @@
-"""A greedy search that explains a failed reclaim: which victims the rules allow, and what the job would still lack.
+"""A greedy search that explains a failed reclaim: it finds the allowed victims and the resources that are still missing.
 
 Victims are added in reverse scheduling order until the job fits on the nodes and within the limits of its queue and
 ancestors. Victims that turn out to be unnecessary are then restored. The scheduler's actual choice of victims is in
@@ -87,13 +87,13 @@ class Trial:
         return placed
 
     def lacking(self) -> ResourceQuantities:
-        """Return the job's resource shortfall on the best-fitting node."""
+        """Return the resources that the job lacks on the node where it comes closest to fitting."""
         return self._room.shortage(self.pods)
 
     def may_help(self, pods: Iterable[JobPod]) -> bool:
         """Return whether evicting any of these pods could help the job start.
 
-        Eviction can help if a limit or quota blocks the job, or if a pod uses a resource that the job lacks on that node.
+        Eviction can help if a limit or quota blocks the job, or if a pod uses a resource that the job lacks on the pod's node.
         """
         if self._is_bounded is None:
             self._is_bounded = not self.capacity().schedulable
@@ -104,12 +104,12 @@ class Trial:
         return self.may_help(victim.held)
 
     def take(self, piece: VictimPiece) -> None:
-        """Remove a victim from the trial cluster."""
+        """Simulate the eviction of a victim, releasing its resources in the scratch copy of the cluster."""
         self.taken.append(piece)
         self._remove_or_restore_victim(piece, -1)
 
     def spare(self) -> None:
-        """Restore the victims whose eviction the job does not need, in reverse eviction order."""
+        """Undo the simulated evictions that the job does not need in order to fit, starting with the most recent one."""
         needed: set[str] = set()
         kept: list[VictimPiece] = []
         for piece in reversed(self.taken):
@@ -122,13 +122,13 @@ class Trial:
             kept.append(piece)
         self.taken = kept[::-1]
 
-    def _remove_or_restore_victim(self, piece: VictimPiece, sign: int) -> None:
+    def _remove_or_restore_victim(self, victim: VictimPiece, sign: int) -> None:
         self._is_bounded = None
-        for above in ancestry(self._all_shares, piece.job.queue):
+        for above in ancestry(self._all_shares, victim.job.queue):
             if (share := self._shares.get(above.queue.name)) is not None:
-                held = (plus if sign > 0 else minus)(share.allocated, piece.resources)
+                held = (plus if sign > 0 else minus)(share.allocated, victim.resources)
                 self._shares[above.queue.name] = replace(share, allocated=held)
-        for pod in piece.pods:
+        for pod in victim.pods:
             if sign < 0:
                 self._room.give_back(pod)
             elif pod.node is not None:
@@ -136,7 +136,7 @@ class Trial:
 
 
 def may_stop(victim: Job, reclaimer_queue: str, shares: QueueShares, now: float, options: QueueOptions) -> bool:
-    """Return whether a job has run for its minimum runtime. Until then, only pods above its minimum size can be evicted.
+    """Return whether a job has run for its minimum runtime. Until then, it cannot be evicted below its minimum size.
 
     The minimum runtime comes from the nearest queue that sets one, searching towards the root. For preemption, the search
     starts at the job's queue. For reclaim, it starts just below the lowest common ancestor of the two jobs' queues, so a
@@ -219,7 +219,8 @@ def search_reclaim(
 class Givers:
     """A cache of the queues from which one pending job may reclaim resources.
 
-    The check runs only for the siblings of the job's queue and of its ancestors. Descendants share their ancestor's result.
+    Only the siblings of the job's queue and of its ancestors are checked. Each result also applies to that sibling's
+    descendants.
     """
 
     def __init__(self, shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions) -> None:
@@ -248,7 +249,7 @@ class Givers:
 def candidates(
     works: Iterable[Work], shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions
 ) -> dict[str, ReclaimResult]:
-    """Return whether the job may reclaim from each other queue that has evictable pods, by queue name."""
+    """Return, for every other queue with evictable pods, whether the job may reclaim resources from that queue."""
     queues = dict.fromkeys(each.job.queue for each in works if can_give(each) and each.job.queue in shares)
     return {name: keeps_victim(shares, reclaimer, name, options) for name in queues if name != reclaimer.queue}
 

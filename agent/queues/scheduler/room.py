@@ -1,8 +1,14 @@
-"""Free node capacity and pod placement. A pod needs one node that fits its whole request and matches its selector.
+"""Free node capacity and pod placement. A pod needs a node that has room for its whole request and matches its selector.
 
-Among the nodes that fit, a pod prefers, in order: its topology domain, a GPU that is already shared, idle capacity
-over capacity that terminating pods still use, a node without GPUs if it requests none, the fullest node (the
-emptiest with the spread strategy), and the first by name. If no nodes are known, the cluster is treated as one node.
+If no nodes are known, the cluster is treated as one node. Among the nodes that fit, a pod prefers, in this order:
+
+1. a node in its topology domain;
+2. a node with a GPU that is already shared;
+3. a node where it need not wait for terminating pods;
+4. a node without GPUs, if the pod requests none;
+5. the fullest node, or the emptiest with the spread strategy;
+6. the first node by name.
+
 Source: KAI-Scheduler plugins gpusharingorder, nodeavailability, resourcetype, nodeplacement.
 """
 
@@ -99,7 +105,7 @@ class Room:
         return copied
 
     def without(self, pods: Iterable[JobPod]) -> Room:
-        """Return a copy in which the resources of these pods are released."""
+        """Return a copy of the free node capacity in which the resources of these pods are released."""
         left = self.copy()
         for pod in pods:
             left.give_back(pod)
@@ -107,7 +113,7 @@ class Room:
         return left
 
     def home(self, node: str) -> str:
-        """Return a node's key in `free`: its name, or WHOLE if the cluster is treated as a single node."""
+        """Return the name under which a node's capacity is tracked: its own, or WHOLE if the cluster is treated as one node."""
         return WHOLE if WHOLE in self.free else node
 
     def located(self, pod: JobPod, node: str) -> JobPod:
@@ -165,7 +171,7 @@ class Room:
         return not self.why_not(pod, node)
 
     def why_not(self, pod: JobPod, node: str) -> str:
-        """Return which node predicate excludes the pod from the node, or "" if none does."""
+        """Return why the pod cannot run on the node, such as an untolerated taint, or "" if all node predicates pass."""
         if node == WHOLE:
             return ""
         return why_not(pod.selector, pod.needs, self._facts.get(node, _NO_FACTS), self._extras.get(node, {}))
@@ -175,14 +181,14 @@ class Room:
         return node == WHOLE or shared_gpus.fits(pod.amounts.gpu, pod.shares, free, parts)
 
     def has_only_parts(self, pod: JobPod) -> bool:
-        """Return whether a node has enough free GPU capacity for the pod in total, but fragmented across shared devices."""
+        """Return whether some node has enough free GPU capacity for the pod, but cannot fit it because of fragmentation."""
         return any(
             free.gpu >= pod.amounts.gpu > 0 and not self._has_free_gpu_devices(pod, node)
             for node, free in self.free.items()
         )
 
     def lacks(self, wanted: ResourceQuantities, pod: JobPod) -> bool:
-        """Return whether evicting a running pod would free a resource that a pending pod lacks on that node.
+        """Return whether evicting a running pod would free a resource that a pending pod lacks on the same node.
 
         wanted: the resources that the pending pod requests.
         """

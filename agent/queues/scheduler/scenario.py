@@ -1,4 +1,4 @@
-"""The simulation of one eviction scenario: remove some victims, then schedule them and the pending job in order.
+"""The simulation of one eviction scenario: remove some victims, then schedule the pending job and the victims again.
 
 A victim that is scheduled to its old node stays. A victim that is scheduled to another node moves. All other victims
 are evicted. If a victim is scheduled before the job and takes the freed resources back, the scenario fails.
@@ -29,7 +29,7 @@ _MAX_OTHER_JOBS = 16
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """The cluster state on which a scheduler action simulates evictions. The simulations do not modify it."""
+    """The read-only cluster state from which a scheduler action simulates evictions."""
 
     works: Mapping[str, Work]
     waiting: Mapping[str, Sequence[Work]]  # by queue, including descendants: the jobs pending when the action began
@@ -65,14 +65,14 @@ class Outcome:
         return list(_exclude_pods(self.victims, self.stayed | {each.pod.name for each in self.placed}))
 
 
-def _exclude_pods(pieces: Iterable[VictimPiece], names: set[str]) -> Iterator[VictimPiece]:
-    for piece in pieces:
-        if pods := tuple(pod for pod in piece.pods if pod.name not in names):
+def _exclude_pods(victims: Iterable[VictimPiece], pod_names: set[str]) -> Iterator[VictimPiece]:
+    for piece in victims:
+        if pods := tuple(pod for pod in piece.pods if pod.name not in pod_names):
             yield VictimPiece.of(piece.job, pods)
 
 
 def play(session: Session, work: Work, victims: Sequence[VictimPiece]) -> Outcome:
-    """Simulate removing these victims to make room for the next pods of a job."""
+    """Simulate evicting these victims to make room for a job's next pending pods."""
     outcome, room = Outcome(victims), session.room.copy()
     before = {pod.name: room.located(pod, pod.node or "") for piece in victims for pod in piece.pods}
     for pod in before.values():
@@ -106,34 +106,43 @@ def play(session: Session, work: Work, victims: Sequence[VictimPiece]) -> Outcom
 
 
 def _place_next_pods(
-    work: Work, shares: ChainMap[str, QueueShare], room: Room, among: Mapping[str, int] | None, options: QueueOptions
+    work: Work,
+    shares: ChainMap[str, QueueShare],
+    room: Room,
+    candidate_nodes: Mapping[str, int] | None,
+    options: QueueOptions,
 ) -> list[JobPod]:
-    """Assign a job's next pods to nodes, and add them to its queues' allocations. Return the pods, or none if they do not fit."""
+    """Assign a job's next pending pods to nodes, and add their requests to the allocations of the job's queues.
+
+    Returns the placed pods, or an empty list if they do not fit.
+    """
     pods, job = work.next_pods(), work.job
     bounded = summed(pod.bounded or pod.amounts for pod in pods)
     if not job_over_capacity(shares, job.queue, bounded, preemptible=work.preemptible, options=options).schedulable:
         return []
-    if not (nodes := place(job.gang, room, pods, work.held, among)):
+    if not (nodes := place(job.gang, room, pods, work.held, candidate_nodes)):
         return []
     charge_shares(shares, job.queue, summed(pod.amounts for pod in pods))
     return [room.located(pod, node) for pod, node in zip(pods, nodes, strict=True)]
 
 
-def _record_placement(outcome: Outcome, job: str, pods: Sequence[JobPod], before: Mapping[str, JobPod]) -> None:
+def _record_placement(
+    outcome: Outcome, job_name: str, pods: Sequence[JobPod], original_placements: Mapping[str, JobPod]
+) -> None:
     if pods and not outcome.started:
-        outcome.ahead.append(job)
+        outcome.ahead.append(job_name)
     for pod in pods:
-        if pod == before.get(pod.name):
+        if pod == original_placements.get(pod.name):
             outcome.stayed.add(pod.name)
         else:
-            outcome.placed.append(Placement(job, pod))
+            outcome.placed.append(Placement(job_name, pod))
 
 
-def _find_other_pending_jobs(session: Session, players: Mapping[str, Work]) -> dict[str, Work]:
+def _find_other_pending_jobs(session: Session, scenario_jobs: Mapping[str, Work]) -> dict[str, Work]:
     """Return the other pending jobs in the affected queues.
 
     These jobs are used only for ordering: a queue's position depends on the size of its next job.
     """
-    queues = {share.queue.name for each in players.values() for share in ancestry(session.shares, each.job.queue)}
+    queues = {share.queue.name for each in scenario_jobs.values() for share in ancestry(session.shares, each.job.queue)}
     groups = (session.waiting.get(queue, ()) for queue in sorted(queues))
     return {each.job.name: each for group in groups if len(group) <= _MAX_OTHER_JOBS for each in group if each.waiting}

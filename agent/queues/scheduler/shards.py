@@ -76,19 +76,21 @@ class Part:
         """The `schedulerName` of this scheduler's pods."""
         return str(self.settings.get("schedulerName", SCHEDULER_NAME))
 
-    def build_queue_options(self, base: QueueOptions, given: Collection[str] = ()) -> QueueOptions:
-        """Return the queue options `base` with the shard's settings and the queues' past usage applied.
+    def build_queue_options(
+        self, base_options: QueueOptions, explicit_option_names: Collection[str] = ()
+    ) -> QueueOptions:
+        """Return a copy of `base_options` with the shard's settings and the queues' past usage applied.
 
-        given: the names of the explicitly set options, which the shard's settings do not override.
+        explicit_option_names: the names of the explicitly set options, which the shard's settings do not override.
         """
         return replace(
-            base.with_settings(self.settings, given),
-            past_usage=self.whole.usage or base.past_usage,
+            base_options.with_settings(self.settings, explicit_option_names),
+            past_usage=self.whole.usage or base_options.past_usage,
             ignored_settings=tuple(key for key in self._find_non_default_settings() if key not in READ_SETTINGS),
         )
 
     def _find_non_default_settings(self) -> Iterator[str]:
-        """Yield the names of the KAI settings that differ from their defaults and are not used for sharding or accounting."""
+        """Yield the names of the non-default KAI settings, except those that sharding or accounting already applies."""
         for key in sorted(self.settings.keys() - _APPLIED_SETTINGS):
             if self.settings[key] != _KAI_DEFAULTS.get(key) and not (key == "usageDBConfig" and self.whole.usage):
                 yield key
@@ -98,7 +100,7 @@ class Part:
         if options.k_value_given and options.k_value and not options.past_usage:
             yield (
                 f"the k-value {options.k_value:g} has no effect without past usage: "
-                "add a QueueUsage document to the objects, or pass it with --usage"
+                "add a QueueUsage document to the input, or pass one with --usage"
             )
         for name in sorted(self.whole.usage.keys() - {queue.name for queue in self.whole.queues}):
             yield f"QueueUsage: queue {visible(name)} does not exist, so its entry is ignored"
@@ -161,7 +163,7 @@ def part_of(objects: QueueObjects, name: str = "") -> Part:
 
 
 def placed(jobs: Iterable[Job], part: Part) -> Iterator[Job]:
-    """Yield the jobs, marking as unschedulable those whose queue belongs to another shard."""
+    """Yield the jobs. A job whose queue belongs to another shard is marked as unschedulable."""
     foreign = {each.name: each for each in part.whole.queues if not part.has(each.labels)}
     for job in jobs:
         if (queue := foreign.get(job.queue)) is None:
@@ -170,7 +172,7 @@ def placed(jobs: Iterable[Job], part: Part) -> Iterator[Job]:
         value, other = queue.labels.get(part.label), shard_with(part.whole, queue.labels)
         needed = f"no label {part.label}" if value is None else f"the label {part.label}={value}"
         where = f"shard {other}" if other else "no shard"
-        text = f"queue {job.queue} belongs to {where}, but the job belongs to shard {part.name}; the job's pods need {needed}"
+        text = f"queue {job.queue} belongs to {where}, but the job belongs to shard {part.name}; its pods must have {needed}"
         yield replace(job, hindrance=text)
 
 
@@ -231,13 +233,19 @@ def narrowed(objects: QueueObjects, part: Part) -> QueueObjects:
 
 
 def _pods_of_shard(
-    pods: Collection[Pod], part: Part, foreign: Collection[tuple[str, str]], nodes: Collection[str]
+    pods: Collection[Pod],
+    shard: Part,
+    other_shards_pod_groups: Collection[tuple[str, str]],
+    shard_nodes: Collection[str],
 ) -> Iterator[Pod]:
-    """Yield the shard's pods, plus other shards' pods on its nodes, which use capacity but belong to no queue."""
+    """Yield the shard's pods, and the pods of other shards that run on its nodes.
+
+    The pods of other shards use node capacity, but do not count against any queue.
+    """
     for pod in pods:
         group = pod.annotations.get(POD_GROUP_ANNOTATION)
-        elsewhere = (pod.namespace, group) in foreign if group else not part.has(pod.labels)
+        elsewhere = (pod.namespace, group) in other_shards_pod_groups if group else not shard.has(pod.labels)
         if not elsewhere:
             yield pod
-        elif pod.node_name in nodes:
+        elif pod.node_name in shard_nodes:
             yield replace(pod, annotations={}, labels={})

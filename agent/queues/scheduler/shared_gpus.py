@@ -1,6 +1,6 @@
-"""Fractional GPUs on a node. A free fraction cannot satisfy a request for a whole GPU or a larger fraction.
+"""Fractional GPUs on a node. Free fractions of different GPUs cannot be combined to satisfy a larger request.
 
-Fractions are bin-packed: a pod uses the shared device with the least sufficient free capacity, or else an idle one.
+Fractions are bin-packed: a pod uses the fullest shared GPU on which it fits, or else an idle GPU.
 Source: KAI-Scheduler pkg/scheduler/gpu_sharing, plugins/gpupack.
 """
 

@@ -79,7 +79,7 @@ def simulate(
 
 
 def charged(tree: QueueTree, jobs: Iterable[Job], total: ResourceQuantities, options: QueueOptions) -> QueueShares:
-    """Return every queue's share, with the allocations and requests of these jobs and the resulting fair share."""
+    """Return the allocation, requests and fair share of every queue, computed from these jobs."""
     sums = {name: [0.0] * 9 for name in tree.queues}  # allocated, not preemptible, requested
     paths: dict[str, list[list[float]]] = {}
     for job in jobs:

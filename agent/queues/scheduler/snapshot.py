@@ -155,7 +155,7 @@ def _collect_input_notes(objects: QueueObjects, tree: QueueTree) -> Iterator[str
     yield from objects.gaps
     claiming = (pod for pod in objects.pods if UncheckedConstraint.RESOURCE_CLAIMS in pod.unchecked_constraints)
     if count := sum(pod.status.phase in ("Pending", "Running") for pod in claiming):
-        yield f"devices of resource claims are not counted; {count} {'pod has' if count == 1 else 'pods have'} such claims"
+        yield f"{count} {'pod has' if count == 1 else 'pods have'} resource claims, whose devices are not counted"
     yield from tree_remarks(tree)
 
 
@@ -164,7 +164,7 @@ def tree_remarks(tree: QueueTree) -> Iterator[str]:
     for queue in tree.queues.values():
         if queue.unset_limits:
             names = ", ".join(sorted(queue.unset_limits))
-            yield f"queue {queue.name}: the limit of {names} is not set, which counts as 0: set it to -1 for no limit"
+            yield f"queue {queue.name}: the limit for {names} is not set, which counts as 0: set it to -1 for no limit"
         parent = tree.queues.get(queue.parent)
         if parent is None or not parent.has_resources:
             continue
@@ -172,12 +172,12 @@ def tree_remarks(tree: QueueTree) -> Iterator[str]:
             if limit != UNLIMITED and exceeds(quota, limit, 0.0) and quota != UNLIMITED:
                 yield (
                     f"queue {queue.name}: {resource} quota {format_amount(resource, quota)} is above the limit of its parent "
-                    f"{parent.name}, {format_amount(resource, limit)}"
+                    f"{parent.name} ({format_amount(resource, limit)})"
                 )
 
 
 def status_shares(tree: QueueTree) -> dict[str, QueueShare]:
-    """Return every queue's share from the amounts in its `Queue.status`."""
+    """Return the allocated and requested resources of every queue, as recorded in `Queue.status`."""
     return {
         name: QueueShare(
             queue,

@@ -47,33 +47,33 @@ class Solver:
             work, _iter_multi_node_victim_sets
         )
 
-    def _solve_incrementally(self, work: Work, scenarios: _Pass) -> Outcome | None:
+    def _solve_incrementally(self, work: Work, generate_victim_sets: _Pass) -> Outcome | None:
         """Search for victims that make room for 1, 2, 4, ... of the job's pods, and finally for all of them.
 
-        If a step fails, the number of pods is bisected.
+        If a step fails, a binary search finds the largest number of pods that fit.
         """
         every = len(work.next_pods())
         solved, failed, kept = 0, every + 1, list[VictimPiece]()
         while failed - solved > 1:
             count = min(every, max(1, 2 * solved)) if failed > every else (solved + failed) // 2
-            if (outcome := self._find_scenario(work.first(count), kept, scenarios)) is None:
+            if (outcome := self._find_scenario(work.first(count), kept, generate_victim_sets)) is None:
                 failed = count
             else:
                 solved = count
                 kept = [each for each in outcome.victims if any(pod.name not in outcome.stayed for pod in each.pods)]
-        return self._find_scenario(work, kept, scenarios) if solved else None
+        return self._find_scenario(work, kept, generate_victim_sets) if solved else None
 
-    def _find_scenario(self, work: Work, kept: _Victims, scenarios: _Pass) -> Outcome | None:
+    def _find_scenario(self, work: Work, previous_victims: _Victims, generate_victim_sets: _Pass) -> Outcome | None:
         pods, room = work.next_pods(), self._session.room.copy()
-        gone = {pod.name for piece in kept for pod in piece.pods}
-        for piece in kept:
+        gone = {pod.name for piece in previous_victims for pod in piece.pods}
+        for piece in previous_victims:
             _release_victim_resources(room, piece)
         candidates = (each for each in copy(self._candidates) if gone.isdisjoint(pod.name for pod in each.pods))
-        for tried, more in enumerate(chain([[]], scenarios(room, pods, candidates))):
+        for tried, more in enumerate(chain([[]], generate_victim_sets(room, pods, candidates))):
             if tried > self._max_scenarios:
                 self.gave_up = True
                 break
-            if (victims := kept + more) and (outcome := self._try_scenario(work, victims)) is not None:
+            if (victims := previous_victims + more) and (outcome := self._try_scenario(work, victims)) is not None:
                 return outcome
         return None
 
@@ -88,8 +88,8 @@ class Solver:
         return self._known[key]
 
 
-def _release_victim_resources(room: Room, piece: VictimPiece) -> None:
-    for pod in piece.pods:
+def _release_victim_resources(room: Room, victim: VictimPiece) -> None:
+    for pod in victim.pods:
         room.give_back(pod)
 
 
@@ -102,8 +102,8 @@ def _iter_single_node_victim_sets(
 ) -> Iterator[_Victims]:
     """Yield sets of victims, each of which frees capacity on a single node.
 
-    Candidates are added one at a time. For every node that the new candidate's job runs on, one set is yielded. It
-    contains all candidates seen so far whose jobs run on that node.
+    Candidates are added one at a time. After each addition, one set is yielded for every node that the candidate's job
+    runs on. That set contains all candidates so far whose jobs run on the node.
     """
     has_room = room.may_hold(pods)  # if so, only a limit can block the job
     sizes = {pod._replace(name="") for pod in pods}
@@ -134,8 +134,8 @@ def _iter_multi_node_victim_sets(
 ) -> Iterator[_Victims]:
     """Yield sets of victims that span several nodes.
 
-    After each new candidate, the first set uses the fewest nodes that provide enough GPUs, smallest nodes first. Later
-    sets add 1, 2, 4, ... more nodes.
+    Candidates are added one at a time, and several sets are yielded after each addition. The first set covers just enough
+    nodes to provide the requested GPUs, taking the smallest nodes first. Later sets cover 1, 2, 4, ... more nodes.
     """
     smallest = min(pod.amounts.gpu for pod in pods)
     # GPUs needed beyond those free on nodes without a candidate

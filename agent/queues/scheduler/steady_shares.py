@@ -42,16 +42,17 @@ class SteadyShares:
         self.keeps = {name: _count_reclaim_protected_gpus(share, self.due[name]) for name, share in shares.items()}
 
     def may_enter(self, share: QueueShare, job: ResourceQuantities) -> bool:
-        """Return whether a job may reclaim GPUs: it must request some, and its queue must be below its protected GPU count.
+        """Return whether a job may reclaim GPUs from other queues.
 
-        The protected GPU count is the number of GPUs that cannot be reclaimed from the queue.
+        The job must request GPUs, and its queue must be using fewer GPUs than it is entitled to. That entitlement is the
+        larger of the queue's quota and its steady fair share, capped at its limit.
         """
         return job.gpu > 0 and share.allocated.gpu < self.keeps[share.queue.name]
 
     def is_balanced(self, level: QueueLevel, held: float, left: float, options: QueueOptions) -> bool:
         """Return whether a GPU reclaim passes the saturation check, which keeps it fair to the victim's queue.
 
-        The check passes if all GPUs of the reclaiming queue are protected from reclaim. Otherwise that queue must
+        The check passes if the reclaiming queue stays within the GPUs it is entitled to. Otherwise that queue must
         end up less saturated than the victim's queue, even after the saturation multiplier is applied. Saturation is
         a queue's allocated GPUs divided by its steady fair share (its share if every borrowing queue requested all
         GPUs).
@@ -67,28 +68,30 @@ class SteadyShares:
         return due > 0 and (others <= 0 or held / due * options.saturation_multiplier < left / others)
 
 
-def _count_reclaim_protected_gpus(share: QueueShare, due: float) -> float:
+def _count_reclaim_protected_gpus(share: QueueShare, steady_fair_share: float) -> float:
     quota, limit = share.queue.deserved.gpu, share.queue.limit.gpu
-    kept = inf if quota == UNLIMITED else max(quota, due)
+    kept = inf if quota == UNLIMITED else max(quota, steady_fair_share)
     return kept if limit == UNLIMITED else min(kept, limit)
 
 
 class _RemainingGPUs:
     """The number of GPUs that each queue has left during a victim search.
 
-    No eviction may take a queue below the number of GPUs that are protected from reclaim.
+    An eviction is rejected if it would leave a queue with fewer GPUs than the queue is entitled to.
     """
 
-    def __init__(self, steady: SteadyShares, shares: QueueShares, reclaimer: str, request: ResourceQuantities) -> None:
+    def __init__(
+        self, steady: SteadyShares, shares: QueueShares, reclaimer_queue: str, request: ResourceQuantities
+    ) -> None:
         self.left = {name: share.allocated.gpu for name, share in shares.items()}
         self._steady, self._shares, self._request = steady, shares, request
-        self._reclaimer, self._path = reclaimer, {share.queue.name for share in ancestry(shares, reclaimer)}
+        self._reclaimer, self._path = reclaimer_queue, {share.queue.name for share in ancestry(shares, reclaimer_queue)}
 
     def can_reclaim_from(self, queue: str) -> bool:
         """Return whether GPUs may be reclaimed from a queue. A parent queue must be checked before its children.
 
-        Each queue has a number of GPUs that are protected from reclaim. This queue must use more than its number, and the
-        competing queue that contains the reclaiming job must use fewer than its own number.
+        The queue must be using more GPUs than it is entitled to, and the queue that contains the reclaiming job must be
+        using fewer GPUs than it is entitled to.
         """
         if queue in self._path:
             return queue != self._reclaimer
@@ -96,15 +99,15 @@ class _RemainingGPUs:
         enters = level is not None and self._steady.may_enter(level.reclaimer_side, self._request)
         return enters and self.left[queue] > self._steady.keeps[queue]
 
-    def try_evict(self, piece: VictimPiece) -> bool:
+    def try_evict(self, victim: VictimPiece) -> bool:
         """Subtract a victim's GPUs from its queues, and return whether the eviction is allowed.
 
-        If a queue would lose GPUs that are protected from reclaim, nothing is subtracted.
+        If a queue would be left with fewer GPUs than it is entitled to, nothing is subtracted and the result is False.
         """
         sides = [
-            each.queue.name for each in ancestry(self._shares, piece.job.queue) if each.queue.name not in self._path
+            each.queue.name for each in ancestry(self._shares, victim.job.queue) if each.queue.name not in self._path
         ]
-        gpus = piece.resources.gpu
+        gpus = victim.resources.gpu
         if any(self.left[name] - gpus < self._steady.keeps[name] for name in sides):
             return False
         for name in sides:
@@ -115,9 +118,9 @@ class _RemainingGPUs:
 def search_steady(
     work: Work, order: Turns, shares: QueueShares, room: Room, options: QueueOptions, now: float, steady: SteadyShares
 ) -> Trial | None:
-    """Select victims for a GPU job from queues that use more GPUs than are protected from reclaim.
+    """Select victims for a GPU job from queues that use more GPUs than their quota and steady fair share entitle them to.
 
-    A victim is skipped if evicting it would take protected GPUs from its queue. Returns None if no allowed set of
+    A victim is skipped if evicting it would take its queue below that entitlement. Returns None if no allowed set of
     victims makes the job fit.
     """
     trial, queue = Trial(work, shares, room, options), work.job.queue

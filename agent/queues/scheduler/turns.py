@@ -1,6 +1,6 @@
 """The scheduling order of jobs: descend from the root into the first queue at each level, then take its first job.
 
-Within a queue, jobs are ordered by priority, then by whether they are below, at or above their minimum, then by
+Within a queue, jobs are ordered by priority, then by whether they are below, at or above their minimum size, then by
 age, then by name. Victims are selected in the reverse order.
 Source: KAI-Scheduler pkg/scheduler/actions/utils/job_order_by_queue.go.
 """
@@ -35,13 +35,13 @@ class Work:
         self._first: Sequence[JobPod] = ()
 
     def first(self, count: int) -> Work:
-        """Return a copy of the job whose next pods to start are limited to the first `count`."""
+        """Return a copy of the job that starts only the first `count` of its next pending pods."""
         part = copy(self)
         part._first = self.next_pods()[:count]
         return part
 
     def unplaced(self, names: Container[str]) -> Work:
-        """Return a copy of the job in which these running pods are pending."""
+        """Return a copy of the job in which the named running pods are set back to pending."""
         other = copy(self)
         other.held = [pod for pod in self.held if pod.name not in names]
         other.waiting = [*(pod.unplaced() for pod in self.held if pod.name in names), *self.waiting]
@@ -53,7 +53,7 @@ class Work:
         return summed(pod.amounts for pod in self.held if pod.name not in promised)
 
     def next_pods(self) -> Sequence[JobPod]:
-        """Return the pods that start next: enough to reach the job's minimum size, or one pod if it has been reached.
+        """Return the pods that start next: enough to reach the job's minimum size, or one pod once that size is reached.
 
         The result is empty if too few pods are pending.
         """
@@ -131,8 +131,8 @@ class _JobHeapEntry:
 class _QueueHeapEntry:
     __slots__ = ("name", "standing", "turns", "version")
 
-    def __init__(self, name: str, standing: Standing, version: int, turns: Turns) -> None:
-        self.name, self.standing, self.version, self.turns = name, standing, version, turns
+    def __init__(self, name: str, sort_key: Standing, version: int, job_order: Turns) -> None:
+        self.name, self.standing, self.version, self.turns = name, sort_key, version, job_order
 
     def __lt__(self, other: _QueueHeapEntry) -> bool:
         return self.turns.precedes(self.standing, other.standing)
@@ -205,7 +205,7 @@ class Turns:
             heapify(turns)
 
     def precedes(self, left: Standing, right: Standing) -> bool:
-        """Return whether the left queue comes first in this order."""
+        """Return whether the left queue comes before the right one, in scheduling or eviction order as configured."""
         if self._last_first:
             left, right = right, left
         return comes_first(left, right, self._options)
@@ -245,7 +245,7 @@ class Turns:
         self._reinsert_queues(self._path)
 
     def changed(self, work: Work, *, belongs: bool) -> None:
-        """Update the job order after a job and its queues' shares have changed.
+        """Reorder a job and its queues after the job's pods and the queues' allocations have changed.
 
         belongs: whether the job stays in the order. If False, the job is removed.
         """
@@ -269,14 +269,14 @@ class Turns:
                 turn = _QueueHeapEntry(name, self._queue_sort_key(name), version, self)
                 heappush(self._get_child_queue_heap(self._shares[name].parent), turn)
 
-    def _get_entry_version(self, kind: str, name: str) -> int:
-        found = self._versions.get((kind, name))
+    def _get_entry_version(self, entry_kind: str, name: str) -> int:
+        found = self._versions.get((entry_kind, name))
         if found is None:
-            return 0 if self._base is None else self._base._get_entry_version(kind, name)
+            return 0 if self._base is None else self._base._get_entry_version(entry_kind, name)
         return found
 
-    def _increment_entry_version(self, kind: str, name: str) -> int:
-        version = self._versions[kind, name] = self._get_entry_version(kind, name) + 1
+    def _increment_entry_version(self, entry_kind: str, name: str) -> int:
+        version = self._versions[entry_kind, name] = self._get_entry_version(entry_kind, name) + 1
         return version
 
     def _get_job_heap(self, queue: str) -> list[_JobHeapEntry]:
@@ -288,23 +288,25 @@ class Turns:
             heappop(jobs)
         return jobs
 
-    def _get_child_queue_heap(self, parent: str) -> list[_QueueHeapEntry]:
-        turns = self._queues.get(parent)
+    def _get_child_queue_heap(self, parent_queue: str) -> list[_QueueHeapEntry]:
+        turns = self._queues.get(parent_queue)
         if turns is None:
-            turns = self._queues[parent] = [] if self._base is None else list(self._base._get_child_queue_heap(parent))
+            turns = self._queues[parent_queue] = (
+                [] if self._base is None else list(self._base._get_child_queue_heap(parent_queue))
+            )
         return turns
 
-    def _has_valid_entry(self, turns: list[_QueueHeapEntry]) -> bool:
+    def _has_valid_entry(self, queue_heap: list[_QueueHeapEntry]) -> bool:
         """Drop outdated and excluded entries from the top of a queue heap, and return whether any entry remains."""
-        while turns and (
-            turns[0].version != self._get_entry_version("queue", turns[0].name)
-            or (self._counts is not None and not self._counts(turns[0].name))
+        while queue_heap and (
+            queue_heap[0].version != self._get_entry_version("queue", queue_heap[0].name)
+            or (self._counts is not None and not self._counts(queue_heap[0].name))
         ):
-            heappop(turns)
-        return bool(turns)
+            heappop(queue_heap)
+        return bool(queue_heap)
 
-    def _queue_sort_key(self, name: str) -> Standing:
-        share, leaf = self._shares[name], name
+    def _queue_sort_key(self, queue_name: str) -> Standing:
+        share, leaf = self._shares[queue_name], queue_name
         while not self._get_job_heap(leaf):
             if not self._has_valid_entry(below := self._get_child_queue_heap(leaf)):
                 return standing(Contender(share), self._total, self._options)

@@ -1,4 +1,4 @@
-"""Victim selection for consolidation, reclaim and preemption: each action's candidates and allowed evictions.
+"""Victim selection for consolidation, reclaim and preemption: which pods each action considers, and which it may evict.
 
 KAI-Scheduler stops its searches after some minutes. This module limits the amount of work instead, so results are
 deterministic. Once that budget is exhausted, candidates are added node by node and searches stop early. The resulting
@@ -51,7 +51,7 @@ class VictimSearch:
         self._session, self._now = session, now
 
     def consolidate(self, work: Work, order: Callable[[], Turns]) -> Finding:
-        """Search for running pods in any queue that can all move to other nodes so that the job fits."""
+        """Search all queues for running pods that can be moved to other nodes to make room for the job."""
         session, pods = self._session, work.next_pods()
         room, options = session.room, session.options
         if not options.most_moved or WHOLE in room.free or not room.has_in_all(pods):
@@ -77,7 +77,7 @@ class VictimSearch:
         return self._search_victims(work, turns, pods_to_evict, is_outcome_allowed)
 
     def reclaim(self, work: Work, reclaimer: Reclaimer, order: Turns) -> Finding:
-        """Search for victims in other queues that the reclaim rules allow. A pod that moves does not count as reclaimed."""
+        """Search other queues for victims that the reclaim rules allow. Pods moved to another node do not count as reclaimed."""
         shares, options = self._session.shares, self._session.options
         givers = Givers(shares, reclaimer, options)
         refusals: list[QueueStep] = []
@@ -117,23 +117,26 @@ class VictimSearch:
 
         return self._search_victims(work, lower, pods_to_evict, lambda _: True)
 
-    def _next_victim_pods(self, victim: Work, taker: Work) -> tuple[JobPod, ...]:
+    def _next_victim_pods(self, victim: Work, pending_job: Work) -> tuple[JobPod, ...]:
         shares, options = self._session.shares, self._session.options
-        return victim.next_piece(whole=may_stop(victim.job, taker.job.queue, shares, self._now, options))
+        return victim.next_piece(whole=may_stop(victim.job, pending_job.job.queue, shares, self._now, options))
 
     def _search_victims(
         self,
         work: Work,
-        order: Turns,
+        eviction_order: Turns,
         pods_to_evict: Callable[[Work], tuple[JobPod, ...]],
-        allows: Callable[[Outcome], bool],
+        is_outcome_allowed: Callable[[Outcome], bool],
     ) -> Finding:
         pods = work.next_pods()
         if not self._capacity_if_all_evicted.may_hold(pods):
             return Finding()
         if self.effort > 0:
             solver = Solver(
-                self._session, self._iter_victims_in_kai_order(order.fork(), pods_to_evict), allows, _MAX_SCENARIOS
+                self._session,
+                self._iter_victims_in_kai_order(eviction_order.fork(), pods_to_evict),
+                is_outcome_allowed,
+                _MAX_SCENARIOS,
             )
             outcome = solver.solve(work)
             shortened = solver.gave_up or self.effort <= 0
@@ -141,30 +144,35 @@ class VictimSearch:
             if outcome is not None or not shortened:
                 return Finding(outcome, solver.ahead, shortened)
         solver = Solver(
-            self._session, self._iter_victims_node_by_node(order, pods_to_evict, pods), allows, _MAX_SCENARIOS_SHORTENED
+            self._session,
+            self._iter_victims_node_by_node(eviction_order, pods_to_evict, pods),
+            is_outcome_allowed,
+            _MAX_SCENARIOS_SHORTENED,
         )
-        return Finding(solver.solve(work), solver.ahead, shortened=solver.effort > 0 or order.next() is not None)
+        return Finding(
+            solver.solve(work), solver.ahead, shortened=solver.effort > 0 or eviction_order.next() is not None
+        )
 
     def _iter_victims_in_kai_order(
-        self, order: Turns, pods_to_evict: Callable[[Work], tuple[JobPod, ...]]
+        self, eviction_order: Turns, pods_to_evict: Callable[[Work], tuple[JobPod, ...]]
     ) -> Iterator[VictimPiece]:
         """Yield the candidate victims in the order that KAI uses."""
-        while self.effort > 0 and (victim := order.next()) is not None:
+        while self.effort > 0 and (victim := eviction_order.next()) is not None:
             self.effort -= 1
             pods = pods_to_evict(victim)
-            order.done(victim.without(pods) if pods else None, victim.allocated() if pods else None)
+            eviction_order.done(victim.without(pods) if pods else None, victim.allocated() if pods else None)
             if pods:
                 yield VictimPiece.of(victim.job, pods)
 
     def _iter_victims_node_by_node(
-        self, order: Turns, pods_to_evict: Callable[[Work], tuple[JobPod, ...]], pods: Sequence[JobPod]
+        self, eviction_order: Turns, pods_to_evict: Callable[[Work], tuple[JobPod, ...]], pending_pods: Sequence[JobPod]
     ) -> Iterator[VictimPiece]:
         """Yield each candidate victim, followed by the other candidates on its nodes.
 
         Nodes that cannot fit a pending pod even after all evictions are skipped.
         """
-        room, seen, left = self._session.room, set[str](), _MAX_NODES_SHORTENED * len(pods)
-        sizes, has_room = {pod._replace(name="") for pod in pods}, room.may_hold(pods)
+        room, seen, left = self._session.room, set[str](), _MAX_NODES_SHORTENED * len(pending_pods)
+        sizes, has_room = {pod._replace(name="") for pod in pending_pods}, room.may_hold(pending_pods)
 
         def candidate_nodes(victim: Work) -> list[str]:
             nodes = dict.fromkeys(room.home(pod.node or "") for pod in victim.held)
@@ -175,10 +183,10 @@ class VictimSearch:
             ]
 
         while left and (
-            first := order.next(useful=lambda each: each.job.name not in seen and bool(candidate_nodes(each)))
+            first := eviction_order.next(useful=lambda each: each.job.name not in seen and bool(candidate_nodes(each)))
         ):
             left -= 1
-            order.done(None, first.allocated())
+            eviction_order.done(None, first.allocated())
             for victim in (
                 first,
                 *(each for node in candidate_nodes(first) for each in self._evictable_jobs_by_node.get(node, ())),
@@ -204,13 +212,16 @@ class VictimSearch:
 
     @cached_property
     def _capacity_if_all_evicted(self) -> Room:
-        """The nodes' free capacity if all preemptible pods were evicted. No choice of victims can free more."""
+        """The nodes' free capacity if all preemptible pods were evicted, which is an upper bound for any set of victims."""
         return self._session.room.without(pod for work in self._evictable_jobs for pod in work.held)
 
 
-def _group_into_eviction_units(victims: Iterable[VictimPiece], lost: Iterable[VictimPiece]) -> list[VictimPiece]:
-    """Group a job's evicted pods into reclaim units: one for each pod above the minimum gang size, then one for the rest."""
-    names = {pod.name for piece in lost for pod in piece.pods}
+def _group_into_eviction_units(victims: Iterable[VictimPiece], evicted: Iterable[VictimPiece]) -> list[VictimPiece]:
+    """Group the evicted pods into the victims that the reclaim rules check.
+
+    Each pod in excess of its job's minimum gang size is one victim. The job's remaining pods together are another.
+    """
+    names = {pod.name for piece in evicted for pod in piece.pods}
     of_job: dict[str, list[VictimPiece]] = {}
     for piece in victims:
         of_job.setdefault(piece.job.name, []).append(piece)
@@ -231,9 +242,9 @@ def _group_into_eviction_units(victims: Iterable[VictimPiece], lost: Iterable[Vi
 
 
 class Failures:
-    """A record of the jobs that an action failed to start.
+    """A record of the jobs that a scheduler action failed to start.
 
-    As in KAI, similar jobs that are at least as large are then skipped.
+    As in KAI, the action uses it to skip similar jobs that are at least as large as a failed one.
     """
 
     def __init__(self, *, by_queue: bool) -> None:
@@ -263,8 +274,10 @@ class Failures:
         return job.queue if self._by_queue else "", job.priority, levels, frozenset(pods.items())
 
 
-def _zip_pending_pod_requests(work: Work, other: Work) -> Iterator[tuple[Sequence[float], Sequence[float]]]:
-    return zip(sorted(pod.amounts for pod in work.waiting), sorted(pod.amounts for pod in other.waiting), strict=False)
+def _zip_pending_pod_requests(work: Work, other_work: Work) -> Iterator[tuple[Sequence[float], Sequence[float]]]:
+    return zip(
+        sorted(pod.amounts for pod in work.waiting), sorted(pod.amounts for pod in other_work.waiting), strict=False
+    )
 
 
 def _is_within_bounds(amounts: Sequence[float], bounds: Sequence[float]) -> bool:

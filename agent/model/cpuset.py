@@ -56,7 +56,7 @@ class CPUSet:
     def parse(cls, text: str) -> Self:
         """Parse the kernel's list format, such as "0-3,8". The empty string is the empty set.
 
-        Raises CPUListError if the text is invalid or has an ID of MAX_CPUS or more.
+        Raises CPUListError if the text is invalid or if an ID is not below MAX_CPUS.
         """
         mask = 0
         for part in text.strip().split(",") if text.strip() else ():

@@ -57,17 +57,21 @@ class IncrementalCache(Generic[K, V]):
         self._values: dict[K, V] = {}
 
     def update(
-        self, compute: Callable[[K], V], keys: Mapping[K, object], *others: Mapping[K, object], context: object = None
+        self,
+        compute: Callable[[K], V],
+        keys: Mapping[K, object],
+        *other_inputs: Mapping[K, object],
+        context: object = None,
     ) -> Mapping[K, V]:
         """Return `{key: compute(key)}` in the order of `keys`, recomputing only the entries whose inputs changed.
 
-        The arguments are cached and must not be modified afterwards.
+        The cache keeps references to the arguments, so the caller must not modify them afterwards.
 
-        compute: the function that computes one key's result. It may read only `context` and that key's entries in
-            `keys` and `others`.
+        compute: the function that computes one key's result. Its result must depend only on `context` and on that key's
+            entries in `keys` and `other_inputs`.
         context: an input shared by all results, compared by equality.
         """
-        inputs = (keys, *others)
+        inputs = (keys, *other_inputs)
         if context is not self._context and context != self._context:
             values = {key: compute(key) for key in keys}
         else:

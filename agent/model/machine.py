@@ -27,7 +27,7 @@ class RawCPU:
 
 @dataclass(frozen=True, slots=True)
 class CPUInfo:
-    """One online logical CPU after renumbering: `core` is the lowest CPU id of the core, so it is unique."""
+    """One online logical CPU in the kubelet's numbering, in which a core's ID is its lowest CPU ID."""
 
     id: int
     core: int
@@ -36,15 +36,15 @@ class CPUInfo:
     uncore: int
 
 
-def _build_cpu_masks_by_id(pairs: Iterable[tuple[int, int]]) -> dict[int, int]:
+def _build_cpu_masks_by_id(id_cpu_pairs: Iterable[tuple[int, int]]) -> dict[int, int]:
     masks: dict[int, int] = {}
-    for key, cpu in pairs:
+    for key, cpu in id_cpu_pairs:
         masks[key] = masks.get(key, 0) | 1 << cpu
     return dict(sorted(masks.items()))
 
 
-def _find_overlapping_masks(element: int, masks: Mapping[int, int]) -> tuple[int, ...]:
-    return tuple(mask for mask in masks.values() if mask & element)
+def _find_overlapping_masks(cpu_mask: int, masks: Mapping[int, int]) -> tuple[int, ...]:
+    return tuple(mask for mask in masks.values() if mask & cpu_mask)
 
 
 @dataclass(frozen=True)
@@ -72,9 +72,9 @@ class CPUTopology:
 
     @cached_property
     def without_uncore(self) -> frozenset[int]:
-        """The masks in `uncore_masks` that group CPUs without an uncore cache.
+        """The placeholder entries of `uncore_masks`: the masks of the CPUs that belong to no uncore cache.
 
-        The set is empty if no CPU on the machine has an uncore cache.
+        Placeholders exist only on machines where some CPUs have an uncore cache and others do not.
         """
         return frozenset(mask for uncore, mask in self.uncore_masks.items() if uncore < 0)
 
@@ -117,7 +117,7 @@ class CPUTopology:
 
     @cached_property
     def uncores_of(self) -> Mapping[int, tuple[int, ...]]:
-        """The CPU masks of the uncore caches that overlap each NUMA node, sorted by ID and keyed by the node's CPU mask."""
+        """A mapping from each NUMA node's CPU mask to the CPU masks of the uncore caches that overlap it, in ID order."""
         return {numa: _find_overlapping_masks(numa, self.uncore_masks) for numa in self.numa_masks.values()}
 
     @property
@@ -139,8 +139,8 @@ class CPUTopology:
 def discover(raw: Iterable[RawCPU]) -> CPUTopology:
     """Build the CPU topology with the kubelet's renumbering (cm/cpumanager/topology, Discover).
 
-    CPUs with the same NUMA node, socket and core form one core, whose ID is its lowest CPU ID. A core's uncore cache ID
-    is the first one reported for it, or the socket ID if the machine reports none.
+    CPUs with the same NUMA node, socket and core number form one core, identified by its lowest CPU ID. A core takes
+    the uncore cache ID of its first CPU that has one, or the socket ID if none does.
     """
     ordered = sorted(raw, key=lambda cpu: cpu.id)
     cores: dict[tuple[int, int, int], RawCPU] = {}

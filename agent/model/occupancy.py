@@ -54,7 +54,7 @@ class ResizeReport:
 
 
 class GPUMemory(NamedTuple):
-    """A GPU request by memory: `mebibytes` on each of `devices` GPUs."""
+    """A request for GPU memory: the number of GPUs, and the memory needed on each in MiB."""
 
     devices: int
     mebibytes: int
@@ -95,7 +95,7 @@ class PodOccupancy:
 
 @dataclass(frozen=True, slots=True)
 class Amounts:
-    """The amounts of one resource in one NUMA zone, in CPUs or bytes."""
+    """The capacity and usage of one resource in one NUMA zone, in CPUs or bytes."""
 
     capacity: int
     allocatable: int
@@ -120,7 +120,7 @@ class Zone:
 
 @dataclass(frozen=True, slots=True)
 class NodePolicies:
-    """The node's resource manager policies, spelled as in the kubelet config."""
+    """The names of the node's resource manager policies, as written in the kubelet configuration."""
 
     cpu: str
     memory: str
@@ -179,5 +179,5 @@ class Occupancy:
 
     @property
     def stamp(self) -> tuple[Epoch, int]:
-        """The (epoch, generation) pair that orders the reports of one node."""
+        """The report's version, as an (epoch, generation) pair. Later reports of a node have higher versions."""
         return self.epoch, self.generation

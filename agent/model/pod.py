@@ -39,7 +39,7 @@ class ContainerKind(StrEnum):
 
 
 class ContainerState(StrEnum):
-    """A container's state, as in core/v1 ContainerState. UNKNOWN means unset, which Kubernetes treats as waiting."""
+    """A container's state (core/v1 ContainerState). UNKNOWN means that no state is set; Kubernetes treats this as waiting."""
 
     UNKNOWN = ""
     WAITING = "waiting"
@@ -104,7 +104,10 @@ class PodCondition:
 
 @dataclass(frozen=True, slots=True)
 class PodStatusResources:
-    """The `.status.resources` of a pod. `limits` is None if it is not reported, which differs from having no limits."""
+    """The `.status.resources` of a pod.
+
+    limits: None if the status does not report limits; empty if the pod has no limits.
+    """
 
     requests: ResourceList = field(default_factory=dict)
     limits: ResourceList | None = None
@@ -230,7 +233,7 @@ class Pod:
 
     @property
     def terminating(self) -> bool:
-        """Whether the pod is being deleted. Its containers may still be running, so it keeps its allocation."""
+        """Whether the pod is being deleted. Such a pod keeps its allocation, because its containers may still be running."""
         return bool(self.deletion_timestamp)
 
     @property
@@ -311,7 +314,10 @@ def aggregate(containers: Iterable[tuple[ContainerKind, ResourceList]]) -> dict[
 
 
 def most_at_once(amounts: Iterable[tuple[ContainerKind, int]]) -> int:
-    """Return the peak amount of one resource that these containers, given in start order, use at any one time."""
+    """Return the peak amount of one resource that a pod's containers use at the same time.
+
+    amounts: the kind and the amount of each container, in start order.
+    """
     most = sidecars = apps = 0
     for kind, amount in amounts:
         match kind:

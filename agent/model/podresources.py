@@ -78,7 +78,7 @@ class PassedDevices:
 class ContainerView:
     """A sidecar or app container in a PodResources response.
 
-    `cpus` is empty without exclusive CPUs, and `memory` is empty without the memory manager.
+    `cpus` is empty if the container has no exclusive CPUs. `memory` is empty if the memory manager is disabled.
     """
 
     name: str

@@ -63,7 +63,7 @@ class QuantityError(BadInputError):
 
 
 class QuantityFormat(StrEnum):
-    """The suffix family in which a quantity is printed. It does not affect the value: 1Ki equals 1024."""
+    """The notation in which a quantity is printed. The notation does not affect the value: 1Ki equals 1024."""
 
     DECIMAL_SI = "DecimalSI"  # 12M
     BINARY_SI = "BinarySI"  # 12Mi
@@ -74,7 +74,8 @@ class QuantityFormat(StrEnum):
 class Quantity:
     """An exact amount in base units: CPUs for cpu, bytes for memory and hugepages.
 
-    `str` returns Go's canonical form: no fraction, and the largest suffix that loses no precision. Zero is falsy.
+    `str` returns the canonical Kubernetes form: an integer with the largest suffix that loses no precision.
+    A zero quantity is false in a boolean context.
     """
 
     number: Fraction
@@ -82,7 +83,7 @@ class Quantity:
 
     @staticmethod
     def parse(text: object) -> Quantity:
-        """Parse a quantity from a str, int or float, as the API server does. A number is parsed from its decimal form.
+        """Parse a quantity from a str, int or float, as the API server does. Numbers are converted to text first.
 
         Raises QuantityError if there are no digits, the suffix is unknown, or there are more than MAX_WHOLE_DIGITS digits
         before the decimal point.
@@ -115,7 +116,7 @@ class Quantity:
 
     @property
     def is_whole(self) -> bool:
-        """Whether this is a whole number of units. "2000m" is, "1001m" is not."""
+        """Whether the quantity is a whole number of units: true for "2000m", false for "1001m"."""
         return self.number.denominator == 1
 
     def __bool__(self) -> bool:
@@ -153,17 +154,20 @@ def _parse_quantity(text: str) -> Quantity:
     return Quantity(-number if sign == "-" else number, format)
 
 
-def _apply_suffix(text: str, mantissa: int, places: int, suffix: str) -> tuple[Fraction, QuantityFormat]:
+def _apply_suffix(text: str, mantissa: int, decimal_places: int, suffix: str) -> tuple[Fraction, QuantityFormat]:
     """Return the value and format of a quantity, given its digits and its suffix.
 
-    The number before the suffix is `mantissa` / 10^`places`. The value is rounded and capped as in Go.
+    The value is rounded and capped as in Go's resource.Quantity.
+
+    mantissa: the digits without the decimal point, such as 15 for "1.5Gi".
+    decimal_places: the number of digits after the decimal point.
     """
     if suffix in _BINARY:
-        number = min(_round_up_to_nano(mantissa << _BINARY[suffix], -places), Fraction(MAX_BINARY))
+        number = min(_round_up_to_nano(mantissa << _BINARY[suffix], -decimal_places), Fraction(MAX_BINARY))
         return number, QuantityFormat.BINARY_SI
     exponent = _DECIMAL[suffix] if suffix in _DECIMAL else int(suffix[1:])
     format = QuantityFormat.DECIMAL_SI if suffix in _DECIMAL else QuantityFormat.DECIMAL_EXPONENT
-    exponent -= places
+    exponent -= decimal_places
     if mantissa and len(str(mantissa)) + exponent > MAX_WHOLE_DIGITS:
         raise QuantityError(text, f"more than {MAX_WHOLE_DIGITS} digits before the decimal point")
     return _round_up_to_nano(mantissa, exponent), format
@@ -172,7 +176,7 @@ def _apply_suffix(text: str, mantissa: int, places: int, suffix: str) -> tuple[F
 def _round_up_to_nano(mantissa: int, exponent: int) -> Fraction:
     """Return `mantissa` * 10^`exponent`, rounded up to nine decimal places. `mantissa` must not be negative.
 
-    A very large negative exponent is safe, because that power of ten is never computed.
+    The function stays fast even for a very large negative exponent, because it never computes that power of ten.
     """
     if not mantissa:
         return Fraction(0)

@@ -77,7 +77,7 @@ class Queue:
 
 @dataclass(frozen=True, slots=True)
 class QueueShare:
-    """A queue with its allocation, request and fair share, including descendants (upstream's QueueAttributes)."""
+    """A queue with its allocation, request and fair share, including descendants (KAI's QueueAttributes)."""
 
     queue: Queue
     allocated: ResourceQuantities = ZERO

@@ -22,8 +22,8 @@ from agent.model.pod import Pod
 class CPUState:
     """The CPU manager's state: the shared pool and the exclusive allocations.
 
-    If a container runs in a pod shared pool, its value in `entries` is that pool's CPUs. The kubelet's checkpoint does
-    the same (KEP-5526).
+    For a container in a pod shared pool, `entries` holds the CPUs of that pool, as the kubelet's checkpoint does
+    (KEP-5526).
     """
 
     default: CPUSet = field(default_factory=CPUSet)  # the shared pool (`defaultCpuSet`)
@@ -100,7 +100,7 @@ class Grants:
 
     @property
     def allocation_maps(self) -> tuple[Mapping[str, object], ...]:
-        """The four mappings from pod UID to an allocation: CPUs and memory, at container and pod level."""
+        """The four allocation mappings, each keyed by pod UID: container CPUs, pod CPUs, container memory and pod memory."""
         return self.cpu.entries, self.cpu.pod_entries, self.memory.entries, self.memory.pod_entries
 
     @property
@@ -121,7 +121,7 @@ _EPOCH = re.compile(r"([0-9a-f]{12})-([0-9a-f]{16})", re.ASCII)
 
 @dataclass(frozen=True, slots=True, order=True)
 class Epoch:
-    """The ID of an unbroken sequence of state generations.
+    """An ID for a period in which the state's generation counter increases without being reset.
 
     A new epoch begins at the first start, and whenever the agent cannot use its latest state file. Later epochs sort
     after earlier ones, also as strings, so clients can order states by (epoch, generation).
@@ -134,7 +134,7 @@ class Epoch:
     def after(cls, previous: Epoch | None, *, now_millis: int, nonce: str) -> Self:
         """Return a new epoch that sorts after `previous`.
 
-        now_millis: the Unix time in milliseconds. It preserves the ordering if the previous epoch is unreadable.
+        now_millis: the Unix time in milliseconds. Using the time keeps epochs ordered even if the previous one is lost.
         nonce: 16 random hex digits.
         """
         return cls(min(max(now_millis, previous.number + 1 if previous else 0), _LAST_EPOCH), nonce)
@@ -182,7 +182,7 @@ class Shortfall:
 
 @dataclass(frozen=True, slots=True)
 class Resize:
-    """A pod's resize state. Desired and actual resources are stored only if they differ from the allocated ones.
+    """A pod's resize state. Desired and actual resources are stored only if they differ from the allocated resources.
 
     A pod can have two resizes at once: one pending (PENDING, DEFERRED or INFEASIBLE) and one in progress.
     """
@@ -216,20 +216,20 @@ class PodProblem:
     message: str
 
 
-def _update_original_cpus(first: CPUSet, now: CPUSet) -> CPUSet:
-    return first if first <= now else now
+def _update_original_cpus(original: CPUSet, current: CPUSet) -> CPUSet:
+    return original if original <= current else current
 
 
-def _update_original_memory(first: Blocks, now: Blocks) -> Blocks:
-    sizes = {block.type: block.size for block in now}
-    return first if all(sizes.get(block.type, 0) >= block.size for block in first) else now
+def _update_original_memory(original: Blocks, current: Blocks) -> Blocks:
+    sizes = {block.type: block.size for block in current}
+    return original if all(sizes.get(block.type, 0) >= block.size for block in original) else current
 
 
 @dataclass(frozen=True, slots=True)
 class FirstGrant:
     """The CPUs and memory that a pod was allocated when it was first admitted (the "original" sets of KEP-5554).
 
-    A resize never releases them.
+    A resize never releases these original resources.
     """
 
     # cpus, memory: by container
@@ -252,7 +252,7 @@ class FirstGrant:
     def within(self, grants: Grants, uid: str) -> FirstGrant:
         """Return the pod's original allocation, updated to exclude CPUs and memory that the pod no longer has.
 
-        If the pod has lost part of an original CPU set or memory allocation, the current one in `grants` replaces it.
+        An original cpuset or memory allocation that is no longer intact is replaced by the current one from `grants`.
         """
         now = FirstGrant.of(grants, uid)
         return FirstGrant(
@@ -312,5 +312,5 @@ class State:
 
     @property
     def stamp(self) -> tuple[Epoch, int]:
-        """The (epoch, generation) pair that orders states. It never decreases."""
+        """The state's version, as an (epoch, generation) pair. The version never decreases."""
         return self.epoch, self.generation

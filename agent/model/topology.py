@@ -17,7 +17,7 @@ from agent.model.cpuset import CPUSet, NodeMask
 
 @dataclass(frozen=True, slots=True)
 class CPULists:
-    """The kernel's lists of online, possible, present and isolated CPUs. None means that sysfs has no such file."""
+    """The kernel's lists of online, possible, present and isolated CPUs. A field is None if its sysfs file is missing."""
 
     online: CPUSet
     directories: CPUSet  # CPUs with a `cpuN` directory; an offline CPU may have one, and a possible CPU may not
@@ -36,9 +36,11 @@ class CPULists:
 class CPU:
     """One online logical CPU.
 
-    The `*_id` fields are the kernel's IDs. They repeat across packages, -1 and 65535 mean none, and None means not
-    reported. `package`, `core`, `die`, `cluster` and `llc` identify each group by its lowest online CPU, so they are
-    unique on the machine. They are None if the machine has no such level.
+    The `*_id` fields are the kernel's IDs, which can repeat across packages. The values -1 and 65535 mean that there is
+    no ID, and None means that the kernel does not report the field.
+
+    `package`, `core`, `die`, `cluster` and `llc` identify each group by its lowest online CPU, so they are unique on the
+    machine. They are None if the machine has no such topology level.
     """
 
     id: int
@@ -70,7 +72,7 @@ class Package:
 class Cache:
     """A last-level cache: the highest-level Data or Unified cache that sysfs reports for a set of CPUs.
 
-    An entry with `level` None groups the CPUs of a package for which sysfs reports no usable cache.
+    If `level` is None, the entry is a placeholder for those CPUs of a package that have no usable cache in sysfs.
     """
 
     key: int
@@ -83,7 +85,7 @@ class Cache:
 
 @dataclass(frozen=True, slots=True)
 class HugePages:
-    """The pre-allocated huge pages of one size on one NUMA node, in pages. None means that sysfs has no such file."""
+    """The pre-allocated huge pages of one size on one NUMA node, in pages. A field is None if its sysfs file is missing."""
 
     size_kib: int
     nr: int | None
@@ -107,7 +109,7 @@ class NodeKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class NUMANode:
-    """One NUMA node. None means that sysfs does not report the value."""
+    """One NUMA node. A field is None if sysfs does not report its value."""
 
     id: int
     kind: NodeKind
@@ -130,7 +132,11 @@ class Hybrid:
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """A machine's hardware topology. Groups have only online CPUs and are sorted by lowest CPU, NUMA nodes by ID."""
+    """A machine's hardware topology.
+
+    Packages, cores, caches and other CPU groups contain only online CPUs, and are sorted by their lowest CPU ID.
+    NUMA nodes are sorted by node ID.
+    """
 
     lists: CPULists
     cpus: tuple[CPU, ...]
@@ -165,7 +171,7 @@ class Topology:
 def is_container_share(total_bytes: int, on_nodes: int) -> bool:
     """Return whether MemTotal reports a system container's memory limit rather than the machine's memory.
 
-    This is assumed if MemTotal is more than 10% below the sum of the NUMA nodes' memory. Old kernels can report a
-    smaller difference even outside a container.
+    This is assumed if MemTotal is more than 10% below the sum of the NUMA nodes' memory. Smaller differences are
+    ignored, because old kernels report them even outside a container.
     """
     return 10 * total_bytes < 9 * on_nodes

@@ -35,6 +35,6 @@ def is_version_at_least(version: str, minor: int) -> bool:
 
 
 def find_newer_policy_options(options: Mapping[str, str], version: str) -> list[str]:
-    """Return the unknown policy options that may belong to a newer Kubernetes version. pinfold ignores these."""
+    """Return the unknown policy options that pinfold ignores because they may belong to a newer Kubernetes version."""
     is_newer = is_version_at_least(version, NEWEST_MINOR + 1)
     return [name for name in options if name not in OPTION_VERSIONS and (is_newer or name in _NEWER_OPTIONS)]

@@ -26,7 +26,7 @@ def policy_machine(topology: Topology) -> Machine:
     """Build the machine model that the policies use.
 
     As in cAdvisor, CPUs whose NUMA node is offline are omitted, because they cannot be aligned to any node. If no NUMA
-    node lists any CPU, `topology` already has all CPUs on the lowest node.
+    node lists any CPU, none is omitted, because `topology` then assigns all CPUs to the lowest-numbered node.
 
     Memory that the kernel does not report counts as 0 bytes. In a system container, the container's memory is divided
     among the NUMA nodes in proportion to their size.
@@ -52,10 +52,10 @@ def cpu_topology(topology: Topology) -> CPUTopology:
 
 
 def socket_ids(topology: Topology) -> Mapping[int, int]:
-    """Map each CPU package's key to a socket id.
+    """Map each CPU package, identified by its lowest online CPU, to a socket ID.
 
-    The socket id is the kernel's `physical_package_id` if every package has a unique one, and otherwise the package's
-    key. The kernel's ids are missing or -1 on POWER and old arm64, and are not unique on s390.
+    The socket ID is the kernel's `physical_package_id` if every package has a unique one. Otherwise it is the package's
+    lowest online CPU. The kernel's IDs are missing or -1 on POWER and old arm64, and are not unique on s390.
     """
     ids = [package.id for package in topology.packages if package.id is not None and package.id >= 0]
     if len(set(ids)) == len(topology.packages) == len(ids):
@@ -66,7 +66,7 @@ def socket_ids(topology: Topology) -> Mapping[int, int]:
 def uncore_groups(topology: Topology) -> tuple[CPUSet, ...]:
     """Return the CPUs of each usable uncore cache: a last-level cache of level 3 or higher within one package.
 
-    A cache that spans packages is ignored, because the kernel only guesses it if the device tree describes no caches.
+    A cache that spans packages is ignored, because it is the kernel's guess for a device tree that lists no caches.
     A cache that covers only part of a core is also ignored, because it contradicts the SMT sibling lists.
     `uncore_ids` groups the remaining CPUs by package.
     """
@@ -120,7 +120,7 @@ def hugepages_name(size_kib: int) -> str:
 
 
 def free_hugepages(nodes: Mapping[int, Iterable[HugePages]]) -> dict[int, dict[str, int]]:
-    """Return the free hugepage bytes by NUMA node and resource. Sizes without a free count from the kernel are omitted."""
+    """Return the free hugepage bytes by NUMA node and resource. A page size is omitted if its free count is unknown."""
     return {
         node: {
             hugepages_name(size.size_kib): size.free * size.size_kib * 1024 for size in sizes if size.free is not None
@@ -149,7 +149,7 @@ def _hugepage_bytes(pages: HugePages) -> int:
 
 
 def _numa_distance_rows(topology: Topology) -> Mapping[int, tuple[int, ...]]:
-    """Return each NUMA node's distances to all nodes. A missing or wrongly sized row gets the kernel's default distances."""
+    """Return each NUMA node's distances to all nodes, using the kernel's defaults if sysfs has no valid list for a node."""
     count = len(topology.numa)
     rows: dict[int, tuple[int, ...]] = {}
     for index, node in enumerate(topology.numa):

@@ -102,7 +102,7 @@ class FeatureGates:
 
 
 def kubelet_has_pod_level_managers(gates: Mapping[str, bool], kubelet_version: str) -> bool:
-    """Return whether these gates enable PodLevelResourceManagers in a kubelet, ignoring its dependency on PodLevelResources."""
+    """Return whether a kubelet's feature gates enable PodLevelResourceManagers, even if PodLevelResources is disabled."""
     return FeatureGates.of(
         {**gates, "PodLevelResources": True}, kubelet_version=kubelet_version
     ).pod_level_resource_managers

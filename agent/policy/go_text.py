@@ -22,7 +22,10 @@ def parse_bool(text: str) -> bool:
 
 
 def percentage(text: str) -> float:
-    """Parse a percentage into a fraction, in float32 like the kubelet's eviction thresholds. Raises ValueError."""
+    """Parse a percentage such as "10%" into a fraction. Raises ValueError if the text is invalid.
+
+    The result has float32 precision, to match how the kubelet parses eviction thresholds.
+    """
     digits = text.rstrip("%")
     if not _DECIMAL.fullmatch(digits):
         raise ValueError(f"strconv.ParseFloat: parsing {quote(digits)}: invalid syntax")

@@ -74,49 +74,59 @@ def init_containers_ended(managers: Managers, grants: Grants, pod: Pod, name: st
     return grants if cpu is grants.cpu and memory is grants.memory else Grants(cpu, memory)
 
 
-def _release_unused_init_cpus(managers: Managers, cpu: CPUState, pod: Pod, init: Set[str]) -> CPUState:
+def _release_unused_init_cpus(
+    managers: Managers, cpu_state: CPUState, pod: Pod, init_container_names: Set[str]
+) -> CPUState:
     manager = managers.cpu
-    if manager is None or pod.uid in cpu.pod_entries:
-        return cpu
-    entries = cpu.entries.get(pod.uid, {})
+    if manager is None or pod.uid in cpu_state.pod_entries:
+        return cpu_state
+    entries = cpu_state.entries.get(pod.uid, {})
     ordinary = {name: cpus for name, cpus in entries.items() if not cpus & manager.isolated}
     isolated = {name: cpus for name, cpus in entries.items() if name not in ordinary}
     # allocated before isolated and ordinary CPUs were separated
     if not all(cpus <= manager.isolated for cpus in isolated.values()):
-        return _release_cpus_above_peak_request(manager, cpu, pod, init, entries)
+        return _release_cpus_above_peak_request(manager, cpu_state, pod, init_container_names, entries)
     return _release_cpus_above_peak_request(
-        manager, _release_cpus_above_peak_request(manager, cpu, pod, init, ordinary), pod, init, isolated
+        manager,
+        _release_cpus_above_peak_request(manager, cpu_state, pod, init_container_names, ordinary),
+        pod,
+        init_container_names,
+        isolated,
     )
 
 
 def _release_cpus_above_peak_request(
-    manager: CPUManager, cpu: CPUState, pod: Pod, init: Set[str], entries: Mapping[str, CPUSet]
+    manager: CPUManager, cpu_state: CPUState, pod: Pod, init_container_names: Set[str], entries: Mapping[str, CPUSet]
 ) -> CPUState:
-    """Release the CPUs that a pod has in excess of its peak request.
+    """Release the CPUs that a pod holds in excess of its peak CPU request.
 
     entries: each container's CPUs. The caller normally passes ordinary and isolated CPUs in separate calls.
     """
     held = union(entries.values())
-    others = union(cpus for name, cpus in entries.items() if name not in init)
+    others = union(cpus for name, cpus in entries.items() if name not in init_container_names)
     counted = most_at_once((each.kind, len(entries.get(each.name, ()))) for each in pod.containers)
     extra = len(held) - max(counted, len(others))
     if extra <= 0:
-        return cpu
+        return cpu_state
     kept = held - take_cpus(manager.topology, held - others, extra, manager.pick)
     again = {
-        **cpu.entries[pod.uid],
-        **{name: _replace_released_cpus(cpus, kept) for name, cpus in entries.items() if name in init},
+        **cpu_state.entries[pod.uid],
+        **{name: _replace_released_cpus(cpus, kept) for name, cpus in entries.items() if name in init_container_names},
     }
-    return CPUState(cpu.default | ((held - kept) & manager.managed), {**cpu.entries, pod.uid: again}, cpu.pod_entries)
+    return CPUState(
+        cpu_state.default | ((held - kept) & manager.managed),
+        {**cpu_state.entries, pod.uid: again},
+        cpu_state.pod_entries,
+    )
 
 
-def _replace_released_cpus(cpus: CPUSet, kept: CPUSet) -> CPUSet:
-    """Return `cpus`, with each CPU that is not in `kept` replaced by another CPU from `kept`."""
-    same = cpus & kept
-    return same | CPUSet.of(cpu for cpu, _ in zip(kept - same, range(len(cpus) - len(same)), strict=False))
+def _replace_released_cpus(cpus: CPUSet, remaining_cpus: CPUSet) -> CPUSet:
+    """Return a copy of `cpus` in which each released CPU is replaced by one that the pod still has (`remaining_cpus`)."""
+    same = cpus & remaining_cpus
+    return same | CPUSet.of(cpu for cpu, _ in zip(remaining_cpus - same, range(len(cpus) - len(same)), strict=False))
 
 
-def _release_unused_init_memory(memory: MemoryState, pod: Pod, init: Set[str]) -> MemoryState:
+def _release_unused_init_memory(memory: MemoryState, pod: Pod, init_container_names: Set[str]) -> MemoryState:
     entries = dict(memory.entries.get(pod.uid, {}))
     if pod.uid in memory.pod_entries:
         return memory
@@ -124,7 +134,7 @@ def _release_unused_init_memory(memory: MemoryState, pod: Pod, init: Set[str]) -
     held: dict[str, int] = {}
     for block in (block for blocks in entries.values() for block in blocks):
         held[block.type] = held.get(block.type, 0) + block.size
-    for name in sorted(init & entries.keys()):
+    for name in sorted(init_container_names & entries.keys()):
         blocks = entries[name]
         if any(block.size for block in blocks) and all(
             held[block.type] - block.size >= counted.get(block.type, 0) for block in blocks
@@ -177,10 +187,10 @@ def hold_back(grants: Grants, pods: Iterable[PodRecord]) -> Grants:
     return _reserve_memory(grants, stuck) if any(stuck.values()) else grants
 
 
-def _reserve_memory(grants: Grants, held: Mapping[int, int]) -> Grants:
-    """Reserve additional memory, in bytes by NUMA node. Nodes without a memory table are skipped."""
+def _reserve_memory(grants: Grants, bytes_by_node: Mapping[int, int]) -> Grants:
+    """Reserve additional memory, in bytes by NUMA node. Nodes that the memory manager does not track are skipped."""
     machine = dict(grants.memory.machine)
-    for node, size in held.items():
+    for node, size in bytes_by_node.items():
         state = machine.get(node)
         table = state.memory.get("memory") if state is not None else None
         if state is not None and table is not None:
@@ -191,7 +201,7 @@ def _reserve_memory(grants: Grants, held: Mapping[int, int]) -> Grants:
 
 
 def free_again(before: Grants, held_back: Grants, after: Grants, uid: str) -> Grants:
-    """Undo the temporary memory reservation of `hold_back`, but keep the result of the admission or resize.
+    """Remove the temporary memory reservation that `hold_back` added, while keeping the pod's new allocation.
 
     before: the node's allocations before the temporary reservation.
     held_back: the allocations with the temporary reservation.

@@ -78,7 +78,7 @@ def affinity_setting_name(key: Key) -> str:
 
 @dataclass(frozen=True, slots=True)
 class SavedAffinity:
-    """A host setting's original value, and the values that pinfold may have written over it."""
+    """The original CPU affinity of a host cgroup, IRQ or workqueue, and the values that pinfold may have replaced it with."""
 
     original: CPUSet
     written: frozenset[CPUSet]
@@ -108,74 +108,77 @@ class AffinityWrite:
 
 
 def plan_affinity_writes(
-    record: OriginalHostAffinities,
+    originals: OriginalHostAffinities,
     settings: Sequence[AffinitySetting],
-    goal: DesiredIsolation,
-    unknown: Collection[Key] = (),
+    desired: DesiredIsolation,
+    unreadable: Collection[Key] = (),
 ) -> tuple[OriginalHostAffinities, tuple[AffinityWrite, ...]]:
     """Plan the affinity writes that keep host activity off the exclusive CPUs.
 
-    Returns the original affinities and the writes. Save the original affinities before writing: they can restore the host
-    even if only some writes succeed.
+    Returns the original affinities and the writes. The caller must save the original affinities first, so that the host
+    can be restored even if only some writes succeed.
 
-    unknown: the keys of settings that could not be read. Their saved values are kept. Any other setting that is
+    unreadable: the keys of settings that could not be read. Their saved values are kept. Any other setting that is
         missing from `settings` is assumed to be deleted.
     """
-    saved = {key: record.saved[key] for key in unknown if key in record.saved}
+    saved = {key: originals.saved[key] for key in unreadable if key in originals.saved}
     irqs = {
-        name: record.irqs[name] for part, name in unknown if part is IsolationTarget.INTERRUPTS and name in record.irqs
+        name: originals.irqs[name]
+        for part, name in unreadable
+        if part is IsolationTarget.INTERRUPTS and name in originals.irqs
     }
     writes = []
     for setting in settings:
         part, name = setting.key
-        original = wanted = _original_affinity(record, setting)
-        if part in goal.parts and not setting.exempt:
-            wanted = _remove_exclusive_cpus(setting, original, goal)
+        original = wanted = _original_affinity(originals, setting)
+        if part in desired.parts and not setting.exempt:
+            wanted = _remove_exclusive_cpus(setting, original, desired)
         if written := frozenset({setting.cpus, wanted} - {original}):
             saved[setting.key] = SavedAffinity(original, written)
         if wanted != setting.cpus:
             writes.append(AffinityWrite(setting, wanted, restores=wanted == original))
         if part is IsolationTarget.INTERRUPTS:
-            irqs[name] = setting.handlers or record.irqs.get(name, ())
+            irqs[name] = setting.handlers or originals.irqs.get(name, ())
     has_interrupts = any(part is IsolationTarget.INTERRUPTS for part, _ in saved)
-    return OriginalHostAffinities(saved, irqs if has_interrupts else {}, record.bans), tuple(writes)
+    return OriginalHostAffinities(saved, irqs if has_interrupts else {}, originals.bans), tuple(writes)
 
 
-def _original_affinity(record: OriginalHostAffinities, setting: AffinitySetting) -> CPUSet:
+def _original_affinity(originals: OriginalHostAffinities, setting: AffinitySetting) -> CPUSet:
     """Return the CPU affinity that a host cgroup, IRQ or workqueue would have without pinfold."""
-    if setting.key[0] is IsolationTarget.INTERRUPTS and _is_new_irq(record, setting):
+    if setting.key[0] is IsolationTarget.INTERRUPTS and _is_new_irq(originals, setting):
         # The kernel initialized it from pinfold's default, limited to its device's NUMA node (kernel/irq/manage.c).
-        default = record.saved.get(_DEFAULT_IRQ_KEY)
+        default = originals.saved.get(_DEFAULT_IRQ_KEY)
         if default is not None and setting.cpus in default.written:
             return default.original
         if default is not None and any(setting.cpus == each & setting.local for each in default.written):
             return default.original & setting.local or default.original
         return setting.cpus
-    entry = record.saved.get(setting.key)
+    entry = originals.saved.get(setting.key)
     return entry.original if entry is not None and setting.cpus in entry.written else setting.cpus
 
 
-def _is_new_irq(record: OriginalHostAffinities, setting: AffinitySetting) -> bool:
+def _is_new_irq(originals: OriginalHostAffinities, setting: AffinitySetting) -> bool:
     """Return whether this IRQ number is new, or has been reused by another device.
 
-    A number counts as reused only if it had handlers, still has handlers, and none of them is the same. Smaller changes
-    are normal: an IRQ has no handler while its device is closed, and a shared IRQ gains and loses handlers.
+    A number counts as reused only if its previous and current handler lists are both non-empty and have no handler in
+    common. Other changes are normal: an IRQ has no handler while its device is closed, and a shared IRQ gains and
+    loses handlers.
     """
-    before = record.irqs.get(setting.key[1])
+    before = originals.irqs.get(setting.key[1])
     return before is None or bool(before and setting.handlers and set(before).isdisjoint(setting.handlers))
 
 
-def _remove_exclusive_cpus(setting: AffinitySetting, original: CPUSet, goal: DesiredIsolation) -> CPUSet:
+def _remove_exclusive_cpus(setting: AffinitySetting, original: CPUSet, desired: DesiredIsolation) -> CPUSet:
     """Return a CPU affinity that avoids the exclusive CPUs. Return the original affinity if no other CPU can be used."""
     allowed = original or setting.inherited
-    if not allowed & goal.exclusive:
+    if not allowed & desired.exclusive:
         return original
-    free = union(goal.nodes.values()) - goal.exclusive
-    rest = free - goal.boot_isolated
+    free = union(desired.nodes.values()) - desired.exclusive
+    rest = free - desired.boot_isolated
     if setting.key[0] is IsolationTarget.SERVICES:  # an administrator's AllowedCPUs= is a limit, and is never exceeded
         return allowed & rest or allowed & free or original
     # An x86 CPU has about 200 interrupt vectors, so IRQs are never all moved to the same few CPUs.
-    near = union(cpus for cpus in goal.nodes.values() if cpus & allowed)
+    near = union(cpus for cpus in desired.nodes.values() if cpus & allowed)
     return allowed & rest or near & rest or rest or free or original
 
 
@@ -194,7 +197,7 @@ def workload_cgroups(parent: PurePosixPath, kubelet_roots: Iterable[str] = ()) -
 
 
 def is_workload_cgroup(group: PurePosixPath, workloads: Collection[PurePosixPath]) -> bool:
-    """Return whether everything in this cgroup belongs to pods."""
+    """Return whether this cgroup contains only pods' processes."""
     return group in workloads or _POD_CGROUP.search(group.name) is not None
 
 

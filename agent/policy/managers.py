@@ -225,8 +225,8 @@ def isolcpus_warning(managers: Managers) -> str:
         if not (both := cpu.reserved & isolated):
             return ""
         return (
-            f"reserved CPUs {both} are isolated (isolcpus=), so with node.isolatedCPUs: exclusive neither shared nor "
-            "exclusive containers use them; reserve CPUs that are not isolated"
+            f"reserved CPUs {both} are isolated (isolcpus=) and node.isolatedCPUs is set to exclusive, "
+            "so neither shared nor exclusive containers use them; reserve CPUs that are not isolated"
         )
     if cpu is not None:
         isolated &= cpu.managed

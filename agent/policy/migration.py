@@ -31,18 +31,22 @@ class MigrationStep(Enum):
 
 
 def decide_migration(
-    written: StaticPolicyFlags, configured: StaticPolicyFlags, own: StaticPolicyFlags
+    checkpoint_policies: StaticPolicyFlags, configured_policies: StaticPolicyFlags, pinfold_policies: StaticPolicyFlags
 ) -> MigrationStep:
-    """Decide whether to import or export the allocations, so that the kubelet can start without moving any container.
+    """Decide whether to import the allocations from the kubelet or export them to it.
 
-    written: the manager policies recorded in the kubelet's state files.
-    configured: the manager policies that the kubelet will use at its next start.
-    own: the manager policies that pinfold uses.
+    The goal is that the kubelet can start with its new configuration, and that no container changes CPUs.
+
+    checkpoint_policies: the manager policies recorded in the kubelet's state files.
+    configured_policies: the manager policies that the kubelet will use at its next start.
+    pinfold_policies: the manager policies that pinfold uses.
     """
-    if written == configured:
+    if checkpoint_policies == configured_policies:
         return MigrationStep.WAIT
-    if not any(configured):
+    if not any(configured_policies):
         return MigrationStep.IMPORT
     # an interrupted export has written some of the files
-    is_growing = configured.cpu >= written.cpu and configured.memory >= written.memory
-    return MigrationStep.EXPORT if configured == own and is_growing else MigrationStep.UNSUPPORTED
+    is_growing = (
+        configured_policies.cpu >= checkpoint_policies.cpu and configured_policies.memory >= checkpoint_policies.memory
+    )
+    return MigrationStep.EXPORT if configured_policies == pinfold_policies and is_growing else MigrationStep.UNSUPPORTED

@@ -52,7 +52,7 @@ _SPEC = SizingOptions()
 
 @dataclass(frozen=True, slots=True)
 class NodeIdentity:
-    """The node that an occupancy report describes."""
+    """The name of the node that an occupancy report describes, and the pod label that identifies a pod's queue."""
 
     node: str
     queue_label: str = QUEUE_LABEL  # the pod label that names the queue; configurable in KAI-Scheduler
@@ -105,7 +105,7 @@ class OccupancyMaker:
         managers: the resource managers with which the state was computed.
         capacity: the node's capacity and allocatable resources.
         now_seconds: the report's timestamp, in Unix time.
-        pinning: the node's pinning mode. OFF reports every policy as none, and PAUSED reports no available resources.
+        pinning: the node's pinning mode. If OFF, every policy is reported as none. If PAUSED, nothing is available.
         bound: the pods that are bound to this node, including terminated pods.
         devices: the devices that the kubelet reports for its device plugins.
         hugepages: the free hugepages that the kernel reports. Set only if admission checks them.
@@ -131,7 +131,7 @@ def _build_occupancy_report(
     state: State,
     managers: Managers,
     capacity: NodeCapacity,
-    origin: NodeIdentity,
+    node_identity: NodeIdentity,
     now_seconds: float,
     pinning: Pinning,
     bound: tuple[BoundPod, ...] | None,
@@ -143,7 +143,7 @@ def _build_occupancy_report(
         if amount != capacity.allocatable.get(name)
     }
     return Occupancy(
-        node=origin.node,
+        node=node_identity.node,
         boot_id=state.boot_id,
         epoch=state.epoch,
         generation=state.generation,
@@ -180,18 +180,18 @@ def _pod_occupancy(
     state: State,
     gates: FeatureGates,
     machine: Machine,
-    splits: Mapping[str, Split],
-    origin: NodeIdentity,
+    memory_by_container: Mapping[str, Split],
+    node_identity: NodeIdentity,
 ) -> PodOccupancy:
     pod, resize, cpu = record.pod, record.resize, state.grants.cpu
     shown = as_status(record)
     entries = cpu.entries.get(pod.uid, {})
     own = cpu.pod_entries.get(pod.uid) or union(entries.values())
-    whole = splits.get("") or _sum_memory_by_numa_node(splits)
+    whole = memory_by_container.get("") or _sum_memory_by_numa_node(memory_by_container)
     effective = effective_container_requests(shown)
     wanted, occupied = pod_requests(resize.desired or pod, _SPEC), effective_requests(record)
     gpus = gpu_request(pod, occupied)
-    held = _allocations_by_container(machine, state, pod, splits)
+    held = _allocations_by_container(machine, state, pod, memory_by_container)
     actual = {each.name: each for each in (resize.actual or pod).containers}
     desired = {each.name: each for each in (resize.desired or pod).containers}
     return PodOccupancy(
@@ -201,7 +201,7 @@ def _pod_occupancy(
         qos=pod_qos(pod, pod_level_resources=gates.pod_level_resources),
         phase=record.phase,
         priority=pod.priority,
-        queue=pod.labels.get(origin.queue_label, ""),
+        queue=pod.labels.get(node_identity.queue_label, ""),
         pod_group=pod.annotations.get(POD_GROUP_ANNOTATION, ""),
         preemptible=pod_preemptibility(pod),
         terms=Terms(wanted, pod_requests(pod, _SPEC), pod_requests(resize.actual or pod, _SPEC), occupied),
@@ -230,19 +230,23 @@ def _pod_occupancy(
 
 
 def _allocations_by_container(
-    machine: Machine, state: State, pod: Pod, splits: Mapping[str, Split]
+    machine: Machine, state: State, pod: Pod, memory_by_container: Mapping[str, Split]
 ) -> dict[str, Holdings]:
     """Return each container's exclusive CPUs and memory. Containers in the pod shared pool are omitted."""
     cpu, memory = state.grants.cpu, state.grants.memory
     at_pod_level = pod.uid in cpu.pod_entries or pod.uid in memory.pod_entries
-    left = {node: dict(tables) for node, tables in splits.get("", {}).items()}
+    left = {node: dict(tables) for node, tables in memory_by_container.get("", {}).items()}
     result: dict[str, Holdings] = {}
     for container in pod.containers:
         name, alone = container.name, has_slice(cpu, pod, container)
         if at_pod_level and not alone:
             continue
         cpus = cpu.entries.get(pod.uid, {}).get(name, CPUSet()) if alone else CPUSet()
-        bytes_ = cut(left, memory.entries.get(pod.uid, {}).get(name, ())) if at_pod_level else splits.get(name, {})
+        bytes_ = (
+            cut(left, memory.entries.get(pod.uid, {}).get(name, ()))
+            if at_pod_level
+            else memory_by_container.get(name, {})
+        )
         result[name] = _allocation_by_numa_node(machine, cpus, bytes_)
     return result
 
@@ -257,9 +261,9 @@ def _allocation_by_numa_node(machine: Machine, cpus: CPUSet, memory: Split) -> H
     return found
 
 
-def _sum_memory_by_numa_node(splits: Mapping[str, Split]) -> Split:
+def _sum_memory_by_numa_node(memory_by_container: Mapping[str, Split]) -> Split:
     total: Split = {}
-    for split in splits.values():
+    for split in memory_by_container.values():
         for node, tables in split.items():
             kept = total.setdefault(node, {})
             for kind, size in tables.items():

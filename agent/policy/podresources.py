@@ -90,7 +90,7 @@ class PodResourcesViewBuilder:
         )
 
 
-def _build_pod_view(pod: Pod, grants: Grants, shape: Shape, passed: Mapping[str, Passed]) -> PodView:
+def _build_pod_view(pod: Pod, grants: Grants, response_format: Shape, devices: Mapping[str, Passed]) -> PodView:
     ordered = [
         container
         for kind in (ContainerKind.SIDECAR, ContainerKind.APP)
@@ -98,26 +98,26 @@ def _build_pod_view(pod: Pod, grants: Grants, shape: Shape, passed: Mapping[str,
         if container.kind is kind
     ]
     containers = tuple(
-        _build_container_view(pod, container, grants, shape, passed.get(container.name, NOTHING_PASSED))
+        _build_container_view(pod, container, grants, response_format, devices.get(container.name, NOTHING_PASSED))
         for container in ordered
     )
-    if shape is Shape.V1_36:
+    if response_format is Shape.V1_36:
         return PodView(pod.name, pod.namespace, containers)
     pod_cpus = grants.cpu.pod_entries.get(pod.uid, CPUSet())
     return PodView(pod.name, pod.namespace, containers, pod_cpus, grants.memory.pod_entries.get(pod.uid, ()))
 
 
 def _build_container_view(
-    pod: Pod, container: Container, grants: Grants, shape: Shape, passed: Passed
+    pod: Pod, container: Container, grants: Grants, response_format: Shape, devices: Passed
 ) -> ContainerView:
     cpus = grants.cpu.entries.get(pod.uid, {}).get(container.name, CPUSet())
     memory = grants.memory.entries.get(pod.uid, {}).get(container.name, ())
-    if shape is Shape.V1_37:
+    if response_format is Shape.V1_37:
         if pod.uid in grants.cpu.pod_entries and not has_slice(grants.cpu, pod, container):
             cpus = CPUSet()
         if pod.uid in grants.memory.pod_entries and not container_equivalent_guaranteed(container):
             memory = ()  # a share of the pod's memory; a container with a fractional CPU request can still have its own blocks
-    return ContainerView(container.name, container.kind, cpus, memory, passed)
+    return ContainerView(container.name, container.kind, cpus, memory, devices)
 
 
 def _allocatable_memory(grants: Grants) -> Blocks:

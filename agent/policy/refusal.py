@@ -10,7 +10,7 @@ class Refusal(AgentError):  # noqa: N818 - a negative result, not a failure
     """A pod cannot be admitted. The message starts with the kubelet's text.
 
     reason: the reason shown in the pod's status.
-    rule: a description of the deciding rule, for `explain`.
+    rule: a description of the rule that caused the rejection, shown by `pinfold explain`.
     """
 
     exit_status = 1
@@ -60,7 +60,7 @@ class TopologyAffinityError(Refusal):
 
 
 class EmptyPodSharedPoolError(Refusal):
-    """A rejection because the exclusive containers use all pod-level resources, and other containers get none (KEP-5526)."""
+    """The pod is rejected because its exclusive containers leave no pod-level resources for its other containers (KEP-5526)."""
 
     reason = "EmptyPodSharedPoolError"
     rule = "exclusive containers must leave part of the pod-level resources for the pod's other containers"
@@ -83,7 +83,7 @@ class EmptyPodSharedPoolError(Refusal):
 
 
 class AllocationError(Refusal):
-    """A failure to allocate CPUs or memory that has no more specific rejection reason (UnexpectedAdmissionError)."""
+    """A generic failure to allocate CPUs or memory, reported with the reason UnexpectedAdmissionError."""
 
     rule = "the requested CPUs and memory must be free after the NUMA nodes are chosen"
 

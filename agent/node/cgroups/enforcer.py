@@ -61,22 +61,25 @@ class ApplyResult:
 
 
 class Enforcer(Protocol):
-    """An enforcement backend (`enforcement.backend`). An error that affects a single cgroup is returned, not raised."""
+    """The interface of an enforcement backend (`enforcement.backend`), which reads and writes cgroups.
+
+    An error that affects a single cgroup is returned in the result instead of being raised.
+    """
 
     @property
     def name(self) -> str: ...
 
-    def observe(self, pod: str | None = None, wanted: Wanted = _select_all_settings) -> CgroupSnapshot:
+    def observe(self, pod_uid: str | None = None, desired_settings: Wanted = _select_all_settings) -> CgroupSnapshot:
         """Read the cgroups of all containers, or those of one pod.
 
-        wanted: returns the desired settings of a cgroup. Other settings are not read, which saves most of an idle
-            agent's CPU time.
+        desired_settings: returns the desired settings of a cgroup. Only the settings that it specifies are read,
+            which saves most of an idle agent's CPU time.
 
         Raises CgroupError if the hierarchy cannot be read.
         """
 
-    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _select_all_settings) -> CgroupSnapshot:
-        """Re-read some of the cgroups that the last `observe` found."""
+    def read(self, keys: Iterable[CgroupKey], desired_settings: Wanted = _select_all_settings) -> CgroupSnapshot:
+        """Re-read the settings of these cgroups, using the paths that the last call to `observe` found."""
 
     def apply(self, plan: PinPlan) -> ApplyResult:
         """Apply the plan's writes in order. A failed write does not stop the others."""
@@ -93,10 +96,10 @@ class NoOpEnforcer:
 
     name = "none"
 
-    def observe(self, pod: str | None = None, wanted: Wanted = _select_all_settings) -> CgroupSnapshot:
+    def observe(self, pod_uid: str | None = None, desired_settings: Wanted = _select_all_settings) -> CgroupSnapshot:
         return CgroupSnapshot()
 
-    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _select_all_settings) -> CgroupSnapshot:
+    def read(self, keys: Iterable[CgroupKey], desired_settings: Wanted = _select_all_settings) -> CgroupSnapshot:
         return CgroupSnapshot()
 
     def apply(self, plan: PinPlan) -> ApplyResult:
@@ -112,7 +115,7 @@ class NoOpEnforcer:
 class CgroupOperations(Protocol):
     """The cgroup operations that the enforcer needs. `runtime.RuntimeWriter` implements them through the CRI."""
 
-    def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed: ...
+    def observe(self, group: PurePosixPath, settings_to_read: Settings = EVERY_SETTING) -> Observed: ...
 
     def write(self, group: PurePosixPath, settings: Settings) -> None: ...
 
@@ -120,52 +123,52 @@ class CgroupOperations(Protocol):
 
 
 class CgroupEnforcer:
-    """The enforcement backends `cgroup` and `cri`.
+    """An enforcer that reads and writes cgroups. It implements the enforcement backends `cgroup` and `cri`.
 
-    find: returns the cgroups to enforce; called for every observation.
+    find_cgroups: returns the cgroups to enforce; called for every observation.
     clock: returns monotonic seconds.
-    hold: if set, is called with the cgroups that already have their desired settings.
+    on_converged: an optional callback, called with the cgroups that already have their desired settings.
     """
 
     def __init__(
         self,
         hierarchy: CgroupOperations,
-        find: Find,
+        find_cgroups: Find,
         clock: Callable[[], float],
         name: str = "cgroup",
-        hold: Callable[[Mapping[PurePosixPath, Settings]], None] | None = None,
+        on_converged: Callable[[Mapping[PurePosixPath, Settings]], None] | None = None,
     ) -> None:
         self.name = name
-        self._on_settled = hold
+        self._on_settled = on_converged
         self._hierarchy = hierarchy
-        self._find = find
+        self._find = find_cgroups
         self._clock = clock
         self._groups: Mapping[CgroupKey, PurePosixPath] = {}
         self._written: dict[CgroupKey, Settings] = {}
 
-    def observe(self, pod: str | None = None, wanted: Wanted = _select_all_settings) -> CgroupSnapshot:
+    def observe(self, pod_uid: str | None = None, desired_settings: Wanted = _select_all_settings) -> CgroupSnapshot:
         found = self._find()
         groups = found
-        if pod is not None:  # `find` may have skipped the cgroups of other pods
-            found = {key: group for key, group in found.items() if _belongs_to_pod(key, pod)}
-            groups = {key: group for key, group in self._groups.items() if not _belongs_to_pod(key, pod)} | found
+        if pod_uid is not None:  # `find_cgroups` may have skipped the cgroups of other pods
+            found = {key: group for key, group in found.items() if _belongs_to_pod(key, pod_uid)}
+            groups = {key: group for key, group in self._groups.items() if not _belongs_to_pod(key, pod_uid)} | found
         # A restarted container has a new cgroup under the same key; earlier writes went to the old one.
         for key in [
             key for key, group in self._groups.items() if (now := groups.get(key)) is not group and now != group
         ]:
             self._written.pop(key, None)
         self._groups = groups
-        return self._read(found, wanted)
+        return self._read_cgroups(found, desired_settings)
 
-    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _select_all_settings) -> CgroupSnapshot:
-        return self._read({key: self._groups[key] for key in keys if key in self._groups}, wanted)
+    def read(self, keys: Iterable[CgroupKey], desired_settings: Wanted = _select_all_settings) -> CgroupSnapshot:
+        return self._read_cgroups({key: self._groups[key] for key in keys if key in self._groups}, desired_settings)
 
-    def _read(self, found: Mapping[CgroupKey, PurePosixPath], wanted: Wanted) -> CgroupSnapshot:
+    def _read_cgroups(self, paths: Mapping[CgroupKey, PurePosixPath], desired_settings: Wanted) -> CgroupSnapshot:
         seen: dict[CgroupKey, Observed] = {}
         unreadable: dict[CgroupKey, AgentError] = {}
         written: dict[CgroupKey, Settings] = {}
-        for key, group in found.items():
-            only, before = wanted(key), self._written.get(key)
+        for key, group in paths.items():
+            only, before = desired_settings(key), self._written.get(key)
             if before is not None and before is not only:
                 only = only.overlaid(before)
             try:
@@ -176,7 +179,7 @@ class CgroupEnforcer:
                 continue
             except AgentError as error:
                 unreadable[key] = error
-        return CgroupSnapshot(seen, drift(written, seen), unreadable, found)
+        return CgroupSnapshot(seen, drift(written, seen), unreadable, paths)
 
     def apply(self, plan: PinPlan) -> ApplyResult:
         started = last = self._clock()

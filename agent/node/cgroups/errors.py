@@ -57,11 +57,11 @@ class OutsideParentError(CgroupError):
 
 
 class CgroupBusyError(CgroupError):
-    """A cgroup operation failed because the cgroup has tasks, a child cgroup, or a child with a larger cpuset."""
+    """A cgroup operation failed because the cgroup is in use: it has tasks or child cgroups, or a child's cpuset is larger."""
 
 
 class EmptyCpusetError(CgroupError):
-    """A cpuset without CPUs or memory nodes cannot contain tasks."""
+    """An operation failed because it would leave tasks in a cpuset that has no CPUs or no memory nodes."""
 
     hint = "set cpuset.cpus and cpuset.mems before adding tasks, and do not clear them while the cgroup has tasks"
 
@@ -81,9 +81,12 @@ class CgroupPermissionError(CgroupError):
 
 
 class NoControllerError(CgroupError):
-    """A cgroup controller is not mounted (v1), or not enabled in the parent (v2)."""
+    """A required cgroup controller is not mounted (cgroup v1), or is not enabled in the parent cgroup (cgroup v2)."""
 
-    hint = "enable the controller in cgroup.subtree_control of every parent (systemd: Delegate=yes), or boot with it enabled"
+    hint = (
+        "enable the controller in cgroup.subtree_control of every parent cgroup (under systemd, set Delegate=yes), "
+        "or enable it on the kernel command line"
+    )
 
 
 class CgroupLimitError(CgroupError):
@@ -99,7 +102,7 @@ class CgroupTimeoutError(CgroupError):
 
 
 class NotEffectiveError(CgroupError):
-    """cgroup v2 accepted a cpuset, but the effective cpuset of its tasks is different."""
+    """The kernel accepted a cpuset on cgroup v2, but the cgroup's effective cpuset is different."""
 
     hint = "check that these CPUs are online and listed in cpuset.cpus.effective of every parent cgroup"
 
@@ -192,7 +195,10 @@ _MEANINGS: dict[tuple[int, CgroupAction | None, int], _Meaning] = {
     (0, CgroupAction.CPUS, errno.ERANGE): (
         OutOfRangeError,
         "a CPU does not exist on this machine",
-        "check /sys/devices/system/cpu/possible; run `pinfold checkpoint verify` to see if the state is from another machine",
+        (
+            "check that the CPUs are listed in /sys/devices/system/cpu/possible; "
+            "run `pinfold checkpoint verify` to check whether the saved state is from another machine"
+        ),
     ),
     (0, CgroupAction.MEMS, errno.ERANGE): (
         OutOfRangeError,

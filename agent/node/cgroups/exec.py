@@ -41,7 +41,7 @@ class ExecUnits:
     """The systemd units of `pinfold exec`: a slice for each pod, and a scope in it for each container.
 
     hierarchy: the hierarchy that contains the units' cgroups.
-    writer: stores their settings as unit properties.
+    writer: stores the cgroup settings as unit properties.
     """
 
     def __init__(self, hierarchy: Hierarchy, bus: SystemdBus, writer: UnitWriter) -> None:
@@ -50,9 +50,9 @@ class ExecUnits:
         self.writer = writer
 
     def ensure_slice_and_scope(
-        self, group: PurePosixPath, pod: Settings, container: Settings, process: Process | None
+        self, group: PurePosixPath, pod_settings: Settings, container_settings: Settings, process: Process | None
     ) -> None:
-        """Ensure that the scope `group` and its parent slice exist and have these settings.
+        """Ensure that a container's systemd scope (`group`) and its pod's slice exist and have the given settings.
 
         process: the scope's first process, used if the scope has to be started.
 
@@ -64,25 +64,29 @@ class ExecUnits:
         process.ensure_running()
         inside = group.parent
         if not self._hierarchy.exists(inside):
-            self._bus.start_slice(inside.name, "Pod of pinfold exec", properties_of(pod))
+            self._bus.start_slice(inside.name, "Pod of pinfold exec", properties_of(pod_settings))
             wait_for_unit(lambda: self._hierarchy.exists(inside), inside.name)
-        if pod:
-            self.writer.write(inside, pod)
-        wait_for_unit(lambda: self._ensure_scope(group, container, process), group.name)
-        if container:
-            self.writer.write(group, container)
+        if pod_settings:
+            self.writer.write(inside, pod_settings)
+        wait_for_unit(lambda: self._ensure_scope(group, container_settings, process), group.name)
+        if container_settings:
+            self.writer.write(group, container_settings)
 
     def stop_slice(self, group: PurePosixPath) -> None:
-        """Stop the slice of a pod that has no processes. Its scopes stop automatically. Raises SystemdError."""
+        """Stop the systemd slice of a pod that has no processes, which also stops its scopes. Raises SystemdError."""
         self._bus.stop(group.name)
 
-    def _ensure_scope(self, group: PurePosixPath, container: Settings, process: Process) -> bool:
-        """Start the scope if necessary, and return whether it contains a process."""
+    def _ensure_scope(self, group: PurePosixPath, container_settings: Settings, process: Process) -> bool:
+        """Start the container's systemd scope if necessary, and return whether the scope contains a process."""
         if self._list_pids(group):
             return True
         try:
             self._bus.start_scope(
-                group.name, group.parent.name, process.pid, "Container of pinfold exec", properties_of(container)
+                group.name,
+                group.parent.name,
+                process.pid,
+                "Container of pinfold exec",
+                properties_of(container_settings),
             )
         except UnitExistsError:
             return False  # the previous scope is still stopping or starting; the caller retries
@@ -117,16 +121,16 @@ class ExecCgroups:
         self._known: Mapping[CgroupKey, PurePosixPath] = {}
 
     def ensure_parent_cgroup(self) -> None:
-        """Create the parent cgroup, or refresh the cpuset that it inherits. Called at startup and after CPU hotplug.
+        """Create the parent cgroup of the pods if necessary, and reset its cpuset to that of its own parent.
 
-        Raises CgroupError.
+        Called at startup and after CPU hotplug. Raises CgroupError.
         """
         if self._units is None or self._hierarchy.exists(self._parent):
             self._hierarchy.create(self._parent)
             self._hierarchy.inherit_parent_cpuset(self._parent)
 
     def set_parent_cpu_weight(self, allocatable_millis: int) -> None:
-        """Set the parent's CPU weight to match the node's allocatable CPUs. Raises CgroupError."""
+        """Set the CPU weight of the pods' parent cgroup to match the node's allocatable CPUs. Raises CgroupError."""
         wanted = Settings(shares=cpu_shares_for_pods_parent_cgroup(allocatable_millis, self._hierarchy.version))
         for parent in (self._parent, self._slice):
             if parent is not None and self._hierarchy.exists(parent):
@@ -150,31 +154,31 @@ class ExecCgroups:
         return OutsideParentError(self._hierarchy.directories(parent)[0], what)
 
     def create_container_cgroup(
-        self, key: ContainerCgroup, pod: Settings, container: Settings, process: Process | None = None
+        self, key: ContainerCgroup, pod_settings: Settings, container_settings: Settings, process: Process | None = None
     ) -> tuple[Path, ...]:
         """Create a container's cgroup with its settings, and return the cgroup directories that a process must join.
 
-        pod: the settings of the pod cgroup (`agent.policy.cgroups.intents`).
-        container: the settings of the container cgroup.
+        pod_settings: the settings of the pod cgroup (`agent.policy.cgroups.intents`).
+        container_settings: the settings of the container cgroup.
         process: the requesting process. Under systemd, it becomes the scope's first process.
 
         Raises CgroupError, CgroupNameError or TaskError.
         """
         group = self.container_cgroup_path(key)
         if self._units is not None and self._is_systemd_unit(group):
-            self._units.ensure_slice_and_scope(group, pod, container, process)
+            self._units.ensure_slice_and_scope(group, pod_settings, container_settings, process)
             return self._hierarchy.directories(group)
         self._hierarchy.create(group.parent)
-        if pod:
-            self._hierarchy.write(group.parent, pod)
+        if pod_settings:
+            self._hierarchy.write(group.parent, pod_settings)
         self._hierarchy.create(group)
-        if container:
-            self._hierarchy.write(group, container)
+        if container_settings:
+            self._hierarchy.write(group, container_settings)
         return self._hierarchy.directories(group)
 
-    def write_pod_label(self, uid: str, text: str) -> None:
+    def write_pod_label(self, uid: str, label: str) -> None:
         """Label the pod's cgroup, so that the pod can be identified if the state is lost."""
-        write_label(self._hierarchy.directories(self._pod_cgroup_path(uid)), text)
+        write_label(self._hierarchy.directories(self._pod_cgroup_path(uid)), label)
 
     def read_pod_label(self, uid: str) -> str:
         """Return the label of the pod's cgroup; "" if it has none."""
@@ -206,11 +210,13 @@ class ExecCgroups:
         if self._slice is not None:
             for name in self._list_child_cgroups(self._slice):
                 with contextlib.suppress(CgroupNameError):
-                    found.update(self._find_container_cgroups(uid_of_slice(self._slice, name), self._slice / name))
+                    found.update(
+                        self._find_pod_and_container_cgroups(uid_of_slice(self._slice, name), self._slice / name)
+                    )
         plain: dict[CgroupKey, PurePosixPath] = {}
         for uid in self._list_child_cgroups(self._parent):
             with contextlib.suppress(CgroupNameError):
-                plain.update(self._find_container_cgroups(uid, self._cgroupfs_path(PodCgroup(uid))))
+                plain.update(self._find_pod_and_container_cgroups(uid, self._cgroupfs_path(PodCgroup(uid))))
         self._known = plain
         return found | plain
 
@@ -218,13 +224,13 @@ class ExecCgroups:
         """Return the names of the pod's containers that have processes."""
         keys = (
             key
-            for key in self._find_container_cgroups(uid, self._pod_cgroup_path(uid))
+            for key in self._find_pod_and_container_cgroups(uid, self._pod_cgroup_path(uid))
             if isinstance(key, ContainerCgroup)
         )
         return tuple(key.container for key in keys if self.list_pids(key))
 
     def remove(self, key: ContainerCgroup | PodCgroup) -> bool:
-        """Remove a cgroup and its children if they have no tasks. Return True if the cgroup no longer exists."""
+        """Remove a cgroup and its children if they have no tasks, and return whether the cgroup is gone."""
         group = self.container_cgroup_path(key) if isinstance(key, ContainerCgroup) else self._pod_cgroup_path(key.pod)
         try:
             if self._units is None or not self._is_systemd_unit(group):
@@ -258,12 +264,12 @@ class ExecCgroups:
     def _is_systemd_unit(self, group: PurePosixPath) -> bool:
         return self._slice is not None and group.is_relative_to(self._slice)
 
-    def _find_container_cgroups(self, uid: str, pod: PurePosixPath) -> dict[CgroupKey, PurePosixPath]:
+    def _find_pod_and_container_cgroups(self, uid: str, pod_cgroup: PurePosixPath) -> dict[CgroupKey, PurePosixPath]:
         """Return the paths of a pod's cgroup and of its container cgroups."""
-        found: dict[CgroupKey, PurePosixPath] = {PodCgroup(uid): pod}
-        for name in self._list_child_cgroups(pod):
+        found: dict[CgroupKey, PurePosixPath] = {PodCgroup(uid): pod_cgroup}
+        for name in self._list_child_cgroups(pod_cgroup):
             with contextlib.suppress(CgroupNameError):
-                if self._slice is not None and self._is_systemd_unit(pod):
+                if self._slice is not None and self._is_systemd_unit(pod_cgroup):
                     name = container_of_scope(self._slice, uid, name)
                     found[ContainerCgroup(uid, name)] = container_scope(self._slice, uid, name)
                 else:

@@ -83,7 +83,7 @@ class TimeLimitedCgroupFiles:
 
     A write to `cpuset.mems` takes effect immediately, but the system call blocks until the pages have migrated. Other
     cpuset writes block during that time too (cpuset_write_resmask in kernel/cgroup/cpuset.c). For these writes, the
-    caller waits only until the new value is in effect.
+    caller waits until the new value is in effect, not until the system call returns.
     """
 
     def __init__(self, calls: BoundedCalls, files: CgroupFiles) -> None:
@@ -129,7 +129,7 @@ MAX_DEPTH = 32  # limits the walk of the nested cgroups that a workload can crea
 
 
 def cgroup_directory(mount: str, group: PurePosixPath) -> str:
-    """Return the cgroup's directory under the mount point.
+    """Return the path of the cgroup's directory under the mount point.
 
     Raises CgroupNameError if the path is absolute or contains "..", since it would escape the mount point.
     """
@@ -145,7 +145,10 @@ def cgroup_and_ancestors(group: PurePosixPath) -> list[PurePosixPath]:
 
 
 def cgroup_and_descendants(path: str, files: CgroupFiles) -> list[str]:
-    """Return the directory and all its descendant cgroups, parents first. Concurrent removal of a cgroup is not an error."""
+    """Return the paths of a cgroup and all its descendants, parents first.
+
+    It is not an error if a cgroup is removed during the walk.
+    """
     found = [path]
     level = [path]
     for _ in range(MAX_DEPTH):
@@ -170,11 +173,11 @@ def _list_children(path: str, files: CgroupFiles) -> list[str]:
 _POD = "user.pinfold.pod"
 
 
-def write_label(directories: Iterable[Path], text: str) -> None:
+def write_label(directories: Iterable[Path], label: str) -> None:
     """Write a label to each of a cgroup's directories: one on cgroup v2, and one per controller on v1."""
     for directory in directories:
         with contextlib.suppress(OSError):  # no extended attributes: log lines then show the cgroup instead of the pod
-            os.setxattr(directory, _POD, text.encode())
+            os.setxattr(directory, _POD, label.encode())
 
 
 def read_label(directories: Iterable[Path]) -> str:

@@ -29,7 +29,7 @@ class Hierarchy(Protocol):
 
     @property
     def controllers(self) -> frozenset[str]:
-        """The available controllers, out of cpuset, cpu, memory and (on cgroup v1) cpuacct."""
+        """The available cgroup controllers: a subset of cpuset, cpu, memory and (on cgroup v1) cpuacct."""
 
     def directories(self, group: PurePosixPath) -> tuple[Path, ...]:
         """Return the cgroup's directories: one on cgroup v2, and one per controller on v1."""
@@ -42,11 +42,11 @@ class Hierarchy(Protocol):
     def children(self, group: PurePosixPath) -> list[str]:
         """Return the sorted names of the direct child cgroups."""
 
-    def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
-        """Read the cgroup's current CPUs, plus any other settings that are set in `only`."""
+    def observe(self, group: PurePosixPath, settings_to_read: Settings = EVERY_SETTING) -> Observed:
+        """Read the cgroup's CPUs, and each other setting whose field in `settings_to_read` is not None."""
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
-        """Return the cgroup's memory usage in bytes, including page cache; None without the memory controller."""
+        """Return the cgroup's memory usage in bytes, including page cache; None if there is no memory controller."""
 
     def read_effective_cpuset(self, group: PurePosixPath) -> tuple[CPUSet, int]:
         """Return the cgroup's effective CPUs and memory nodes (as a mask)."""
@@ -54,7 +54,8 @@ class Hierarchy(Protocol):
     def write(self, group: PurePosixPath, settings: Settings) -> None:
         """Write the settings and verify that they are in effect.
 
-        Every setting is attempted, and the first error is raised at the end. An empty set is rejected without a write.
+        If a write fails, the remaining settings are still written, and then the first error is raised. An empty
+        cpuset is rejected without being written.
         """
 
     def create(self, group: PurePosixPath) -> None:
@@ -67,7 +68,10 @@ class Hierarchy(Protocol):
         """Return the PIDs in the cgroup and its descendants, in ascending order."""
 
     def has_own_tasks(self, group: PurePosixPath) -> bool:
-        """Return whether the cgroup itself has a task. cgroup v1 shows only tasks in the caller's PID namespace."""
+        """Return whether the cgroup has any tasks, not counting those in its child cgroups.
+
+        On cgroup v1, only tasks in the caller's PID namespace are visible.
+        """
 
     def partition_cpus(self) -> CPUSet:
         """Return the CPUs that belong to cpuset partitions. Tasks outside the partitions cannot use these CPUs."""
@@ -104,9 +108,9 @@ def detect_hierarchy(
     return CgroupV1(mounts, files)
 
 
-def _read_v2_controllers(unified: Path, files: CgroupFiles) -> frozenset[str]:
+def _read_v2_controllers(mount_point: Path, files: CgroupFiles) -> frozenset[str]:
     try:
-        return frozenset(files.read(str(unified / "cgroup.controllers")).split())
+        return frozenset(files.read(str(mount_point / "cgroup.controllers")).split())
     except OSError:
         return frozenset()  # no cgroup v2 here
 

@@ -36,15 +36,16 @@ _SEARCH_DEPTH = 6
 
 
 def locate_kubepods(
-    hierarchy: Hierarchy, cgroup_root: str = "/", uids: Collection[str] = (), last: KubepodsCgroup | None = None
+    hierarchy: Hierarchy, cgroup_root: str = "/", uids: Collection[str] = (), previous: KubepodsCgroup | None = None
 ) -> KubepodsCgroup | None:
     """Return the kubelet's top-level (kubepods) cgroup; None if the kubelet has not created it.
 
-    cgroup_root: the kubelet's `cgroupRoot`. With "/", the hierarchy is searched if no pod is found at the default path.
-    uids: sample pod UIDs, used to rule out the cgroups of other kubelets or of a previous cgroup driver.
-    last: the previous result, which is tried first to avoid a search.
+    cgroup_root: the kubelet's `cgroupRoot`. If it is "/" and the default path has no pods, the hierarchy is searched.
+    uids: the UIDs of some of the kubelet's pods. They distinguish its cgroup from those of other kubelets, and from
+        one that a previous cgroup driver left behind.
+    previous: the previous result, which is tried first to avoid a search.
     """
-    candidates = (last, *(KubepodsCgroup.from_cgroup_root(driver, cgroup_root) for driver in Driver))
+    candidates = (previous, *(KubepodsCgroup.from_cgroup_root(driver, cgroup_root) for driver in Driver))
     expected = [top for top in dict.fromkeys(candidates) if top is not None and hierarchy.exists(top.path)]
     searched = (
         KubepodsCgroup(group) for group in walk_cgroups_outside_kubepods(hierarchy) if is_kubepods_name(group.name)
@@ -73,31 +74,36 @@ _Children = tuple[tuple[PurePosixPath, ParsedCgroup], ...]
 class KubepodsScan:
     """A single scan of the kubelet's cgroups. Its methods raise CgroupError if the hierarchy cannot be read.
 
-    before: the previous scan. Its parsed paths are reused, because parsing is slower than listing directories.
-    complete: list every pod cgroup again instead of using cached results. Required by `container_ids`.
+    previous_scan: the previous scan. Its parsed paths are reused, because parsing is slower than listing directories.
+    complete: if true, list every pod cgroup again instead of using cached results. `container_ids` requires this.
     """
 
     def __init__(
-        self, hierarchy: Hierarchy, top: KubepodsCgroup, before: KubepodsScan | None = None, *, complete: bool = False
+        self,
+        hierarchy: Hierarchy,
+        kubepods: KubepodsCgroup,
+        previous_scan: KubepodsScan | None = None,
+        *,
+        complete: bool = False,
     ) -> None:
         self._complete = complete
-        self._found_before = before._found if before is not None else {}
+        self._found_before = previous_scan._found if previous_scan is not None else {}
         self._found: dict[PurePosixPath, tuple[set[str] | None, dict[CgroupKey, PurePosixPath]]] = {}
         self._hierarchy = hierarchy
-        self._top = top
-        self._earlier = before._listed if before is not None else {}
+        self._top = kubepods
+        self._earlier = previous_scan._listed if previous_scan is not None else {}
         self._listed: dict[PurePosixPath, tuple[list[str], _Children]] = {}
 
-    def find_all_cgroups(self, ids: Mapping[str, ContainerCgroup]) -> Mapping[CgroupKey, PurePosixPath]:
-        """Return every QoS and pod cgroup, plus the container cgroups whose ID is in `ids` (ID -> container).
+    def find_all_cgroups(self, containers_by_id: Mapping[str, ContainerCgroup]) -> Mapping[CgroupKey, PurePosixPath]:
+        """Return every QoS and pod cgroup, plus the container cgroups whose ID is in `containers_by_id`.
 
-        A restarting container has an old and a new cgroup. Both are returned, and `instance` is set to the container ID.
+        A restarting container has an old and a new cgroup. Both are returned, under keys that differ in container ID.
         Cgroups with an unknown ID are skipped. They belong to pause containers, or to containers that the runtime does
         not report yet.
         """
         found: dict[CgroupKey, PurePosixPath] = {}
         by_pod: dict[str, set[str]] = {}
-        for instance, key in ids.items():
+        for instance, key in containers_by_id.items():
             by_pod.setdefault(key.pod, set()).add(instance)
         for qos in _CLASSES:
             parent = self._top.qos_cgroup_path(qos)
@@ -106,38 +112,44 @@ class KubepodsScan:
             for group, parsed in self._list_child_cgroups(parent):
                 if parsed.uid and parsed.qos is qos:
                     found[PodCgroup(parsed.uid)] = group
-                    found.update(self._cached_container_cgroups(group, by_pod.get(parsed.uid, set()), ids))
+                    found.update(self._cached_container_cgroups(group, by_pod.get(parsed.uid, set()), containers_by_id))
         return found
 
-    def find_pod_cgroups(self, uid: str, ids: Mapping[str, ContainerCgroup]) -> Mapping[CgroupKey, PurePosixPath]:
+    def find_pod_cgroups(
+        self, uid: str, containers_by_id: Mapping[str, ContainerCgroup]
+    ) -> Mapping[CgroupKey, PurePosixPath]:
         """Return the pod and container cgroups of one pod, without reading those of other pods."""
         group = _find_pod_cgroup(self._hierarchy, self._top, uid)
-        return {} if group is None else {PodCgroup(uid): group, **dict(self._find_container_cgroups(group, ids))}
+        return (
+            {}
+            if group is None
+            else {PodCgroup(uid): group, **dict(self._find_container_cgroups(group, containers_by_id))}
+        )
 
     def container_ids(self) -> frozenset[str]:
         """Return the IDs of all container cgroups found by this scan, including those of unknown containers."""
         return frozenset(parsed.container_id for _, children in self._listed.values() for _, parsed in children) - {""}
 
     def _cached_container_cgroups(
-        self, pod: PurePosixPath, own: set[str], ids: Mapping[str, ContainerCgroup]
+        self, pod_cgroup: PurePosixPath, pod_container_ids: set[str], containers_by_id: Mapping[str, ContainerCgroup]
     ) -> Mapping[CgroupKey, PurePosixPath]:
         """Return a pod's container cgroups, using the previous scan's result if possible.
 
         Caching is safe because container cgroups never move, and reading a deleted cgroup reveals the deletion. A result
         is cached only after two scans agree, because crun adds a child cgroup shortly after a container's scope appears.
         """
-        settled, found = self._found_before.get(pod, (None, None))
-        if found is None or settled != own or self._complete:
-            before, found = found, dict(self._find_container_cgroups(pod, ids))
+        settled, found = self._found_before.get(pod_cgroup, (None, None))
+        if found is None or settled != pod_container_ids or self._complete:
+            before, found = found, dict(self._find_container_cgroups(pod_cgroup, containers_by_id))
             settled = {key.instance for key in found if isinstance(key, ContainerCgroup)} if found == before else None
-        self._found[pod] = settled, found
+        self._found[pod_cgroup] = settled, found
         return found
 
     def _find_container_cgroups(
-        self, pod: PurePosixPath, ids: Mapping[str, ContainerCgroup]
+        self, pod_cgroup: PurePosixPath, containers_by_id: Mapping[str, ContainerCgroup]
     ) -> Iterator[tuple[CgroupKey, PurePosixPath]]:
-        for group, parsed in self._list_child_cgroups(pod):
-            if (known := ids.get(parsed.container_id)) is not None:
+        for group, parsed in self._list_child_cgroups(pod_cgroup):
+            if (known := containers_by_id.get(parsed.container_id)) is not None:
                 key = ContainerCgroup(known.pod, known.container, parsed.container_id)
                 yield key, group
                 if has_crun_subgroup(self._hierarchy, group):
@@ -154,26 +166,26 @@ class KubepodsScan:
 
 
 def scan_kubepods_cgroups(
-    hierarchy: Hierarchy, top: KubepodsCgroup, ids: Mapping[str, ContainerCgroup]
+    hierarchy: Hierarchy, kubepods: KubepodsCgroup, containers_by_id: Mapping[str, ContainerCgroup]
 ) -> Mapping[CgroupKey, PurePosixPath]:
     """Scan the kubelet's cgroups once, and return the QoS, pod and known container cgroups."""
-    return KubepodsScan(hierarchy, top).find_all_cgroups(ids)
+    return KubepodsScan(hierarchy, kubepods).find_all_cgroups(containers_by_id)
 
 
 def list_pod_pids(
-    hierarchy: Hierarchy, uid: str, cgroup_root: str = "/", last: KubepodsCgroup | None = None
+    hierarchy: Hierarchy, uid: str, cgroup_root: str = "/", previous: KubepodsCgroup | None = None
 ) -> tuple[int, ...]:
     """Return the PIDs of a kubelet-managed pod, including the pause container's. Raises CgroupError."""
-    top = locate_kubepods(hierarchy, cgroup_root, (uid,), last)
+    top = locate_kubepods(hierarchy, cgroup_root, (uid,), previous)
     if top is not None and (group := _find_pod_cgroup(hierarchy, top, uid)) is not None:
         with contextlib.suppress(CgroupGoneError):
             return hierarchy.list_pids(group)
     return ()
 
 
-def _find_pod_cgroup(hierarchy: Hierarchy, top: KubepodsCgroup, uid: str) -> PurePosixPath | None:
+def _find_pod_cgroup(hierarchy: Hierarchy, kubepods: KubepodsCgroup, uid: str) -> PurePosixPath | None:
     with contextlib.suppress(CgroupNameError):  # no kubelet creates a cgroup for such a UID
-        return next((group for qos in _CLASSES if hierarchy.exists(group := top.pod_cgroup_path(qos, uid))), None)
+        return next((group for qos in _CLASSES if hierarchy.exists(group := kubepods.pod_cgroup_path(qos, uid))), None)
     return None
 
 
@@ -210,12 +222,12 @@ _REFRESH_SECONDS = 600.0  # the maximum age of the runtime's list, which may sti
 class KubeletCgroups:
     """Finds the cgroups of the kubelet's pods and maps them to containers.
 
-    Container IDs are looked up in the pod statuses first. The container runtime is queried only for the remaining
-    IDs, because each query wakes gRPC's threads dozens of times. Queries for an ID stop after a timeout, because the
-    runtime never lists pause containers.
+    Container IDs are looked up in the pod statuses first. The container runtime is queried only if an ID is still
+    unknown, because queries are expensive: each wakes gRPC's threads dozens of times. An unknown ID stops triggering
+    queries after a timeout, because it may belong to a pause container, which the runtime never lists.
 
     cgroup_root: the kubelet's `cgroupRoot`.
-    ask: returns the runtime's containers by ID; None to disable runtime queries.
+    query_runtime: returns the runtime's containers by ID; None to disable runtime queries.
     clock: returns monotonic seconds.
     listed: the containers in the pod statuses, by ID. The reconcile loop sets it before each iteration.
     """
@@ -224,12 +236,12 @@ class KubeletCgroups:
         self,
         hierarchy: Hierarchy,
         cgroup_root: str = "/",
-        ask: Callable[[], Instances] | None = None,
+        query_runtime: Callable[[], Instances] | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._hierarchy = hierarchy
         self._root = cgroup_root
-        self._query_runtime = ask
+        self._query_runtime = query_runtime
         self._clock = clock
         self._only: str | None = None
         self._scan: KubepodsScan | None = None
@@ -265,9 +277,9 @@ class KubeletCgroups:
 
     @contextmanager
     def restrict_to_pod(self, uid: str) -> Iterator[None]:
-        """Restrict `find` to one pod within the `with` block.
+        """Make `find` return only the cgroups of one pod while the `with` block runs.
 
-        Inside the block, `find` does not query the container runtime, because the runtime is waiting for the agent.
+        Inside the block, `find` does not query the container runtime, which is blocked waiting for the agent.
         """
         self._only = uid
         try:

@@ -48,7 +48,8 @@ class CRIClient:
     No new call starts while another is blocked, so that an unresponsive runtime does not stall the reconcile loop.
 
     endpoint: the socket path, with or without the unix:// prefix.
-    timeout_seconds: the gRPC deadline. The caller stops waiting earlier, after the timeout of `calls`.
+    timeout_seconds: the gRPC deadline of each call.
+    calls: runs the calls in the background. Its timeout is shorter, and limits how long the caller waits.
     """
 
     def __init__(self, endpoint: str, timeout_seconds: float = 10.0, calls: BoundedCalls | None = None) -> None:
@@ -75,7 +76,7 @@ class CRIClient:
         return f"{response.runtime_name} {response.runtime_version}"
 
     def list_containers(self) -> Mapping[str, ContainerCgroup]:
-        """Return the created and running containers by ID, identified by the kubelet's labels.
+        """Map the ID of each created or running container to its pod UID and container name, from the kubelet's labels.
 
         Sandboxes are listed after the containers, so that a sandbox created between the two calls is not missed.
         Raises RuntimeCallError.
@@ -92,7 +93,7 @@ class CRIClient:
         return found
 
     def get_container_cpuset(self, container_id: str) -> CPUSet:
-        """Return the cpuset that the runtime has stored for the container, or an empty set if it has stored none.
+        """Return the cpuset that the runtime has stored for the container, or an empty cpuset if there is none.
 
         Raises the same errors as `update`.
         """
@@ -141,28 +142,29 @@ class CRIClient:
 class RuntimeWriter:
     """The enforcement backend `cri`, which writes container cgroups through the runtime.
 
-    Pod and QoS cgroups are written directly, because the CRI cannot update them. Their cpusets keep a new container
-    off exclusive CPUs until its own cgroup is written.
+    Pod and QoS cgroups are written directly, because the CRI cannot update them. The cpusets of these parent cgroups
+    keep a new container off exclusive CPUs until the container's own cgroup is written.
 
-    around: the writer for pod and QoS cgroups; `hierarchy` by default.
-    is_migrating: returns whether a `cpuset.mems` write is in progress, during which a runtime call would block systemd.
+    parent_writer: the writer for pod and QoS cgroups; `hierarchy` by default.
+    is_migrating: returns whether a `cpuset.mems` write is in progress. If so, cgroups are written directly, because a
+        call to the runtime would block systemd.
     """
 
     def __init__(
         self,
         hierarchy: Hierarchy,
         client: CRIClient,
-        around: CgroupOperations | None = None,
+        parent_writer: CgroupOperations | None = None,
         is_migrating: Callable[[], bool] = lambda: False,
     ) -> None:
         self._hierarchy = hierarchy
         self._client = client
-        self._around = around or hierarchy
+        self._around = parent_writer or hierarchy
         self._is_migrating = is_migrating
 
-    def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
+    def observe(self, group: PurePosixPath, settings_to_read: Settings = EVERY_SETTING) -> Observed:
         """Read the container's actual settings from its cgroup, not from the runtime."""
-        return self._hierarchy.observe(group, only)
+        return self._hierarchy.observe(group, settings_to_read)
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
         return self._hierarchy.memory_usage(group)
@@ -223,7 +225,9 @@ class RuntimeWriter:
         if settings.cpus is not None and not seen.matches_cpuset(settings.cpus):
             found = f"{seen.effective} (configured: {str(seen.cpus)!r})"
             if seen.effective and seen.effective <= self._hierarchy.partition_cpus():
-                raise PartitionError(str(group), f"the cgroup is in a cpuset partition, so its tasks keep CPUs {found}")
+                raise PartitionError(
+                    str(group), f"the cgroup is in a cpuset partition, so its tasks still run on CPUs {found}"
+                )
             raise NotEffectiveError(
                 str(group), f"the runtime accepted CPUs {settings.cpus}, but the container has {found}"
             )
@@ -297,5 +301,5 @@ def _build_update_messages(settings: Settings) -> list[cri.LinuxContainerResourc
 
 def _format_nonempty_cpuset(ids: CPUSet) -> str:
     if not ids:
-        raise ValueError("cannot send an empty set: the runtime would treat it as no change")
+        raise ValueError("cannot send an empty cpuset: the runtime would leave the cpuset unchanged")
     return str(ids)

@@ -42,7 +42,7 @@ class WorkloadSlices:
 
     root: the parent slice.
     bus: None if systemd cannot be used. Existing slices are then still found, so that their CPUs are not reallocated.
-    properties: the directory in which systemd saves persistent properties.
+    properties_dir: the directory in which systemd saves persistent properties.
     """
 
     def __init__(
@@ -50,12 +50,12 @@ class WorkloadSlices:
         hierarchy: Hierarchy,
         root: PurePosixPath,
         bus: SystemdBus | None,
-        properties: Path = PERSISTENT_PROPERTIES,
+        properties_dir: Path = PERSISTENT_PROPERTIES,
     ) -> None:
         self._hierarchy = hierarchy
         self._root = root
         self._bus = bus
-        self._properties = properties
+        self._properties = properties_dir
         # by pod UID: the cpuset properties cleared when its slice started
         self._started: dict[str, tuple[Property, ...]] = {}
 
@@ -65,16 +65,16 @@ class WorkloadSlices:
         return self._bus is not None
 
     def reset_backoff(self) -> None:
-        """Allow calls to systemd again after a timeout suspended them. Such a timeout can occur during a daemon-reload."""
+        """End the backoff that suspends calls to systemd after a timeout, such as one caused by a daemon-reload."""
         if self._bus is not None:
             self._bus.reset_backoff()
 
     def slice_path(self, uid: str) -> PurePosixPath:
-        """Return a pod's slice."""
+        """Return the cgroup path of a pod's systemd slice."""
         return workload_slice_path(self._root, uid)
 
     def find(self) -> Mapping[CgroupKey, PurePosixPath]:
-        """Return the slices that have a cgroup, including those of pods that are missing from the state."""
+        """Return the cgroup paths of the existing pod slices, including those of pods that are missing from the state."""
         return {
             ContainerCgroup(uid, CONTAINER): self.slice_path(uid)
             for uid in self._pod_uids_of_slices(self._list_child_cgroups(self._root))
@@ -85,9 +85,9 @@ class WorkloadSlices:
         return is_host_workload(uid) and bool(self._list_pids(self.slice_path(uid)))
 
     def start(self, uids: Collection[str], intents: Intents) -> Mapping[CgroupKey, CgroupError]:
-        """Start a slice with the desired settings for each of these pods that lacks one. Return the errors by cgroup.
+        """Start the missing systemd slices of these pods with their desired settings, and return any errors by cgroup.
 
-        A slice stays active while its service is stopped, so that its persistent properties stay in sync with the allocation.
+        A slice stays active even if its service stops, so that its persistent properties stay in sync with the allocation.
         """
         faults: dict[CgroupKey, CgroupError] = {}
         known, self._started = self._started, {}
@@ -109,7 +109,7 @@ class WorkloadSlices:
         return faults
 
     def remove_unused_slices(self, uids: Collection[str]) -> Mapping[CgroupKey, CgroupError]:
-        """Remove unused slices and their persistent properties, and return the errors by cgroup.
+        """Remove unused systemd slices and their persistent properties, and return any errors by cgroup.
 
         uids: the pods whose slices must be kept.
         """
@@ -197,7 +197,7 @@ class WorkloadSlices:
         return (uid for unit in units if (uid := uid_of_workload_slice(unit)) and self.slice_path(uid).name == unit)
 
     def _read_settings(self, group: PurePosixPath) -> Observed | None:
-        """Read a cgroup's settings; None if it has no cpuset of its own."""
+        """Read a cgroup's settings, or return None if its cpuset controller is not enabled."""
         with suppress(NoControllerError):
             return self._hierarchy.observe(group)
         return None
@@ -213,10 +213,10 @@ class WorkloadSlices:
         return []
 
 
-def _read_combined_affinity(pids: Iterable[int], enough: CPUSet) -> CPUSet:
+def _read_combined_affinity(pids: Iterable[int], expected_cpus: CPUSet) -> CPUSet:
     """Return the union of the CPU affinities of these processes' threads; empty if all have exited.
 
-    enough: stop reading threads once the union includes these CPUs.
+    expected_cpus: stop reading threads once the union includes these CPUs.
     """
     found = CPUSet()
     for pid in pids:
@@ -224,6 +224,6 @@ def _read_combined_affinity(pids: Iterable[int], enough: CPUSet) -> CPUSet:
             for thread in Path(f"/proc/{pid}/task").iterdir():
                 with suppress(ProcessLookupError):
                     found |= CPUSet.of(os.sched_getaffinity(int(thread.name)))
-                if enough <= found:
+                if expected_cpus <= found:
                     return found
     return found

@@ -42,13 +42,13 @@ class SystemdError(CgroupError):
 
 
 class SystemdUnreachableError(SystemdError):
-    """systemd timed out or is not listening."""
+    """A call to systemd timed out, or systemd is not listening on its socket."""
 
     hint = "check `systemctl is-system-running`, or set enforcement.systemd: none to write cgroups directly"
 
 
 class NoSuchUnitError(SystemdError):
-    """systemd has no such unit: it has stopped, or another program created the cgroup."""
+    """The systemd unit does not exist, either because it has stopped or because its cgroup was not created by systemd."""
 
     hint = "no action is needed if the container has exited; otherwise check which program created the cgroup"
 
@@ -98,11 +98,11 @@ class SystemdBus:
         return any(path.is_socket() for path in self._sockets)
 
     def reset_backoff(self) -> None:
-        """Cancel the backoff after a timeout, so that an administrator's request is tried immediately."""
+        """End the backoff that follows a timeout, so that an administrator's request reaches systemd immediately."""
         self._backoff = None
 
     def version(self) -> int:
-        """Return the major version, such as 252 for "252.30-1~deb12u2"; 0 if unknown. Raises SystemdError."""
+        """Return systemd's major version, such as 252 for "252.30-1~deb12u2"; 0 if unknown. Raises SystemdError."""
         found = re.match(r"\d+", self._get_manager_property("Version"))
         return int(found[0]) if found else 0
 
@@ -125,14 +125,16 @@ class SystemdBus:
         """
         self._start_transient_unit(unit, [("Description", ("s", description)), *properties])
 
-    def start_scope(self, unit: str, inside: str, pid: int, description: str, properties: Iterable[Property]) -> None:
+    def start_scope(
+        self, unit: str, parent_slice: str, pid: int, description: str, properties: Iterable[Property]
+    ) -> None:
         """Ask systemd to start a transient, delegated scope with these properties.
 
         systemd moves the process `pid` into the scope asynchronously. Raises SystemdError.
         """
         what = [
             ("Description", ("s", description)),
-            ("Slice", ("s", inside)),
+            ("Slice", ("s", parent_slice)),
             ("Delegate", ("b", True)),
             ("CollectMode", ("s", "inactive-or-failed")),  # frees the name as soon as the scope stops, even on failure
             ("PIDs", ("au", [pid])),
@@ -211,17 +213,17 @@ class SystemdBus:
                 self._send_and_receive(peer, parser, new_method_call(greeting, "Hello"), 1, deadline)
             return self._send_and_receive(peer, parser, message, 2, deadline)
 
-    def _authenticate(self, peer: socket.socket, deadline: float) -> bytes:
+    def _authenticate(self, connection: socket.socket, deadline: float) -> bytes:
         """Authenticate to D-Bus, and return any bytes received after the handshake, such as systemd's first signals.
 
-        The BEGIN command is sent early, with the first line, as sd-bus does. If BEGIN were sent just before the first
+        The BEGIN command is sent together with the AUTH command, as sd-bus does. If BEGIN were sent just before the first
         message, systemd could read both at once and drop the message.
         """
         dialogue = Authenticator()
-        self._set_socket_deadline(peer, deadline).sendall(b"".join((dialogue.data_to_send() or b"", BEGIN)))
+        self._set_socket_deadline(connection, deadline).sendall(b"".join((dialogue.data_to_send() or b"", BEGIN)))
         left = b""
         while not dialogue.authenticated:
-            left += self._receive(peer, deadline)
+            left += self._receive(connection, deadline)
             while not dialogue.authenticated and b"\r\n" in left:
                 line, _, left = left.partition(b"\r\n")
                 dialogue.feed(line + b"\r\n")
@@ -230,31 +232,31 @@ class SystemdBus:
         return left
 
     def _send_and_receive(
-        self, peer: socket.socket, parser: Parser, message: Message, serial: int, deadline: float
+        self, connection: socket.socket, parser: Parser, message: Message, serial: int, deadline: float
     ) -> Message:
-        self._set_socket_deadline(peer, deadline).sendall(message.serialise(serial=serial))
+        self._set_socket_deadline(connection, deadline).sendall(message.serialise(serial=serial))
         read = 0
         while read < MAX_ANSWER:
             while (found := _parse_next_message(parser)) is not None:
                 if found.header.fields.get(HeaderFields.reply_serial) == serial:
                     return found
-            data = self._receive(peer, deadline)
+            data = self._receive(connection, deadline)
             read += len(data)
             parser.add_data(data)
         raise ConnectionError(f"no reply in the first {MAX_ANSWER} bytes")
 
-    def _receive(self, peer: socket.socket, deadline: float) -> bytes:
-        data = self._set_socket_deadline(peer, deadline).recv(1 << 16)
+    def _receive(self, connection: socket.socket, deadline: float) -> bytes:
+        data = self._set_socket_deadline(connection, deadline).recv(1 << 16)
         if not data:
             raise ConnectionResetError("the connection was closed")
         return data
 
-    def _set_socket_deadline(self, peer: socket.socket, deadline: float) -> socket.socket:
+    def _set_socket_deadline(self, connection: socket.socket, deadline: float) -> socket.socket:
         left = deadline - self._clock()
         if left <= 0:
             raise TimeoutError
-        peer.settimeout(left)
-        return peer
+        connection.settimeout(left)
+        return connection
 
 
 def wait_for_unit(is_started: Callable[[], object], unit: str) -> None:

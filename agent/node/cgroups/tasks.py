@@ -79,37 +79,45 @@ class TaskFinder:
             )
         return None
 
-    def _search_outside_kubepods(self, ids: set[str]) -> None:
-        new = ids - self._elsewhere.keys()
-        self._elsewhere = {each: self._elsewhere.get(each) for each in ids}
+    def _search_outside_kubepods(self, container_ids: set[str]) -> None:
+        new = container_ids - self._elsewhere.keys()
+        self._elsewhere = {each: self._elsewhere.get(each) for each in container_ids}
         for group in walk_cgroups_outside_kubepods(self._hierarchy) if new else ():
             if _MONITOR not in group.name:
                 self._elsewhere.update((each, group) for each in new if each in group.name)
 
     def _find_tasks_outside_cgroup(
-        self, key: ContainerCgroup, pod: PurePosixPath | None, known: frozenset[PurePosixPath]
+        self, key: ContainerCgroup, pod_cgroup: PurePosixPath | None, managed_cgroups: frozenset[PurePosixPath]
     ) -> ContainerTaskLocation:
         with suppress(CgroupGoneError):
             if (group := self._elsewhere.get(key.instance)) is not None and self._hierarchy.list_pids(group):
                 return ContainerTaskLocation(TaskLocation.ELSEWHERE, str(group), self._read_settings(group))
         with suppress(CgroupGoneError):
-            if pod is not None:
-                return self._find_sandbox_tasks(pod, known)
+            if pod_cgroup is not None:
+                return self._find_sandbox_tasks(pod_cgroup, managed_cgroups)
         return _NOWHERE
 
-    def _find_sandbox_tasks(self, pod: PurePosixPath, known: frozenset[PurePosixPath]) -> ContainerTaskLocation:
-        """Return the pod's sandbox tasks (tasks outside any container cgroup), with the union of their effective CPUs."""
-        children = (pod / name for name in self._hierarchy.children(pod) if _MONITOR not in name)
-        holders = [pod] if self._hierarchy.has_own_tasks(pod) else []
+    def _find_sandbox_tasks(
+        self, pod_cgroup: PurePosixPath, managed_cgroups: frozenset[PurePosixPath]
+    ) -> ContainerTaskLocation:
+        """Locate the pod's sandbox tasks, which are in the pod's cgroup but not in any container's cgroup.
+
+        If the tasks are in several cgroups, the result has the union of their effective CPUs.
+        """
+        children = (pod_cgroup / name for name in self._hierarchy.children(pod_cgroup) if _MONITOR not in name)
+        holders = [pod_cgroup] if self._hierarchy.has_own_tasks(pod_cgroup) else []
         holders += [
             group
             for group in children
-            if group not in known and (self._hierarchy.has_own_tasks(group) or self._hierarchy.list_pids(group))
+            if group not in managed_cgroups
+            and (self._hierarchy.has_own_tasks(group) or self._hierarchy.list_pids(group))
         ]
         if not holders:
             return _NOWHERE
         seen = [
-            each for group in holders if (each := self._read_settings(group) or self._read_settings(pod)) is not None
+            each
+            for group in holders
+            if (each := self._read_settings(group) or self._read_settings(pod_cgroup)) is not None
         ]
         merged = (
             replace(seen[0], effective=union(each.effective for each in seen)) if len(seen) == len(holders) else None
@@ -119,7 +127,7 @@ class TaskFinder:
         )
 
     def _read_settings(self, group: PurePosixPath) -> Observed | None:
-        """Read a cgroup's settings; None if its cpuset controller is disabled, so that the parent's settings apply."""
+        """Read a cgroup's settings, or return None if it inherits its parent's because the cpuset controller is disabled."""
         try:
             return self._hierarchy.observe(group)
         except NoControllerError:

@@ -38,9 +38,9 @@ class UnitWriter:
         self._fresh: set[PurePosixPath] = set()  # the cgroups written since the properties were last persisted
         self._not_persisted: dict[PurePosixPath, SystemdError] = {}
 
-    def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
+    def observe(self, group: PurePosixPath, settings_to_read: Settings = EVERY_SETTING) -> Observed:
         try:
-            return self._hierarchy.observe(group, only)
+            return self._hierarchy.observe(group, settings_to_read)
         except NoControllerError:
             if group.suffix != ".slice":
                 raise
@@ -91,15 +91,15 @@ class UnitWriter:
         self._properties = {group: stored for group, stored in self._properties.items() if group in here}
         self._not_persisted = {group: error for group, error in self._not_persisted.items() if group in here}
 
-    def clear_cpuset_properties(self, cpus: CPUSet, earlier: Iterable[PurePosixPath] = ()) -> None:
+    def clear_cpuset_properties(self, cpus: CPUSet, leftover_cgroups: Iterable[PurePosixPath] = ()) -> None:
         """Clear the CPU and memory node properties that pinfold has set on systemd units.
 
-        cpus: the CPUs that each cgroup must have afterwards. They are written directly if systemd does not restore them.
-        earlier: cgroups whose properties a previous agent process may have set.
+        cpus: the CPUs that each cgroup must have afterwards. If a cgroup lacks any of them, its cpuset is written directly.
+        leftover_cgroups: cgroups whose properties a previous agent process may have set.
 
         Raises CgroupError.
         """
-        for group in dict.fromkeys((*earlier, *self._properties)):
+        for group in dict.fromkeys((*leftover_cgroups, *self._properties)):
             unit = unit_of(group)
             if unit is None:
                 continue
@@ -137,7 +137,7 @@ class SystemdDetection:
 
     bus: the systemd client; None if cgroups are written directly.
     text: a description of the result, for logs and `pinfold doctor`.
-    odd: systemd manages the cgroups but cannot be used, which deserves a warning.
+    odd: whether to log a warning because systemd manages the cgroups but pinfold cannot use it.
     """
 
     bus: SystemdBus | None
@@ -146,9 +146,9 @@ class SystemdDetection:
 
 
 def detect_systemd(hierarchy: Hierarchy, mount: Path, bus: SystemdBus) -> SystemdDetection:
-    """Detect whether cgroups can be written through systemd. Changes nothing and never raises.
+    """Detect whether cgroups can be written through systemd. This function has no side effects and never raises.
 
-    mount: `enforcement.cgroupRoot`.
+    mount: the mount point of the cgroup file system (`enforcement.cgroupRoot`).
     """
     if not bus.is_listening():
         if hierarchy.version == 2 and hierarchy.exists(PurePosixPath("init.scope")):  # a pod without /run/systemd

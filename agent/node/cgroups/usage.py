@@ -23,11 +23,11 @@ _ANONYMOUS = re.compile(r"^(?:anon|hierarchical_anon=\d+)((?: N\d{1,4}=\d{1,20})
 
 
 def read_cpu_counters(
-    hierarchy: Hierarchy, group: PurePosixPath, limited: Iterable[PurePosixPath] = ()
+    hierarchy: Hierarchy, group: PurePosixPath, throttling_cgroups: Iterable[PurePosixPath] = ()
 ) -> CgroupCPUCounters | None:
     """Return the CPU counters of a cgroup, or None if the cgroup does not exist.
 
-    limited: other cgroups whose throttled periods are added to this cgroup's count.
+    throttling_cgroups: other cgroups whose throttled periods are added to this cgroup's count.
     """
     directory = hierarchy.directory("cpuset", group)
     try:
@@ -36,14 +36,14 @@ def read_cpu_counters(
         return None
     if hierarchy.version == 1:
         accounts = hierarchy.directory("cpuacct", group)
-        usage = _extract_int(_NANOSECONDS, _read(accounts, "cpuacct.usage"))
+        usage = _extract_int(_NANOSECONDS, _read_cgroup_file(accounts, "cpuacct.usage"))
         # the cgroup's tasks have not joined cpuacct
-        if usage is None or not (usage or _read(accounts, "cgroup.procs")):
+        if usage is None or not (usage or _read_cgroup_file(accounts, "cgroup.procs")):
             return CgroupCPUCounters(inode)
         return CgroupCPUCounters(inode, usage / 1e9)
-    stat = _read(directory, "cpu.stat")
-    usage, full = _extract_int(_USAGE, stat), _extract_int(_FULL, _read(directory, "cpu.pressure"))
-    stats = [stat, *(_read(hierarchy.directory("cpu", each), "cpu.stat") for each in limited)]
+    stat = _read_cgroup_file(directory, "cpu.stat")
+    usage, full = _extract_int(_USAGE, stat), _extract_int(_FULL, _read_cgroup_file(directory, "cpu.pressure"))
+    stats = [stat, *(_read_cgroup_file(hierarchy.directory("cpu", each), "cpu.stat") for each in throttling_cgroups)]
     # without the cpu controller the line is missing, and nothing is throttled
     throttled = sum([_extract_int(_THROTTLED, each) or 0 for each in stats]) if all(stats) else None
     return CgroupCPUCounters(
@@ -53,14 +53,14 @@ def read_cpu_counters(
 
 def read_memory_by_node(hierarchy: Hierarchy, group: PurePosixPath) -> Mapping[int, int] | None:
     """Return the bytes of anonymous memory on each NUMA node. Page cache is excluded, since other cgroups share it."""
-    found = _ANONYMOUS.search(_read(hierarchy.directory("memory", group), "memory.numa_stat"))
+    found = _ANONYMOUS.search(_read_cgroup_file(hierarchy.directory("memory", group), "memory.numa_stat"))
     if found is None:
         return None
     unit = os.sysconf("SC_PAGE_SIZE") if hierarchy.version == 1 else 1
     return {int(node): int(size) * unit for node, size in re.findall(r"N(\d+)=(\d+)", found[1])}
 
 
-def _read(directory: str | None, name: str) -> str:
+def _read_cgroup_file(directory: str | None, name: str) -> str:
     try:
         return _FILES.read(f"{directory}/{name}") if directory else ""
     except OSError:  # EOPNOTSUPP from cpu.pressure if PSI is disabled

@@ -65,16 +65,18 @@ class CgroupV1:
         except OSError as error:
             raise translate_os_error(1, CgroupAction.READ, path, error) from error
 
-    def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
+    def observe(self, group: PurePosixPath, settings_to_read: Settings = EVERY_SETTING) -> Observed:
         cpus = parse_cpuset_cached(self._read("cpuset", group, "cpuset.cpus"))
         return Observed(
             cpus=cpus,
             # on v1, the configured and effective CPUs are equal (kernel/cgroup/cpuset.c, legacy hierarchy)
             effective=cpus,
-            mems=0 if only.mems is None else parse_cpuset_cached(self._read("cpuset", group, "cpuset.mems")).mask,
-            quota_us=None if only.quota_us is None else self._read_cpu_quota(group),
-            shares=None if only.shares is None else self._read_int("cpu", group, "cpu.shares"),
-            memory_bytes=None if only.memory_bytes is None else self._read_memory_limit(group),
+            mems=0
+            if settings_to_read.mems is None
+            else parse_cpuset_cached(self._read("cpuset", group, "cpuset.mems")).mask,
+            quota_us=None if settings_to_read.quota_us is None else self._read_cpu_quota(group),
+            shares=None if settings_to_read.shares is None else self._read_int("cpu", group, "cpu.shares"),
+            memory_bytes=None if settings_to_read.memory_bytes is None else self._read_memory_limit(group),
         )
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
@@ -89,22 +91,22 @@ class CgroupV1:
     def write(self, group: PurePosixPath, settings: Settings) -> None:
         run_all_writes(self._build_writes(group, settings))
 
-    def _build_writes(self, group: PurePosixPath, wanted: Settings) -> list[Callable[[], None]]:
+    def _build_writes(self, group: PurePosixPath, settings: Settings) -> list[Callable[[], None]]:
         writes: list[Callable[[], None]] = []
-        if wanted.mems is not None:
-            mems = CPUSet(wanted.mems)
+        if settings.mems is not None:
+            mems = CPUSet(settings.mems)
             writes.append(lambda: self._write_cpuset(group, "cpuset.mems", mems, CgroupAction.MEMS))
-        if wanted.cpus is not None:
-            cpus = wanted.cpus
+        if settings.cpus is not None:
+            cpus = settings.cpus
             writes.append(lambda: self._write_cpuset(group, "cpuset.cpus", cpus, CgroupAction.CPUS))
-        if wanted.memory_bytes is not None and "memory" in self._mounts:
-            limit = str(wanted.memory_bytes)
+        if settings.memory_bytes is not None and "memory" in self._mounts:
+            limit = str(settings.memory_bytes)
             writes.append(lambda: self._write("memory", group, "memory.limit_in_bytes", limit, CgroupAction.MEMORY))
-        if wanted.shares is not None and "cpu" in self._mounts:
-            shares = str(wanted.shares)
+        if settings.shares is not None and "cpu" in self._mounts:
+            shares = str(settings.shares)
             writes.append(lambda: self._write("cpu", group, "cpu.shares", shares, CgroupAction.SHARES))
-        if wanted.quota_us is not None and "cpu" in self._mounts:
-            quota = wanted.quota_us
+        if settings.quota_us is not None and "cpu" in self._mounts:
+            quota = settings.quota_us
             writes.append(lambda: self._write_quota(group, quota))
         return writes
 
@@ -174,43 +176,46 @@ class CgroupV1:
         except OSError as error:
             raise translate_os_error(1, action, path, error, value) from error
 
-    def _write_cpuset(self, group: PurePosixPath, name: str, wanted: CPUSet, action: CgroupAction) -> None:
-        if not wanted:
-            raise ValueError(f"{group}/{name}: cannot write an empty set")
+    def _write_cpuset(self, group: PurePosixPath, file_name: str, cpuset: CPUSet, action: CgroupAction) -> None:
+        if not cpuset:
+            raise ValueError(f"{group}/{file_name}: cannot write an empty cpuset")
         try:
-            self._write("cpuset", group, name, str(wanted), action)
+            self._write("cpuset", group, file_name, str(cpuset), action)
         except CgroupBusyError:
-            self._shrink_descendants(group, name, wanted, action)
-            self._write("cpuset", group, name, str(wanted), action)
+            self._shrink_descendants(group, file_name, cpuset, action)
+            self._write("cpuset", group, file_name, str(cpuset), action)
         except OutsideParentError as error:
-            raise self._translate_eacces(group, name, wanted, error) from error
+            raise self._translate_eacces(group, file_name, cpuset, error) from error
 
-    def _translate_eacces(self, group: PurePosixPath, name: str, wanted: CPUSet, error: CgroupError) -> CgroupError:
+    def _translate_eacces(
+        self, group: PurePosixPath, file_name: str, cpuset: CPUSet, error: CgroupError
+    ) -> CgroupError:
         """Convert EACCES from a cpuset write into a specific error.
 
         The kernel returns EACCES both for missing permissions and for a cpuset that is not a subset of the parent's cpuset.
         """
-        parent = CPUSet.parse(self._read("cpuset", group.parent, name))
-        path = f"{self._directory_path('cpuset', group)}/{name}"
-        if wanted <= parent:
+        parent = CPUSet.parse(self._read("cpuset", group.parent, file_name))
+        path = f"{self._directory_path('cpuset', group)}/{file_name}"
+        if cpuset <= parent:
             return CgroupPermissionError(
-                path, f"cannot write {str(wanted)!r}: not permitted (EACCES)", number=error.errno
+                path, f"cannot write {str(cpuset)!r}: not permitted (EACCES)", number=error.errno
             )
         why = f"the parent cgroup has only {str(parent)!r}"
-        return OutsideParentError(path, f"cannot write {str(wanted)!r}: {why} (EACCES)", number=error.errno)
+        return OutsideParentError(path, f"cannot write {str(cpuset)!r}: {why} (EACCES)", number=error.errno)
 
-    def _shrink_descendants(self, group: PurePosixPath, name: str, wanted: CPUSet, action: CgroupAction) -> None:
-        """Shrink the cpusets of all descendant cgroups to fit `wanted`, deepest first.
+    def _shrink_descendants(self, group: PurePosixPath, file_name: str, cpuset: CPUSet, action: CgroupAction) -> None:
+        """Shrink the cpuset of every descendant cgroup to a subset of `cpuset`, deepest cgroup first.
 
-        This is needed because the planned writes do not include pause containers or nested cgroups.
+        cgroup v1 requires this before the parent can shrink, and the planned writes do not cover pause containers or
+        nested cgroups.
         """
         for path in reversed(cgroup_and_descendants(self._directory_path("cpuset", group), self._files)[1:]):
             try:
-                held = CPUSet.parse(self._files.read(f"{path}/{name}"))
-                if not held <= wanted:
-                    self._files.write(f"{path}/{name}", str(held & wanted or wanted))
+                held = CPUSet.parse(self._files.read(f"{path}/{file_name}"))
+                if not held <= cpuset:
+                    self._files.write(f"{path}/{file_name}", str(held & cpuset or cpuset))
             except OSError as error:
-                failed = translate_os_error(1, action, f"{path}/{name}", error)
+                failed = translate_os_error(1, action, f"{path}/{file_name}", error)
                 if not isinstance(failed, CgroupGoneError):
                     raise failed from error
 

@@ -79,12 +79,12 @@ class CgroupV2:
         except OSError as error:
             raise translate_os_error(2, CgroupAction.READ, path, error) from error
 
-    def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
+    def observe(self, group: PurePosixPath, settings_to_read: Settings = EVERY_SETTING) -> Observed:
         cpus = parse_cpuset_cached(self._read_optional(group, "cpuset.cpus") or "")
         effective = parse_cpuset_cached(self._read(group, "cpuset.cpus.effective"))
-        mems = None if only.mems is None else self._read_optional(group, "cpuset.mems")
-        weight = None if only.shares is None else self._read_optional(group, "cpu.weight")
-        memory = None if only.memory_bytes is None else self._read_optional(group, "memory.max")
+        mems = None if settings_to_read.mems is None else self._read_optional(group, "cpuset.mems")
+        weight = None if settings_to_read.shares is None else self._read_optional(group, "cpu.weight")
+        memory = None if settings_to_read.memory_bytes is None else self._read_optional(group, "memory.max")
         if group == self._own:
             cpus = effective
             mems = None if mems is None else self._read(group, "cpuset.mems.effective")
@@ -92,7 +92,9 @@ class CgroupV2:
             cpus=cpus,
             effective=effective,
             mems=parse_cpuset_cached(mems).mask if mems else 0,
-            quota_us=None if only.quota_us is None else _parse_cpu_max(self._read_optional(group, "cpu.max")),
+            quota_us=None
+            if settings_to_read.quota_us is None
+            else _parse_cpu_max(self._read_optional(group, "cpu.max")),
             weight=int(weight) if weight else None,
             memory_bytes=None if memory is None else NO_LIMIT if memory == _MAX else int(memory),
             effective_mems=parse_cpuset_cached(self._read(group, "cpuset.mems.effective")).mask if mems else None,
@@ -138,23 +140,23 @@ class CgroupV2:
     def write(self, group: PurePosixPath, settings: Settings) -> None:
         run_all_writes(self._build_writes(group, settings))
 
-    def _build_writes(self, group: PurePosixPath, wanted: Settings) -> list[Callable[[], None]]:
+    def _build_writes(self, group: PurePosixPath, settings: Settings) -> list[Callable[[], None]]:
         writes: list[Callable[[], None]] = []
-        if wanted.mems is not None:
-            mems = CPUSet(wanted.mems)
+        if settings.mems is not None:
+            mems = CPUSet(settings.mems)
             writes.append(lambda: self._write_cpuset(group, "cpuset.mems", mems, CgroupAction.MEMS))
-        if wanted.cpus is not None:
-            cpus = wanted.cpus
+        if settings.cpus is not None:
+            cpus = settings.cpus
             writes.append(lambda: self._write_cpuset(group, "cpuset.cpus", cpus, CgroupAction.CPUS))
-        if wanted.memory_bytes is not None and "memory" in self._controllers:
-            limit = _MAX if wanted.memory_bytes == NO_LIMIT else str(wanted.memory_bytes)
+        if settings.memory_bytes is not None and "memory" in self._controllers:
+            limit = _MAX if settings.memory_bytes == NO_LIMIT else str(settings.memory_bytes)
             writes.append(lambda: self._write(group, "memory.max", limit, CgroupAction.MEMORY))
         if "cpu" in self._controllers:
-            if wanted.shares is not None:
-                weight = str(weight_of(wanted.shares))
+            if settings.shares is not None:
+                weight = str(weight_of(settings.shares))
                 writes.append(lambda: self._write(group, "cpu.weight", weight, CgroupAction.SHARES))
-            if wanted.quota_us is not None:
-                quota = _MAX if wanted.quota_us == NO_LIMIT else str(wanted.quota_us)
+            if settings.quota_us is not None:
+                quota = _MAX if settings.quota_us == NO_LIMIT else str(settings.quota_us)
                 writes.append(lambda: self._write(group, "cpu.max", f"{quota} {CFS_PERIOD_US}", CgroupAction.QUOTA))
         return writes
 
@@ -256,34 +258,34 @@ class CgroupV2:
             )
         return translate_os_error(2, action, path, error, value)
 
-    def _write_cpuset(self, group: PurePosixPath, name: str, wanted: CPUSet, action: CgroupAction) -> None:
-        if not wanted:
-            raise ValueError(f"{group}/{name}: cannot write an empty set")
+    def _write_cpuset(self, group: PurePosixPath, file_name: str, cpuset: CPUSet, action: CgroupAction) -> None:
+        if not cpuset:
+            raise ValueError(f"{group}/{file_name}: cannot write an empty cpuset")
         try:
-            self._write(group, name, str(wanted), action)
+            self._write(group, file_name, str(cpuset), action)
         except CgroupError as error:
             # With the mount option nsdelegate, a process cannot write the root cgroup of its own cgroup namespace
             # (cgroup-v2.rst, "Delegation"). This affects an agent in an unprivileged container. If that cgroup's cpuset
             # is empty, it inherits the pod's cpuset.
-            if error.errno != errno.EPERM or self._read(group, name) or os.getpid() not in self.list_pids(group):
+            if error.errno != errno.EPERM or self._read(group, file_name) or os.getpid() not in self.list_pids(group):
                 raise
             self._own = group
             return
-        effective = CPUSet.parse(self._read(group, f"{name}.effective"))
-        if effective == wanted:
+        effective = CPUSet.parse(self._read(group, f"{file_name}.effective"))
+        if effective == cpuset:
             return
         path, accepted = (
-            f"{self._directory_path(group)}/{name}",
-            f"{str(wanted)!r} was accepted, but the effective set is {str(effective)!r}",
+            f"{self._directory_path(group)}/{file_name}",
+            f"{str(cpuset)!r} was accepted, but the effective set is {str(effective)!r}",
         )
         if action is CgroupAction.CPUS:
-            if effective == wanted - self.partition_cpus():
+            if effective == cpuset - self.partition_cpus():
                 return
             for partition, cpus in reversed(list(self._find_partitions().items())):
-                if group.is_relative_to(partition) or wanted <= cpus:
+                if group.is_relative_to(partition) or cpuset <= cpus:
                     raise PartitionError(path, f"{accepted}: {partition} is a cpuset partition with CPUs {cpus}")
         raise NotEffectiveError(
-            path, f"{accepted}; the parent cgroup has {self._read(group.parent, f'{name}.effective')!r}"
+            path, f"{accepted}; the parent cgroup has {self._read(group.parent, f'{file_name}.effective')!r}"
         )
 
 

@@ -85,7 +85,7 @@ class ActivitySnapshot:
 
 @dataclass(frozen=True, slots=True)
 class ActivitySnapshotPair:
-    """Two snapshots of the machine, with the containers and cgroups of the processes that ran between them."""
+    """Two activity snapshots of the machine, plus the container and cgroup of each process that ran in between."""
 
     before: ActivitySnapshot
     after: ActivitySnapshot
@@ -135,34 +135,36 @@ def find_busy_threads(
             yield thread, (earlier.cpu, thread.cpu) if earlier and earlier.is_runnable else (thread.cpu,), used
 
 
-def find_interference_sources(scene: ActivitySnapshotPair, victim: DiagnosedWorkload) -> tuple[InterferenceCause, ...]:
+def find_interference_sources(
+    snapshots: ActivitySnapshotPair, workload: DiagnosedWorkload
+) -> tuple[InterferenceCause, ...]:
     """Return the sources of interference on a container's or pod's exclusive CPUs. Competing tasks are listed first."""
     return (
-        *_find_competing_tasks(scene, victim),
-        *_find_frequent_interrupts(scene, victim),
-        *_detect_cpu_steal(scene, victim),
-        *_find_busy_smt_siblings(scene, victim),
-        *_detect_remote_numa_memory(victim),
-        *_detect_thread_oversubscription(scene, victim),
+        *_find_competing_tasks(snapshots, workload),
+        *_find_frequent_interrupts(snapshots, workload),
+        *_detect_cpu_steal(snapshots, workload),
+        *_find_busy_smt_siblings(snapshots, workload),
+        *_detect_remote_numa_memory(workload),
+        *_detect_thread_oversubscription(snapshots, workload),
     )
 
 
 def _rank_other_cpu_consumers(
-    scene: ActivitySnapshotPair, cpus: CPUSet, own: Collection[int]
+    snapshots: ActivitySnapshotPair, cpus: CPUSet, workload_pids: Collection[int]
 ) -> list[tuple[InterferenceCauseKind, str, float, CPUSet, str]]:
     """Return the other workloads that ran on these CPUs, busiest first.
 
     Each entry is (kind, name, CPU usage, CPUs used, busiest thread).
 
-    own: the PIDs of the workload being diagnosed, which are excluded.
+    workload_pids: the PIDs of the workload being diagnosed, which are excluded.
     """
     shares: dict[tuple[InterferenceCauseKind, str], dict[ThreadSnapshot, float]] = {}
     places: dict[tuple[InterferenceCauseKind, str], CPUSet] = {}
-    for thread, seen_on, used in find_busy_threads(scene.before, scene.after):
-        if thread.pid not in own and (hits := [cpu for cpu in seen_on if cpu in cpus]):
-            key = _identify_thread_owner(scene, thread)
+    for thread, seen_on, used in find_busy_threads(snapshots.before, snapshots.after):
+        if thread.pid not in workload_pids and (hits := [cpu for cpu in seen_on if cpu in cpus]):
+            key = _identify_thread_owner(snapshots, thread)
             of_user = shares.setdefault(key, {})
-            of_user[thread] = of_user.get(thread, 0.0) + used / scene.elapsed_seconds * len(hits) / len(seen_on)
+            of_user[thread] = of_user.get(thread, 0.0) + used / snapshots.elapsed_seconds * len(hits) / len(seen_on)
             places[key] = places.get(key, CPUSet()) | CPUSet.of(hits)
     found = []
     for key, threads in shares.items():
@@ -171,72 +173,79 @@ def _rank_other_cpu_consumers(
     return sorted(found, key=lambda each: -each[2])
 
 
-def _identify_thread_owner(scene: ActivitySnapshotPair, thread: ThreadSnapshot) -> tuple[InterferenceCauseKind, str]:
+def _identify_thread_owner(
+    snapshots: ActivitySnapshotPair, thread: ThreadSnapshot
+) -> tuple[InterferenceCauseKind, str]:
     if thread.is_kernel:
         return InterferenceCauseKind.KERNEL_THREAD, thread.name
-    if thread.pid in scene.containers:
-        return InterferenceCauseKind.CONTAINER, scene.containers[thread.pid]
-    parts = scene.cgroups.get(thread.pid, "").split("/")
+    if thread.pid in snapshots.containers:
+        return InterferenceCauseKind.CONTAINER, snapshots.containers[thread.pid]
+    parts = snapshots.cgroups.get(thread.pid, "").split("/")
     unit = next((each for each in reversed(parts) if each.endswith((".service", ".scope"))), None)
     if any(each.startswith("kubepods") for each in parts):  # a pause container, or a container that no pod source lists
         return InterferenceCauseKind.CONTAINER, unit or parts[-1]
     return (InterferenceCauseKind.UNIT, unit) if unit else (InterferenceCauseKind.PROCESS, thread.name)
 
 
-def _find_competing_tasks(scene: ActivitySnapshotPair, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
-    users = _rank_other_cpu_consumers(scene, victim.cpus, victim.pids)
+def _find_competing_tasks(snapshots: ActivitySnapshotPair, workload: DiagnosedWorkload) -> Iterator[InterferenceCause]:
+    users = _rank_other_cpu_consumers(snapshots, workload.cpus, workload.pids)
     for kind, name, share, cpus, thread in users[:_MAX_LISTED]:
         if share >= _MIN_CPU_SHARE:
             message = f"{kind} {name} ({thread}) used {share:.0%} of a CPU on {format_cpus(cpus)}"
-            yield InterferenceCause(kind, name, message, _remedy_for_competing_task(scene, kind, name))
-    unnamed = (victim.others_share or 0.0) - sum(each[2] for each in users) / len(victim.cpus)
+            yield InterferenceCause(kind, name, message, _remedy_for_competing_task(snapshots, kind, name))
+    unnamed = (workload.others_share or 0.0) - sum(each[2] for each in users) / len(workload.cpus)
     if unnamed >= _MIN_UNNAMED_SHARE:
         message = (
             f"{unnamed:.0%} of the CPU time was used by interrupt handlers or by tasks that could not be identified"
         )
         yield InterferenceCause(
-            InterferenceCauseKind.UNNAMED, "", message, f"repeat the command, or trace with `perf top -C {victim.cpus}`"
+            InterferenceCauseKind.UNNAMED,
+            "",
+            message,
+            f"run the command again, or profile the CPUs with `perf top -C {workload.cpus}`",
         )
 
 
-def _host_isolation_remedy(scene: ActivitySnapshotPair, part: IsolationTarget, what: str) -> str:
-    if part in scene.isolated:
-        return f"enforcement.hostIsolation is enabled; `pinfold status -o json` lists the {part} that were not moved"
-    return f"enable enforcement.hostIsolation, which keeps {what} off exclusive CPUs"
+def _host_isolation_remedy(snapshots: ActivitySnapshotPair, target: IsolationTarget, description: str) -> str:
+    if target in snapshots.isolated:
+        return f"enforcement.hostIsolation is enabled; `pinfold status -o json` lists the {target} that were not moved"
+    return f"enable enforcement.hostIsolation, which keeps {description} off exclusive CPUs"
 
 
-def _remedy_for_competing_task(scene: ActivitySnapshotPair, kind: InterferenceCauseKind, name: str) -> str:
+def _remedy_for_competing_task(snapshots: ActivitySnapshotPair, kind: InterferenceCauseKind, name: str) -> str:
     if kind is InterferenceCauseKind.CONTAINER:
         return "the interfering container's cpuset should exclude the exclusive CPUs; check the KERNEL column of `pinfold status`"
     if kind is InterferenceCauseKind.KERNEL_THREAD:
         if name.startswith("kworker/u"):
-            return _host_isolation_remedy(scene, IsolationTarget.WORKQUEUES, "unbound workqueues")
+            return _host_isolation_remedy(snapshots, IsolationTarget.WORKQUEUES, "unbound workqueues")
         if name.startswith(("ksoftirqd/", "irq/")):
-            return _host_isolation_remedy(scene, IsolationTarget.INTERRUPTS, "movable interrupts")
+            return _host_isolation_remedy(snapshots, IsolationTarget.INTERRUPTS, "movable interrupts")
         return "pinfold does not move kernel threads; see the boot options nohz_full and rcu_nocbs"
     if kind is InterferenceCauseKind.PROCESS:
         return "the process is not in a systemd unit; restrict it to the reserved CPUs with taskset"
-    if scene.cgroup_version == 1:
+    if snapshots.cgroup_version == 1:
         return (
             "set CPUAffinity= of the unit to the reserved CPUs; enforcement.hostIsolation moves units only on cgroup v2"
         )
-    return _host_isolation_remedy(scene, IsolationTarget.SERVICES, "host services")
+    return _host_isolation_remedy(snapshots, IsolationTarget.SERVICES, "host services")
 
 
-def _find_frequent_interrupts(scene: ActivitySnapshotPair, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
+def _find_frequent_interrupts(
+    snapshots: ActivitySnapshotPair, workload: DiagnosedWorkload
+) -> Iterator[InterferenceCause]:
     fired: dict[int, dict[int, int]] = {}
-    for number, now in scene.after.interrupts.items():
-        if (earlier := scene.before.interrupts.get(number)) is not None:
-            counts = {cpu: now.counts.get(cpu, 0) - earlier.counts.get(cpu, 0) for cpu in victim.cpus}
+    for number, now in snapshots.after.interrupts.items():
+        if (earlier := snapshots.before.interrupts.get(number)) is not None:
+            counts = {cpu: now.counts.get(cpu, 0) - earlier.counts.get(cpu, 0) for cpu in workload.cpus}
             fired[number] = {cpu: count for cpu, count in counts.items() if count > 0}
     for number, count in Counter({number: sum(each.values()) for number, each in fired.items()}).most_common(
         _MAX_LISTED
     ):
-        if (rate := count / scene.elapsed_seconds) >= _MIN_INTERRUPTS_PER_SECOND:
-            irq = scene.after.interrupts[number]
+        if (rate := count / snapshots.elapsed_seconds) >= _MIN_INTERRUPTS_PER_SECOND:
+            irq = snapshots.after.interrupts[number]
             movable, remedy = (
                 _MOVABLE[irq.movable],
-                _host_isolation_remedy(scene, IsolationTarget.INTERRUPTS, "movable interrupts"),
+                _host_isolation_remedy(snapshots, IsolationTarget.INTERRUPTS, "movable interrupts"),
             )
             if irq.movable is False:
                 remedy = "the kernel routes this IRQ to the CPUs that submit the I/O; submit the I/O from other CPUs"
@@ -245,17 +254,20 @@ def _find_frequent_interrupts(scene: ActivitySnapshotPair, victim: DiagnosedWork
             yield InterferenceCause(InterferenceCauseKind.INTERRUPT, what, message, remedy)
 
 
-def _busy_and_steal_fractions(scene: ActivitySnapshotPair, cpu: int) -> tuple[float, float]:
-    """Return the fractions of busy time and steal time of a CPU between two snapshots; zeros if either lacks the CPU."""
-    before, after = scene.before.times.get(cpu), scene.after.times.get(cpu)
+def _busy_and_steal_fractions(snapshots: ActivitySnapshotPair, cpu: int) -> tuple[float, float]:
+    """Return a CPU's busy time and steal time as fractions of the interval between two snapshots.
+
+    Both are zero if the CPU is missing from either snapshot.
+    """
+    before, after = snapshots.before.times.get(cpu), snapshots.after.times.get(cpu)
     if before is None or after is None:
         return 0.0, 0.0
-    steal = ((after.steal or 0.0) - (before.steal or 0.0)) / scene.elapsed_seconds
-    return min(1 - (after.idle - before.idle) / scene.elapsed_seconds - steal, 1.0), steal
+    steal = ((after.steal or 0.0) - (before.steal or 0.0)) / snapshots.elapsed_seconds
+    return min(1 - (after.idle - before.idle) / snapshots.elapsed_seconds - steal, 1.0), steal
 
 
-def _detect_cpu_steal(scene: ActivitySnapshotPair, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
-    share = sum(_busy_and_steal_fractions(scene, cpu)[1] for cpu in victim.cpus) / len(victim.cpus)
+def _detect_cpu_steal(snapshots: ActivitySnapshotPair, workload: DiagnosedWorkload) -> Iterator[InterferenceCause]:
+    share = sum(_busy_and_steal_fractions(snapshots, cpu)[1] for cpu in workload.cpus) / len(workload.cpus)
     if share >= _MIN_CPU_SHARE:
         remedy = "use an instance type with dedicated CPUs, or pin the virtual CPUs on the hypervisor"
         yield InterferenceCause(
@@ -263,42 +275,44 @@ def _detect_cpu_steal(scene: ActivitySnapshotPair, victim: DiagnosedWorkload) ->
         )
 
 
-def _find_busy_smt_siblings(scene: ActivitySnapshotPair, victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
+def _find_busy_smt_siblings(
+    snapshots: ActivitySnapshotPair, workload: DiagnosedWorkload
+) -> Iterator[InterferenceCause]:
     remedy = "request whole cores, and set full-pcpus-only in cpuManagerPolicyOptions"
-    for cpu in victim.siblings:
-        if (share := _busy_and_steal_fractions(scene, cpu)[0]) >= _MIN_SIBLING_SHARE:
+    for cpu in workload.siblings:
+        if (share := _busy_and_steal_fractions(snapshots, cpu)[0]) >= _MIN_SIBLING_SHARE:
             users = [
                 each
-                for each in _rank_other_cpu_consumers(scene, CPUSet.of([cpu]), victim.pids)
+                for each in _rank_other_cpu_consumers(snapshots, CPUSet.of([cpu]), workload.pids)
                 if each[2] >= _MIN_CPU_SHARE
             ]
-            who = f", mostly with {users[0][0]} {users[0][1]}" if users else ""
+            who = f", mostly running {users[0][0]} {users[0][1]}" if users else ""
             message = f"CPU {cpu}, an SMT sibling of an exclusive CPU, was {share:.0%} busy{who}"
             yield InterferenceCause(InterferenceCauseKind.SIBLING, str(cpu), message, remedy)
 
 
-def _detect_remote_numa_memory(victim: DiagnosedWorkload) -> Iterator[InterferenceCause]:
-    remote = {node: size for node, size in victim.memory.items() if size and node not in victim.nodes}
-    size, total = sum(remote.values()), sum(victim.memory.values())
-    if victim.nodes and size >= max(_MIN_REMOTE_BYTES, _MIN_REMOTE_SHARE * total):
+def _detect_remote_numa_memory(workload: DiagnosedWorkload) -> Iterator[InterferenceCause]:
+    remote = {node: size for node, size in workload.memory.items() if size and node not in workload.nodes}
+    size, total = sum(remote.values()), sum(workload.memory.values())
+    if workload.nodes and size >= max(_MIN_REMOTE_BYTES, _MIN_REMOTE_SHARE * total):
         nodes = str(CPUSet.of(remote))
         message = (
             f"{size / total:.0%} of the workload's anonymous memory ({size >> 20} MiB) is on NUMA node {nodes}, "
-            f"but its CPUs are on node {CPUSet.of(victim.nodes)}"
+            f"but its CPUs are on node {CPUSet.of(workload.nodes)}"
         )
         remedy = "set memoryManagerPolicy: Static and topologyManagerPolicy: single-numa-node, then recreate the pod"
         yield InterferenceCause(InterferenceCauseKind.REMOTE_MEMORY, nodes, message, remedy)
 
 
 def _detect_thread_oversubscription(
-    scene: ActivitySnapshotPair, victim: DiagnosedWorkload
+    snapshots: ActivitySnapshotPair, workload: DiagnosedWorkload
 ) -> Iterator[InterferenceCause]:
-    earlier = scene.before.threads
+    earlier = snapshots.before.threads
     busy = sum(
-        thread.pid in victim.pids and thread.is_runnable and tid in earlier and earlier[tid].is_runnable
-        for tid, thread in scene.after.threads.items()
+        thread.pid in workload.pids and thread.is_runnable and tid in earlier and earlier[tid].is_runnable
+        for tid, thread in snapshots.after.threads.items()
     )
-    if busy > (count := len(victim.cpus)):
+    if busy > (count := len(workload.cpus)):
         message = (
             f"{busy} of the workload's own threads compete for {format_count(count, 'CPU')}; this is not interference"
         )

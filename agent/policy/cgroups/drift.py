@@ -15,7 +15,7 @@ Timeline: TypeAlias = Sequence[tuple[Pin, float | None]]  # writes in order, wit
 
 
 def isolation_gap(exclusive: CPUSet, timeline: Timeline, started: float) -> float:
-    """Return the longest time, in seconds, that an exclusive CPU remained shared during one series of cgroup writes.
+    """Return the longest time, in seconds, that any exclusive CPU was still shared while a plan's writes were applied.
 
     The interval starts when the CPU is added to its owner's cpuset, or at `started` if no write adds it. It ends when
     the CPU has been removed from all other cgroups. All timestamps are seconds on the same clock.
@@ -46,7 +46,7 @@ class Drift:
 
 
 def drift(written: Mapping[CgroupKey, Settings], observed: Mapping[CgroupKey, Observed]) -> tuple[Drift, ...]:
-    """Return the settings that differ from what pinfold wrote. Deleted cgroups are ignored."""
+    """Return the cgroup settings whose observed values differ from those that pinfold wrote. Deleted cgroups are ignored."""
     found: list[Drift] = []
     for key, settings in written.items():
         if key in observed:
@@ -54,31 +54,31 @@ def drift(written: Mapping[CgroupKey, Settings], observed: Mapping[CgroupKey, Ob
     return tuple(found)
 
 
-def _detect_cgroup_drift(key: CgroupKey, wrote: Settings, seen: Observed) -> list[Drift]:
+def _detect_cgroup_drift(key: CgroupKey, written: Settings, observed: Observed) -> list[Drift]:
     found: list[Drift] = []
-    if wrote.cpus is not None and not seen.matches_cpuset(wrote.cpus):
-        shown = str(seen.effective) if seen.cpus else f"{seen.effective} (inherited)"
-        found.append(Drift(key, "cpus", str(wrote.cpus), shown, _guess_who_changed_cpuset(wrote.cpus, seen)))
-    if wrote.mems is not None and seen.mems != wrote.mems:
-        writer = "systemd" if not seen.mems else "unknown"
-        found.append(Drift(key, "mems", _format_numa_nodes(wrote.mems), _format_numa_nodes(seen.mems), writer))
-    if wrote.quota_us is not None and seen.quota_us not in (None, wrote.quota_us):
+    if written.cpus is not None and not observed.matches_cpuset(written.cpus):
+        shown = str(observed.effective) if observed.cpus else f"{observed.effective} (inherited)"
+        found.append(Drift(key, "cpus", str(written.cpus), shown, _guess_who_changed_cpuset(written.cpus, observed)))
+    if written.mems is not None and observed.mems != written.mems:
+        writer = "systemd" if not observed.mems else "unknown"
+        found.append(Drift(key, "mems", _format_numa_nodes(written.mems), _format_numa_nodes(observed.mems), writer))
+    if written.quota_us is not None and observed.quota_us not in (None, written.quota_us):
         # The kubelet restores the spec's quota on every resize, and runc does so on every update that includes a quota.
-        writer = "kubelet" if wrote.quota_us == NO_LIMIT else "unknown"
-        found.append(Drift(key, "quota", str(wrote.quota_us), str(seen.quota_us), writer))
-    if shares_differ(seen, wrote.shares):
-        shown = f"{seen.shares}" if seen.shares is not None else f"weight {seen.weight}"
-        found.append(Drift(key, "shares", str(wrote.shares), shown))
-    if wrote.memory_bytes is not None and seen.memory_bytes not in (None, wrote.memory_bytes):
-        found.append(Drift(key, "memory", str(wrote.memory_bytes), str(seen.memory_bytes)))
+        writer = "kubelet" if written.quota_us == NO_LIMIT else "unknown"
+        found.append(Drift(key, "quota", str(written.quota_us), str(observed.quota_us), writer))
+    if shares_differ(observed, written.shares):
+        shown = f"{observed.shares}" if observed.shares is not None else f"weight {observed.weight}"
+        found.append(Drift(key, "shares", str(written.shares), shown))
+    if written.memory_bytes is not None and observed.memory_bytes not in (None, written.memory_bytes):
+        found.append(Drift(key, "memory", str(written.memory_bytes), str(observed.memory_bytes)))
     return found
 
 
-def _guess_who_changed_cpuset(wrote: CPUSet, seen: Observed) -> str:
-    if not seen.cpus:
+def _guess_who_changed_cpuset(written: CPUSet, observed: Observed) -> str:
+    if not observed.cpus:
         return "systemd"  # a daemon-reload resets cpusets that are not unit properties (systemd/systemd#40438)
     # on cgroup v2, only the effective cpuset changes when a CPU goes offline or the parent's cpuset shrinks
-    return "kernel" if seen.cpus == wrote else "unknown"
+    return "kernel" if observed.cpus == written else "unknown"
 
 
 def _format_numa_nodes(mask: int) -> str:

@@ -63,12 +63,12 @@ class Intent:
 def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions) -> Intent:
     """Return the desired settings of the cgroup `key`.
 
-    The cpuset is None if the CPU policy is `none` or the shared pool is empty. An empty cpuset is never written, because
-    runtimes and cgroup v2 treat it as "no restriction" (kubernetes/kubernetes#141196).
+    The cpuset is None, and so is left unchanged, if the CPU policy is `none` or the shared pool is empty. An empty
+    cpuset would mean "no restriction" to runtimes and to cgroup v2 (kubernetes/kubernetes#141196).
 
     Offline CPUs and NUMA nodes are omitted: cgroup v1 would reject them, and cgroup v2 would not make them effective.
 
-    pods: the pods at their allocated sizes, by UID. For a pod missing from `pods`, only the cpuset is computed.
+    pods: the pods with their allocated resources, by UID. For a pod missing from `pods`, only the cpuset is computed.
     """
     wanted = _drop_offline_cpus_and_nodes(
         _desired_settings_for_cgroup(key, grants, pods, rules), grants.cpu.default, rules
@@ -78,34 +78,34 @@ def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: Cgrou
     return wanted
 
 
-def _drop_offline_cpus_and_nodes(wanted: Intent, shared: CPUSet, rules: CgroupOptions) -> Intent:
+def _drop_offline_cpus_and_nodes(desired: Intent, shared_pool: CPUSet, options: CgroupOptions) -> Intent:
     """Remove offline CPUs and NUMA nodes from the desired settings. If no CPU remains, use the shared pool."""
-    cpus, mems, own = wanted.settings.cpus, wanted.settings.mems, wanted.own
-    if rules.online is not None and cpus is not None:
-        cpus, own = cpus & rules.online or shared & rules.online or None, own & rules.online
-    if rules.nodes is not None and mems is not None:
-        mems = mems & rules.nodes or None
-    if (cpus, mems, own) == (wanted.settings.cpus, wanted.settings.mems, wanted.own):
-        return wanted
-    return replace(wanted, settings=replace(wanted.settings, cpus=cpus, mems=mems), own=own)
+    cpus, mems, own = desired.settings.cpus, desired.settings.mems, desired.own
+    if options.online is not None and cpus is not None:
+        cpus, own = cpus & options.online or shared_pool & options.online or None, own & options.online
+    if options.nodes is not None and mems is not None:
+        mems = mems & options.nodes or None
+    if (cpus, mems, own) == (desired.settings.cpus, desired.settings.mems, desired.own):
+        return desired
+    return replace(desired, settings=replace(desired.settings, cpus=cpus, mems=mems), own=own)
 
 
 def _desired_settings_for_cgroup(
-    key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions
+    key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], options: CgroupOptions
 ) -> Intent:
     match key:
         case QOSCgroup():
-            beside = rules.reserved if any(map(is_partitioned, pods.values())) else CPUSet()
+            beside = options.reserved if any(map(is_partitioned, pods.values())) else CPUSet()
             return Intent(Settings(cpus=grants.cpu.default | beside or None))
         case PodCgroup(uid):
-            return _desired_pod_settings(uid, grants.cpu, pods.get(uid), rules)
+            return _desired_pod_settings(uid, grants.cpu, pods.get(uid), options)
         case ContainerCgroup(pod=uid, container=name):
-            return _desired_container_settings(uid, name, grants, pods.get(uid), rules)
+            return _desired_container_settings(uid, name, grants, pods.get(uid), options)
     assert_never(key)
 
 
 class Intents:
-    """A cache of the desired cgroup settings for one state. It is valid while the grants and pods are unchanged."""
+    """A cache of the desired cgroup settings for one state. It is valid until the allocations or pods change."""
 
     def __init__(self, grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions) -> None:
         self._grants = grants
@@ -133,8 +133,8 @@ class Intents:
 def has_slice(cpu: CPUState, pod: Pod, container: Container) -> bool:
     """Return whether the container has exclusive CPUs (an "exclusive slice" in KEP-5526).
 
-    In a pod-level allocation, this requires an integer CPU request, and CPU and memory requests equal to the limits.
-    In other pods, any CPUs that are allocated to a container are exclusive.
+    In a pod with a pod-level allocation, the container must request a whole number of CPUs, and its CPU and memory
+    requests must equal its limits. In other pods, all CPUs allocated to a container are exclusive.
     """
     if not cpu.entries.get(pod.uid, {}).get(container.name):
         return False
@@ -143,56 +143,56 @@ def has_slice(cpu: CPUState, pod: Pod, container: Container) -> bool:
     return container_equivalent_guaranteed(container) and cpu_static.exclusive_cpus(container) > 0
 
 
-def _desired_pod_settings(uid: str, cpu: CPUState, pod: Pod | None, rules: CgroupOptions) -> Intent:
-    pod_cpus = cpu.pod_entries.get(uid, CPUSet())
-    own = pod_cpus or union(cpu.entries.get(uid, {}).values())
-    cpus = pod_cpus or cpu.default | own
+def _desired_pod_settings(uid: str, cpu_state: CPUState, pod: Pod | None, options: CgroupOptions) -> Intent:
+    pod_cpus = cpu_state.pod_entries.get(uid, CPUSet())
+    own = pod_cpus or union(cpu_state.entries.get(uid, {}).values())
+    cpus = pod_cpus or cpu_state.default | own
     if pod is None:
         return Intent(Settings(cpus=cpus or None), own)
     if is_partitioned(pod):
-        cpus |= rules.reserved
+        cpus |= options.reserved
     bounds = _compute_pod_request_and_limits(pod)
-    lifted = _is_pod_quota_disabled(cpu, pod, rules)
-    if uid not in rules.owned:
-        quota = _pod_cfs_quota(bounds, lifted=lifted) if own or uid in rules.unpinned else None
-        limit = _pod_cfs_quota(bounds, lifted=False) if lifted else None
+    lifted = _is_pod_quota_disabled(cpu_state, pod, options)
+    if uid not in options.owned:
+        quota = _pod_cfs_quota(bounds, quota_disabled=lifted) if own or uid in options.unpinned else None
+        limit = _pod_cfs_quota(bounds, quota_disabled=False) if lifted else None
         return Intent(Settings(cpus=cpus or None, quota_us=quota), own, limit)
     settings = Settings(
         cpus=cpus or None,
-        quota_us=_pod_cfs_quota(bounds, lifted=lifted),
+        quota_us=_pod_cfs_quota(bounds, quota_disabled=lifted),
         shares=shares_of(bounds.cpu_request_millis),
-        memory_bytes=_round_down_to_pages(bounds.memory_limit_bytes, rules.page_bytes),
+        memory_bytes=_round_down_to_pages(bounds.memory_limit_bytes, options.page_bytes),
     )
     return Intent(settings, own)
 
 
-def _is_pod_quota_disabled(cpu: CPUState, pod: Pod, rules: CgroupOptions) -> bool:
+def _is_pod_quota_disabled(cpu_state: CPUState, pod: Pod, options: CgroupOptions) -> bool:
     """Return whether the pod's cgroup should have no CFS quota.
 
     A pod with a pod-level allocation needs no quota, because its cpuset already limits its CPU use. In container scope,
     the quota is removed if any container has exclusive CPUs. Otherwise the pod's other containers could use up the
     quota and throttle that container.
     """
-    if rules.strict_pod_quota or not rules.lift_quotas:
+    if options.strict_pod_quota or not options.lift_quotas:
         return False
-    return pod.uid in cpu.pod_entries or any(has_slice(cpu, pod, container) for container in pod.containers)
+    return pod.uid in cpu_state.pod_entries or any(has_slice(cpu_state, pod, container) for container in pod.containers)
 
 
-def _pod_cfs_quota(bounds: _PodRequestAndLimits, *, lifted: bool) -> int:
-    return NO_LIMIT if lifted or bounds.cpu_limit_millis is None else quota_of(bounds.cpu_limit_millis)
+def _pod_cfs_quota(pod_totals: _PodRequestAndLimits, *, quota_disabled: bool) -> int:
+    return NO_LIMIT if quota_disabled or pod_totals.cpu_limit_millis is None else quota_of(pod_totals.cpu_limit_millis)
 
 
-def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | None, rules: CgroupOptions) -> Intent:
+def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | None, options: CgroupOptions) -> Intent:
     own = grants.cpu.entries.get(uid, {}).get(name, CPUSet())
-    shared = rules.reserved if pod is not None and is_partitioned(pod) else CPUSet()
+    shared = options.reserved if pod is not None and is_partitioned(pod) else CPUSet()
     cpus = own or _pod_shared_pool(grants.cpu, uid, pod) or shared or grants.cpu.default or None
     mems = nodes_of(grants.memory.entries.get(uid, {}).get(name) or grants.memory.pod_entries.get(uid, ()))
     base = Settings(cpus=cpus, mems=mems or None)
     container = next((one for one in pod.containers if one.name == name), None) if pod else None
     if pod is None or container is None:
         return Intent(base, own)
-    quota = _adjusted_container_quota(grants.cpu, pod, container, rules)
-    if uid not in rules.owned:
+    quota = _adjusted_container_quota(grants.cpu, pod, container, options)
+    if uid not in options.owned:
         return Intent(Settings(base.cpus, base.mems, quota_us=quota), own)
     limits, requests = container.resources.limits, container.resources.requests
     request, memory = requests.get("cpu"), limits.get("memory")
@@ -201,47 +201,51 @@ def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | 
         mems=base.mems,
         quota_us=quota if quota is not None else _quota_from_cpu_limit(container),
         shares=shares_of(request.milli_value() if request else 0),
-        memory_bytes=_round_down_to_pages(memory.value() if memory else None, rules.page_bytes),
+        memory_bytes=_round_down_to_pages(memory.value() if memory else None, options.page_bytes),
     )
     return Intent(settings, own)
 
 
-def _pod_shared_pool(cpu: CPUState, uid: str, pod: Pod | None) -> CPUSet:
-    """Return the pod shared pool, for a container that has no CPU allocation (such as a debug container).
+def _pod_shared_pool(cpu_state: CPUState, uid: str, pod: Pod | None) -> CPUSet:
+    """Return the CPUs of the pod shared pool, on which containers without an allocation (such as debug containers) run.
 
     If all of the pod's CPUs are exclusive to other containers, fall back to the whole pod-level allocation.
     """
-    pod_cpus, entries = cpu.pod_entries.get(uid, CPUSet()), cpu.entries.get(uid, {})
+    pod_cpus, entries = cpu_state.pod_entries.get(uid, CPUSet()), cpu_state.entries.get(uid, {})
     if pod is None or not pod_cpus:
         return (pod_cpus - union(entries.values())) or pod_cpus
-    slices = [each for each in pod.containers if has_slice(cpu, pod, each)]
+    slices = [each for each in pod.containers if has_slice(cpu_state, pod, each)]
     lasting = pod_cpus - union(entries[each.name] for each in slices if each.kind is not ContainerKind.INIT)
     return (lasting - union(entries[each.name] for each in slices)) or lasting or pod_cpus
 
 
-def _adjusted_container_quota(cpu: CPUState, pod: Pod, container: Container, rules: CgroupOptions) -> int | None:
-    """Return the container's CFS quota as adjusted for the pod's CPU allocation; None if no adjustment applies."""
-    own = cpu.entries.get(pod.uid, {}).get(container.name, CPUSet())
-    if has_slice(cpu, pod, container) and rules.lift_quotas:
+def _adjusted_container_quota(
+    cpu_state: CPUState, pod: Pod, container: Container, options: CgroupOptions
+) -> int | None:
+    """Return the CFS quota that a container needs given its pod's exclusive CPUs; None if they do not affect the quota."""
+    own = cpu_state.entries.get(pod.uid, {}).get(container.name, CPUSet())
+    if has_slice(cpu_state, pod, container) and options.lift_quotas:
         # a kubelet may have resized the container's CPU limit below its number of exclusive CPUs
         limit = container.resources.limits.get("cpu")
         return quota_of(limit.milli_value()) if limit and limit.milli_value() < 1000 * len(own) else NO_LIMIT
     # `own` is set for a container in the pod shared pool, and for an exclusive one that keeps its quota
-    if own or pod.uid in rules.unpinned:
+    if own or pod.uid in options.unpinned:
         return _quota_set_by_kubelet(pod, container)
-    if not _is_pod_quota_disabled(cpu, pod, rules):
+    if not _is_pod_quota_disabled(cpu_state, pod, options):
         return None
     total = _compute_pod_request_and_limits(pod).cpu_limit_millis
     if total is None:
         return _quota_from_cpu_limit(container)
-    rest = total - 1000 * len(_exclusive_cpus_of_concurrent_containers(cpu, pod, container))
+    rest = total - 1000 * len(_exclusive_cpus_of_concurrent_containers(cpu_state, pod, container))
     if pod.resources is not None and pod.resources.limits.get("cpu"):
-        return quota_of(_shared_container_cpu_limit_millis(cpu, pod, container, rest))
+        return quota_of(_shared_container_cpu_limit_millis(cpu_state, pod, container, rest))
     limit = container.resources.limits.get("cpu")
     return quota_of(min(limit.milli_value(), rest) if limit else rest)
 
 
-def _shared_container_cpu_limit_millis(cpu: CPUState, pod: Pod, container: Container, rest: int) -> int:
+def _shared_container_cpu_limit_millis(
+    cpu_state: CPUState, pod: Pod, container: Container, remaining_millis: int
+) -> int:
     """Return the part of the pod-level CPU limit, in millicores, for one container without exclusive CPUs.
 
     Such containers share what is left of the pod's limit after subtracting the exclusive CPUs. Each gets its request
@@ -254,14 +258,14 @@ def _shared_container_cpu_limit_millis(cpu: CPUState, pod: Pod, container: Conta
         else (ContainerKind.SIDECAR,)
     )
     sharing = [
-        one for one in pod.containers if one is container or (one.kind in kinds and not has_slice(cpu, pod, one))
+        one for one in pod.containers if one is container or (one.kind in kinds and not has_slice(cpu_state, pod, one))
     ]
     parts, most = {}, {}
     for one in sharing:
         request, limit = one.resources.requests.get("cpu"), one.resources.limits.get("cpu")
         parts[one.name] = request.milli_value() if request else 0
-        most[one.name] = limit.milli_value() if limit else rest
-    left = rest - sum(parts.values())
+        most[one.name] = limit.milli_value() if limit else remaining_millis
+    left = remaining_millis - sum(parts.values())
     while left > 0 and (growing := [name for name, part in parts.items() if part < most[name]]):
         more = max(left // len(growing), 1)
         for name in growing:
@@ -271,7 +275,7 @@ def _shared_container_cpu_limit_millis(cpu: CPUState, pod: Pod, container: Conta
     return parts[container.name]
 
 
-def _exclusive_cpus_of_concurrent_containers(cpu: CPUState, pod: Pod, container: Container) -> CPUSet:
+def _exclusive_cpus_of_concurrent_containers(cpu_state: CPUState, pod: Pod, container: Container) -> CPUSet:
     """Return the pod's exclusive CPUs that are in use while `container` runs.
 
     An init container runs only alongside sidecars. Other containers also run alongside the app containers.
@@ -281,8 +285,8 @@ def _exclusive_cpus_of_concurrent_containers(cpu: CPUState, pod: Pod, container:
         if container.kind is not ContainerKind.INIT
         else {ContainerKind.SIDECAR}
     )
-    entries = cpu.entries.get(pod.uid, {})
-    return union(entries[one.name] for one in pod.containers if one.kind in kinds and has_slice(cpu, pod, one))
+    entries = cpu_state.entries.get(pod.uid, {})
+    return union(entries[one.name] for one in pod.containers if one.kind in kinds and has_slice(cpu_state, pod, one))
 
 
 def _quota_from_cpu_limit(container: Container) -> int:
@@ -304,7 +308,7 @@ def _round_down_to_pages(limit_bytes: int | None, page_bytes: int) -> int:
 
 
 def released(grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions, online: CPUSet, nodes: NodeMask) -> Intents:
-    """Return the desired cgroup settings with all pinning removed from the node. The allocations stay in the state.
+    """Return the cgroup settings that unpin every container on the node, without changing the saved allocations.
 
     For pods with an allocation, the CFS quotas are restored to match the CPU limits. Other settings of kubelet-managed
     pods are not changed.
@@ -325,8 +329,8 @@ _SPEC = SizingOptions()  # a pod's record holds its allocated resources as the s
 class _PodRequestAndLimits:
     """The total requests and limits for a pod's cgroup (kubelet cm/helpers_linux.go, ResourceConfigForPod).
 
-    The pod-level limit applies if it is set. Otherwise, if every container has a limit, the limit is the largest sum
-    over containers that run at the same time.
+    Each limit is the pod-level limit, if set. Otherwise, if every container has a limit, it is the peak sum of the
+    limits of the containers that run at the same time.
     """
 
     cpu_request_millis: int  # for cpu.shares

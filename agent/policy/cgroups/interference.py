@@ -35,7 +35,7 @@ _MAX_LAG_SECONDS = 1.0  # with nohz_full, the usage of a running task is updated
 
 NOT_MEASURED = "no measurement has been taken yet"
 _NO_PSI = "CPU pressure data is unavailable for the cgroup (requires cgroup v2, Linux 5.13 and PSI)"
-_THROTTLED = "the cgroup was throttled by a CFS quota, which the kernel also counts as lost time"
+_THROTTLED = "lost CPU time cannot be measured, because the cgroup was throttled by a CFS quota"
 _NO_USAGE = "the cgroup's CPU usage cannot be read; cgroup v1 needs the cpuacct controller"
 _NO_CPU_TIMES = "/proc/stat cannot be read, or does not list all the exclusive CPUs"
 _NO_STEAL = "the hypervisor has never reported steal time"
@@ -53,9 +53,11 @@ class InterferenceLevel(StrEnum):
 
 
 class InterferenceMeasures(NamedTuple):
-    """The three interference measures (lost, others, steal), in seconds or as fractions.
+    """The three measures of interference on a workload's exclusive CPUs, in seconds or as fractions.
 
-    In seconds, `others` and `steal` are summed over the CPUs.
+    lost: the time in which the workload was runnable but did not run.
+    others: the time in which its CPUs ran other tasks. In seconds, this is the sum over its CPUs.
+    steal: the time that the hypervisor took from its CPUs. In seconds, this is the sum over its CPUs.
     """
 
     lost: float | None = None
@@ -80,7 +82,10 @@ class CgroupCPUCounters(NamedTuple):
 
 
 class CounterSample(NamedTuple):
-    """One sample of a container's or pod's CPU counters. `cpus` is the sum over its exclusive CPUs."""
+    """One sample of a container's or pod's CPU counters.
+
+    cpus: the idle and steal time, summed over its exclusive CPUs.
+    """
 
     seconds: float  # monotonic
     cgroup: CgroupCPUCounters
@@ -111,7 +116,7 @@ class InterferenceReading:
 
     @property
     def measure_over_threshold(self) -> str:
-        """The name of the first interference measure (lost, others, steal) that reaches its threshold; "" if none does."""
+        """The name of the first measure (`lost`, `others` or `steal`) that reaches its threshold; "" if none does."""
         lost = max(min(_LOST_SHARE, _LOST_CPUS / max(len(self.cpus), 1)), _MIN_LOST_SHARE)
         rows = zip(InterferenceMeasures._fields, self.shares, (lost, _OTHERS_SHARE, _STEAL_SHARE), strict=True)
         return next((name for name, fraction, threshold in rows if fraction is not None and fraction >= threshold), "")
@@ -120,8 +125,9 @@ class InterferenceReading:
     def level(self) -> InterferenceLevel:
         """The overall interference level.
 
-        The level is UNKNOWN only if no threshold is reached and the CPU time of other tasks (`others`) was not measured.
-        That measure is enough to report QUIET, because a workload can lose CPU time only to other tasks.
+        The level is DISTURBED if any measure reaches its threshold. Otherwise it is QUIET if the CPU time of other tasks
+        was measured, and UNKNOWN if not. The remaining measures are optional, because a workload can lose CPU time
+        only to other tasks.
         """
         if self.measure_over_threshold:
             return InterferenceLevel.DISTURBED
@@ -144,8 +150,8 @@ class MeasurementHistory(NamedTuple):
         if not self.intervals:
             return InterferenceReading(cpus, reason=self.reason)
 
-        def interference_fraction(index: int, divisor: int) -> float:
-            known = [(length, value) for length, each in self.intervals if (value := each[index]) is not None]
+        def interference_fraction(measure_index: int, divisor: int) -> float:
+            known = [(length, value) for length, each in self.intervals if (value := each[measure_index]) is not None]
             return min(sum(value for _, value in known) / sum(length for length, _ in known) / divisor, 1.0)
 
         is_known = [each is not None for each in self.intervals[-1][1]]
@@ -161,7 +167,7 @@ class MeasurementHistory(NamedTuple):
 
 
 def sum_cpu_times(times: Mapping[int, CPUTimes], cpus: CPUSet) -> CPUTimes | None:
-    """Return the total idle and steal time of these CPUs; None if `times` lacks one of them, such as an offline CPU."""
+    """Return the total idle and steal time of these CPUs; None if any CPU is missing from `times`, as offline CPUs are."""
     idle, steal, has_steal = 0.0, 0.0, True
     for cpu in cpus:
         if (each := times.get(cpu)) is None:
@@ -170,11 +176,11 @@ def sum_cpu_times(times: Mapping[int, CPUTimes], cpus: CPUSet) -> CPUTimes | Non
     return CPUTimes(idle, steal if has_steal else None)
 
 
-def add_sample(track: MeasurementHistory, sample: CounterSample) -> MeasurementHistory:
-    """Add a new sample to the measurement history. If the kernel's counters were reset, start a new history."""
-    last = track.last
+def add_sample(history: MeasurementHistory, sample: CounterSample) -> MeasurementHistory:
+    """Return the measurement history with a sample added, or a new history if the kernel's counters were reset."""
+    last = history.last
     if last is None:
-        return MeasurementHistory(track.subject, sample)
+        return MeasurementHistory(history.subject, sample)
     length = sample.seconds - last.seconds
     usage = _counter_delta(last.cgroup.usage_seconds, sample.cgroup.usage_seconds)
     lost = _counter_delta(last.cgroup.full_seconds, sample.cgroup.full_seconds)
@@ -182,8 +188,8 @@ def add_sample(track: MeasurementHistory, sample: CounterSample) -> MeasurementH
     if last.cpus is not None and sample.cpus is not None:
         idle, steal = sample.cpus.idle - last.cpus.idle, _counter_delta(last.cpus.steal, sample.cpus.steal)
     if length <= 0 or sample.cgroup.inode != last.cgroup.inode or min(usage or 0, lost or 0, idle or 0, steal or 0) < 0:
-        return MeasurementHistory(track.subject, sample, reason=_RESET)
-    reasons, lag, count = [], 0.0, len(track.subject.cpus)
+        return MeasurementHistory(history.subject, sample, reason=_RESET)
+    reasons, lag, count = [], 0.0, len(history.subject.cpus)
     if lost is None:
         reasons.append(_NO_PSI)
     elif _counter_delta(last.cgroup.throttled_periods, sample.cgroup.throttled_periods) != 0:
@@ -195,27 +201,34 @@ def add_sample(track: MeasurementHistory, sample: CounterSample) -> MeasurementH
         reasons.append(_NO_CPU_TIMES if idle is None else _NO_STEAL)
     if usage is not None and idle is not None:
         # The counters are not read atomically. Dropping negative results would let the errors accumulate.
-        rest = length * count - idle - (steal or 0.0) - usage - track.lag_seconds
+        rest = length * count - idle - (steal or 0.0) - usage - history.lag_seconds
         others, lag = max(rest, 0.0), min(max(-rest, 0.0), _MAX_LAG_SECONDS * count, length * count / 10)
         if lost is not None:  # a CFS quota that the workload sets in a child cgroup also increases `full` pressure
             lost = min(lost, others + (steal or 0.0))
-    totals = (track.totals[0] + (lost or 0.0), track.totals[1] + (others or 0.0), track.totals[2] + (steal or 0.0))
-    intervals = (*track.intervals, (length, InterferenceMeasures(lost, others, steal)))
+    totals = (
+        history.totals[0] + (lost or 0.0),
+        history.totals[1] + (others or 0.0),
+        history.totals[2] + (steal or 0.0),
+    )
+    intervals = (*history.intervals, (length, InterferenceMeasures(lost, others, steal)))
     while sum([each[0] for each in intervals[1:]]) >= WINDOW_SECONDS:
         intervals = intervals[1:]
-    return MeasurementHistory(track.subject, sample, intervals, totals, lag, "; ".join(reasons))
+    return MeasurementHistory(history.subject, sample, intervals, totals, lag, "; ".join(reasons))
 
 
 def _counter_delta(before: float | None, after: float | None) -> float | None:
     return None if before is None or after is None else after - before
 
 
-def exclusive_cpus_by_owner(cpu: CPUState, pod: Pod) -> Iterator[tuple[str, CPUSet]]:
-    """Yield (container name, exclusive CPUs) for a pod's containers, and (WHOLE_POD, CPUs) for a pod-level allocation."""
-    if pod_cpus := cpu.pod_entries.get(pod.uid):
+def exclusive_cpus_by_owner(cpu_state: CPUState, pod: Pod) -> Iterator[tuple[str, CPUSet]]:
+    """Yield (container name, exclusive CPUs) for each of a pod's containers that has exclusive CPUs.
+
+    A pod-level allocation is yielded first, under the name WHOLE_POD.
+    """
+    if pod_cpus := cpu_state.pod_entries.get(pod.uid):
         yield WHOLE_POD, pod_cpus
-    if entries := cpu.entries.get(pod.uid):
-        yield from ((each.name, entries[each.name]) for each in pod.containers if has_slice(cpu, pod, each))
+    if entries := cpu_state.entries.get(pod.uid):
+        yield from ((each.name, entries[each.name]) for each in pod.containers if has_slice(cpu_state, pod, each))
 
 
 def find_measurement_targets(
@@ -239,17 +252,17 @@ def find_measurement_targets(
             running.setdefault(key.pod, []).append(key)
 
     def build_measurement_target(
-        name: str, cpus: CPUSet, pod: PodCgroup, members: list[ContainerCgroup]
+        name: str, cpus: CPUSet, pod: PodCgroup, containers: list[ContainerCgroup]
     ) -> MeasurementTarget | str:
         if not cpus:
             return "the exclusive CPUs are offline"
-        if any(verdicts[each].outcome is EnforcementStatus.NOT_APPLIED for each in members):
+        if any(verdicts[each].outcome is EnforcementStatus.NOT_APPLIED for each in containers):
             return "the CPU allocation is not applied"
-        if name != WHOLE_POD and len(members) > 1:
+        if name != WHOLE_POD and len(containers) > 1:
             return "two instances of the container are running"
-        groups: list[CgroupKey] = [*members, *(replace(each, inner=True) for each in members)]
+        groups: list[CgroupKey] = [*containers, *(replace(each, inner=True) for each in containers)]
         own = next((each for each in ([pod] if name == WHOLE_POD else groups) if each in observed), None)
-        if own is None or not all(each in tasks and tasks[each].is_managed for each in members):
+        if own is None or not all(each in tasks and tasks[each].is_managed for each in containers):
             return "the workload's tasks were not found in any cgroup"
         if not observed[own].effective <= cpus or (name != WHOLE_POD and observed[own].effective != cpus):
             return "the cpuset has just changed"

@@ -31,18 +31,18 @@ class LatePinnedContainers:
             names[key.pod] = (*names.get(key.pod, ()), key.container)
         return names
 
-    def can_restart_container(self, key: ContainerCgroup, listed: DesiredPod | None) -> bool:
+    def can_restart_container(self, key: ContainerCgroup, desired_pod: DesiredPod | None) -> bool:
         """Return whether pinfold may restart the container.
 
-        A container is restarted at most once, and only if the kubelet would recreate it.
+        A container is restarted at most once, and only if the kubelet would start it again after it stops.
         """
-        if listed is None or replace(key, instance="") in self.restarted:
+        if desired_pod is None or replace(key, instance="") in self.restarted:
             return False
-        return key.container in listed.restartable and not (listed.terminal or listed.pod.terminating)
+        return key.container in desired_pod.restartable and not (desired_pod.terminal or desired_pod.pod.terminating)
 
 
 def disable_restarts_for_all_containers(state: State) -> LatePinnedContainers:
-    """Treat every container as already restarted once, so that none is restarted again.
+    """Return a record that marks every container as already restarted, so that pinfold restarts none of them.
 
     This is the fallback if the saved list of restarted containers is lost.
     """
@@ -51,17 +51,17 @@ def disable_restarts_for_all_containers(state: State) -> LatePinnedContainers:
 
 
 def has_inherited_cpuset(
-    key: ContainerCgroup, own: CPUSet, observed: Mapping[CgroupKey, Observed], reserved: CPUSet
+    key: ContainerCgroup, exclusive_cpus: CPUSet, observed: Mapping[CgroupKey, Observed], reserved: CPUSet
 ) -> bool:
     """Return whether a container still has the cpuset inherited from its pod, instead of its exclusive CPUs.
 
     A cpuset counts as inherited if it equals the pod's cpuset or includes reserved CPUs. A cpuset that is merely out of
     date because the container's allocation changed does not count as inherited.
 
-    own: the container's exclusive CPUs.
+    exclusive_cpus: the container's exclusive CPUs.
     """
     cpus, pod = observed[key].effective, observed.get(PodCgroup(key.pod))
-    return not cpus <= own and (pod is None or cpus == pod.effective or bool(cpus & reserved))
+    return not cpus <= exclusive_cpus and (pod is None or cpus == pod.effective or bool(cpus & reserved))
 
 
 def describe_unpinned_start(containers: tuple[str, ...]) -> str:

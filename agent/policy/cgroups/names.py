@@ -27,7 +27,10 @@ class CgroupNameError(BadInputError):
 
 @dataclass(frozen=True, slots=True)
 class ContainerCgroup:
-    """The identity of one container's cgroup. All instances of a container (same pod UID and name) share one allocation."""
+    """The key that identifies a container's cgroup.
+
+    A restarted container has a new cgroup and container ID, but keeps the allocation of its pod UID and name.
+    """
 
     pod: str  # UID
     container: str
@@ -53,7 +56,7 @@ class PodCgroup:
 
 @dataclass(frozen=True, slots=True)
 class QOSCgroup:
-    """The parent cgroup of all pods of a QoS class. Guaranteed pods have none: they are directly under kubepods."""
+    """The parent cgroup of all pods of a QoS class. Guaranteed pods have none, and are directly under kubepods."""
 
     qos: QOSClass
 
@@ -221,6 +224,8 @@ def parse_cgroup(path: PurePosixPath) -> ParsedCgroup | None:
     return ParsedCgroup(qos, uid, container[1], inner=len(rest) > 2) if container else None
 
 
-def is_kubepods_name(part: str) -> bool:
+def is_kubepods_name(path_component: str) -> bool:
     """Return whether this path component is the kubelet's `kubepods` cgroup, with either cgroup driver."""
-    return part == "kubepods" or part == "kubepods.slice" or part.endswith("-kubepods.slice")
+    return (
+        path_component == "kubepods" or path_component == "kubepods.slice" or path_component.endswith("-kubepods.slice")
+    )

@@ -33,7 +33,7 @@ class PinStep(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Pin:
-    """One write to one cgroup."""
+    """A planned write of settings to one cgroup."""
 
     key: CgroupKey
     step: PinStep
@@ -62,7 +62,7 @@ def pins(
 ) -> PinPlan:
     """Plan the writes that bring every observed cgroup to its desired settings. The plan is empty if nothing differs.
 
-    A cpuset is up to date only if both its configured and its effective value match.
+    A cpuset is up to date only if both its configured and its effective CPUs equal the desired CPUs.
 
     observed: each cgroup's settings as read from the kernel, never the values that were last written.
     """
@@ -72,7 +72,7 @@ def pins(
 def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed]) -> PinPlan:
     """Plan the writes that bring every observed cgroup to its cached desired settings (`intents`).
 
-    If the state has not changed, the caller can reuse `intents` and call this function instead of `pins`.
+    Unlike `pins`, this function lets the caller reuse the desired settings while the state is unchanged.
     """
     planned: list[Pin] = []
     starved: list[CgroupKey] = []
@@ -92,23 +92,25 @@ def _unchanged_cpus_of_parent_pod(key: CgroupKey, observed: Mapping[CgroupKey, O
     return observed[above].effective & (intents.of(above).settings.cpus or CPUSet())
 
 
-def _plan_cgroup_writes(key: CgroupKey, seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[Pin]:
+def _plan_cgroup_writes(key: CgroupKey, observed: Observed, desired: Intent, unchanged_pod_cpus: CPUSet) -> list[Pin]:
     """Return the writes that one cgroup needs, at most one per phase (shrink, grant, widen)."""
-    sets = dict(_plan_cpuset_writes(seen, wanted, stays_in_pod))
-    tightened, rest = _diff_settings_except_cpus(seen, wanted.settings)
+    sets = dict(_plan_cpuset_writes(observed, desired, unchanged_pod_cpus))
+    tightened, rest = _diff_settings_except_cpus(observed, desired.settings)
     if not (sets or tightened or rest):
         return []
-    held = seen.effective
+    held = observed.effective
     writes: list[Pin] = []
     for step, others in ((PinStep.SHRINK, tightened), (PinStep.GRANT, rest), (PinStep.WIDEN, Settings())):
         settings = others.overlaid(Settings(cpus=sets.get(step)))
         if settings:
-            writes.append(Pin(key, step, settings, wanted.own, held))
+            writes.append(Pin(key, step, settings, desired.own, held))
             held = sets.get(step, held)
     return writes
 
 
-def _plan_cpuset_writes(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[tuple[PinStep, CPUSet]]:
+def _plan_cpuset_writes(
+    observed: Observed, desired: Intent, unchanged_pod_cpus: CPUSet
+) -> list[tuple[PinStep, CPUSet]]:
     """Return the sequence of cpuset writes that moves a cgroup from its current CPUs to the desired ones.
 
     1. SHRINK: remove the CPUs that the cgroup loses.
@@ -120,44 +122,47 @@ def _plan_cpuset_writes(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) ->
     * A cgroup in the shared pool moves in step 1, preferably to CPUs that its pod already has.
     * A cgroup with exclusive CPUs drops only the CPUs that its pod loses in step 1, and moves in step 2.
     """
-    final = wanted.settings.cpus
-    if final is None or seen.matches_cpuset(final):
+    final = desired.settings.cpus
+    if final is None or observed.matches_cpuset(final):
         return []
-    stays = seen.effective & final
-    if wanted.own:
-        first = stays or seen.effective & stays_in_pod
-        granted = stays | wanted.own
+    stays = observed.effective & final
+    if desired.own:
+        first = stays or observed.effective & unchanged_pod_cpus
+        granted = stays | desired.own
     else:
-        first = stays or final & stays_in_pod or final
+        first = stays or final & unchanged_pod_cpus or final
         granted = CPUSet()
-    last, steps = seen.cpus, []
+    last, steps = observed.cpus, []
     for step, cpus in ((PinStep.SHRINK, first), (PinStep.GRANT, granted), (PinStep.WIDEN, final)):
         if cpus and cpus != last:
             steps.append((step, cpus))
             last = cpus
     # If a narrower parent kept the configured cpuset from taking effect, rewrite it after the parent is fixed.
-    return steps or [(PinStep.GRANT if wanted.own else PinStep.WIDEN, final)]
+    return steps or [(PinStep.GRANT if desired.own else PinStep.WIDEN, final)]
 
 
-def _diff_settings_except_cpus(seen: Observed, wanted: Settings) -> tuple[Settings, Settings]:
+def _diff_settings_except_cpus(observed: Observed, desired: Settings) -> tuple[Settings, Settings]:
     """Return the settings other than `cpuset.cpus` that must change, as (limit decreases, all other changes).
 
-    The limit decreases are written first.
+    They are returned separately because limit decreases must be written first.
     """
-    quota = wanted.quota_us if seen.quota_us not in (None, wanted.quota_us) else None
-    memory = wanted.memory_bytes if seen.memory_bytes not in (None, wanted.memory_bytes) else None
-    less_cpu, less_memory = _is_limit_decrease(seen.quota_us, quota), _is_limit_decrease(seen.memory_bytes, memory)
+    quota = desired.quota_us if observed.quota_us not in (None, desired.quota_us) else None
+    memory = desired.memory_bytes if observed.memory_bytes not in (None, desired.memory_bytes) else None
+    less_cpu, less_memory = (
+        _is_limit_decrease(observed.quota_us, quota),
+        _is_limit_decrease(observed.memory_bytes, memory),
+    )
     rest = Settings(
-        mems=wanted.mems if seen.mems != wanted.mems else None,
+        mems=desired.mems if observed.mems != desired.mems else None,
         quota_us=None if less_cpu else quota,
-        shares=wanted.shares if shares_differ(seen, wanted.shares) else None,
+        shares=desired.shares if shares_differ(observed, desired.shares) else None,
         memory_bytes=None if less_memory else memory,
     )
     return Settings(quota_us=quota if less_cpu else None, memory_bytes=memory if less_memory else None), rest
 
 
-def _is_limit_decrease(seen: int | None, wanted: int | None) -> bool:
-    return wanted is not None and wanted != NO_LIMIT and (seen == NO_LIMIT or wanted < (seen or 0))
+def _is_limit_decrease(observed: int | None, desired: int | None) -> bool:
+    return desired is not None and desired != NO_LIMIT and (observed == NO_LIMIT or desired < (observed or 0))
 
 
 def _write_order_key(pin: Pin) -> tuple[int, bool, int, str]:
@@ -203,7 +208,7 @@ def hold_back(
 ) -> tuple[PinPlan, tuple[HeldBack, ...]]:
     """Postpone the resize of each pod whose new memory limit is below its current usage.
 
-    Returns the plan without the postponed writes, and the postponed limits.
+    Returns two values: the plan without the postponed writes, and the postponed limits.
     """
     held = tuple(
         HeldBack(key, limit, usage_bytes[key]) for key, limit in limits.items() if usage_bytes.get(key, 0) > limit

@@ -33,8 +33,8 @@ def weight_of(shares: int) -> int:
 def cpu_shares_for_pods_parent_cgroup(allocatable_millis: int, cgroup_version: int) -> int:
     """Convert the allocatable CPUs to `cpu.shares` for the parent cgroup of all pods, as the kubelet does for kubepods.
 
-    Unlike the kubelet's value, the result is never below the kernel's default. The two differ on cgroup v2 with fewer
-    than three CPUs.
+    The result is never below the kernel's default. It therefore exceeds the kubelet's value on cgroup v2 nodes with
+    fewer than three CPUs.
     Source: kubelet cm/node_container_manager_linux.go (getCgroupConfig).
     """
     return max(shares_of(allocatable_millis), _DEFAULT_SHARES[cgroup_version])
@@ -50,7 +50,7 @@ def quota_of(cpu_millis: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The cgroup settings to write. None leaves a setting unchanged. An empty set of CPUs or nodes is never written."""
+    """The cgroup settings to write. A field that is None leaves that setting unchanged. A cpuset must not be empty."""
 
     cpus: CPUSet | None = None  # cpuset.cpus
     mems: NodeMask | None = None  # cpuset.mems
@@ -98,7 +98,7 @@ class Observed:
     def matches_cpuset(self, cpus: CPUSet) -> bool:
         """Return whether both the configured and the effective cpuset equal `cpus`.
 
-        CPUs in other cgroups' partitions are ignored.
+        The effective cpuset may omit CPUs that belong to another cgroup's cpuset partition.
         """
         return self.cpus == cpus and (self.effective == cpus or self.effective == cpus - self.withheld)
 

@@ -56,29 +56,29 @@ def properties_of(settings: Settings) -> tuple[Property, ...]:
 
 
 def cpuset_reset_properties(settings: Settings, *, keep_cpus: bool) -> tuple[Property, ...]:
-    """Return the systemd properties that clear AllowedCPUs and AllowedMemoryNodes, each only if `settings` omits it.
+    """Return the systemd properties that reset the cpuset settings that `settings` leaves unset.
 
-    keep_cpus: if true, AllowedCPUs is never cleared.
+    The properties are AllowedCPUs and AllowedMemoryNodes.
+
+    keep_cpus: if true, AllowedCPUs is never reset.
     """
     lacks = {"AllowedMemoryNodes": settings.mems is None, "AllowedCPUs": settings.cpus is None and not keep_cpus}
     return tuple(each for each in NO_SETS if lacks[each[0]])
 
 
 def whole_percents(settings: Settings) -> Settings:
-    """Drop the CFS quota from the settings unless it is a whole percent, the only precision that systemd stores."""
+    """Return the settings without the CFS quota if systemd cannot store it exactly. systemd stores whole percents only."""
     exact = settings.quota_us in (None, NO_LIMIT) or (settings.quota_us or 0) % _PERCENT_US == 0
     return settings if exact else replace(settings, quota_us=None)
 
 
 def id_bytes(ids: CPUSet) -> bytes:
-    """Encode CPUs or memory nodes as a systemd bitmask: byte 0 has ids 0 to 7, lowest bit first.
+    """Encode CPU or memory node IDs as the little-endian bitmask that systemd expects.
 
-    Raises ValueError if the set is empty, because systemd would then inherit the parent's set.
+    Raises ValueError if the set is empty, because the unit would then inherit its parent's cpuset.
     """
     if not ids:
-        raise ValueError(
-            "cannot send an empty set of CPUs or memory nodes: the systemd unit would inherit its parent's set"
-        )
+        raise ValueError("cannot send an empty cpuset: the systemd unit would inherit its parent's cpuset")
     return ids.mask.to_bytes((ids.mask.bit_length() + 7) // 8, "little")
 
 
@@ -95,7 +95,7 @@ def exec_slice(parent: PurePosixPath) -> PurePosixPath:
 
 @lru_cache(maxsize=512)  # more than most nodes have pods; entries of deleted pods stay until they are evicted
 def pod_slice(root: PurePosixPath, uid: str) -> PurePosixPath:
-    """Return a pod's slice below the parent slice `root`. Raises CgroupNameError if the UID is invalid or too long."""
+    """Return the path of a pod's slice under the slice `root`. Raises CgroupNameError if the UID is invalid or too long."""
     name = f"{root.name.removesuffix('.slice')}-pod{checked_uid(uid).replace('-', _DASH)}.slice"
     if len(name) > MAX_UNIT_NAME:
         raise CgroupNameError(

@@ -33,7 +33,7 @@ class TaskLocation(Enum):
 class ContainerTaskLocation:
     """The cgroup in which a container's tasks were found.
 
-    path, seen: that cgroup's path and settings. Set only if pinfold does not manage the cgroup.
+    `path` and `seen` are that cgroup's path and settings. They are set only if pinfold does not manage the cgroup.
     """
 
     place: TaskLocation
@@ -71,26 +71,28 @@ def adjust_settings_for_task_locations(
     return intents.with_overrides(changes)
 
 
-def _can_remove_quota(tasks: Collection[ContainerTaskLocation], own: CPUSet) -> bool:
+def _can_remove_quota(task_locations: Collection[ContainerTaskLocation], exclusive_cpus: CPUSet) -> bool:
     """Return whether a pod's CFS quota can be removed safely.
 
     A sandboxed pod (gVisor, Kata) needs the quota, which is its only CPU limit on the host. All containers of a pod use
     the same runtime, so one container that runs in its own cgroup proves that the pod is not sandboxed.
     """
-    if any(each.is_managed for each in tasks):
+    if any(each.is_managed for each in task_locations):
         return True
-    return bool(tasks) and all(each.seen is not None and each.seen.effective <= own for each in tasks)
+    return bool(task_locations) and all(
+        each.seen is not None and each.seen.effective <= exclusive_cpus for each in task_locations
+    )
 
 
 def _exclude_sibling_partition_cpus(
-    uid: str, withheld: CPUSet, intents: Intents, observed: Mapping[CgroupKey, Observed]
+    uid: str, partition_cpus: CPUSet, intents: Intents, observed: Mapping[CgroupKey, Observed]
 ) -> Iterator[tuple[CgroupKey, Intent]]:
-    """Remove the CPUs of one container's cpuset partition from the other containers of its pod.
+    """Yield desired settings for a pod's containers that exclude the CPUs of another container's cpuset partition.
 
-    On Linux 6.12, an overlap would invalidate the partition.
+    On Linux 6.12, a partition becomes invalid if a sibling cgroup's cpuset overlaps it.
     """
     containers = [key for key in observed if isinstance(key, ContainerCgroup) and key.pod == uid]
-    partitioned = withheld & union(observed[key].effective for key in containers)
+    partitioned = partition_cpus & union(observed[key].effective for key in containers)
     for key in containers:
         wanted, foreign = intents.of(key), partitioned - observed[key].effective
         if (cpus := wanted.settings.cpus) is not None and cpus & foreign:

@@ -42,7 +42,8 @@ APPLIED = ContainerVerdict(EnforcementStatus.APPLIED)
 UNCHECKED = ContainerVerdict(EnforcementStatus.UNKNOWN, "the container's cgroup has not been checked yet")
 _EXITED = ContainerVerdict(EnforcementStatus.UNKNOWN, "the container's tasks were not found; it may have just exited")
 _RELEASED = ContainerVerdict(
-    EnforcementStatus.NOT_APPLIED, "the node is released; `pinfold pause --off` pins the container again"
+    EnforcementStatus.NOT_APPLIED,
+    "the node is released (unpinned); run `pinfold pause --off` to pin the container again",
 )
 _RANK = {outcome: rank for rank, outcome in enumerate(EnforcementStatus)}
 
@@ -83,7 +84,7 @@ class NodeVerification:
         )
 
     def enforcement_notes(self, pod: Pod, *, paused: bool, released: bool) -> tuple[str, ...]:
-        """Return notes for `explain` about the parts of this pod's allocation that the kernel may not enforce."""
+        """Return notes for `pinfold explain` about the parts of this pod's allocation that the kernel may not enforce."""
         node = self.not_enforced_reason(paused=paused, released=released)
         verdicts = self.by_pod.get(pod.uid, {}).items()
         own = (f"container {name}: {each.outcome}: {each.reason}" for name, each in verdicts if each.reason)
@@ -97,7 +98,7 @@ class NodeVerification:
         if self.disabled:
             return f"{self.disabled}: the agent neither pins nor verifies containers"
         if released:
-            return "the node is released: no container is pinned; allocations are kept for `pinfold pause --off`"
+            return "the node is released: no container is pinned until `pinfold pause --off` reapplies the saved allocations"
         return (
             "the node is paused: new pods get no exclusive CPUs or memory until `pinfold pause --off`" if paused else ""
         )
@@ -130,7 +131,7 @@ def verify_container(
         return ContainerVerdict(
             EnforcementStatus.UNKNOWN, "the container has no allocation to enforce, and its cgroup contains no tasks"
         )
-    return _verify_unmanaged_cgroup(tasks, wanted, has_pod=PodCgroup(key.pod) in observed)
+    return _verify_unmanaged_cgroup(tasks, wanted, has_pod_cgroup=PodCgroup(key.pod) in observed)
 
 
 def _verify_managed_cgroup(
@@ -174,33 +175,41 @@ def _describe_child_cgroup_restrictions(container: Observed, child: Observed) ->
     return "; ".join(_describe_setting_mismatches(Intent(same), child))
 
 
-def describe_unit_restrictions(unit: str, own: Observed, child: Observed | None, affinity: CPUSet) -> str:
+def describe_unit_restrictions(
+    unit: str, slice_settings: Observed, unit_settings: Observed | None, affinity: CPUSet
+) -> str:
     """Describe why a systemd unit cannot use all CPUs or memory nodes of its `pinfold pin` slice; "" if it can.
 
-    own: the settings of the slice's cgroup.
-    child: the settings of the unit's cgroup; None if the unit has no cpuset.
+    slice_settings: the settings of the slice's cgroup.
+    unit_settings: the settings of the unit's cgroup; None if the unit has no cpuset.
     affinity: the combined CPU affinity of the unit's threads; empty if the threads have exited.
     """
-    if child is not None and (narrower := _describe_child_cgroup_restrictions(own, replace(child, quota_us=None))):
+    if unit_settings is not None and (
+        narrower := _describe_child_cgroup_restrictions(slice_settings, replace(unit_settings, quota_us=None))
+    ):
         settings = "AllowedCPUs= and AllowedMemoryNodes= (for a container, --cpuset-cpus and --cpuset-mems)"
         return f"{unit} has its own cpuset: {narrower}; remove {settings}, then restart it"
-    if affinity and affinity != own.effective:
+    if affinity and affinity != slice_settings.effective:
         remedy = "remove CPUAffinity= from the unit and from system.conf, or disable the program's own affinity setting"
-        return f"the threads of {unit} may use CPUs {affinity}, not {own.effective}; {remedy}, then restart it"
+        return (
+            f"the threads of {unit} may use CPUs {affinity}, not {slice_settings.effective}; {remedy}, then restart it"
+        )
     return ""
 
 
-def describe_service_outside_slice(service: str, path: str, configured: str, wanted: str, kill_mode: str) -> str:
+def describe_service_outside_slice(
+    service: str, path: str, configured_slice: str, expected_slice: str, kill_mode: str
+) -> str:
     """Describe a service that runs outside its pod's slice, and how to fix that.
 
     path: the service's cgroup path; "" if the service's processes have left that cgroup.
-    configured: the service's `Slice=` setting.
-    wanted: the name of the pod's slice.
+    configured_slice: the service's `Slice=` setting.
+    expected_slice: the name of the pod's slice.
     kill_mode: the service's `KillMode=` setting. systemd reuses the old cgroup as long as any process is left in it.
     """
-    if configured != wanted:
+    if configured_slice != expected_slice:
         remedy = f"see `systemctl cat {shlex.quote(service)}`, remove any other Slice=, and run `pinfold pin` again"
-        return f"{service} has Slice={configured}, not {wanted}; {remedy}"
+        return f"{service} has Slice={configured_slice}, not {expected_slice}; {remedy}"
     if not path:
         return (
             f"the main process of {service} has left the unit's cgroup; "
@@ -214,17 +223,19 @@ def describe_service_outside_slice(service: str, path: str, configured: str, wan
     return f"{service} still runs in /{path}; run `systemctl restart {shlex.quote(service)}`{leftovers}"
 
 
-def _verify_unmanaged_cgroup(tasks: ContainerTaskLocation, wanted: Intent, *, has_pod: bool) -> ContainerVerdict:
+def _verify_unmanaged_cgroup(
+    tasks: ContainerTaskLocation, desired: Intent, *, has_pod_cgroup: bool
+) -> ContainerVerdict:
     match tasks.place:
         case TaskLocation.ELSEWHERE:
             found = (
-                list(_describe_setting_mismatches(wanted, tasks.seen))
+                list(_describe_setting_mismatches(desired, tasks.seen))
                 if tasks.seen is not None
                 else ["that cgroup has no cpuset"]
             )
             remedy = (
                 "configure the kubelet and the runtime with the same cgroup driver"
-                if has_pod
+                if has_pod_cgroup
                 else "check that enforcement.kubeletCgroupRoot matches the kubelet's cgroupRoot, and that "
                 "cgroupsPerQOS is enabled"
             )
@@ -235,7 +246,7 @@ def _verify_unmanaged_cgroup(tasks: ContainerTaskLocation, wanted: Intent, *, ha
                 else APPLIED
             )
         case TaskLocation.SANDBOX:
-            sets = Intent(Settings(wanted.settings.cpus, wanted.settings.mems), wanted.own)
+            sets = Intent(Settings(desired.settings.cpus, desired.settings.mems), desired.own)
             where = (
                 f"the container has no cgroup with tasks, as with gVisor or Kata; its pod's tasks are in {tasks.path}"
             )
@@ -245,32 +256,38 @@ def _verify_unmanaged_cgroup(tasks: ContainerTaskLocation, wanted: Intent, *, ha
                 )
             return ContainerVerdict(EnforcementStatus.UNKNOWN, where)  # the tasks may be only the pause container's
         case _:
-            missing = "no cgroup with its tasks" if has_pod else "no cgroup of its pod"
+            missing = "its tasks were not found in any cgroup" if has_pod_cgroup else "its pod's cgroup was not found"
             remedy = "check that enforcement.cgroupRoot is the host's cgroup mount, and that the agent sees the host's processes"
-            reason = f"the container is reported as running, but {missing} was found; {remedy}"
+            reason = f"the container is reported as running, but {missing}; {remedy}"
             return ContainerVerdict(EnforcementStatus.NOT_APPLIED, reason, may_have_exited=True)
 
 
-def _describe_setting_mismatches(wanted: Intent, seen: Observed) -> Iterator[str]:
+def _describe_setting_mismatches(desired: Intent, observed: Observed) -> Iterator[str]:
     """Describe each cgroup setting whose effective value differs from the desired one.
 
-    CPUs that another cgroup's cpuset partition has taken are reported only if they are this cgroup's exclusive CPUs.
+    CPUs lost to another cgroup's cpuset partition count as a mismatch only if they are this cgroup's exclusive CPUs.
     """
-    cpus, mems = wanted.settings.cpus, wanted.settings.mems
-    if cpus is not None and seen.effective != cpus and seen.effective != cpus - (seen.withheld - wanted.own):
-        taken = cpus & seen.withheld
+    cpus, mems = desired.settings.cpus, desired.settings.mems
+    if (
+        cpus is not None
+        and observed.effective != cpus
+        and observed.effective != cpus - (observed.withheld - desired.own)
+    ):
+        taken = cpus & observed.withheld
         partition = f", and another program's cpuset partition owns CPUs {taken}" if taken else ""
-        yield f"the CPUs are {seen.effective}, not {cpus}{partition}"
-    effective_mems = seen.mems if seen.effective_mems is None else seen.effective_mems
+        yield f"the CPUs are {observed.effective}, not {cpus}{partition}"
+    effective_mems = observed.mems if observed.effective_mems is None else observed.effective_mems
     if mems is not None and effective_mems != mems:
         yield f"the memory nodes are {CPUSet(effective_mems) or 'inherited'}, not {CPUSet(mems)}"
-    yield from _describe_quota_mismatch("", wanted.settings, seen)
+    yield from _describe_quota_mismatch("", desired.settings, observed)
 
 
-def _describe_quota_mismatch(whose: str, wanted: Settings, seen: Observed) -> Iterator[str]:
-    quota = NO_LIMIT if seen.quota_us is None else seen.quota_us  # without the cpu controller nothing is throttled
-    if wanted.quota_us not in (None, quota):
-        yield f"the {whose}CFS quota is {_format_quota(quota)}, not {_format_quota(wanted.quota_us)}"
+def _describe_quota_mismatch(owner_prefix: str, desired: Settings, observed: Observed) -> Iterator[str]:
+    quota = (
+        NO_LIMIT if observed.quota_us is None else observed.quota_us
+    )  # without the cpu controller nothing is throttled
+    if desired.quota_us not in (None, quota):
+        yield f"the {owner_prefix}CFS quota is {_format_quota(quota)}, not {_format_quota(desired.quota_us)}"
 
 
 def _format_quota(quota_us: int | None) -> str:
@@ -278,17 +295,17 @@ def _format_quota(quota_us: int | None) -> str:
 
 
 def mark_unenforced_on_released_node(
-    verdicts: Mapping[ContainerCgroup, ContainerVerdict], allocated: Intents
+    verdicts: Mapping[ContainerCgroup, ContainerVerdict], pinned_settings: Intents
 ) -> Mapping[ContainerCgroup, ContainerVerdict]:
-    """Mark containers with exclusive CPUs or pinned memory as not enforced, because pinning is removed from the node.
+    """Mark the containers' allocations as not enforced on a released node (one from which all pinning was removed).
 
-    verdicts: each container's verification result against the settings without pinning. Results other than `applied`
-        are returned unchanged.
-    allocated: the cgroup settings that would apply with pinning enabled.
+    verdicts: each container's verification result, checked against the unpinned settings. A result is changed only if
+        it is `applied` and the container has exclusive CPUs or pinned memory.
+    pinned_settings: the cgroup settings that would apply with pinning enabled.
     """
 
     def has_allocation(key: ContainerCgroup) -> bool:
-        return bool(allocated.of(key).own or allocated.of(key).settings.mems)
+        return bool(pinned_settings.of(key).own or pinned_settings.of(key).settings.mems)
 
     return {key: _RELEASED if each is APPLIED and has_allocation(key) else each for key, each in verdicts.items()}
 
@@ -298,17 +315,17 @@ def apply_grace_period(
     missing_since: Mapping[ContainerCgroup, float],
     now: float,
     grace_seconds: float,
-    outdated: Collection[str] = (),
+    stale_pod_uids: Collection[str] = (),
 ) -> tuple[Mapping[ContainerCgroup, ContainerVerdict], Mapping[ContainerCgroup, float]]:
     """Report containers without tasks as `unknown` during a grace period, in case they have just exited.
 
-    Returns the updated verification results, and the `missing_since` for the next call.
+    Returns the updated verification results, and the value to pass as `missing_since` in the next call.
 
     missing_since: the time at which each container's tasks were first found missing.
-    outdated: the UIDs of pods whose source is unreachable. Their status may be stale, so their grace period is extended.
+    stale_pod_uids: the pods whose source is unreachable. Their status may be stale, so their grace period is extended.
     """
     since = {
-        key: now if key.pod in outdated else missing_since.get(key, now)
+        key: now if key.pod in stale_pod_uids else missing_since.get(key, now)
         for key, each in verdicts.items()
         if each.may_have_exited
     }

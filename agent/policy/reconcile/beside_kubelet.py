@@ -48,22 +48,22 @@ def is_critical_pod(pod: Pod) -> bool:
 
 
 def admitted_by_kubelet(source: str) -> bool:
-    """Return whether the pods of this source have already been admitted by a kubelet."""
+    """Return whether this pod source reports pods that a kubelet has already admitted."""
     return source in KUBELET_SOURCES
 
 
 def paused(verdict: AdmissionResult) -> AdmissionResult:
-    """Convert an admission that would allocate exclusive resources into a rejection because the agent is paused."""
+    """Turn a successful admission into a rejection, because a paused agent allocates no exclusive resources."""
     return replace(verdict, admitted=False, reason=PAUSED, message=PAUSED_MESSAGE, hint=PAUSED_HINT)
 
 
 def unplaced(verdict: AdmissionResult) -> PodProblem:
-    """Convert a rejection into the reason why a pod is unplaced and runs in the shared pool."""
+    """Convert an admission rejection into a PodProblem that explains why the pod runs in the shared pool (is unplaced)."""
     return PodProblem(verdict.reason, f"{verdict.message} ({verdict.hint})" if verdict.hint else verdict.message)
 
 
 def followed(record: PodRecord, *, terminating: bool, running: bool) -> PodRecord:
-    """Update the pod record's phase from the pod source.
+    """Return the pod record with its phase updated to match what the pod source reports.
 
     A terminating pod becomes active again if its source no longer reports it as terminating.
     """
@@ -77,7 +77,7 @@ def followed(record: PodRecord, *, terminating: bool, running: bool) -> PodRecor
 
 
 def follow_sizes(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> PodRecord:
-    """Sync the record's sizes and resize state from the pod status. The kubelet is authoritative for both."""
+    """Return the pod record with the resources and the resize state that the kubelet reports in the pod's status."""
     wanted = _revert_unconfirmed_resources(wanted, record.pod)
     before, reported = record.resize, wanted.resize
     listed = wanted.pod if wanted.pod.status.qos_class else replace(wanted.pod, status=record.pod.status)
@@ -94,40 +94,40 @@ def follow_sizes(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> P
     return replace(record, pod=pod, resize=resize)
 
 
-def _revert_unconfirmed_resources(wanted: DesiredPod, known: Pod) -> DesiredPod:
-    """Return the desired pod, falling back to the last known sizes where the kubelet has not confirmed new ones."""
-    if not wanted.unconfirmed:
-        return wanted
-    kept = {each.name: each for each in known.containers if each.name in wanted.unconfirmed}
+def _revert_unconfirmed_resources(desired: DesiredPod, last_known: Pod) -> DesiredPod:
+    """Return the desired pod, with any resources that the kubelet has not confirmed reset to their last known values."""
+    if not desired.unconfirmed:
+        return desired
+    kept = {each.name: each for each in last_known.containers if each.name in desired.unconfirmed}
 
     def restore_confirmed_resources(pod: Pod) -> Pod:
-        own = known.resources if "" in wanted.unconfirmed else pod.resources
+        own = last_known.resources if "" in desired.unconfirmed else pod.resources
         return replace(pod, containers=tuple(kept.get(each.name, each) for each in pod.containers), resources=own)
 
-    allocated, resize = restore_confirmed_resources(wanted.pod), wanted.resize
+    allocated, resize = restore_confirmed_resources(desired.pod), desired.resize
     if resize.actual is not None:
         resize = replace(resize, actual=restore_confirmed_resources(resize.actual))
-    if resize.desired is None and not same_sizes(allocated, wanted.pod):
-        resize = replace(resize, state=ResizeState.PENDING, desired=wanted.pod)
-    return replace(wanted, pod=allocated, resize=resize)
+    if resize.desired is None and not same_sizes(allocated, desired.pod):
+        resize = replace(resize, state=ResizeState.PENDING, desired=desired.pod)
+    return replace(desired, pod=allocated, resize=resize)
 
 
-def _has_same_qos_class(one: Pod, other: Pod) -> bool:
+def _has_same_qos_class(pod: Pod, other_pod: Pod) -> bool:
     """Return whether two pods with equal resources have the same QoS class.
 
-    If their `qosClass` fields differ, the classes are computed, because a saved pod may lack that field.
+    If their `qosClass` fields differ, the classes are recomputed from the specs, because a saved pod may lack the field.
     """
-    return one.status.qos_class == other.status.qos_class or all(
-        pod_qos(one, pod_level_resources=gate) is pod_qos(other, pod_level_resources=gate) for gate in (True, False)
+    return pod.status.qos_class == other_pod.status.qos_class or all(
+        pod_qos(pod, pod_level_resources=gate) is pod_qos(other_pod, pod_level_resources=gate) for gate in (True, False)
     )
 
 
-def _reuse_pod_if_resources_unchanged(before: Pod | None, now: Pod | None) -> Pod | None:
+def _reuse_pod_if_resources_unchanged(previous: Pod | None, current: Pod | None) -> Pod | None:
     """Return the previous pod object if its resources are unchanged, otherwise the new one.
 
     Changes to labels and annotations are ignored.
     """
-    return before if before is not None and now is not None and same_sizes(before, now) else now
+    return previous if previous is not None and current is not None and same_sizes(previous, current) else current
 
 
 def pins_stay(record: PodRecord, refusal: PinnedResizeRefusal, lacks: tuple[Shortfall, ...]) -> PodRecord:
@@ -150,7 +150,7 @@ def pins_wait(record: PodRecord) -> PodRecord:
 
 
 def resized() -> PodProblem:
-    """Return the unplaced reason for a pod that qualifies for exclusive resources after a resize but has none yet."""
+    """Return the PodProblem for a pod that a resize made eligible for exclusive resources, but that has none yet."""
     return PodProblem("Resized", "the kubelet resized the pod, but the pod has no exclusive CPUs or pinned memory yet")
 
 

@@ -32,33 +32,33 @@ class UnconfirmedPods:
 
     @classmethod
     def from_initial_state(cls, state: State) -> UnconfirmedPods:
-        """Create the set of unconfirmed pods at agent startup: all kubelet-managed pods in the saved state."""
+        """Return the unconfirmed pods at agent startup, when no source has reported any saved kubelet-managed pod yet."""
         of_kubelet = (uid for uid, each in state.pods.items() if admitted_by_kubelet(each.source))
         return cls(frozenset((*without_record(state), *of_kubelet)))
 
     def apply_pod_list(
         self,
         state: State,
-        wanted: Sequence[DesiredPod],
-        unreachable: frozenset[str],
-        heard: Mapping[str, float],
+        desired_pods: Sequence[DesiredPod],
+        unreachable_sources: frozenset[str],
+        last_response_times: Mapping[str, float],
         now: float,
     ) -> UnconfirmedPods:
         """Process the latest pod lists, and return the pods whose existence is still unconfirmed.
 
-        wanted: the pods that the sources list, excluding pods from manifests.
-        heard: the time of each configured source's last response, on the same clock as `now`.
+        desired_pods: the pods that the sources list, excluding pods from manifests.
+        last_response_times: the time of each configured source's last response, on the same clock as `now`.
         """
         uids = self.uids
-        if unreachable:
-            uids |= {uid for uid, record in state.pods.items() if record.source in unreachable}
-        if not uids or not heard:
+        if unreachable_sources:
+            uids |= {uid for uid, record in state.pods.items() if record.source in unreachable_sources}
+        if not uids or not last_response_times:
             return UnconfirmedPods()
-        pods = [each for each in wanted if each.source not in unreachable]
+        pods = [each for each in desired_pods if each.source not in unreachable_sources]
         listed = frozenset(each.pod.uid for each in pods)
         grew_at = self.grew_at if listed <= self.listed else now
-        settled = any(at - grew_at >= SETTLE_SECONDS for name, at in heard.items() if name != _APISERVER)
-        from_api = _APISERVER in heard and _APISERVER not in unreachable
+        settled = any(at - grew_at >= SETTLE_SECONDS for name, at in last_response_times.items() if name != _APISERVER)
+        from_api = _APISERVER in last_response_times and _APISERVER not in unreachable_sources
         of_kubelet = [each.pod for each in pods if each.source != _APISERVER]
 
         def is_pod_deleted(uid: str) -> bool:
@@ -66,23 +66,23 @@ class UnconfirmedPods:
             pod = record.pod if record is not None else Pod(uid, uid)
             if record is not None and record.phase is PodPhase.TERMINATING:
                 return True
-            if from_api and (not is_static_pod(pod) or len(heard) == 1):
+            if from_api and (not is_static_pod(pod) or len(last_response_times) == 1):
                 return True
-            return _is_deletion_confirmed_by_list(of_kubelet, pod, state, settled=settled)
+            return _is_deletion_confirmed_by_list(of_kubelet, pod, state, list_is_stable=settled)
 
         missing = uids & {*state.pods, *state.grants.holders} - listed
         return UnconfirmedPods(frozenset(uid for uid in missing if not is_pod_deleted(uid)), listed, grew_at)
 
 
-def _is_deletion_confirmed_by_list(listed: Sequence[Pod], pod: Pod, state: State, *, settled: bool) -> bool:
+def _is_deletion_confirmed_by_list(listed_pods: Sequence[Pod], pod: Pod, state: State, *, list_is_stable: bool) -> bool:
     """Return whether the kubelet's pod list is complete enough to prove that `pod` no longer exists."""
-    from_api = [each for each in listed if not is_static_pod(each)]
+    from_api = [each for each in listed_pods if not is_static_pod(each)]
     if is_static_pod(pod):  # the kubelet reads static pods before it contacts the API server
-        replaced = any(each.namespaced_name == pod.namespaced_name for each in listed)
-        return bool(from_api) or replaced or (settled and bool(listed))
+        replaced = any(each.namespaced_name == pod.namespaced_name for each in listed_pods)
+        return bool(from_api) or replaced or (list_is_stable and bool(listed_pods))
     created = pod.creation_timestamp
     return any(
-        settled
+        list_is_stable
         or each.creation_timestamp > created
         or (each.creation_timestamp == created and each.uid not in state.pods)
         for each in from_api

@@ -32,11 +32,11 @@ def decide(
     retry: bool = False,
     amounts: PodAmounts | None = None,
 ) -> Plan:
-    """Compute the node's next state. If the input is unchanged, return the same state and generation, and no decisions.
+    """Compute the node's next state. If nothing needs to change, the plan has the same state and no decisions.
 
     refused: the previously rejected pods. They are retried if resources were released, or if `retry` is true.
     retry: whether something outside the state, such as the configuration or the machine, may have changed.
-    amounts: a cache of the pods' requests, to reuse between calls so that requests are computed only for new pods.
+    amounts: a cache of the pods' requests. Pass the same cache to every call, so that only new pods are computed.
     """
     scope = seen.scope
     if scope is None or not scope.is_valid_for_inputs(managers, state, seen.wanted):
@@ -57,7 +57,7 @@ def decide(
 
 
 def start_container(state: State, uid: str, container: str, managers: Managers | None = None) -> State:
-    """Return the state after a container starts: the pod is running, and earlier init containers have terminated.
+    """Return the state after a container starts: mark the pod as running, and release finished init containers' resources.
 
     managers: the node's resource managers. Pass None when replaying a kubelet's recorded decisions, to release init
         container resources as the kubelet does.

@@ -23,7 +23,7 @@ def ending(
     *,
     uids: Iterable[str] | None = None,
 ) -> frozenset[str]:
-    """Return the UIDs of pods that were deleted or replaced. Their allocations are released once their containers stop.
+    """Return the UIDs of deleted or replaced pods, whose allocations are released once their containers stop.
 
     The result also includes pods that have an allocation but no record, unless a pod source reports them.
 
@@ -51,8 +51,8 @@ def with_uids(
 ) -> list[DesiredPod]:
     """Return the desired pods with a UID filled in for each.
 
-    A pod keeps its own UID if it has one. Otherwise it gets the UID saved for its manifest, or else the next of
-    `fresh_uids` ("" if none is left).
+    A pod keeps its own UID if it has one. Otherwise it gets the UID that was saved for its manifest or, failing that,
+    the next UID in `fresh_uids`. If `fresh_uids` is exhausted, the UID stays empty.
 
     waiting: the previously rejected pods, by "namespace/name". Each keeps the UID under which it was rejected.
     """
@@ -72,9 +72,9 @@ def with_uids(
     return result
 
 
-def _reuse_uid_if_pod_unchanged(before: Pod | None, pod: Pod) -> str:
-    if before is not None and before.as_asked == replace(pod, uid=before.uid).as_asked:
-        return before.uid
+def _reuse_uid_if_pod_unchanged(previous: Pod | None, pod: Pod) -> str:
+    if previous is not None and previous.as_asked == replace(pod, uid=previous.uid).as_asked:
+        return previous.uid
     return ""
 
 
@@ -94,8 +94,8 @@ def speakers(state: State, wanted: Iterable[DesiredPod]) -> dict[str, DesiredPod
     return found
 
 
-def _is_same_pod_as_record(record: PodRecord, wanted: DesiredPod) -> bool:
-    return record.pod.namespaced_name == wanted.pod.namespaced_name and goes_on(record, wanted)
+def _is_same_pod_as_record(record: PodRecord, desired: DesiredPod) -> bool:
+    return record.pod.namespaced_name == desired.pod.namespaced_name and goes_on(record, desired)
 
 
 def goes_on(record: PodRecord, wanted: DesiredPod | None) -> bool:
@@ -117,7 +117,9 @@ def goes_on(record: PodRecord, wanted: DesiredPod | None) -> bool:
 
 
 class MissingPods:
-    """Tracks pods missing from a kubelet's list when pinfold cannot see containers (`enforcement.backend: none`).
+    """Tracks the pods that are missing from the kubelet's pod list, to decide when they can be considered gone.
+
+    This is needed only with `enforcement.backend: none`, where pinfold cannot check cgroups for running containers.
 
     Just after startup, a kubelet lists no pods, or only static ones. A missing pod therefore counts as alive for a
     grace period of MISSING_ANSWERS consecutive responses and at least MISSING_SECONDS. There is no grace period if
@@ -158,8 +160,8 @@ class _MissingPodRecord:
     responses: int = 0
     heard: float | None = None  # the time of the last response without the pod
 
-    def count_response_without_pod(self, heard: float) -> _MissingPodRecord:
-        return self if heard == self.heard else _MissingPodRecord(self.since, self.responses + 1, heard)
+    def count_response_without_pod(self, response_time: float) -> _MissingPodRecord:
+        return self if response_time == self.heard else _MissingPodRecord(self.since, self.responses + 1, response_time)
 
     def is_grace_period_over(self, now: float) -> bool:
         return self.responses >= MISSING_ANSWERS and now >= self.since + MISSING_SECONDS

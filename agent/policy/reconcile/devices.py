@@ -53,7 +53,7 @@ def _node_may_have_resource(devices: NodeDevices, uid: str, resource: str) -> bo
 
 
 def awaiting(resources: tuple[str, ...]) -> PodProblem:
-    """Return the unplaced reason for a pod that waits for its devices."""
+    """Return the PodProblem for a pod that is unplaced until the kubelet reports its devices."""
     return PodProblem(DEVICES_AWAITED, f"waiting for the kubelet to report the pod's devices: {', '.join(resources)}")
 
 
@@ -70,7 +70,10 @@ def asks_for_a_place(managers: Managers, pod: Pod) -> bool:
 
 
 def _requested_device_resources(container: Container) -> Iterator[str]:
-    """Yield a container's extended resources. Regular init containers are skipped: PodResources does not list them."""
+    """Yield the names of the extended resources that a container requests.
+
+    Nothing is yielded for a non-sidecar init container, because the PodResources API does not list those.
+    """
     if container.kind is ContainerKind.INIT:
         return
     for resource, amount in container.resources.limits.items():
@@ -101,12 +104,12 @@ def misaligned(managers: Managers, state: State, devices: NodeDevices) -> Mappin
 
 
 def _describe_misaligned_devices(
-    machine: Machine, grants: Grants, uid: str, container: str, held: DeviceNodes
+    machine: Machine, grants: Grants, uid: str, container: str, device_nodes: DeviceNodes
 ) -> Iterator[str]:
     what, nodes = _allocated_numa_nodes(machine, grants, uid, container)
     if not nodes:
         return
-    for resource, masks in sorted(held.items()):
+    for resource, masks in sorted(device_nodes.items()):
         far = [mask for mask in masks if mask & machine.numa_mask and not mask & nodes]
         if far:
             where = " and ".join(format_list(mask) for mask in sorted(set(far)))
@@ -117,8 +120,9 @@ def _describe_misaligned_devices(
 
 
 def _allocated_numa_nodes(machine: Machine, grants: Grants, uid: str, container: str) -> tuple[str, NodeMask]:
-    """Return "CPUs" and the NUMA nodes of a container's exclusive CPUs, or else "memory" and those of its memory.
+    """Return the NUMA nodes of a container's allocation, as (resource label, node mask).
 
+    The nodes are those of its exclusive CPUs (label "CPUs") or, if it has none, of its pinned memory (label "memory").
     If the container has no allocation of its own, the pod-level allocation is used.
     """
     cpus = grants.cpu.entries.get(uid, {}).get(container) or grants.cpu.pod_entries.get(uid)

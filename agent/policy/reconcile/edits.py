@@ -21,7 +21,7 @@ def keep_running(
 ) -> tuple[list[DesiredPod], tuple[str, ...]]:
     """Return the desired pods, keeping the running version of any pod whose edited manifest would be rejected.
 
-    Also returns one message per rejected edit. The edits are checked again whenever the state changes.
+    The second result has one message per rejected edit. Rejected edits are checked again whenever the state changes.
     """
     if not wanted:
         return [], ()
@@ -58,14 +58,16 @@ def keep_running(
     return kept, tuple(refused)
 
 
-def describe_misspelled_fields(edited: DesiredPod) -> str:
+def describe_misspelled_fields(edited_pod: DesiredPod) -> str:
     """Describe the misspelled fields that prevent a manifest from replacing a running pod; "" if there are none."""
-    return "; ".join(f"{each.path}: {each.advice}" for each in edited.findings if each.severity is LintSeverity.ERROR)
+    return "; ".join(
+        f"{each.path}: {each.advice}" for each in edited_pod.findings if each.severity is LintSeverity.ERROR
+    )
 
 
-def _revert_to_running_pod(edited: DesiredPod, record: PodRecord) -> DesiredPod:
-    return replace(edited, pod=record.resize.desired or record.pod, fingerprint=record.fingerprint)
+def _revert_to_running_pod(edited_pod: DesiredPod, record: PodRecord) -> DesiredPod:
+    return replace(edited_pod, pod=record.resize.desired or record.pod, fingerprint=record.fingerprint)
 
 
-def _rejection_message(name: str, why: str) -> str:
-    return f"pod {name} keeps running unchanged because its edited manifest was rejected: {why}"
+def _rejection_message(pod_name: str, reason: str) -> str:
+    return f"pod {pod_name} keeps running unchanged because its edited manifest was rejected: {reason}"

@@ -24,7 +24,7 @@ class PodEvent:
 
 @dataclass(frozen=True, slots=True)
 class _ReportedReasons:
-    """The unplaced and degraded reasons already reported for one pod, used to deduplicate Events until it recovers."""
+    """The Event reasons already reported for an unplaced or degraded pod. They are not repeated until the pod recovers."""
 
     unplaced: frozenset[str] = frozenset()
     degraded: frozenset[str] = frozenset()
@@ -42,11 +42,11 @@ _NONE_REPORTED = _ReportedReasons()
 class PodEvents:
     """Computes the Events to emit between successive states. Each reason is reported once until the pod recovers.
 
-    Without this deduplication, Events would repeat whenever a pod's reason alternates as other pods start and terminate.
+    Deduplication is needed because a pod's reason can switch back and forth as other pods start and terminate.
 
     state: the state at agent startup. Its problems are assumed to have been reported by the previous agent process.
-    repeat_unplaced: whether to report the pods that were unplaced at startup again, because the previous process may
-        have had Events disabled or lost them.
+    repeat_unplaced: whether to emit Events again for the pods that were already unplaced at startup. The previous
+        process may have had Events disabled, or may have failed to send them.
     """
 
     def __init__(self, state: State, *, repeat_unplaced: bool = False) -> None:
@@ -58,7 +58,7 @@ class PodEvents:
         self._repeat = [uid for uid, reported in self._reported.items() if reported.unplaced and repeat_unplaced]
 
     def update(self, state: State, created: frozenset[str] = frozenset()) -> list[PodEvent]:
-        """Return the Events to emit. Pods that are unknown to the API server get none.
+        """Return the Events for the changes since the previous call. Only kubelet-managed pods get Events.
 
         created: UIDs of pods for which the runtime has begun to create a container.
         """
@@ -68,7 +68,9 @@ class PodEvents:
         for uid in due:
             reported, record = self._reported.pop(uid, _NONE_REPORTED), state.pods.get(uid)
             if record is not None and admitted_by_kubelet(record.source):
-                unplaced = _unplaced_reason_to_report(record, accepted=uid in created or bool(reported.unplaced))
+                unplaced = _unplaced_reason_to_report(
+                    record, accepted_by_kubelet=uid in created or bool(reported.unplaced)
+                )
                 if unplaced is not None and uid in repeat:
                     reported = _ReportedReasons(degraded=reported.degraded)
                 events += _generate_pod_events(reported, record, unplaced)
@@ -89,22 +91,27 @@ def _generate_pod_events(
     )
 
 
-def _unplaced_reason_to_report(record: PodRecord, *, accepted: bool) -> PodProblem | None:
+def _unplaced_reason_to_report(record: PodRecord, *, accepted_by_kubelet: bool) -> PodProblem | None:
     """Return the reason why the pod is unplaced, or None if it is too early to report one.
 
     It is too early while the pod waits for devices, or while the kubelet may still reject the pod.
     """
-    uncertain = record.phase is PodPhase.ADMITTED and not accepted
+    uncertain = record.phase is PodPhase.ADMITTED and not accepted_by_kubelet
     return None if uncertain or is_awaiting(record.unplaced) else record.unplaced
 
 
 def _generate_warning_or_recovery_event(
-    pod: Pod, reported: frozenset[str], now: PodProblem | None, bad: str, good: str, text: str
+    pod: Pod,
+    reported_reasons: frozenset[str],
+    problem: PodProblem | None,
+    warning_reason: str,
+    recovery_reason: str,
+    recovery_message: str,
 ) -> Iterator[PodEvent]:
-    if now is not None and now.reason not in reported:
-        yield PodEvent(pod, bad, now.message, True)
-    elif now is None and reported:
-        yield PodEvent(pod, good, text, False)
+    if problem is not None and problem.reason not in reported_reasons:
+        yield PodEvent(pod, warning_reason, problem.message, True)
+    elif problem is None and reported_reasons:
+        yield PodEvent(pod, recovery_reason, recovery_message, False)
 
 
 def device_events(

@@ -60,7 +60,7 @@ def kept(pod: Pod, controller: str, mark: PodProblem) -> str:
 def waiting_since(
     before: Mapping[str, float], state: State, seen: Observation, *, ready: bool, now: float
 ) -> Mapping[str, float]:
-    """Return the start time of each evictable pod's eviction timer, by UID.
+    """Return the time at which each evictable pod's eviction timer started, by pod UID.
 
     A timer runs while the pod is unplaced. All timers reset if the agent is paused or not ready, or if a pod source is
     unreachable.
@@ -97,11 +97,13 @@ def next_eviction(
     return chosen
 
 
-def _evictable_pods(state: State, seen: Observation) -> Iterator[tuple[PodRecord, DesiredPod]]:
+def _evictable_pods(state: State, observation: Observation) -> Iterator[tuple[PodRecord, DesiredPod]]:
     """Yield the unplaced pods that may be evicted and that a pod source still reports, in admission order."""
     unplaced = {uid: record for uid, record in state.pods.items() if record.unplaced is not None}
     listed = {
-        each.pod.uid: each for each in seen.wanted if each.pod.uid in unplaced and admitted_by_kubelet(each.source)
+        each.pod.uid: each
+        for each in observation.wanted
+        if each.pod.uid in unplaced and admitted_by_kubelet(each.source)
     }
     for uid, record in unplaced.items():
         wanted = listed.get(uid)

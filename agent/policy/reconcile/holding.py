@@ -18,7 +18,7 @@ _OWN_LABEL = ("app.kubernetes.io/name", "pinfold")
 
 
 def can_get_exclusive_resources(qos: QOSClass | None, managers: Managers) -> bool:
-    """Return whether pods of this QoS class can get exclusive CPUs or pinned memory, and so must wait for admission.
+    """Return whether pods of this QoS class can get exclusive CPUs or pinned memory. Such pods must wait for admission.
 
     Only the QoS class is checked, because the runtime knows it before the kubelet reports the pod. Checking one
     container's CPU request would not be enough, because another container of the pod may request exclusive CPUs.
@@ -35,24 +35,33 @@ def needs_cpuset_before_start(qos: QOSClass | None, managers: Managers, grants: 
 
 
 def container_start_delay_reason(
-    managers: Managers, record: PodRecord | None, listed: DesiredPod | None, default: str, *, is_restart: bool
+    managers: Managers,
+    record: PodRecord | None,
+    desired_pod: DesiredPod | None,
+    default_policy: str,
+    *,
+    is_restart: bool,
 ) -> str:
     """Return why a container of this pod must wait before it is created; "" if it may start.
 
     Containers of an unknown pod never wait, because the pod may be critical.
 
     record: the pod's record in the state; None if no admission decision is saved yet.
-    listed: the pod as its source currently lists it; None if no source lists it.
-    default: the `enforcement.unplaced` setting, which a pod annotation can override.
+    desired_pod: the pod as its source currently lists it; None if no source lists it.
+    default_policy: the `enforcement.unplaced` setting, which a pod annotation can override.
     is_restart: whether the container has run before.
     """
-    pod = listed.pod if listed is not None else record.pod if record is not None else None
+    pod = desired_pod.pod if desired_pod is not None else record.pod if record is not None else None
     if pod is None or (record is not None and record.unplaced is None):
         return ""
     chosen = pod.annotations.get(ANNOTATION)
-    if (chosen if chosen in (SHARE, WAIT) else default) != WAIT or not asks_for_a_place(managers, pod):
+    if (chosen if chosen in (SHARE, WAIT) else default_policy) != WAIT or not asks_for_a_place(managers, pod):
         return ""
-    has_run = is_restart or (record is not None and record.phase is PodPhase.RUNNING) or bool(listed and listed.running)
+    has_run = (
+        is_restart
+        or (record is not None and record.phase is PodPhase.RUNNING)
+        or bool(desired_pod and desired_pod.running)
+    )
     if has_run or is_static_pod(pod) or is_critical_pod(pod) or _OWN_LABEL in pod.labels.items():
         return ""
     why = (

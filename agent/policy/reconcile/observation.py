@@ -79,8 +79,8 @@ class Refused:
     def is_news(self) -> bool:
         """Whether this rejection reason is new for the pod, and so should be logged.
 
-        A pod's rejection reason and message can change whenever other pods start or terminate. A repeated reason or a
-        changed message is displayed, but not logged.
+        A pod's rejection reason and message can change whenever other pods start or terminate. To avoid flooding the
+        log, each reason is logged only once, although the latest one is always displayed.
         """
         return self.reason not in self.earlier_reasons
 
@@ -121,13 +121,13 @@ class ReconciliationScope:
     uids: Sequence[str]  # a subsequence of `state.pods`
 
     @classmethod
-    def for_all_pods(cls, managers: Managers, state: State, listed: Sequence[DesiredPod]) -> ReconciliationScope:
-        """Return the scope that includes every pod."""
-        return cls(managers, state, listed, listed, list(state.pods))
+    def for_all_pods(cls, managers: Managers, state: State, desired_pods: Sequence[DesiredPod]) -> ReconciliationScope:
+        """Return a reconciliation scope that includes every pod."""
+        return cls(managers, state, desired_pods, desired_pods, list(state.pods))
 
-    def is_valid_for_inputs(self, managers: Managers, state: State, listed: Sequence[DesiredPod]) -> bool:
-        """Return whether this cached scope was computed from these same objects, and so is still valid."""
-        return self.managers is managers and self.state is state and self.listed is listed
+    def is_valid_for_inputs(self, managers: Managers, state: State, desired_pods: Sequence[DesiredPod]) -> bool:
+        """Return whether this cached scope is still valid, which requires that it was computed from these same objects."""
+        return self.managers is managers and self.state is state and self.listed is desired_pods
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,11 +40,11 @@ class ResizePreview:
     hint: str = ""
 
 
-def is_in_place_resize(record: PodRecord, wanted: DesiredPod) -> bool:
+def is_in_place_resize(record: PodRecord, desired: DesiredPod) -> bool:
     """Return whether an edited manifest resizes the running pod in place, rather than replacing it."""
     if admitted_by_kubelet(record.source):  # there is no manifest to compare with
-        return _container_names_and_kinds(record.pod) == _container_names_and_kinds(wanted.pod)
-    return goes_on(record, wanted)
+        return _container_names_and_kinds(record.pod) == _container_names_and_kinds(desired.pod)
+    return goes_on(record, desired)
 
 
 def _container_names_and_kinds(pod: Pod) -> list[tuple[str, str]]:
@@ -54,7 +54,7 @@ def _container_names_and_kinds(pod: Pod) -> list[tuple[str, str]]:
 def preview_resize(
     managers: Managers, node: NodeCapacity, state: State, record: PodRecord, pod: Pod, *, is_paused: bool = False
 ) -> ResizePreview:
-    """Dry-run an in-place resize to `pod`'s resources, ignoring queue limits."""
+    """Simulate an in-place resize of a running pod to the resources of `pod`. Queue limits are ignored."""
     uid = record.pod.uid
     desired = replace(record.pod, containers=pod.containers, resources=pod.resources)
     if admitted_by_kubelet(record.source):
@@ -85,7 +85,7 @@ def _preview_pending_resize(state: State, resize: Resize) -> ResizePreview:
 
 
 def hint_for_infeasible_resize(resize: Resize) -> str:
-    """Return the setting that would allow an infeasible resize; "" if there is none."""
+    """Return a hint that names the setting that would make an infeasible resize possible; "" if there is no such setting."""
     if resize.reason in _NEED_EXCLUSIVE_RESIZE:
         return "set resize.exclusive: true in the node's configuration, or recreate the pod"
     return ""

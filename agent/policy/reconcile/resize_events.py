@@ -24,7 +24,10 @@ _WAITING_DECISIONS = {
 
 
 def started(pod: Pod, generation: int) -> str:
-    """Return the Event message for a started resize. `pod` has the allocated sizes."""
+    """Return the Event message for a resize that has started.
+
+    pod: the pod with its newly allocated resources.
+    """
     return f"Pod resize started: {_format_resize_summary(pod, generation)}"
 
 

@@ -21,16 +21,16 @@ _ANY_NODE = NodeCapacity({}, {})  # a placeholder: `follow_known` admits no pods
 
 
 class UnchangedPodTracker:
-    """A tracker of the pods that a reconciliation can skip. It rechecks only pods whose record, allocation or spec changed."""
+    """Tracks the pods that a reconciliation can skip. A pod is rechecked only if its record, allocation or spec changes."""
 
     def __init__(self) -> None:
         self._names: IncrementalCache[str, str] = IncrementalCache()  # UID -> "namespace/name" of a steady pod, else ""
 
     def select_pods_to_reconcile(
-        self, managers: Managers, state: State, wanted: Sequence[DesiredPod]
+        self, managers: Managers, state: State, desired_pods: Sequence[DesiredPod]
     ) -> ReconciliationScope:
-        """Return the pods that the next reconciliation must process: those that have changed or are waiting for something."""
-        listed = {each.pod.uid or _manifest_uid_or_name(state.manifest_uids, each): each for each in wanted}
+        """Return the pods that the next reconciliation must process: those that have changed or have pending work."""
+        listed = {each.pod.uid or _manifest_uid_or_name(state.manifest_uids, each): each for each in desired_pods}
 
         def pod_name_if_unchanged(uid: str) -> str:
             record, each = state.pods[uid], listed.get(uid)
@@ -46,28 +46,28 @@ class UnchangedPodTracker:
         taken.discard("")
         others = (*(each.pod for each in rest), *(state.pods[uid].pod for uid in uids))
         if (
-            len(listed) < len(wanted)
+            len(listed) < len(desired_pods)
             or len(taken) + len(uids) < len(names)
             or any(pod.namespaced_name in taken for pod in others)
         ):
             return ReconciliationScope.for_all_pods(
-                managers, state, wanted
+                managers, state, desired_pods
             )  # pods that share a UID or a name affect each other
-        return ReconciliationScope(managers, state, wanted, rest, uids)
+        return ReconciliationScope(managers, state, desired_pods, rest, uids)
 
 
-def _manifest_uid_or_name(uids: Mapping[str, str], wanted: DesiredPod) -> str:
+def _manifest_uid_or_name(manifest_uids: Mapping[str, str], desired: DesiredPod) -> str:
     """Return the generated UID of a manifest pod, falling back to "namespace/name" before the pod is admitted."""
-    name = wanted.pod.namespaced_name
-    return uids.get(name) or name
+    name = desired.pod.namespaced_name
+    return manifest_uids.get(name) or name
 
 
-def _can_skip_pod(managers: Managers, state: State, record: PodRecord, wanted: DesiredPod) -> bool:
+def _can_skip_pod(managers: Managers, state: State, record: PodRecord, desired: DesiredPod) -> bool:
     waits = record.unplaced or record.degraded or record.resize.desired or record.phase is PodPhase.TERMINATING
-    same = (record.source, record.pod.namespaced_name) == (wanted.source, wanted.pod.namespaced_name)
-    if waits or not same or not goes_on(record, wanted):
+    same = (record.source, record.pod.namespaced_name) == (desired.source, desired.pod.namespaced_name)
+    if waits or not same or not goes_on(record, desired):
         return False
     alone = replace(state, pods={record.pod.uid: record})
     trial = Reconciliation(managers, _ANY_NODE, alone, Observation(), alone, PodAmounts())
-    follow_known(trial, with_uids(state, [wanted]))
+    follow_known(trial, with_uids(state, [desired]))
     return trial.state is alone

@@ -51,7 +51,7 @@ WAITING = "Waiting"  # the reason for a pod whose predecessor has not terminated
 
 @dataclass(slots=True)
 class Reconciliation:
-    """The working state and the decisions of one call of `decide`."""
+    """The working state of one reconciliation (one call to `decide`), and the decisions made so far."""
 
     managers: Managers
     node: NodeCapacity
@@ -95,9 +95,9 @@ class Reconciliation:
         self.released = True
 
     def free_for(self, record: PodRecord) -> Grants:
-        """Return the node's allocations against which this pod's resize is checked.
+        """Return the node's allocations to use when checking whether this pod's resize fits.
 
-        Memory that other scaled-down pods may still be using counts as allocated.
+        If another pod's memory decrease is not applied yet, its previous memory still counts as allocated.
         """
         return hold_back(self.state.grants, (each for each in self.state.pods.values() if each is not record))
 
@@ -140,7 +140,7 @@ def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
             else:
                 _record_manifest_resize(run, _update_host_workload_record(run, record, each), each.pod)
         else:
-            _terminate_pod(run, record, listed=each is not None)
+            _terminate_pod(run, record, is_listed_by_source=each is not None)
 
 
 def _is_pod_source_unavailable(run: Reconciliation, record: PodRecord) -> bool:
@@ -150,7 +150,7 @@ def _is_pod_source_unavailable(run: Reconciliation, record: PodRecord) -> bool:
 
 
 def _is_pod_confirmed_gone(run: Reconciliation, uid: str) -> bool:
-    """Return whether a pod that no pod source reports has certainly terminated.
+    """Return whether a pod that is missing from all pod sources is confirmed to have terminated.
 
     This requires that all sources are reachable and that none of the pod's containers is running.
     """
@@ -158,21 +158,21 @@ def _is_pod_confirmed_gone(run: Reconciliation, uid: str) -> bool:
     return run.seen.cgroups_seen and not run.seen.silent_sources and not alive
 
 
-def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> PodRecord:
+def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> PodRecord:
     """Update the source, name and phase in the record of a kubelet-managed pod, and return the record."""
-    if not admitted_by_kubelet(wanted.source):
+    if not admitted_by_kubelet(desired.source):
         return record
-    after = replace(record, source=wanted.source)
+    after = replace(record, source=desired.source)
     here = record.pod
-    if here.namespaced_name != wanted.pod.namespaced_name:  # the UID identifies the pod; the kubelet's name wins
-        after = replace(after, pod=replace(here, namespace=wanted.pod.namespace, name=wanted.pod.name))
+    if here.namespaced_name != desired.pod.namespaced_name:  # the UID identifies the pod; the kubelet's name wins
+        after = replace(after, pod=replace(here, namespace=desired.pod.namespace, name=desired.pod.name))
         names = {name: uid for name, uid in run.state.manifest_uids.items() if uid != here.uid}
         run.state = replace(run.state, manifest_uids=names)
-    after = followed(after, terminating=wanted.pod.terminating, running=bool(wanted.running))
+    after = followed(after, terminating=desired.pod.terminating, running=bool(desired.running))
     if after != record:
         run.put(after)
-    if wanted.running:
-        _release_init_container_resources(run, record.pod, wanted.running)
+    if desired.running:
+        _release_init_container_resources(run, record.pod, desired.running)
     if after.phase is PodPhase.TERMINATING and record.phase is not PodPhase.TERMINATING:
         run.say(
             DecisionKind.TERMINATING,
@@ -182,7 +182,7 @@ def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, wanted: D
     return after
 
 
-def _update_host_workload_record(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> PodRecord:
+def _update_host_workload_record(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> PodRecord:
     """Update the record of a host service that was pinned with `pinfold pin`.
 
     If the record was terminating, it becomes running again, because the service has been pinned again.
@@ -190,8 +190,8 @@ def _update_host_workload_record(run: Reconciliation, record: PodRecord, wanted:
     if not is_host_workload(record.pod.uid):
         return record
     phase = PodPhase.RUNNING if record.phase is PodPhase.TERMINATING else record.phase
-    pod = replace(record.pod, annotations=wanted.pod.annotations)
-    after = replace(record, pod=pod, phase=phase, fingerprint=wanted.fingerprint)
+    pod = replace(record.pod, annotations=desired.pod.annotations)
+    after = replace(record, pod=pod, phase=phase, fingerprint=desired.fingerprint)
     if after != record:
         run.put(after)
     return after
@@ -224,9 +224,9 @@ def _record_manifest_resize(run: Reconciliation, record: PodRecord, pod: Pod) ->
         run.decisions.append(Decision(DecisionKind.RESIZE_REQUESTED, pod, before=record.pod))
 
 
-def _record_kubelet_resize(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> None:
-    """Copy the resource sizes from the kubelet's pod status to the pod record. `try_resizes` then adjusts the allocation."""
-    after = follow_sizes(record, wanted, run.seen.now_seconds)
+def _record_kubelet_resize(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> None:
+    """Record a resize that the kubelet reports in the pod's status. `try_resizes` adjusts the allocation later."""
+    after = follow_sizes(record, desired, run.seen.now_seconds)
     if after == record:
         return
     run.put(after)
@@ -238,10 +238,10 @@ def _record_kubelet_resize(run: Reconciliation, record: PodRecord, wanted: Desir
         run.accepted[after.pod.uid] = record.pod
 
 
-def _terminate_pod(run: Reconciliation, record: PodRecord, *, listed: bool) -> None:
+def _terminate_pod(run: Reconciliation, record: PodRecord, *, is_listed_by_source: bool) -> None:
     uid = record.pod.uid
     if any(alive == uid for alive, _ in run.seen.alive):
-        if not listed and admitted_by_kubelet(record.source):
+        if not is_listed_by_source and admitted_by_kubelet(record.source):
             return  # a kubelet that has just started omits running pods
         if record.phase is not PodPhase.TERMINATING:
             run.put(replace(record, phase=PodPhase.TERMINATING))
@@ -258,7 +258,10 @@ def _terminate_pod(run: Reconciliation, record: PodRecord, *, listed: bool) -> N
 
 
 def release_unknown(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
-    """Release each allocation that has no pod record, once no pod source reports the pod and its containers have stopped."""
+    """Release orphaned allocations, which have no pod record.
+
+    An allocation is released only if no pod source reports its pod and all of the pod's containers have stopped.
+    """
     named = {each.pod.uid for each in wanted}
     for uid in without_record(run.state):
         if uid not in named and _is_pod_confirmed_gone(run, uid):
@@ -309,10 +312,10 @@ def _apply_kubelet_resizes(run: Reconciliation, *, retry: bool) -> None:
             _apply_kubelet_resize(run, record, old)
 
 
-def _apply_kubelet_resize(run: Reconciliation, record: PodRecord, old: Pod) -> None:
+def _apply_kubelet_resize(run: Reconciliation, record: PodRecord, previous_pod: Pod) -> None:
     managers, grants = run.managers, run.free_for(record)
     try:
-        found = resize_pinned(managers, grants, record.first, old, record.pod, keep_first=False)
+        found = resize_pinned(managers, grants, record.first, previous_pod, record.pod, keep_first=False)
     except PinnedResizeRefusal as refusal:
         after = pins_stay(record, refusal, pinned_shortfall(managers, grants, record.pod))
     else:
@@ -360,7 +363,7 @@ def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
 def place(run: Reconciliation, *, retry: bool) -> None:
     """Retry the unplaced pods in admission order, if resources have been released.
 
-    Pods that wait for their devices are tried once the devices are known, or the wait has timed out.
+    A pod that is waiting for its devices is retried when the kubelet reports them, or when the wait times out.
     """
     for uid, record in run.pod_records_in_scope().items():
         waited = is_awaiting(record.unplaced)
@@ -406,7 +409,7 @@ def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping
         if goes_on and holder is known:
             continue
         if (before_it := holder or known) is not None:
-            message = f"waiting for the previous pod of this name to terminate (uid {before_it.pod.uid})"
+            message = f"waiting for the previous pod with the same name to terminate (uid {before_it.pod.uid})"
             _record_rejection(run, last, Refused(pod, WAITING, message), DecisionKind.WAITING)
             continue
         if last is not None and not retry and last.pod == pod and last.reason != WAITING:
@@ -417,26 +420,26 @@ def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping
             names[key] = run.state.pods[pod.uid]
 
 
-def _try_admit(run: Reconciliation, wanted: DesiredPod, last: Refused | None) -> None:
-    pod = wanted.pod
-    record = PodRecord(pod, PodPhase.ADMITTED, run.seen.now_seconds, wanted.source, wanted.fingerprint)
-    if admitted_by_kubelet(wanted.source):
-        record = replace(record, resize=wanted.resize)
-        record = followed(record, terminating=pod.terminating, running=bool(wanted.running))
+def _try_admit(run: Reconciliation, desired: DesiredPod, previous_rejection: Refused | None) -> None:
+    pod = desired.pod
+    record = PodRecord(pod, PodPhase.ADMITTED, run.seen.now_seconds, desired.source, desired.fingerprint)
+    if admitted_by_kubelet(desired.source):
+        record = replace(record, resize=desired.resize)
+        record = followed(record, terminating=pod.terminating, running=bool(desired.running))
         if missing := run.awaited(record):
             mark = awaiting(missing)
             run.put(replace(record, unplaced=mark))
             run.say(DecisionKind.WAITING, pod, mark.reason, mark.message)
             return
-    verdict = run.admit(pod, wanted.source)
+    verdict = run.admit(pod, desired.source)
     if verdict.admitted:
         _commit_admission(run, record, verdict)
-    elif admitted_by_kubelet(wanted.source):
+    elif admitted_by_kubelet(desired.source):
         mark = unplaced(verdict)
         run.put(replace(record, unplaced=mark))
         run.decisions.append(_build_unplaced_decision(run, pod, mark.reason, verdict))
     else:
-        _record_rejection(run, last, Refused(pod, verdict.reason, verdict.message, verdict.hint))
+        _record_rejection(run, previous_rejection, Refused(pod, verdict.reason, verdict.message, verdict.hint))
 
 
 def _commit_admission(run: Reconciliation, record: PodRecord, verdict: AdmissionResult) -> None:
@@ -452,12 +455,15 @@ def _commit_admission(run: Reconciliation, record: PodRecord, verdict: Admission
 
 
 def _record_rejection(
-    run: Reconciliation, last: Refused | None, refused: Refused, event: DecisionKind = DecisionKind.REFUSED
+    run: Reconciliation,
+    previous_rejection: Refused | None,
+    rejection: Refused,
+    event: DecisionKind = DecisionKind.REFUSED,
 ) -> None:
-    refused = refused.after(last)
-    run.refused[refused.pod.namespaced_name] = refused
-    if refused.is_news:
-        run.say(event, refused.pod, refused.reason, refused.message, refused.hint)
+    rejection = rejection.after(previous_rejection)
+    run.refused[rejection.pod.namespaced_name] = rejection
+    if rejection.is_news:
+        run.say(event, rejection.pod, rejection.reason, rejection.message, rejection.hint)
 
 
 def _build_unplaced_decision(run: Reconciliation, pod: Pod, reason: str, verdict: AdmissionResult) -> Decision:

@@ -148,7 +148,7 @@ def test_restart_delay_increases_after_repeated_crashes(monkeypatch) -> None:
 def test_eager_retry_loop_skips_backoff_when_triggered_manually(monkeypatch):
     monkeypatch.setattr("agent.worker.FIRST_WAIT_SECONDS", 3600.0)
     errors = []
-    follower = RetryLoop("test", lambda: 1 / 0, errors.append, lambda: None, longest_seconds=3600.0, eager=True)
+    follower = RetryLoop("test", lambda: 1 / 0, errors.append, lambda: None, max_backoff_seconds=3600.0, eager=True)
     follower.worker.start()
     wait_until(lambda: errors)
     follower.run_now()

@@ -116,7 +116,7 @@ class KindWatch:
             self._source.list_and_watch,
             self._on_failure,
             server.abort,
-            longest_seconds=_MAX_BACKOFF_SECONDS,
+            max_backoff_seconds=_MAX_BACKOFF_SECONDS,
         )
         self.worker = self._follower.worker
 

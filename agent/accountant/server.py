@@ -374,6 +374,6 @@ class EmbeddedAccountantSink:
     def __init__(self, server: QueueServer) -> None:
         self._server = server
 
-    def deliver(self, report: Occupancy, since: float) -> bool:
+    def deliver(self, report: Occupancy, observed_at: float) -> bool:
         self._server.apply_local_report(report_of_occupancy(report))
         return True

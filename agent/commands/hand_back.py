@@ -95,7 +95,7 @@ def unpin_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str, 
         widened = [{"cgroup": str(group), "pod": "", "settings": {"cpus": str(online)}} for group in groups]
         return {"applied": apply, "changes": widened, "failed": {}}
     with ExitStack() as stack:
-        enforcement = build_backend(config, stack, located=lambda: kubelet).enforcement
+        enforcement = build_backend(config, stack, get_kubelet=lambda: kubelet).enforcement
         hierarchy = enforcement.hierarchy
         if hierarchy is None:
             return {"applied": apply, "changes": [], "failed": {}}

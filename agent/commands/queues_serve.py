@@ -70,14 +70,14 @@ def serve(config: Config) -> None:
     sys.setswitchinterval(SWITCH_SECONDS)
     stopped, service = threading.Event(), from_environment()
     handle_signals({signal.SIGTERM: stopped.set, signal.SIGINT: stopped.set, signal.SIGHUP: _log_sighup})
-    ticked = GarbageCollectionPolicy().collect
+    on_tick = GarbageCollectionPolicy().collect
     reviews = AccessReviewClient(resolve_apiserver_connection(config)) if section.accepts_tokens else None
     candidate = build_lease_candidate(config)
     peers = None if candidate is None else _build_leader_forwarder(section, candidate)
     with (
         ServingLoop(reserve_descriptors(accountant_connection_limits(section))) as loop,
         QueueServer(
-            section, loop, cluster=cluster, lease=candidate, ticked=ticked, reviews=reviews, forwarder=peers
+            section, loop, cluster=cluster, lease=candidate, on_tick=on_tick, review_client=reviews, forwarder=peers
         ) as server,
     ):
         log_event(

@@ -69,7 +69,7 @@ def _run_agent_with_fallback_config(config: Path | None, overrides: dict[str, An
     from agent.daemon.run import run
 
     try:
-        run(load(config, overrides), config, overrides, started=_resume_garbage_collection)
+        run(load(config, overrides), config, overrides, on_started=_resume_garbage_collection)
     except AgentError as error:
         has_started = gc.isenabled()
         if (
@@ -86,7 +86,7 @@ def _run_agent_with_fallback_config(config: Path | None, overrides: dict[str, An
             why=error,
             hint=error.hint,
         )
-        run(load(fallback, overrides), config, overrides, started=_resume_garbage_collection)
+        run(load(fallback, overrides), config, overrides, on_started=_resume_garbage_collection)
 
 
 def _read_file_or_empty(path: Path) -> bytes:

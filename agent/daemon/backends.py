@@ -95,7 +95,7 @@ def build_backend(
     if found := check_kubelet_conflicts(config, get_kubelet()):
         return Backend(build_observe_only_enforcement(), found)
     watch = KubeletPolicyWatch(get_kubelet)
-    calls = BoundedCalls(ended=on_late_write)
+    calls = BoundedCalls(on_late_completion=on_late_write)
     files = TimeLimitedCgroupFiles(calls, KernelCgroupFiles())
     hierarchy = detect_hierarchy(Path(section.cgroupRoot), files)
     if section.backend_traits.through_runtime:
@@ -118,7 +118,7 @@ def build_backend(
         from agent.node.cgroups.runtime import RuntimeCpusetSyncer
 
         hold = RuntimeCpusetSyncer(runtime).update_stale_cpusets
-    enforcer = CgroupEnforcer(units or hierarchy, find_cgroups, time.monotonic, hold=hold)
+    enforcer = CgroupEnforcer(units or hierarchy, find_cgroups, time.monotonic, on_converged=hold)
     enforcement = Enforcement(
         enforcer=enforcer,
         exec_cgroups=cgroups,
@@ -173,7 +173,7 @@ def _open_runtime_client(section: EnforcementSection, calls: BoundedCalls, stack
         return None
     from agent.node.cgroups.runtime import CRIClient
 
-    own = BoundedCalls(ended=calls.ended)
+    own = BoundedCalls(on_late_completion=calls.on_late_completion)
     return stack.enter_context(closing(CRIClient(section.runtimeEndpoint, calls=own)))
 
 
@@ -222,7 +222,7 @@ def _build_cri_backend(
     from agent.node.cgroups.runtime import RuntimeWriter
 
     writer = RuntimeWriter(hierarchy, runtime, units, files.is_migrating_memory)
-    enforcer = CgroupEnforcer(writer, find, time.monotonic, name="cri", hold=set_slice_properties)
+    enforcer = CgroupEnforcer(writer, find, time.monotonic, name="cri", on_converged=set_slice_properties)
     enforcement = Enforcement(
         enforcer=enforcer,
         hierarchy=hierarchy,

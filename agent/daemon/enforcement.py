@@ -242,7 +242,7 @@ class Enforcement:
         if self.kubelet is not None:
             self.kubelet.pods = [uid for uid, record in pods.items() if admitted_by_kubelet(record.source)]
         intents = self._get_cached_cgroup_intents(target)
-        seen = self.enforcer.observe(wanted=lambda key: intents.of(key).settings)
+        seen = self.enforcer.observe(desired_settings=lambda key: intents.of(key).settings)
         return seen, self._locate_tasks(seen, pods, [key for key in self.running_containers if key.pod in pods])
 
     def _locate_tasks(

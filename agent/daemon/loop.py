@@ -110,7 +110,7 @@ class Daemon:
         self._outputs = outputs
         self._gate = gate = inputs.gate
         self._devices = inputs.devices or DeviceWatch(state_manager)
-        self._calls = calls = state_manager.calls or BoundedCalls(ended=inbox.notify)
+        self._calls = calls = state_manager.calls or BoundedCalls(on_late_completion=inbox.notify)
         self._problems = problems = ProblemReporter(state_manager, health_checks, outputs.counters, outputs.service)
         self._desired = DesiredSettings(state_manager, inputs.rules, problems)
         self._recorder = EventRecorder(

@@ -222,7 +222,7 @@ def build_reporter(
         from agent.node.state.report_spool import ReportSpool
 
         dropped = partial(counters.add, "pinfold_reports_dropped_total", target=SpoolSink.name)
-        targets.append(SpoolSink(ReportSpool(Path(spool.directory), spool.keep, dropped=dropped)))
+        targets.append(SpoolSink(ReportSpool(Path(spool.directory), spool.keep, on_dropped=dropped)))
     targets += remote_sinks
     status_builder = None
     if config.reports.kubernetes is not None and config.reports.kubernetes.status:

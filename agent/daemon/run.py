@@ -111,7 +111,9 @@ def run(
         check_sockets_not_in_use(access.path for access in configured_sockets(config))
         listening = bind_http(config, stack)
         observe_write = partial(counters.observe, "pinfold_state_write_duration_seconds")
-        state_manager = load_saved_state(store, rules.rules, observe_write, BoundedCalls(ended=inbox.notify))
+        state_manager = load_saved_state(
+            store, rules.rules, observe_write, BoundedCalls(on_late_completion=inbox.notify)
+        )
 
         def get_snapshot() -> Snapshot:
             return state_manager.snapshot
@@ -186,7 +188,7 @@ def _log_warnings(loaded: LoadedConfig, backend: Backend, rules: NodeRules, kube
     for warning in config_warnings(loaded):
         log_event(_log, logging.WARNING, "configuration", oddity=warning)
     if backend.enforcement.hierarchy is not None:
-        for other in find_conflicting_programs(Path(loaded.config.node.root) / "proc", own=(os.getpid(),)):
+        for other in find_conflicting_programs(Path(loaded.config.node.root) / "proc", agent_pids=(os.getpid(),)):
             log_event(_log, logging.WARNING, "another program pins containers here", who=other, hint=other.hint)
         if (error := check_kubelet_reservation(loaded.config, rules.managers, kubelet)) is not None:
             log_event(_log, logging.WARNING, "the scheduler may overfill this node", why=error, hint=error.hint)

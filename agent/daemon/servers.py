@@ -144,7 +144,7 @@ class AgentServers:
             routes,
             tls=tls,
             open_paths=frozenset({"/metrics"}),
-            held=bound_socket,
+            bound_socket=bound_socket,
         )
         http.start()
         stack.callback(http.stop)
@@ -158,7 +158,7 @@ class AgentServers:
 
         section = self._config.metrics
         routes = {**health_routes(self._health_checks, reasons=False), **metrics_routes}
-        http = HTTPServer(self._loop, section.address, section.port, routes, held=bound_socket, public=True)
+        http = HTTPServer(self._loop, section.address, section.port, routes, bound_socket=bound_socket, public=True)
         http.start()
         stack.callback(http.stop)
 

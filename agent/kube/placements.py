@@ -192,7 +192,7 @@ class PodAnnotationWriter:
             self._on_conflict(error)
         self._denied[uid] = str(error)
         self._retries[uid] = (
-            self._clock() + backoff_seconds(attempts, longest_seconds=60.0, first_seconds=1.0),
+            self._clock() + backoff_seconds(attempts, max_backoff_seconds=60.0, initial_backoff_seconds=1.0),
             attempts + 1,
         )
 

@@ -227,7 +227,7 @@ class TopologyObjectWriter:
                 raise
         first, longest = _OWNER_SECONDS
         self._owner_at = self._clock() + backoff_seconds(
-            self._owner_attempts, longest_seconds=longest, first_seconds=first
+            self._owner_attempts, max_backoff_seconds=longest, initial_backoff_seconds=first
         )
         self._owner_attempts += 1
 

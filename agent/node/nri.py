@@ -103,7 +103,9 @@ class NRIClient:
                 longest = (
                     _ABSENT_WAIT_SECONDS if isinstance(problem, RuntimeNotListeningError) else _LONGEST_WAIT_SECONDS
                 )
-                wait = backoff_seconds(failures, longest_seconds=longest, first_seconds=_FIRST_WAIT_SECONDS)
+                wait = backoff_seconds(
+                    failures, max_backoff_seconds=longest, initial_backoff_seconds=_FIRST_WAIT_SECONDS
+                )
                 failures += 1
 
     def _connect_and_serve(self) -> None:

@@ -43,7 +43,7 @@ class MemoryGroups:
         self._groups[path] = self._groups[path].overlaid(Settings(cpus=self._cpus))
         return True
 
-    def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
+    def observe(self, group: PurePosixPath, settings_to_read: Settings = EVERY_SETTING) -> Observed:
         if group not in self._groups:
             raise CgroupGoneError(str(group), "has been removed")
         stored = self._groups[group]

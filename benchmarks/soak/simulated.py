@@ -102,7 +102,7 @@ class _Target:
 
     name = "spool"
 
-    def deliver(self, report: Occupancy, since: float) -> bool:
+    def deliver(self, report: Occupancy, observed_at: float) -> bool:
         return True
 
 

@@ -84,7 +84,7 @@ def test_new_leader_delays_upsizes_if_ledger_handover_fails(tmp_path):
             "a", lease={"name": "queues", "namespace": "pinfold", "durationSeconds": 3600, "forward": forward}
         )
         site.api.leases.put("")
-        wait_until(lambda: "is waiting for resizes" in site.call(replica, "/readyz?verbose")[1])
+        wait_until(lambda: "is waiting until the API server" in site.call(replica, "/readyz?verbose")[1])
         assert review_status_code(replica, growth("p0")) == 503
 
 
@@ -106,7 +106,7 @@ def test_new_leader_is_unready_until_its_pod_watch_catches_up(tmp_path):
             site.api.put(running_pod("p0", 9, 2))
             wait_until(lambda: not holder.get("/v1/reservations")["reservations"])
             holder.process.send_signal(signal.SIGTERM)
-            wait_until(lambda: "is waiting for resizes" in site.call(standby, "/readyz?verbose")[1])
+            wait_until(lambda: "is waiting until the API server" in site.call(standby, "/readyz?verbose")[1])
             assert review_status_code(standby, growth("p1")) == 503
         wait_until(lambda: is_leader(standby))
         assert review_status_code(standby, growth("p1")) == 403

@@ -286,7 +286,7 @@ class BlockingService(AccountantService):
         self.apply_object_changes(cluster())
         self.searching, self.go_on = threading.Event(), threading.Event()
 
-    def list_jobs(self, part: object = None) -> list[Job]:
+    def list_jobs(self, shard: object = None) -> list[Job]:
         self.searching.set()
         assert self.go_on.wait(SECONDS)
         return super().list_jobs()

@@ -92,7 +92,7 @@ def start_replica(
     options = ElectionOptions(name, retry_seconds=0.02)
     replica = Replica(found, LeaseCandidate(ConnectionSettings(part.url), LeaseName("pinfold", "queues"), options))
     replica.start()
-    hook = ResizeWebhook(found, Counters(QUEUE_SERIES), fail_open=False, standby=replica.standby_reason)
+    hook = ResizeWebhook(found, Counters(QUEUE_SERIES), fail_open=False, standby_reason=replica.standby_reason)
     path = store.directory / "hook.sock"
     server = HTTPServer(loop, "", 0, {}, posts={PATH: hook.build_post_route()}, socket=SocketAccess(path))
     server.start()

@@ -66,7 +66,7 @@ def test_line_truncated_by_crash_is_ignored(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", [b"nonsense\n", b"{}\n", b"\xff\xff\n", b"[" * 9000 + b"\n", b"x" * 20_000 + b"\n"])
-def test_damaged_journal_is_backed_up_and_treated_as_lost(
+def test_damaged_journal_is_backed_up_and_reported_as_damaged(
     tmp_path: Path, damage: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     save_ledgers(tmp_path, Ledger({"a": ONE}))

@@ -190,7 +190,7 @@ def test_growth_of_pod_level_requests_is_checked(start: Start) -> None:
     assert "growth 9" in hook.ask(review(old, new))["status"]["message"]
 
 
-def test_strict_mode_rejects_growth_in_queue_with_limit_or_quota(start: Start) -> None:
+def test_strict_mode_rejects_upsize_in_queue_with_limit_or_quota(start: Start) -> None:
     strict = AccountantOptions(resize=ResizeOptions(block_upsize_on_bounded_queues=True))
     response = start(service_with_report(strict, p1=1)).ask(upsize("p1", "1", "2"))
     assert not response["allowed"]

@@ -36,7 +36,7 @@ def send_review(
     *,
     fail_open: bool,
 ) -> dict[str, Any]:
-    hook = ResizeWebhook(found, counters or Counters(QUEUE_SERIES), fail_open=fail_open, standby=standby)
+    hook = ResizeWebhook(found, counters or Counters(QUEUE_SERIES), fail_open=fail_open, standby_reason=standby)
     answer = asyncio.run(hook.handle_review(Request(PATH, method="POST", body=body)))
     response: dict[str, Any] = json.loads(answer.body)["response"]
     return response
@@ -90,6 +90,6 @@ def test_resize_is_rejected_if_leadership_changes_during_review(said: list[str])
 @pytest.mark.parametrize("after", ["5", "3"], ids=["growth", "a shrink"])
 @pytest.mark.parametrize(("standby", "last"), [(WHY, True), ("", False)])
 def test_standby_closes_the_connection(standby: str, last: bool, after: str) -> None:
-    hook = ResizeWebhook(nearly_full_service(), Counters(QUEUE_SERIES), standby=lambda: standby)
+    hook = ResizeWebhook(nearly_full_service(), Counters(QUEUE_SERIES), standby_reason=lambda: standby)
     answer = asyncio.run(hook.handle_review(Request(PATH, method="POST", body=upsize("p1", "4", after))))
     assert answer.last is last

@@ -69,7 +69,7 @@ def test_short_soak_of_a_real_agent_prints_a_results_table() -> None:
         pytest.param([10.0 + number / 4 + 3 * (number % 3) for number in range(40)], True, id="rising under noise"),
     ],
 )
-def test_growth_is_distinguished_from_noise(values: list[float], growing: bool) -> None:
+def test_trend_distinguishes_steady_increase_from_noise(values: list[float], growing: bool) -> None:
     found = trend("things", "", list(enumerate(values)), grain=1.5)
     assert found is not None
     assert found.growing is growing

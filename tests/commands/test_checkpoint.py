@@ -193,7 +193,7 @@ def test_export_undoes_host_isolation(tmp_path, capsys):
     before, host.state = host.values(), tmp_path / "state"
     host.isolator().apply(goal("2", IsolationTarget.INTERRUPTS, IsolationTarget.WORKQUEUES))
     export = ("export", "--kubelet-version", "1.36", *options)
-    assert "to restore: IRQ 25 (eth1): cpus 2" in run(capsys, *export, "--plan")[1]
+    assert "would restore: IRQ 25 (eth1): cpus 2" in run(capsys, *export, "--plan")[1]
     assert host.values() != before
     run(capsys, *export, "--apply")
     assert host.values() == before
@@ -219,7 +219,7 @@ def test_import_and_export_migrate_a_node_in_both_directions(
     before = {path: path.read_bytes() for path in kubelet.iterdir()}
     status, plan, _ = run(capsys, "import", "--plan", *options)
     assert status == 0
-    assert f"to replace: {kubelet / 'cpu_manager_state'}" in plan
+    assert f"would replace: {kubelet / 'cpu_manager_state'}" in plan
     assert {path: path.read_bytes() for path in kubelet.iterdir()} == before
     assert not (tmp_path / "state").exists()
 
@@ -341,7 +341,7 @@ def test_export_does_not_overwrite_the_kubelets_allocated_pods_file(
     common: list[str | Path] = ["export", "--kubelet-version", "1.36", "--force", "--to", kubelet, *settings]
     out = run(capsys, *common, "--plan")[1]
     assert "skipped: allocated_pods_state" in out
-    assert f"to write: {tmp_path}/kubelet/cpu_manager_state" in out
+    assert f"would write: {tmp_path}/kubelet/cpu_manager_state" in out
     out = run(capsys, *common, "--apply")[1]
     assert f"written: {kubelet / 'cpu_manager_state'}" in out
     assert "next: set the kubelet's cpuManagerPolicy" in out

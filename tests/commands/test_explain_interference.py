@@ -171,7 +171,9 @@ def test_reports_the_workload_on_a_busy_smt_sibling(host):
         host.thread(OTHER, "nginx", 3, 100)
 
     message = host.causes(change)["sibling", "3"]["message"]
-    assert message == "CPU 3, an SMT sibling of an exclusive CPU, was 100% busy, mostly with container default/web/app"
+    assert (
+        message == "CPU 3, an SMT sibling of an exclusive CPU, was 100% busy, mostly running container default/web/app"
+    )
 
 
 def test_reports_steal_time(host):

@@ -144,7 +144,7 @@ def test_explain_predicts_the_agents_decision_for_an_edited_manifest(run: Run, a
     assert run("explain", *socket(agent), "-", stdin=pod_text("db", "4"))[0] == 1
 
 
-def test_status_shows_best_effort_reason_only_when_filtered_by_pod_name(run: Run, agent: Agent) -> None:
+def test_status_explains_besteffort_qos_only_when_filtered_by_pod_name(run: Run, agent: Agent) -> None:
     agent.manifest("shared", pod_text("idle") + "---\n" + pod_text("almost", "1500m"))
     agent.until_pod("almost")
     out = run("status", *socket(agent))[1]
@@ -164,7 +164,7 @@ def test_explain_shows_free_memory_reserved_for_multi_numa_allocations(run: Run)
     text = pod_text("wide", "2", memory="70Gi") + "---\n" + pod_text("next", "2")
     status, out, _ = run("explain", *STATIC, *settings, "-", stdin=text)
     assert status == 0
-    assert "NUMA 1: 43.5 GiB of 57.0 GiB free, only for memory that spans NUMA 0,1" in out
+    assert "NUMA 1: 43.5 GiB of 57.0 GiB free, usable only by allocations that span NUMA 0,1" in out
 
 
 @pytest.mark.long

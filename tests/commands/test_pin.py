@@ -124,7 +124,7 @@ class Node:
 
     def enforcement(self):
         slices, units = WorkloadSlices(self.hierarchy, ROOT, self.bus, self.saved), UnitWriter(self.hierarchy, self.bus)
-        enforcer = CgroupEnforcer(units, slices.find, time.monotonic, hold=units.persist_as_properties)
+        enforcer = CgroupEnforcer(units, slices.find, time.monotonic, on_converged=units.persist_as_properties)
         cgroups = ExecCgroups(self.hierarchy)
         return Enforcement(enforcer=enforcer, exec_cgroups=cgroups, slices=slices, hierarchy=self.hierarchy)
 

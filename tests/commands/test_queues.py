@@ -184,7 +184,7 @@ def pod_group(**spec: object) -> dict[str, object]:
         pytest.param(
             [queue_object("a", resources={"cpu": {"quota": 16}})],
             0,
-            "the limit of cpu, gpu, memory is not set",
+            "the limit for cpu, gpu, memory is not set",
             id="no limit",
         ),
     ],

@@ -136,7 +136,7 @@ class Simulation:
         rules = ConfiguredRules(self._load(), self._load)
         self._store = RecordingStore(self.directory, self.disk)
         self.manager = load_saved_state(self._store, rules.rules, calls=Calls(self.disk, write_completed))
-        reporter = Reporter(NodeIdentity("node"), (self,), self.counters, now=lambda: 0.0)
+        reporter = Reporter(NodeIdentity("node"), (self,), self.counters, unix_clock=lambda: 0.0)
         self.answers = []
         publisher = Publisher(
             self.manager,
@@ -144,7 +144,7 @@ class Simulation:
             self.views,
             self.answers.append,
             reporter=reporter,
-            observes=self.observes,
+            observe_only=self.observes,
             unix_clock=lambda: self.now,
         )
         self.enforcement = self.build_enforcement()
@@ -200,7 +200,7 @@ class Simulation:
     def repair(self):
         return self.call("repair", directory=str(self.directory.resolve()), apply=True)
 
-    def deliver(self, report, since) -> bool:
+    def deliver(self, report, observed_at) -> bool:
         self.reports.append(report)
         return True
 

@@ -32,7 +32,7 @@ def test_hugepage_shortage_only_warns_by_default(tmp_path: Path) -> None:
         agent.manifest("web", manifest("web"))
         agent.until(lambda status: len(status["pods"]) == 1)
         agent.until(lambda status: "HugepagesInUse" in agent.log())
-        agent.until_logged("hugepages-2Mi: requested=67108864, really free=16777216 on NUMA nodes 0, 1")
+        agent.until_logged("hugepages-2Mi: requested=67108864, actually free=16777216 on NUMA nodes 0, 1")
 
 
 def test_strict_hugepage_check_rejects_pod_until_hugepages_are_free(tmp_path: Path) -> None:
@@ -54,8 +54,8 @@ def test_strict_hugepage_check_rejects_pod_until_hugepages_are_free(tmp_path: Pa
 @pytest.mark.parametrize(
     ("rule", "status", "said"),
     [
-        ("refuse", 1, "not enough free hugepages, hugepages-2Mi: requested=67108864, really free=16777216"),
-        ("warn", 0, "note: too few free hugepages, hugepages-2Mi: requested=67108864, really free=16777216"),
+        ("refuse", 1, "not enough free hugepages, hugepages-2Mi: requested=67108864, actually free=16777216"),
+        ("warn", 0, "note: too few free hugepages, hugepages-2Mi: requested=67108864, actually free=16777216"),
         ("ignore", 0, ""),
     ],
 )

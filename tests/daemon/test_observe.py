@@ -50,7 +50,7 @@ def test_failed_observation_is_retried(tmp_path: Path) -> None:
         listing = ManifestListing((DesiredPod(named("a", guaranteed("2")), fingerprint="one"),))
         for _ in range(2):
             decisions = state_manager.reconcile(observer.collect_inputs(listing))
-            observer.end_iteration(decided=bool(decisions))
+            observer.end_iteration(made_decisions=bool(decisions))
         assert observer.is_unchanged(listing)
         with pytest.raises(CgroupError):
             observer.collect_inputs(ManifestListing())

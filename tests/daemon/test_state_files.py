@@ -82,7 +82,7 @@ def test_agent_does_not_modify_state_file_from_newer_version(tmp_path: Path, und
         status = agent.until(lambda status: not status["ready"])
         assert status["pods"] == (held if understood else [])
         assert f"schema {SCHEMA + 1}" in status["problems"][0]
-        assert "install the pinfold version that wrote it" in status["problems"][0]
+        assert "install the pinfold version that wrote the file" in status["problems"][0]
         for method, params in (
             ("exec-prepare", {"pod": "a", "container": "main"}),
             ("repair", {"directory": str(agent.state.resolve()), "apply": True}),

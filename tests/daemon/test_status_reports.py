@@ -64,7 +64,11 @@ def test_heartbeat_reports_stalled_reconcile_loop() -> None:
     with serving(cluster):
         options = WriterOptions(status=True, resync_seconds=0.05, topology_interval_seconds=0.0)
         writer = ReportWriter(
-            HTTPClient(ConnectionSettings(cluster.url)), options, errors.append, lambda: None, stalled=lambda: stalled
+            HTTPClient(ConnectionSettings(cluster.url)),
+            options,
+            errors.append,
+            lambda: None,
+            get_stall_reasons=lambda: stalled,
         )
         before = int(time.time())
         writer.worker.start()

@@ -153,7 +153,7 @@ def test_container_without_cgroup_is_shown_as_not_applied_in_every_view(node, ca
     with node.agent():
         status, state = node.status(), node.manager.state
     assert status["ready"]
-    assert "no cgroup of its pod was found" in status["pods"][0]["notApplied"]
+    assert "its pod's cgroup was not found" in status["pods"][0]["notApplied"]
     assert "exclusive  0     not applied" in click.unstyle("\n".join(format_node_status(status)))
     assert "Allocations not applied" in render_body(PageContent(status, None, {}, {}))
     assert [each.level for each in check_container_enforcement(status)] == [Severity.FAILURE]

@@ -63,7 +63,9 @@ def race(name):
 def peak(listed, until):
     sizes = {each["metadata"]["name"]: cores(each) for each in listed["items"]}
     most, query = sum(sizes.values()), {"watch": "1", "resourceVersion": listed["metadata"]["resourceVersion"]}
-    for line in HTTPClient(ACCESS).stream_lines(PODS, query, limit=LIMIT, quiet_seconds=120, on_open=lambda: None):
+    for line in HTTPClient(ACCESS).stream_lines(
+        PODS, query, limit=LIMIT, idle_timeout_seconds=120, on_open=lambda: None
+    ):
         pod = json.loads(line)["object"]
         sizes[pod["metadata"]["name"]] = cores(pod)
         most = max(most, sum(sizes.values()))

@@ -46,7 +46,7 @@ class Worker:
         self.reports: list[Occupancy] = []
         self._capacity = capacity(f"cpu={self.managers.machine.topology.num_cpus - 1} memory=100Gi")
         self._reporter = Reporter(
-            NodeIdentity(name), (_Sink(self.reports),), Counters(), status_maker=StatusBuilder(in_pod=in_pod)
+            NodeIdentity(name), (_Sink(self.reports),), Counters(), status_builder=StatusBuilder(in_pod=in_pod)
         )
         self.run(*pods)
 
@@ -107,7 +107,7 @@ class _Sink:
     def __init__(self, reports: list[Occupancy]) -> None:
         self._reports = reports
 
-    def deliver(self, report: Occupancy, since: float) -> bool:
+    def deliver(self, report: Occupancy, observed_at: float) -> bool:
         self._reports.append(report)
         return True
 

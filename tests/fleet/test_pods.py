@@ -68,7 +68,7 @@ def test_pod_with_pod_level_allocation_has_pinned_status() -> None:
             "Unverified",
             "gVisor",
         ),
-        ({"verification": NodeVerification()}, "Pending", "no container"),
+        ({"verification": NodeVerification()}, "Pending", "none of the containers"),
         ({"verification": NodeVerification(disabled="enforcement.backend is none")}, "Unknown", "backend is none"),
         (RELEASED, "NotPinned", "released"),
         ({"late_starts": {"db": ("app",)}}, "Pinned", "started before its cpuset was applied"),

@@ -194,7 +194,7 @@ def test_rejects_numa_ids_that_crash_schedulers(nodes: tuple[int, ...]) -> None:
     ("count", "policy", "harmful"),
     [(16, "best-effort", False), (17, "best-effort", True), (17, "none", True), (64, "single-numa-node", False)],
 )
-def test_rejects_numa_node_count_that_stalls_schedulers(count: int, policy: str, harmful: bool) -> None:
+def test_rejects_too_many_numa_nodes_for_schedulers(count: int, policy: str, harmful: bool) -> None:
     report = report_of(small_node())
     zones = tuple(replace(report.zones[0], node=number) for number in range(count))
     report = replace(report, zones=zones, policies=replace(report.policies, topology=policy))

@@ -96,7 +96,7 @@ def test_non_pod_objects_are_ignored_with_hint() -> None:
     text = f"{pod_text('a', '2')}\n---\napiVersion: apps/v1\nkind: Deployment\nmetadata: {{name: d}}\nspec: {{template: {{}}}}\n"
     found = decode_manifests(text.encode(), "a.yaml")
     assert ([each.pod.name for each in found.pods], found.problems) == (["a"], ())
-    assert "create a Pod from its spec.template" in found.passed_over[0].hint
+    assert "create a Pod from the object's spec.template" in found.passed_over[0].hint
 
 
 @pytest.mark.parametrize(

@@ -128,7 +128,7 @@ def test_timeout_error_includes_timeout_duration(tmp_path: Path) -> None:
     with served(hangs) as part:
         server = HTTPClient(ConnectionSettings(part.url, timeout_seconds=0.2))
         with pytest.raises(AccessError, match=r"timed out after 0.2 s"):
-            list(server.stream_lines("/", {}, limit=9, quiet_seconds=300.0, on_open=lambda: None))
+            list(server.stream_lines("/", {}, limit=9, idle_timeout_seconds=300.0, on_open=lambda: None))
         done.set()
 
 

@@ -28,7 +28,7 @@ def test_next_page_is_fetched_after_previous_is_consumed() -> None:
         def replace(objects: Iterator[object]) -> None:
             asked_before.update((uid_of(each), len(part.asked)) for each in objects)
 
-        items = partial(pod_list_items, where=part.url)
+        items = partial(pod_list_items, error_prefix=part.url)
         bounds = ListLimits(page=2, page_bytes=1 << 20, pages=5)
         watch = ListWatch(
             HTTPClient(ConnectionSettings(part.url)),

@@ -179,8 +179,8 @@ class RunningWriter:
             self.errors.append,
             self._written,
             clock=lambda: time.monotonic() + self.past,
-            omitted=omitted,
-            rewritten=lambda what: self.mended.append(str(what)),
+            on_skipped=omitted,
+            on_restored=lambda what: self.mended.append(str(what)),
         )
 
     def _written(self) -> None:

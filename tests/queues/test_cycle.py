@@ -422,7 +422,7 @@ def parts(name: str, of: str, portion: str, pods: int = 1, on: str = "", device:
 @pytest.mark.parametrize(
     ("runs", "new", "reason"),
     [
-        pytest.param([("0.5", "a"), ("0.5", "b")], "0.6", "the pod needs a fraction of 0.6 GPUs", id="larger fraction"),
+        pytest.param([("0.5", "a"), ("0.5", "b")], "0.6", "the pod needs 0.6 GPUs on one device", id="larger fraction"),
         pytest.param([("0.5", "a"), ("0.5", "b")], "", "the pod needs a whole GPU", id="whole GPU"),
         pytest.param([("0.5", "a"), ("0.5", "b")], "0.5", "", id="free fraction"),
         pytest.param([("0.5", "a"), ("0.5", "a")], "", "", id="both fractions on one device"),

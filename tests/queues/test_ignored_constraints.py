@@ -68,7 +68,7 @@ def test_output_mentions_resource_claims_of_pod_without_requests() -> None:
     first, *_, last = run(documents, "reclaim", "--job", "w").stdout.splitlines()
     assert "requests nothing besides its resource claims" in first
     assert last == "decision: the job fits without evictions; on n1; not checked: resource claims"
-    assert "note: devices of resource claims are not counted; 1 pod has" in run(documents, "status").stdout
+    assert "note: 1 pod has resource claims, whose devices are not" in run(documents, "status").stdout
 
 
 def test_stateful_set_volume_claim_templates_are_reported_as_volumes() -> None:
@@ -93,7 +93,7 @@ def test_total_flag_causes_node_selectors_to_be_ignored() -> None:
 @pytest.mark.parametrize("kind", ["LimitRange", "ResourceQuota"])
 def test_namespace_policies_are_reported_as_not_applied(kind: str) -> None:
     policy = {"apiVersion": "v1", "kind": kind, "metadata": {"name": "small"}}
-    assert f"note: {kind} small is not applied" in run([*CLUSTER, policy, pod("w")], "simulate").stderr
+    assert f"note: {kind} small is ignored" in run([*CLUSTER, policy, pod("w")], "simulate").stderr
 
 
 def test_json_lists_ignored_settings() -> None:

@@ -89,7 +89,7 @@ def test_result_explains_when_victim_would_be_rescheduled_first():
     waiting = [*job("huge", "b", 2, spec={"minMember": 2}, gpu=40), *job("new", "b", gpu=2, day=2)]
     found = answer(read(node(gpu=4), queues, job("old", "a", on="n1", gpu=4), waiting), "new")
     assert found.event is None
-    assert "evicting t/old would free enough resources, but that job is scheduled first" in found.reason
+    assert "evicting t/old would free enough resources, but that job would be rescheduled first" in found.reason
 
 
 def test_job_is_skipped_when_no_victims_were_found_for_smaller_job():

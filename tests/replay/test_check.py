@@ -78,7 +78,7 @@ def records_with_full_want(name: str) -> list[tuple[dict[str, Any], Any]]:
 OURS = [*records_with_full_want("admission.jsonl"), *records_with_full_want("startup.jsonl")]
 
 
-def test_correct_result_matches() -> None:
+def test_check_accepts_correct_result() -> None:
     assert [check_output(record, output) for record, output in OURS] == [None] * len(OURS)
 
 

@@ -287,7 +287,7 @@ _KNOWN_FIELDS = {
 }
 _DAMAGED_FILE_HINT = (
     "nothing was imported. To diagnose the file, run `pinfold checkpoint verify`. To continue without the file, "
-    "set the kubelet's policies to none, rename or delete the file, and start pinfold. The agent then recovers the "
+    "set the kubelet's policies to none, rename the file, and start pinfold. The agent then recovers the "
     "allocations from the cgroups of running containers"
 )
 

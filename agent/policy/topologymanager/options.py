@@ -43,8 +43,8 @@ class TopologyOptionError(BadInputError):
 class TopologyPolicy:
     """The topology policy, its scope, and the options that affect decisions.
 
-    max-allowable-numa-nodes is omitted: the kubelet needs that limit because its hint merge takes exponential time, but
-    pinfold does not.
+    max-allowable-numa-nodes is omitted. The kubelet needs that limit because its hint merge takes exponential time;
+    the merge in this package does not.
     """
 
     name: TopologyPolicyName = TopologyPolicyName.NONE

@@ -33,7 +33,7 @@ class QueueRule(StrEnum):
     )
     NO_TAKE_BACK = "no victim could immediately reverse the reclaim"
     LIMIT = "the allocation plus the request is within the limit"
-    QUOTA = "with the request added, non-preemptible pods stay within the quota"
+    QUOTA = CAN_RECLAIM_QUOTA  # an alias, so JSON output names this rule CAN_RECLAIM_QUOTA
     STRICT_LIMIT = "strict mode: pods cannot be upsized if the queue has a limit"
     STRICT_QUOTA = "strict mode: non-preemptible pods cannot be upsized if the queue has a quota"
     RESERVED_LIMIT = "the allocation plus reservations and the request is within the limit"

@@ -70,7 +70,7 @@ def test_import_applies_the_settings_shown_in_its_dry_run(host, layout):
     host.stop()
     done = invoke(host, import_command, "--apply")
     assert imported_settings(host) == TAKEN_OVER
-    assert next(line.replace("to write", "written") for line in plan.splitlines() if "to write" in line) in done
+    assert next(line.replace("would write", "written") for line in plan.splitlines() if "would write" in line) in done
     assert json.loads(host.state.read_text())["policyName"] == "none"
 
 

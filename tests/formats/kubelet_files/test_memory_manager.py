@@ -118,7 +118,7 @@ def test_checksum_distinguishes_null_from_empty_machine_state() -> None:
     ("machine", "message"),
     [
         ({"0": None}, "NUMA node 0 is null"),
-        ({"0": {"memoryMap": {"memory": None}}}, "NUMA node 0 is null or has a null table"),
+        ({"0": {"memoryMap": {"memory": None}}}, "NUMA node 0 is null or has a null memoryMap entry"),
         ({"0": {"cells": [MAX_NODES]}}, f"NUMA node {MAX_NODES} is not between"),
         ({"-1": {}}, "NUMA node -1 is not between"),
     ],

@@ -193,7 +193,7 @@ def test_rejected_update_leaves_the_cpuset_unchanged(node: Node) -> None:
 
 def test_empty_cpuset_is_never_sent_to_the_runtime(node: Node) -> None:
     made = node.runtime.container(node.pod("db"), "main")
-    with pytest.raises(ValueError, match="empty set"):
+    with pytest.raises(ValueError, match="empty cpuset"):
         node.writer.write(node.group(made), Settings(cpus=CPUSet()))
 
 

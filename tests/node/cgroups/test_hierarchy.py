@@ -57,7 +57,7 @@ def test_only_requested_controllers_are_used(tmp_path: Path) -> None:
 def test_missing_cpuset_controller_is_an_error_with_a_hint(tmp_path: Path) -> None:
     with pytest.raises(NoControllerError, match="no cgroup hierarchy has the cpuset controller") as caught:
         detect_hierarchy(tree(tmp_path, "memory/memory.limit_in_bytes=1"))
-    assert "boot with it enabled" in caught.value.hint
+    assert "enable it on the kernel command line" in caught.value.hint
     with pytest.raises(CgroupError, match="absent"):
         detect_hierarchy(tmp_path / "absent")
 

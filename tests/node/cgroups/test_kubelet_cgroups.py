@@ -29,7 +29,7 @@ class Node:
     now: float = 1000.0
 
     def __post_init__(self) -> None:
-        self.cgroups = KubeletCgroups(self.hierarchy, ask=self.ask, clock=lambda: self.now)
+        self.cgroups = KubeletCgroups(self.hierarchy, query_runtime=self.ask, clock=lambda: self.now)
 
     def ask(self) -> Instances:
         self.asked += 1

@@ -146,7 +146,7 @@ def test_shrinking_a_parent_shrinks_its_descendants(subtree: tuple[Hierarchy, Pu
 def test_empty_cpuset_is_never_written(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
     hierarchy, parent = subtree
     before = hierarchy.observe(parent)
-    with pytest.raises(ValueError, match="cannot write an empty set"):
+    with pytest.raises(ValueError, match="cannot write an empty cpuset"):
         hierarchy.write(parent, Settings(cpus=CPUSet()))
     assert hierarchy.observe(parent) == before
 

@@ -127,7 +127,7 @@ def test_value_rejected_by_the_kernel_is_explained(
 
 
 def test_empty_cpuset_is_never_written(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
-    with pytest.raises(ValueError, match="cannot write an empty set"):
+    with pytest.raises(ValueError, match="cannot write an empty cpuset"):
         hierarchy.write(GROUP, Settings(cpus=CPUSet()))
     assert kernel.writes == []
 

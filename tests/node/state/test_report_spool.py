@@ -34,7 +34,7 @@ def test_existing_report_is_not_rewritten(tmp_path: Path) -> None:
 
 def test_oldest_unread_reports_are_dropped_and_counted(tmp_path: Path) -> None:
     lost: list[int] = []
-    spool = ReportSpool(tmp_path, keep=3, dropped=lost.append)
+    spool = ReportSpool(tmp_path, keep=3, on_dropped=lost.append)
     for number in range(5):
         spool.put(f"e-{number}", b"x")
     assert [path.name for path in spool.unread_reports()] == ["e-2.json", "e-3.json", "e-4.json"]

@@ -57,7 +57,7 @@ def test_cpus_are_encoded_as_little_endian_bitmask(cpus: str, array: bytes) -> N
 
 
 def test_empty_cpuset_is_never_sent_to_systemd() -> None:
-    with pytest.raises(ValueError, match="empty set"):
+    with pytest.raises(ValueError, match="empty cpuset"):
         properties_of(Settings(cpus=CPUSet()))
 
 

@@ -44,12 +44,12 @@ def free_hugepages_by_node(*mib: int) -> dict[int, dict[str, int]]:
         pytest.param(free_hugepages_by_node(512, 0), [], id="just enough"),
         pytest.param(
             free_hugepages_by_node(510, 1024),
-            ["hugepages-2Mi: requested=536870912, really free=534773760 on NUMA nodes 0"],
+            ["hugepages-2Mi: requested=536870912, actually free=534773760 on NUMA nodes 0"],
             id="another node does not help",
         ),
         pytest.param(
             {0: {}, 1: {}},
-            ["hugepages-2Mi: requested=536870912, really free=0 on NUMA nodes 0"],
+            ["hugepages-2Mi: requested=536870912, actually free=0 on NUMA nodes 0"],
             id="a size the kernel does not count has none free",
         ),
         pytest.param({1: {}}, [], id="an unreported node is not checked"),
@@ -97,12 +97,12 @@ def test_hugepage_shortage_is_handled_according_to_free_hugepages_setting() -> N
     assert (ignored.event, ignored.reason, ignored.message) == (DecisionKind.ADMITTED, "", "")
     [warned] = reconcile(FreeHugepagesRule.WARN, 0, 1024).decisions
     assert (warned.event, warned.reason) == (DecisionKind.ADMITTED, "HugepagesInUse")
-    assert "requested=536870912, really free=0 on NUMA nodes 0" in warned.message
+    assert "requested=536870912, actually free=0 on NUMA nodes 0" in warned.message
     plan = reconcile(FreeHugepagesRule.REFUSE, 0, 1024)
     [refused] = plan.decisions
     assert (refused.event, refused.reason) == (DecisionKind.REFUSED, "UnexpectedAdmissionError")
     assert refused.message == (
-        "Allocate failed due to not enough free hugepages, hugepages-2Mi: requested=536870912, really free=0 "
+        "Allocate failed due to not enough free hugepages, hugepages-2Mi: requested=536870912, actually free=0 "
         "on NUMA nodes 0, which is unexpected"
     )
     assert "free_hugepages" in refused.hint

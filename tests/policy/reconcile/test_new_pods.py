@@ -93,7 +93,7 @@ def test_replacement_pod_is_admitted_after_predecessor_terminates() -> None:
     refused = here.refused["default/a"]
     assert (refused.reason, refused.message) == (
         "Waiting",
-        "waiting for the previous pod of this name to terminate (uid a)",
+        "waiting for the previous pod with the same name to terminate (uid a)",
     )
     here.state = replace(here.state, pods={}, manifest_uids={}, grants=fresh(here.managers))  # not by a reconciliation
     assert here.reconcile(other) == "admitted a"

@@ -41,7 +41,7 @@ def test_pod_level_allocation_is_resized_with_its_exclusive_containers() -> None
     assert node.record("b").resize.reason == "below_first_admission"
 
 
-def test_container_increase_that_empties_pod_shared_pool_is_infeasible() -> None:
+def test_upsize_is_infeasible_if_it_empties_the_pod_shared_pool() -> None:
     node = exclusive_node(regular(8), topology_policy="best-effort", topology_scope="pod")
     node.want(pod_with_pod_level_resources(4, 2))
     node.want(pod_with_pod_level_resources(4, 4))

@@ -163,7 +163,7 @@ def test_late_downsize_report_preserves_reservation_of_newer_upsize(reports: boo
     assert ask(found, stored("y", 2, 1), 8) is ResizeReason.FITS
 
 
-def test_growth_check_prefers_node_report_to_outdated_pod_status() -> None:
+def test_resize_check_prefers_node_report_to_outdated_pod_status() -> None:
     found = accountant(ledger=True, taken=replace(objects(), pods=(stored("x", 2, 1), stored("y", 2, 1))))
     found.take_report(full("n0", 2, x=reported(1, "x"), y=reported(2, "y")), 1)
     assert ask(found, stored("y", 2, 1), 9) is ResizeReason.FITS  # uses the core that x has released

@@ -177,7 +177,7 @@ def unpin_workload(clients: HostClients, name: str, *, container: bool) -> list[
         if service
         else "recreate the container without --cgroup-parent"
     )
-    return [f"{subject} is unpinned, but keeps its CPUs while it runs", f"To release the CPUs, {step}"]
+    return [f"{subject} is unpinned; its CPUs stay allocated until it stops", f"To release the CPUs, {step}"]
 
 
 def _resolve_manifest_path(clients: HostClients, pod: str) -> Path:

@@ -20,7 +20,7 @@ from agent.log import configure_logging, log_event
 @click.option(
     "--directory",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Keep the configuration, manifests, state and sockets in this directory, for a trial run. It is created if needed.",
+    help="Directory for the configuration, manifests, state and sockets of a trial run. Created if it does not exist.",
 )
 @click.option(
     "--fallback-config",

@@ -106,7 +106,7 @@ def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
         yield f"{loaded.find_key_origin(key)}: {key} has no effect with topologyManagerPolicy: none"
     if loaded.config.topologyManagerScope == "pod" and loaded.config.topologyManagerPolicy == "none":
         key = "topologyManagerScope"
-        yield f"{loaded.find_key_origin(key)}: {key}: pod has no effect with topologyManagerPolicy: none"
+        yield f"{loaded.find_key_origin(key)}: {key} `pod` has no effect when topologyManagerPolicy is `none`"
 
 
 def _host_isolation_warnings(loaded: LoadedConfig) -> Iterator[str]:

@@ -69,7 +69,7 @@ class SpoolSink:
 
 
 class DeliveryStatus:
-    """Tracks the report deliveries to one target in the metrics and the log. A repeated error is logged only once.
+    """Logs the report deliveries to one target, and updates their metrics. A repeated error is logged only once.
 
     The reconcile loop calls `record_queued`. The thread that delivers the reports calls the other methods.
     """
@@ -113,7 +113,7 @@ class DeliveryStatus:
 
 
 class RemoteSink:
-    """A report sink for an API server (`kubernetes`) or an accountant. A worker thread delivers the reports."""
+    """Sends reports to the Kubernetes API server or to a remote queue accountant, from a worker thread."""
 
     def __init__(self, status: DeliveryStatus, sender: ReportWriter | AccountantClient) -> None:
         self.name = status.name

@@ -344,7 +344,7 @@ def _collect_pod_warnings(managers: Managers, pod: Pod, template: PodTemplate | 
     notes += describe_ignored_annotations(pod)
     if asked.pod_level and managers.config.topology_scope == TopologyScope.POD and not managers.aligned:
         notes.append(
-            "topologyManagerScope: pod has no effect with topologyManagerPolicy: none: containers are allocated individually"
+            "containers are allocated individually: topologyManagerScope `pod` has no effect when topologyManagerPolicy is `none`"
         )
     manager = managers.cpu
     if manager is not None and managers.effective_scope is TopologyScope.POD:

@@ -67,7 +67,7 @@ class MessageKind(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class WireMessage:
-    """One ttrpc message. `stream` matches a response to its request."""
+    """One ttrpc message. A request and its response have the same `stream` ID."""
 
     connection: MuxConnection
     stream: int

@@ -132,7 +132,7 @@ def test_lint_and_explain_use_the_same_settings(
     assert run(capsys, "--lint", *flags, file)[0] == status
     found, out = run(capsys, "--sysroot", str(FIXTURES / "two-socket-smt"), *flags, file)
     assert found == status
-    assert ("topologyManagerScope: pod has no effect" in out) is (policy == "none")
+    assert ("topologyManagerScope `pod` has no effect" in out) is (policy == "none")
 
 
 def test_lint_uses_the_given_configuration(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:

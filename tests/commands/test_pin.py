@@ -314,7 +314,7 @@ def test_status_reports_threads_with_mismatched_cpu_affinity(pinned):
 
 
 def test_an_unpinned_service_keeps_its_cpus_until_it_restarts(pinned):
-    assert "keeps its CPUs" in pinned.unpin()[0]
+    assert "CPUs stay allocated" in pinned.unpin()[0]
     assert (pinned.cpus(), pinned.pods()["db"]["phase"]) == ("1-2", "terminating")
     with pytest.raises(AgentError, match="does not fit"):
         pinned.pin("shop", container=True, cpu="6", memory="1Gi")

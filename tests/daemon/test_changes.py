@@ -442,7 +442,7 @@ def test_containers_stay_pinned_when_state_is_lost_on_failing_disk(node, fault, 
 
 
 @pytest.mark.parametrize("fault", ["", "full"])
-def test_drift_is_repaired_every_period_even_if_nothing_can_be_saved(node, fault):
+def test_drift_is_repaired_periodically_even_if_state_writes_fail(node, fault):
     node.sighup(enforcement={"periodSeconds": 0.000001})
     node.disk.fault = fault
     node.apply("web")

@@ -308,7 +308,7 @@ def test_totals_and_stale_totals_always_match_charged_pods(history: list[tuple[s
     st.lists(st.tuples(st.sampled_from(["n1", "n2", "n3"]), pods), max_size=5, unique_by=lambda each: each[0]),
     st.randoms(),
 )
-def test_charge_of_twice_reported_pod_is_independent_of_report_order(
+def test_pod_reported_by_several_nodes_is_charged_the_same_in_any_order(
     reports: list[tuple[str, dict[str, PodCharge]]], random: Random
 ) -> None:
     found = []

@@ -69,7 +69,7 @@ def test_two_upsizes_cannot_claim_same_quota() -> None:
     assert (second.rejection.queue, second.rejection.reserved) == ("leaf", 2000)
 
 
-def test_growth_is_reserved_in_ancestor_queues_too() -> None:
+def test_upsize_is_also_reserved_in_ancestor_queues() -> None:
     wide = directory_of(queue("leaf", "dept"), queue("dept", cpu=(-1, 11000)))
     _, ledger = grow(Ledger(), wide, "p1", 2, 4, allocated=8)
     second, _ = grow(ledger, wide, "p2", 2, 4, allocated=8)

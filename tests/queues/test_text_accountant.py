@@ -6,7 +6,7 @@ from agent.queues.output.text import accountant_lines, status_lines
 from tests.queues.test_accountant import accountant, delta, full, report_all_nodes, reported, resize, view
 
 
-def test_healthy_accountant_prints_same_status_as_offline_command() -> None:
+def test_status_of_healthy_accountant_matches_status_computed_from_files() -> None:
     found = view(report_all_nodes(accountant()))
     assert list(accountant_lines(found)) == list(status_lines(found.snapshot, ()))
 

@@ -1,4 +1,4 @@
-"""Admission of a pod with pod-level resources in scope pod: one allocation for the pod, divided among its containers.
+"""Admits a pod with pod-level resources if the topology scope is `pod`: one allocation, divided among its containers.
 
 The pod is allocated its CPUs and memory as a whole. Containers with an integer CPU request and requests equal to
 limits get exclusive CPUs from that allocation. All others run on the remainder, the pod shared pool. A pod whose

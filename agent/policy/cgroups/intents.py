@@ -222,7 +222,7 @@ def _pod_shared_pool(cpu_state: CPUState, uid: str, pod: Pod | None) -> CPUSet:
 def _adjusted_container_quota(
     cpu_state: CPUState, pod: Pod, container: Container, options: CgroupOptions
 ) -> int | None:
-    """Return the CFS quota that a container needs given its pod's exclusive CPUs; None if they do not affect the quota."""
+    """Return the container's CFS quota, adjusted for its pod's exclusive CPUs, or None if no adjustment applies."""
     own = cpu_state.entries.get(pod.uid, {}).get(container.name, CPUSet())
     if has_slice(cpu_state, pod, container) and options.lift_quotas:
         # a kubelet may have resized the container's CPU limit below its number of exclusive CPUs

@@ -154,7 +154,7 @@ class _NUMACombinationSearch:
                 self._search_combinations(index + 1, [*chosen_nodes, index])
 
     def _even_split_cost(self, free_cpu_counts: Sequence[int]) -> int:
-        """Return the balance cost of taking an equal number of CPUs from NUMA nodes with these free CPU counts."""
+        """Return the balance cost of an even split across NUMA nodes, computed from each node's number of free CPUs."""
         return self._share * (self._width * self._size * self._share - 2 * sum(free_cpu_counts))
 
     def _cost_lower_bound(self, free_cpu_counts: Sequence[int]) -> int:

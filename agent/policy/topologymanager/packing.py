@@ -57,7 +57,7 @@ class BudgetExhaustedError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Rooms:
-    """The states of the beam search. Each state is the spare capacity left per resource after excluding some NUMA nodes."""
+    """The states of the beam search. Each holds the spare capacity of every resource once some NUMA nodes are excluded."""
 
     each: list[Room]
     complete: bool = True  # False if `each` was truncated to the beam width

@@ -292,7 +292,7 @@ def expire(ledger: Ledger, now: float) -> Ledger:
 
 
 def follow(ledger: Ledger, charged: Mapping[str, tuple[str, bool]]) -> Ledger:
-    """Return a ledger whose reservations match their pods' current queue and preemptibility.
+    """Return a copy of the ledger with each reservation updated to its pod's current queue and preemptibility.
 
     charged: the queue and preemptibility by pod UID.
     """

@@ -194,7 +194,7 @@ def test_rejects_untrusted_certificate_without_sending_token(tmp_path: Path) -> 
         assert "secret" not in source.view().fault
 
 
-def test_rejects_certificate_for_another_name(tmp_path: Path) -> None:
+def test_rejects_certificate_with_hostname_mismatch(tmp_path: Path) -> None:
     tls = certificate(tmp_path, address="127.0.0.9")
     with running_source([pod_list()], [], tls, ca_file=tls[0]) as (source, _):
         wait_until(lambda: bool(source.view().fault))

@@ -86,7 +86,7 @@ def test_infeasible_resize_is_retried_only_after_config_or_machine_change() -> N
     assert reconcile_and_describe(here, retry=True) == ["resize-started one"]
 
 
-def test_pause_delays_only_resizes_of_pinned_pods() -> None:
+def test_paused_agent_defers_resizes_of_pinned_pods_only() -> None:
     here = exclusive_node(regular(8))
     pinned, other = named("pinned", guaranteed("2")), burstable("shared", 1)
     here.want(pinned, other)

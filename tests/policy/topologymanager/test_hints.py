@@ -65,7 +65,7 @@ def test_align_by_socket_option_prefers_masks_spanning_fewest_sockets() -> None:
     assert format_hints(hints) == "1+ 2+ 3+ 01+ 02 03 12 13 23+ 012 013 023 123 0123"
 
 
-def test_align_by_socket_option_keeps_narrowest_cross_socket_masks_preferred() -> None:
+def test_align_by_socket_still_prefers_narrowest_masks_that_span_sockets() -> None:
     topology = topology_with_cpus_per_node(2, 2, 2, 2, sockets=2)
     hints = cpu_hints(topology, topology.all, CPUSet(), 3, align_by_socket=True)
     assert format_hints(hints) == "01+ 02+ 03+ 12+ 13+ 23+ 012 013 023 123 0123"

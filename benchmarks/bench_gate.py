@@ -17,7 +17,7 @@ from benchmarks.problems import CannotRunError, WrongResultError
 from benchmarks.row import Reference, Row
 from tests.daemon.gated_node import gated_node
 from tests.node.cgroups.containerd import Containerd, private_containerd
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 from tests.serve.test_podresources_upstream import samples
 
 BLOCKS = 3  # alternate between runs with and without the gate, so that other load affects both equally
@@ -52,7 +52,7 @@ class _Starts:
         return Figure.of([100 * sum(self.pinned) / len(self.pinned)])
 
     def measure(self, runtime: Containerd, count: int, *, gate: bool) -> None:
-        port = free_port()
+        port = reserve_port()
         with (
             tempfile.TemporaryDirectory() as directory,
             gated_node(runtime, Path(directory), gate=gate, period=1.0, port=port) as node,

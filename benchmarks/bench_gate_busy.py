@@ -31,7 +31,7 @@ from tests.agents import running
 from tests.kube.servers import pod
 from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent
 from tests.node.nri_runtime import FakeRuntime
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 from tests.waiting import wait_until
 
 SHARED, EXCLUSIVE = CPUSet.parse("0"), CPUSet.parse("1")
@@ -56,7 +56,7 @@ def rows(scale: Scale) -> Iterator[Row]:
 
 
 def _measure(request_millis: int, count: int) -> tuple[Figure, Figure]:
-    pods, port = Pods(), free_port()
+    pods, port = Pods(), reserve_port()
     with (
         tempfile.TemporaryDirectory() as name,
         real_parent(frozenset({"cpuset", "cpu", "memory"})) as (hierarchy, parent),

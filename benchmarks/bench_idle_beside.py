@@ -38,7 +38,7 @@ from tests.agents import Agent, pod_text
 from tests.kube.servers import pod
 from tests.kube.sources.pods_service import Kubelet as PodsKubelet
 from tests.kube.sources.pods_service import serving as serving_pods
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 from tests.serve.kubelets import Kubelet, device, holding
 from tests.serve.kubelets import serving as serving_resources
 from tests.waiting import wait_until
@@ -89,7 +89,7 @@ def _agent_with_kubelet(directory: Path) -> Iterator[Agent]:
             "socket": str(directory / "pr" / "kubelet.sock"),
             "upstream": {"socket": str(directory / "up.sock")},
         },
-        "http": {"port": free_port()},
+        "http": {"port": reserve_port()},
         "enforcement": {"backend": "none"},
     }
     agent = Agent(directory / "agent", config)
@@ -119,7 +119,7 @@ def _accountant(directory: Path) -> Iterator[subprocess.Popen[bytes]]:
         "stateDirectory": str(directory / "accountant"),
         "socket": str(directory / "queues.sock"),
         "grpc": {"socket": str(directory / "queues-grpc.sock")},
-        "api": {"port": free_port()},
+        "api": {"port": reserve_port()},
     }
     (directory / "accountant.yaml").write_text(yaml.safe_dump({"queues": section}))
     command = ("-m", "agent", "queues", "serve", "--config", str(directory / "accountant.yaml"))

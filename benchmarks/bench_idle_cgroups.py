@@ -30,7 +30,7 @@ from tests.agents import Agent, running
 from tests.kube.servers import pod, pod_list, served
 from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent
 from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 
 
 def rows(scale: Scale) -> Iterator[Row]:
@@ -48,7 +48,7 @@ def rows(scale: Scale) -> Iterator[Row]:
 
 
 def _measure(count: int, exclusive: int, seconds: float, settle_seconds: float) -> list[float]:
-    pods, port = Pods(), free_port()
+    pods, port = Pods(), reserve_port()
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         hierarchy, parent = stack.enter_context(real_parent(frozenset({"cpuset", "cpu", "cpuacct", "memory"})))

@@ -25,7 +25,7 @@ from benchmarks.row import Reference, Row, Target
 from benchmarks.soak.api_server import Pods, api_server
 from tests.agents import Agent
 from tests.kube.servers import pod
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 
 MAX_RATIO = 3  # between the costs on the largest and the smallest node
 # An event takes at least two such periods, and the topology object is written at most five times a second.
@@ -115,7 +115,7 @@ def node_with(size: int, *, reports: bool) -> Iterator[Node]:
 
     reports: whether it reports to Kubernetes, an accountant and a spool directory.
     """
-    pods, port = Pods(), free_port()
+    pods, port = Pods(), reserve_port()
     with api_server(pods, port), prepared(0) as agent:
         agent.config["node"] |= {"name": f"node-{size}", "maxPods": 2 * size}
         server = {"url": f"http://127.0.0.1:{port}"}

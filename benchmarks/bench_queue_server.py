@@ -36,7 +36,7 @@ from agent.accountant.webhook import PATH
 from agent.formats.occupancy import SCHEMA
 from benchmarks.big_node import cpu_ms
 from benchmarks.https_load import posts
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 
 QUEUES, NODES, PODS_PER_NODE = 1000, 2000, 25
 EPOCH = "000000000001-" + "0" * 16
@@ -168,7 +168,7 @@ class Server:
 @contextmanager
 def serving(directory: Path, *, ledger: bool) -> Iterator[Server]:
     """Run the accountant in a separate process."""
-    pair, port = certificate(directory), free_port()
+    pair, port = certificate(directory), reserve_port()
     (directory / "objects.json").write_text(json.dumps({"kind": "List", "items": cluster()}))
     section = {
         "objects": [str(directory / "objects.json")],

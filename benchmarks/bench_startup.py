@@ -24,7 +24,7 @@ from benchmarks.soak.api_server import Pods, api_server
 from tests.agents import TWO_SOCKETS, Agent
 from tests.e2e.images import base_archive
 from tests.kube.servers import pod_list, served
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 from tests.systemd.cache import memory_directory
 
 # Arguments: the image's root, the agent's directory, the machine, then the command. `exec` keeps the process id.
@@ -42,7 +42,7 @@ exec env -i "$(command -v chroot)" "$root" /opt/pinfold/bin/pinfold "$@"
 def rows(scale: Scale) -> Iterator[Row]:
     if os.geteuid() != 0 or not all(map(shutil.which, ("buildah", "mmdebstrap", "micromamba"))):
         raise CannotRunError("needs root and the programs of `make packages`")
-    port = free_port()
+    port = reserve_port()
     with ExitStack() as stack:
         folder = stack.enter_context(memory_directory())
         stack.enter_context(api_server(Pods(), port))
@@ -83,7 +83,7 @@ def _image(folder: Path, checkout: Path, stack: ExitStack) -> Path:
 
 def _agent(directory: Path, root: Path, **config: object) -> Agent:
     """Return an agent that has started once, so that it has a state file and its image is in the page cache."""
-    values = {"node": {"root": "/machine", "name": "n1"}, "http": {"port": free_port()}, **config}
+    values = {"node": {"root": "/machine", "name": "n1"}, "http": {"port": reserve_port()}, **config}
     launcher = ("--mount", "sh", "-ec", _ENTER, "sh", str(root), str(directory), str(TWO_SOCKETS))
     agent = Agent(directory, values, program="unshare", launcher=launcher)
     _start(agent)

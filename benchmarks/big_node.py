@@ -20,7 +20,7 @@ from benchmarks.machine import ROOT
 from benchmarks.problems import WrongResultError
 from tests.agents import Agent
 from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 
 TIMEOUT_SECONDS = 120.0  # allows for a busy machine
 EXCLUSIVE = 400  # the maximum number of pods with an exclusive CPU; the others use the shared pool
@@ -65,7 +65,7 @@ def prepared(pods: int) -> Iterator[Agent]:
             "kubeReserved": {"memory": "1Gi"},
             "topologyManagerPolicy": "restricted",
             "topologyManagerPolicyOptions": {"max-allowable-numa-nodes": "8"},
-            "http": {"port": free_port()},
+            "http": {"port": reserve_port()},
         }
         agent = Agent(directory / "agent", config)
         # the sources and enforcement use their default periods

@@ -21,7 +21,7 @@ from benchmarks.problems import CannotRunError, WrongResultError
 from tests.accountant.api_server import APIServer, token
 from tests.accountant.clusters import post, review, trusting
 from tests.certificates import make_ca, make_pair
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 
 _TIMEOUT_SECONDS = 1800.0
 
@@ -50,13 +50,13 @@ class Accountant:
         self._ca = make_ca(directory)
         self._own = make_pair(self._ca, directory, "server", "accountant")
         self._client = None if tree == ROOT else make_pair(self._ca, directory, "agents", "agents")
-        self._webhook_port, self._api_port = free_port(), free_port()
+        self._webhook_port, self._api_port = reserve_port(), reserve_port()
         self._pid = 0
 
     def replica(self) -> Accountant:
         """Return another replica with the same certificates and Lease."""
         other = copy.copy(self)
-        other._webhook_port, other._api_port = free_port(), free_port()
+        other._webhook_port, other._api_port = reserve_port(), reserve_port()
         return other
 
     @contextmanager

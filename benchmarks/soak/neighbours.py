@@ -19,7 +19,7 @@ from tests.accountant.clusters import node, pod_group, queue
 from tests.certificates import make_ca, make_pair
 from tests.kube.sources.pods_service import Kubelet as PodsKubelet
 from tests.kube.sources.pods_service import serving as serving_pods
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 from tests.serve.kubelets import Kubelet, device, holding
 from tests.serve.kubelets import serving as serving_resources
 
@@ -69,7 +69,7 @@ class Neighbours:
     def __post_init__(self) -> None:
         if shutil.which("openssl") is None:
             raise CannotRunError("needs the openssl command to create the accountant's certificates")
-        self._api_port, self._accountant_port = free_port(), free_port()
+        self._api_port, self._accountant_port = reserve_port(), reserve_port()
         ca = make_ca(self.directory)
         self._ca, self._pair = ca, make_pair(ca, self.directory, "pair", "soak")
         self.all = {

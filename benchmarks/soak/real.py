@@ -28,7 +28,7 @@ from benchmarks.soak.runtime import Runtime, runtime
 from benchmarks.soak.samples import Series, busy, cost
 from benchmarks.soak.troubles import TROUBLES, troubles
 from tests.agents import TWO_SOCKETS, Agent
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 
 _KILLING = 0.2  # the fraction of the time in which the agent is killed repeatedly; no trends are fitted then
 # One-time growth is not a leak: buffers for watchers, queued Events, and the peak of the C heap. Nearly all of it
@@ -125,7 +125,7 @@ def _agent(directory: Path, neighbours: Neighbours, cgroups: Runtime | None) -> 
             "upstream": neighbours.config["upstream"],
         },
         "reports": neighbours.config["reports"],
-        "http": {"port": free_port()},
+        "http": {"port": reserve_port()},
         "state": {"directory": str(directory / "state"), "kubeletFiles": True, "decisionBytes": 1 << 20},
     }
     given = {**environment(), BLOCKS_FILE: str(directory / "blocks"), TROUBLES: str(directory.parent / "troubles")}

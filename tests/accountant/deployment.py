@@ -9,8 +9,9 @@ from contextlib import ExitStack, closing, contextmanager
 
 from tests.accountant.api_server import APIServer, token
 from tests.accountant.clusters import node, pod, pod_group, queue, review, trusting
-from tests.accountant.test_server import RunningAccountant, free_port, serving
+from tests.accountant.test_server import RunningAccountant, serving
 from tests.certificates import make_ca, make_pair
+from tests.ports import reserve_port
 from tests.waiting import wait_until
 
 
@@ -42,9 +43,9 @@ class Deployment:
             "apiserver": True,
             "failOpen": False,
             "auth": {"kubernetes": True},
-            "api": {**self.files, "port": free_port(), **dict(api)},
-            "webhook": {**self.files, "port": free_port(), "knownPodsOnly": True},
-            "grpc": {**self.files, "port": free_port()},
+            "api": {**self.files, "port": reserve_port(), **dict(api)},
+            "webhook": {**self.files, "port": reserve_port(), "knownPodsOnly": True},
+            "grpc": {**self.files, "port": reserve_port()},
         }
         if duration is not None:
             times = {"durationSeconds": duration, "renewDeadlineSeconds": duration - 1, "retrySeconds": 1}

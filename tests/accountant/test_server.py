@@ -30,6 +30,7 @@ from agent.serve.loop import ServingLoop
 from tests.accountant.clusters import node, pod_group, post, queue, report, trusting, upsize
 from tests.agents import PATIENCE_SECONDS, pod_text, running
 from tests.certificates import Pair, make_ca, make_pair
+from tests.ports import reserve_port
 from tests.queues.node_reports import changes
 from tests.waiting import wait_until
 
@@ -75,13 +76,6 @@ class RunningAccountant:
         return "" if answer.status == 200 else text
 
 
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
-
-
 @contextmanager
 def serving(
     directory: Path,
@@ -100,11 +94,11 @@ def serving(
         "socket": str(directory / "q.sock"),
         "webhook": {
             "address": "127.0.0.1",
-            "port": free_port(),
+            "port": reserve_port(),
             "certificate": str(pair.certificate),
             "key": str(pair.key),
         },
-        "api": {"port": free_port()},
+        "api": {"port": reserve_port()},
         **section,
     }
     (directory / "config.yaml").write_text(yaml.safe_dump({"queues": values, "sources": sources or {}}))
@@ -113,11 +107,13 @@ def serving(
     process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment)
     assert process.stderr is not None
     try:
+        log = ""
         for line in process.stderr:
             if '"queue accounting started"' in line:
                 break
+            log += line
         else:
-            pytest.fail("the accountant did not start")
+            pytest.fail(f"the accountant exited with status {process.wait(PATIENCE_SECONDS)} during startup:\n{log}")
         yield RunningAccountant(directory, ca, process, json.loads(line))
     finally:
         process.kill()

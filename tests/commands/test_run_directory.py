@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 import tarfile
@@ -20,10 +21,12 @@ from agent.commands.agent_discovery import (
     find_podresources_socket,
     register_agent_directory,
 )
-from agent.commands.run_directory import write_settings
+from agent.commands.run_directory import find_free_port, write_settings
 from agent.config.load import load
+from agent.config.schema import HTTPSection
 from tests.agents import PATIENCE_SECONDS
 from tests.marks import real_as_root
+from tests.ports import reserve_port
 
 
 @pytest.fixture
@@ -36,13 +39,17 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def steps(directory: Path, tmp_path: Path) -> Iterator[list[str]]:
     """Start an agent in the directory, and yield the commands that it suggests."""
+    # Agents that start at the same time would otherwise all choose the default port.
+    port = reserve_port()
+    (directory / "config.d").mkdir(parents=True)
+    (directory / "config.d" / "port.yaml").write_text(f"http: {{port: {port}}}\n")
     out = tmp_path / "out"
     with out.open("wb") as stream, (tmp_path / "log").open("wb") as log:
         process = subprocess.Popen(
             [sys.executable, "-m", "agent", "run", "--directory", str(directory)], stdout=stream, stderr=log
         )
     end = time.monotonic() + PATIENCE_SECONDS
-    while "Status page: http://127.0.0.1:" not in out.read_text():
+    while f"Status page: http://127.0.0.1:{port}" not in out.read_text():
         assert process.poll() is None, (tmp_path / "log").read_text()
         assert time.monotonic() < end, "the agent did not start"
         time.sleep(0.05)
@@ -97,6 +104,14 @@ def test_socket_in_an_inaccessible_directory_is_assumed_to_exist(monkeypatch: py
 
     monkeypatch.setattr(Path, "exists", raise_permission_error)  # simulated, because root can enter every directory
     assert (find_control_socket(), find_podresources_socket()) == (CONTROL_SOCKET, PODRESOURCES_SOCKET)
+
+
+def test_status_page_uses_another_port_only_if_the_default_is_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    default = reserve_port()
+    monkeypatch.setattr("agent.commands.run_directory.HTTPSection", lambda: HTTPSection(port=default))
+    assert find_free_port() == default
+    with socket.create_server(("127.0.0.1", default)):
+        assert find_free_port() not in (default, 0)
 
 
 def test_user_configuration_overrides_generated_settings(directory: Path) -> None:

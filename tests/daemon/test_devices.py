@@ -22,7 +22,7 @@ from tests.agents import Agent, running
 from tests.formats.test_podresources import recorded
 from tests.kube.servers import Answer, Asked, pod_list, served
 from tests.kube.servers import pod as listed
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 from tests.serve.kubelets import Kubelet, device, holding, serving
 from tests.serve.test_podresources_upstream import samples
 from tests.waiting import wait_until
@@ -85,7 +85,7 @@ def agent_with_kubelet(tmp_path: Path, *, wait: float = 20.0, up: bool = True, p
     up: whether the kubelet's PodResources socket exists.
     period: the poll interval while nothing changes.
     """
-    node = Node(tmp_path / "kubelet.sock", Kubelet(devices=ALL), port=free_port())
+    node = Node(tmp_path / "kubelet.sock", Kubelet(devices=ALL), port=reserve_port())
     upstream = {"socket": str(node.path), "periodSeconds": period, "timeoutSeconds": 1.0, "waitSeconds": wait}
     with served(node.answer) as server, serving(node.resources, node.path) if up else nullcontext():
         config = {

@@ -23,7 +23,7 @@ from tests.agents import Agent, running
 from tests.kube.servers import Answer, Asked, event, pod_list, served
 from tests.kube.servers import pod as listed
 from tests.policy.reconcile.test_eviction import node, pod
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 from tests.serve.test_podresources_upstream import samples
 from tests.waiting import wait_until
 
@@ -159,7 +159,7 @@ class APIServer:
 
 @contextmanager
 def agent_with_api_server(tmp_path: Path, server: APIServer, **eviction: float) -> Iterator[tuple[Agent, int]]:
-    port = free_port()
+    port = reserve_port()
     with served(server.answer) as part:
         config: dict[str, Any] = {
             "sources": {"manifests": None, "apiserver": {"url": part.url}},

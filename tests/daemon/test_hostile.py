@@ -21,14 +21,14 @@ from agent.proto import podresources_v1_pb2 as v1
 from agent.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
 from tests.agents import PATIENCE_SECONDS, Agent, pod_text, running
 from tests.certificates import make_ca, make_pair
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 
 ESCAPES = ("\x1b]0;owned\x07", "\x1b[2J", "\u202egnp.exe", "<script>alert(1)</script>", '"} 1\nfake_metric 1')
 
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    with running(tmp_path_factory.mktemp("agent"), http={"port": free_port()}) as agent:
+    with running(tmp_path_factory.mktemp("agent"), http={"port": reserve_port()}) as agent:
         agent.manifest("good", pod_text("good", "2"))
         agent.until_pod("good")
         yield agent
@@ -157,7 +157,7 @@ def test_sockets_are_not_accessible_to_other_users(agent: Agent) -> None:
 
 
 def test_unauthenticated_remote_clients_get_only_metrics(tmp_path: Path) -> None:
-    ca, number = make_ca(tmp_path), free_port()
+    ca, number = make_ca(tmp_path), reserve_port()
     server, client = make_pair(ca, tmp_path, "server", "node-1"), make_pair(ca, tmp_path, "client", "operator")
     section = {"address": "0.0.0.0", "port": number, "certificate": str(server.certificate), "key": str(server.key)}
     with running(tmp_path, http={**section, "clientCA": str(ca.certificate)}):

@@ -13,13 +13,13 @@ import pytest
 
 from tests.agents import PATIENCE_SECONDS, pod_text, running
 from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 
 pytestmark = pytest.mark.real
 
 
 def test_interference_is_attributed_to_busy_host_process(tmp_path: Path) -> None:
-    ports = {"http": {"port": free_port()}, "metrics": {"port": free_port()}}
+    ports = {"http": {"port": reserve_port()}, "metrics": {"port": reserve_port()}}
     annotated = pod_text("db", "1").replace(
         "metadata:\n", "metadata:\n  annotations: {cpu-shared.crio.io/main: enable}\n"
     )

@@ -11,13 +11,15 @@ from pydantic import ValidationError
 
 from agent.config.schema import Config
 from tests.agents import PATIENCE_SECONDS, Agent, pod_text, running
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 from tests.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    with running(tmp_path_factory.mktemp("agent"), http={"port": free_port()}, metrics={"port": free_port()}) as agent:
+    with running(
+        tmp_path_factory.mktemp("agent"), http={"port": reserve_port()}, metrics={"port": reserve_port()}
+    ) as agent:
         agent.manifest("payroll", pod_text("payroll", "2"))
         agent.until_pod("payroll")
         yield agent
@@ -48,7 +50,7 @@ def test_status_page_is_only_on_the_private_listener(agent: Agent, path: str) ->
 
 
 def test_failed_health_check_is_listed_without_its_reason(tmp_path: Path) -> None:
-    with running(tmp_path, http={"port": free_port()}, metrics={"port": free_port()}) as agent:
+    with running(tmp_path, http={"port": reserve_port()}, metrics={"port": reserve_port()}) as agent:
         agent.manifests.rmdir()
         agent.manifests.write_text("not a directory")
         wait_until(lambda: get(agent, "metrics", "/readyz")[0] == 503, agent.log)
@@ -57,7 +59,7 @@ def test_failed_health_check_is_listed_without_its_reason(tmp_path: Path) -> Non
 
 
 def test_works_with_the_status_page_disabled(tmp_path: Path) -> None:
-    with running(tmp_path, metrics={"port": free_port()}) as agent:
+    with running(tmp_path, metrics={"port": reserve_port()}) as agent:
         assert "pinfold_ready 1" in get(agent, "metrics", "/metrics")[1]
 
 

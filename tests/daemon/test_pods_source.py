@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import urllib.request
 from collections.abc import Mapping
 from contextlib import ExitStack
@@ -15,6 +14,7 @@ from agent.model.cpuset import CPUSet
 from tests.agents import Agent, running
 from tests.kube.servers import pod
 from tests.kube.sources.pods_service import Kubelet, serving
+from tests.ports import reserve_port
 
 
 def pod_with_allocated_resources(name: str, cpu: str, wanted: str = "", phase: str = "Running") -> dict[str, Any]:
@@ -89,8 +89,7 @@ def test_pod_that_does_not_fit_runs_unplaced(tmp_path: Path, agent_config: dict[
 
 @pytest.mark.long
 def test_pods_keep_exclusive_cpus_during_kubelet_outage(tmp_path: Path, agent_config: dict[str, Any]) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = reserve_port()
 
     def readable() -> bool:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as answer:

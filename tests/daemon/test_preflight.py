@@ -20,6 +20,7 @@ from agent.config.schema import Config
 from agent.daemon.backends import build_backend
 from tests.agents import TWO_SOCKETS, Agent, launched, pod_text, running
 from tests.node.cgroups.scripted_manager import ScriptedManager
+from tests.ports import reserve_port
 
 pytestmark = pytest.mark.long
 
@@ -198,9 +199,7 @@ def test_startup_fails_early_when_http_port_is_in_use(place: AgentDirectory) -> 
 
 
 def test_config_check_passes_while_agent_is_running(tmp_path: Path) -> None:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = reserve_port()
     with running(tmp_path, node={"root": str(TWO_SOCKETS)}, http={"port": port}) as agent:
         command = [sys.executable, "-m", "agent", "config", "check", "--config", str(agent.directory / "config.yaml")]
         done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False, env=dict(os.environ))

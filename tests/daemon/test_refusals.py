@@ -8,7 +8,7 @@ import urllib.request
 from pathlib import Path
 
 from tests.agents import PATIENCE_SECONDS, Agent, pod_text, running
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 from tests.waiting import wait_until
 
 
@@ -40,7 +40,7 @@ def wait_for_rejection_reason(agent: Agent, reason: str) -> str:
 
 def test_alternating_rejection_reasons_are_each_logged_once(tmp_path: Path) -> None:
     """Pod c requests 20 of 31 CPUs. Pod `own` leaves too few free CPUs; pod `mixed` leaves too little allocatable CPU."""
-    with running(tmp_path, http={"port": free_port()}) as agent:
+    with running(tmp_path, http={"port": reserve_port()}) as agent:
         agent.manifest("own", pod_text("own", "12"))
         agent.until_pod("own")
         agent.manifest("c", pod_text("c", "20"))

@@ -22,7 +22,7 @@ from tests.agents import PATIENCE_SECONDS, pod_text, running
 from tests.docs.pages import ROOT
 from tests.e2e.guide import HEADINGS as CLUSTER_HEADINGS
 from tests.e2e.guide import INSTALLATION
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 from tests.systemd.document import GUIDES, Block, blocks, matches, sections, select
 from tests.systemd.test_service import HEADINGS as SYSTEMD_HEADINGS
 from tests.waiting import wait_until
@@ -110,7 +110,7 @@ def terminal(directory: Path, pods: dict[str, str]) -> Iterator[Terminal]:
     """Start an agent with these pods in the layout of `pinfold run --directory ./try`, and yield a shell for it."""
     if os.path.lexists(CONTROL_SOCKET.parent):
         pytest.skip("pinfold is installed here, and the commands would reach that agent")
-    home, port = directory / "try", free_port()
+    home, port = directory / "try", reserve_port()
     (home / "config.d").mkdir(parents=True)
     (home / "example.yaml").write_text(EXAMPLE)
     (directory / "examples").symlink_to(ROOT / "examples")

@@ -23,7 +23,7 @@ from tests.agents import PATIENCE_SECONDS, pod_text, running
 from tests.daemon.metered_node import metered
 from tests.docs.pages import PAGES, ROOT, fenced
 from tests.docs.pages import name as page_name
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 
 MONITORING = ROOT / "docs/monitoring"
 _SERIES = re.compile(r"\b((?:pinfold|kubelet|resource_manager|process)_\w+)(?:\{([^}]*)\})?")
@@ -35,7 +35,7 @@ _FROM_PROMETHEUS = {"instance", "job", "node", "le"}
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> str:
     """Return the metrics of an agent that has admitted one pod and rejected another."""
-    port = free_port()
+    port = reserve_port()
     upstream = {"upstream": {"socket": "/nowhere/kubelet.sock"}}
     with running(tmp_path_factory.mktemp("agent"), http={"port": port}) as agent:
         agent.stop()

@@ -17,7 +17,7 @@ from tests.accountant.clusters import trusting
 from tests.agents import running
 from tests.certificates import make_ca, make_pair
 from tests.docs.pages import ROOT, fenced
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 
 PAGE = ROOT / "docs/reference/http.md"
 HEALTH = {"/livez", "/healthz", "/readyz"}
@@ -48,7 +48,7 @@ def get_paths(port, context=None):
 
 
 def test_agent_serves_exactly_the_documented_endpoints(tmp_path):
-    private, public = free_port(), free_port()
+    private, public = reserve_port(), reserve_port()
     with running(tmp_path, http={"port": private}, metrics={"port": public}):
         assert get_paths(private) == documented("Agent", "GET")
         assert get_paths(public) == {"/metrics", *HEALTH}
@@ -62,7 +62,7 @@ def test_accountant_and_webhook_serve_exactly_the_documented_endpoints(tmp_path)
     ca = make_ca(tmp_path, "ca")
     pair = make_pair(ca, tmp_path, "server", "server")
     tls = {"certificate": str(pair.certificate), "key": str(pair.key), "clientCA": str(ca.certificate)}
-    port, webhook = free_port(), free_port()
+    port, webhook = reserve_port(), reserve_port()
     section = QueuesSection.model_validate({"api": {"port": port, **tls}, "webhook": {"port": webhook, **tls}})
     client = make_pair(ca, tmp_path, "client", "client")
     context = trusting(ca.certificate, (client.certificate, client.key))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import shutil
-import socket
 import subprocess
 import time
 import urllib.error
@@ -16,21 +15,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from tests.ports import reserve_port
+
 PATIENCE_SECONDS = 30.0
-# without the networking flags it knocks at many doors of its maker, and a closed network refuses them all
+# without the networking flags, Chromium makes background requests to its vendor's services
 _FLAGS = (
     *("--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-dev-shm-usage"),
 )
 _ELEMENT = "element-6066-11e4-a52e-4f735466cecf"  # the key of an element's id, fixed by the standard
-
-
-def free_port() -> int:
-    """A TCP port that was free a moment ago."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 @dataclass
@@ -91,7 +84,7 @@ def missing() -> str:
 @contextmanager
 def browsing(directory: Path, *, width: int = 1280) -> Iterator[Browser]:
     """A new browser with an empty profile below `directory`."""
-    port = free_port()
+    port = reserve_port()
     with (directory / "chromedriver.log").open("wb") as log:
         driver = subprocess.Popen(["chromedriver", f"--port={port}"], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     try:

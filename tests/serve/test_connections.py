@@ -23,9 +23,10 @@ from agent.serve.http import HTTPLimits, HTTPServer
 from agent.serve.loop import ServingLoop
 from agent.serve.tls import ServerTLS
 from tests.accountant.clusters import report, upsize
-from tests.accountant.test_server import CLUSTER, free_port, serving, write_objects
+from tests.accountant.test_server import CLUSTER, serving, write_objects
 from tests.agents import TWO_SOCKETS, Agent, launched, pod_text
 from tests.certificates import Pair, make_ca, make_pair
+from tests.ports import reserve_port
 from tests.waiting import TIMEOUT_SECONDS
 
 LIMIT = 200
@@ -67,7 +68,7 @@ def test_connection_limits_fit_within_file_descriptor_budget(listeners: list[int
 
 
 def test_agent_saves_state_during_connection_flood(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
-    port, group, queues = free_port(), tmp_path / "group.sock", tmp_path / "q.sock"
+    port, group, queues = reserve_port(), tmp_path / "group.sock", tmp_path / "q.sock"
     agent = Agent(tmp_path, launcher=launcher_with_fd_limits(LIMIT, LIMIT))
     agent.config = {
         "node": {"root": str(TWO_SOCKETS)},
@@ -88,7 +89,7 @@ def test_agent_saves_state_during_connection_flood(tmp_path: Path, pairs: tuple[
 @pytest.mark.long
 def test_accountant_saves_ledger_during_connection_flood(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
     write_objects(tmp_path / "objects.yaml", CLUSTER)
-    path, port = tmp_path / "grpc.sock", free_port()
+    path, port = tmp_path / "grpc.sock", reserve_port()
     with (
         serving(
             tmp_path, *pairs, launcher=launcher_with_fd_limits(LIMIT, LIMIT), grpc={"socket": str(path), "port": port}

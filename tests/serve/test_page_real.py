@@ -9,7 +9,8 @@ import pytest
 
 from agent.model.cpuset import CPUSet
 from tests.agents import Agent, pod_text, running
-from tests.serve.browser import Browser, browsing, free_port, missing
+from tests.ports import reserve_port
+from tests.serve.browser import Browser, browsing, missing
 
 pytestmark = pytest.mark.real
 
@@ -27,7 +28,7 @@ _TEXT = "return document.querySelector('main').innerText"
 
 @pytest.fixture
 def agent(tmp_path: Path) -> Iterator[Agent]:
-    with running(tmp_path, http={"port": free_port()}) as agent:
+    with running(tmp_path, http={"port": reserve_port()}) as agent:
         yield agent
 
 

@@ -22,7 +22,7 @@ from agent.serve import podresources_upstream
 from agent.serve.loop import ServingLoop
 from agent.serve.podresources_upstream import UpstreamAccess, UpstreamPoller, extract_devices, remove_unknown_numa_nodes
 from tests.agents import PATIENCE_SECONDS, Agent, pod_text, running
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 from tests.serve.kubelets import Kubelet, serving
 from tests.waiting import wait_for_value
 
@@ -88,7 +88,7 @@ def test_only_device_data_is_merged_from_upstream(tmp_path: Path) -> None:
 
 
 def test_last_response_is_served_while_upstream_hangs(tmp_path: Path) -> None:
-    path, port = tmp_path / "kubelet.sock", free_port()
+    path, port = tmp_path / "kubelet.sock", reserve_port()
     kubelet = Kubelet(pod("a"))
     section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream(path)}
     with serving(kubelet, path), running(tmp_path, podResources=section, http={"port": port}) as agent:
@@ -105,7 +105,7 @@ def test_last_response_is_served_while_upstream_hangs(tmp_path: Path) -> None:
 
 
 def test_last_response_is_served_during_upstream_outage(tmp_path: Path) -> None:
-    path, port = tmp_path / "kubelet.sock", free_port()
+    path, port = tmp_path / "kubelet.sock", reserve_port()
     section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream(path)}
     with running(tmp_path, podResources=section, http={"port": port}) as agent, podresources_stub(agent) as stub:
         agent.manifest("a", pod_text("a", "2"))
@@ -156,7 +156,7 @@ def test_dynamic_resources_prepared_after_admission_are_detected_promptly(tmp_pa
 
 @pytest.mark.long
 def test_devices_registered_after_kubelet_restart_are_detected(tmp_path: Path) -> None:
-    path, port = tmp_path / "kubelet.sock", free_port()
+    path, port = tmp_path / "kubelet.sock", reserve_port()
     section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream(path, 3600)}
     kubelet = Kubelet(devices=[GPU])
 
@@ -235,7 +235,7 @@ def test_undecodable_response_is_an_error_and_is_retried(tmp_path: Path) -> None
 
 
 def test_each_client_group_has_its_own_socket_and_rate_limit(tmp_path: Path) -> None:
-    port = free_port()
+    port = reserve_port()
     group = {"socket": str(tmp_path / "pr-gpu" / "kubelet.sock"), "qps": 0.001, "burst": 2}
     section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "clients": {"gpu": group}}
     with running(tmp_path, podResources=section, http={"port": port}) as agent:

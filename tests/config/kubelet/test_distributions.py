@@ -21,7 +21,7 @@ from agent.errors import BadInputError
 from tests.config.kubelet import layouts
 from tests.config.kubelet.layouts import SETTINGS, WITH_UNIT, WITHOUT_UNIT, Host, document
 from tests.kube.servers import served
-from tests.serve.browser import free_port
+from tests.ports import reserve_port
 
 TAKEN_OVER = {key: value for key, value in SETTINGS.items() if key not in ("cpuCFSQuota", "maxPods")}
 TAKEN_OVER["featureGates"] = {**SETTINGS["featureGates"], "PodLevelResourceManagers": False}
@@ -213,7 +213,7 @@ def test_empty_argument_is_parsed_as_a_flag_value(host):
 
 def test_doctor_reports_incompatible_kubelet_settings(host):
     host.run("kubelet", "kubelet", "--cgroups-per-qos=false", "--address=192.0.2.7")
-    host.config["sources"] = {"kubelet": {"url": f"http://127.0.0.1:{free_port()}"}}
+    host.config["sources"] = {"kubelet": {"url": f"http://127.0.0.1:{reserve_port()}"}}
     found = list(run_checks(load(host.file()).config))
     assert [each.level for each in found if "cgroupsPerQOS: false" in each.text] == ["warning"]
     assert [each.level for each in found if "listens on 192.0.2.7 only" in each.hint] == ["failure"]

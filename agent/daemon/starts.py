@@ -55,7 +55,7 @@ class StartRequest:
     pod: str
     """The pod's "namespace/name", used in log messages."""
     due: float
-    """The monotonic time at which the container starts even if the reconcile loop has not responded."""
+    """The deadline (monotonic clock) after which the container starts without a response from the reconcile loop."""
     pin: bool = True
     """Whether the container's cgroup exists and must be written."""
     needs_decision: bool = True

@@ -83,7 +83,7 @@ class AgentStatus:
 
 
 def encode_pinning(pinning: PodPinning) -> dict[str, Any]:
-    """Return a pod's status as JSON values. CPUs and NUMA nodes are lists in the kernel's format."""
+    """Encode a pod's pinning status as a JSON object. CPUs and NUMA nodes are strings such as "0-3,8"."""
     return {
         "state": str(pinning.state),
         "reason": pinning.reason,

@@ -95,7 +95,7 @@ def test_each_hint_call_returns_result_in_recorded_format(record: dict[str, Any]
     assert replay(record, Context()) == expected
 
 
-def test_error_names_unknown_call() -> None:
+def test_unknown_call_error_includes_the_call_name() -> None:
     with pytest.raises(BadInputError, match="unknown call 'guess'"):
         replay({"call": "guess"}, Context())
 

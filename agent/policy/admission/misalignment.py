@@ -111,9 +111,9 @@ def _suggest_fix(
     cpu = next((item.hints for item in blocking_resources if item.resource == "cpu"), None)
     if isinstance(cpu, CapacityHints) and cpu.required:
         return (
-            f"the CPUs of init container {', '.join(situation.anchors)} are reused, which ties the pod to NUMA node "
-            f"{format_list(cpu.required)}: request fewer CPUs, make the init container's CPU request fractional or too "
-            "large for that node, or set topologyManagerScope: pod"
+            f"this container reuses the CPUs of init container {', '.join(situation.anchors)}, so it must use NUMA node "
+            f"{format_list(cpu.required)}: request fewer CPUs for this container, or set topologyManagerScope: pod; "
+            "alternatively, make the init container's CPU request fractional, or larger than that NUMA node can provide"
         )
     lacking = [
         f"{in_words(item.resource, free)} {'is' if free == 1 else 'are'} free"

@@ -59,10 +59,10 @@ def resize_pinned(
 ) -> PinnedResize:
     """Resize a pod that has exclusive CPUs or pinned memory, or would have them at its new size.
 
-    first: the pod's initial allocation. For a container without one, the current allocation is used.
+    first: the pod's initial allocation. A container that is not part of it uses its current allocation instead.
     old: the pod at its allocated size.
     new: the pod at its desired size, which must have the same QoS class.
-    keep_first: whether the pod must keep its initial allocation. If False, it may shrink below that size.
+    keep_first: whether the initial allocation is the pod's minimum. If False, the pod may shrink below it.
 
     Raises PinnedResizeRefusal if the resize is deferred or infeasible.
     """

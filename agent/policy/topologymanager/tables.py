@@ -131,7 +131,7 @@ def intersections(one: Table, other: Table, universe: Universe) -> Table:
         struct.pack(f"<{universe.size}I", *[a * b for a, b in zip(ways, others, strict=True)]), "little"
     )
     for step in range(count):
-        pairs -= (pairs >> _superset_counter_bit_offset(step)) & _bitmask_of_sets_without_node(step, count)
+        pairs -= (pairs >> _bit_shift_for_adding_node(step)) & _bitmask_of_sets_without_node(step, count)
     exactly = struct.unpack(f"<{universe.size}I", pairs.to_bytes(4 * universe.size, "little"))
     return int.from_bytes(bytes([ways != 0 for ways in exactly]), "little")
 
@@ -141,13 +141,11 @@ def _count_supersets_per_node_set(table: Table, universe: Universe) -> tuple[int
     members = table.to_bytes(universe.size, "little")
     lanes = int.from_bytes(struct.pack(f"<{universe.size}I", *members), "little")
     for step in range(len(universe.nodes)):
-        lanes += (lanes >> _superset_counter_bit_offset(step)) & _bitmask_of_sets_without_node(
-            step, len(universe.nodes)
-        )
+        lanes += (lanes >> _bit_shift_for_adding_node(step)) & _bitmask_of_sets_without_node(step, len(universe.nodes))
     return struct.unpack(f"<{universe.size}I", lanes.to_bytes(4 * universe.size, "little"))
 
 
-def _superset_counter_bit_offset(node_index: int) -> int:
+def _bit_shift_for_adding_node(node_index: int) -> int:
     # Each node set has a 32-bit counter, enough for 4096 * 4096 pairs. Return the distance in bits from a set's counter
     # to that of the same set plus node `node_index`.
     return 32 << node_index

@@ -3,7 +3,8 @@
 A pod's charge is the amount of resources that it counts against its queue.
 
 * If pods are watched, the API server determines which pods exist, on which node and in which queue. A node report can
-  only increase the size of a pod on that node, for example during a downsize. The report of a stale node is ignored.
+  raise the charge of a pod on that node, but never lower it. For example, a pod is charged for its old size until the
+  node has applied a downsize. The report of a stale node is ignored.
 * If pods are not watched, a node's charges come from its report, even if the node is stale. For a node without a
   report, they come from the known Pod objects.
 

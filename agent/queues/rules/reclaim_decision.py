@@ -112,7 +112,7 @@ def take_backs(
 def _list_reverse_reclaims(
     victims: Victims, eviction_strategies: tuple[Strategy, ...]
 ) -> Iterator[tuple[ResourceQuantities, tuple[Strategy, ...]]]:
-    """Yield the reverse reclaims to try: each victim alone, then all victims of the queue together."""
+    """Yield the requests with which a queue's victims could reclaim resources: one per victim, then their sum."""
     for resources, strategy in zip(victims.resources, eviction_strategies, strict=True):
         yield resources, (strategy,)
     if len(victims.resources) > 1:

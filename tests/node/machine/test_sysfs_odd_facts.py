@@ -67,7 +67,7 @@ def test_truncated_online_cpu_list_is_rejected(tmp_path: Path) -> None:
         read_edited(tmp_path, regular(), {f"{CPU}/online": "0-1"})
 
 
-def test_complete_online_list_overrides_per_cpu_files(tmp_path: Path) -> None:
+def test_untruncated_online_cpu_list_overrides_per_cpu_files(tmp_path: Path) -> None:
     topology = read_edited(tmp_path, regular(), {f"{CPU}/online": "0-1\n"})
     assert str(topology.lists.online) == "0-1"
     assert any("omits CPUs" in note for note in topology.notes)

@@ -59,9 +59,9 @@ def admit_after_init_container() -> AdmissionResult:
 
 def test_hint_names_init_container_that_ties_pod_to_numa_node() -> None:
     hint = admit_after_init_container().hint
-    assert hint.startswith("the CPUs of init container setup are reused, which ties the pod to NUMA node 0")
+    assert hint.startswith("this container reuses the CPUs of init container setup, so it must use NUMA node 0")
     assert "topologyManagerScope: pod" in hint
-    assert "too large for that node" in hint
+    assert "larger than that NUMA node can provide" in hint
 
 
 def test_rejection_names_resources_that_cannot_share_a_numa_node() -> None:

@@ -111,8 +111,8 @@ def _suggest_fix(
     cpu = next((item.hints for item in blocking_resources if item.resource == "cpu"), None)
     if isinstance(cpu, CapacityHints) and cpu.required:
         return (
-            f"this container reuses the CPUs of init container {', '.join(situation.anchors)}, so it must use NUMA node "
-            f"{format_list(cpu.required)}: request fewer CPUs for this container, or set topologyManagerScope: pod; "
+            f"later containers reuse the CPUs of init container {', '.join(situation.anchors)}, so they must use NUMA node "
+            f"{format_list(cpu.required)}: request fewer CPUs for them, or set topologyManagerScope: pod; "
             "alternatively, make the init container's CPU request fractional, or larger than that NUMA node can provide"
         )
     lacking = [

@@ -59,7 +59,7 @@ def admit_after_init_container() -> AdmissionResult:
 
 def test_hint_names_init_container_that_ties_pod_to_numa_node() -> None:
     hint = admit_after_init_container().hint
-    assert hint.startswith("this container reuses the CPUs of init container setup, so it must use NUMA node 0")
+    assert hint.startswith("later containers reuse the CPUs of init container setup, so they must use NUMA node 0")
     assert "topologyManagerScope: pod" in hint
     assert "larger than that NUMA node can provide" in hint
 

@@ -23,7 +23,7 @@ from agent.errors import AgentError
 from agent.log import log_event
 from agent.model.cpuset import CPUSet
 from agent.node.host.irqbalance import IrqbalanceBusyError
-from agent.node.host.isolator import IRQBALANCE, RECORD, IsolationResult, Isolator
+from agent.node.host.isolator import IRQBALANCE, RECORD, IsolationResult, Isolator, TargetIsolationResult
 from agent.node.host.settings import HostSettingError, HostSettings
 from agent.node.state.host_record import HostRecordFile
 from agent.node.state.mode import Mode
@@ -202,20 +202,19 @@ class HostIsolation:
             self._changed.notify_all()
 
     def _run_isolation_passes(self) -> None:
-        stopping, resync, cgroups = self._worker.stopping, -inf, self._read_service_cpusets(IsolationResult())
+        stopping, resync = self._worker.stopping, -inf
+        previous_cpusets: Mapping[str, str] = {}
         while not stopping.is_set():
             with self._changed:
                 goal, request, result = self._goal, self._requested, self._report.result
             self._busy_since = time.monotonic()
-            if (
-                request != self._completed
-                or self._busy_since >= resync
-                or cgroups != self._read_service_cpusets(result)
-            ):
+            # read before the pass, so that the next poll detects a change that is made while the pass runs
+            cpusets = self._read_service_cpusets(goal, result)
+            if request != self._completed or self._busy_since >= resync or cpusets != previous_cpusets:
                 result = self._isolator.apply(goal)
                 # the program that caused the drift may still be writing, such as systemd during a daemon-reload
                 resync = time.monotonic() + (_POLL_SECONDS if result.written else _RESYNC_SECONDS)
-                cgroups = self._read_service_cpusets(result)
+                previous_cpusets = cpusets
                 self._log_writes(goal, result)
             report = _IsolationPassResult(
                 goal, result, self._isolator.update_irqbalance_bans(goal), self._has_competing_irq_writer(goal)
@@ -230,8 +229,9 @@ class HostIsolation:
                 if request == self._requested and not stopping.is_set():
                     self._changed.wait(None if is_idle else _POLL_SECONDS)
 
-    def _read_service_cpusets(self, result: IsolationResult) -> Mapping[str, str]:
-        if (services := result.parts.get(IsolationTarget.SERVICES)) is not None:
+    def _read_service_cpusets(self, goal: DesiredIsolation, result: IsolationResult) -> Mapping[str, str]:
+        if IsolationTarget.SERVICES in {*goal.parts, *result.parts}:
+            services = result.parts.get(IsolationTarget.SERVICES, TargetIsolationResult())
             with suppress(HostSettingError):  # the next isolation pass reports the error
                 return self._isolator.settings.read_raw_cpusets([each.key[1] for each in services.isolated])
         return {}

@@ -194,6 +194,26 @@ def test_polling_restricts_new_or_reset_host_cgroups(node, monkeypatch):
         wait_until(lambda name=name, expected=expected: node.host.values()[name] == expected, name)
 
 
+@pytest.mark.parametrize(("name", "cpus", "expected"), [("user.slice", "1-4", "2-4"), ("machine.slice", "", WITHOUT_1)])
+def test_polling_detects_cgroup_change_made_during_an_isolation_pass(node, monkeypatch, name, cpus, expected):
+    monkeypatch.setattr(host_isolation, "_RESYNC_SECONDS", 3600.0)
+    monkeypatch.setattr(host_isolation, "_POLL_SECONDS", 0.01)
+    read, changed = node.host.read, threading.Event()
+
+    def change_cgroup_while_irqs_are_read(path):  # a pass reads the IRQs after the cgroups
+        if "/proc/irq/" in path and not changed.is_set():
+            node.host.cgroup(name, cpus)
+            changed.set()
+        return read(path)
+
+    node.kill()
+    monkeypatch.setattr(node.host, "read", change_cgroup_while_irqs_are_read)
+    node.start()
+    node.settled()
+    assert changed.is_set()
+    wait_until(lambda: node.host.values()[name] == expected, name)
+
+
 def test_external_irq_affinity_changes_are_reverted_and_reported(node, monkeypatch):
     monkeypatch.setattr(host_isolation, "_RESYNC_SECONDS", 0.0)
     monkeypatch.setattr(host_isolation, "_POLL_SECONDS", 0.01)

@@ -70,8 +70,9 @@ class ScriptedHost(HostFiles):
         for group in reversed(PurePosixPath(name).parents[:-1]):
             if not (self.cgroups / group).exists():
                 self.cgroup(str(group))
-        self.put(f"sys/fs/cgroup/{name}/cpuset.cpus", cpus)
+        # The kernel updates both files at once. The agent polls cpuset.cpus, so that file changes last.
         self.put(f"sys/fs/cgroup/{name}/cpuset.cpus.effective", cpus or "0-7")
+        self.put(f"sys/fs/cgroup/{name}/cpuset.cpus", cpus)
 
     def irq(self, number: int, handler: str, cpus: str, node: int = -1) -> None:
         self.put(f"proc/irq/{number}/smp_affinity_list", cpus)

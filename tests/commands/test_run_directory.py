@@ -21,9 +21,10 @@ from agent.commands.agent_discovery import (
     find_podresources_socket,
     register_agent_directory,
 )
-from agent.commands.run_directory import find_free_port, write_settings
+from agent.commands.run_directory import find_free_port, prepare_directory, write_settings
 from agent.config.load import load
 from agent.config.schema import HTTPSection
+from agent.model.cpuset import CPUSet
 from tests.agents import PATIENCE_SECONDS
 from tests.marks import real_as_root
 from tests.ports import reserve_port
@@ -70,11 +71,15 @@ def test_suggested_commands_work_as_printed(directory: Path, steps: list[str], t
     assert {path.name for path in tmp_path.iterdir()} == {"cache", "log", "my try", "out"}
 
 
+def test_missing_directory_is_created(directory: Path) -> None:
+    config = prepare_directory(directory, CPUSet.parse("0-3"))
+    write_settings(directory, {"http.port": 1})
+    assert {path.name for path in directory.iterdir()} == {"config.d", "config.yaml", "example.yaml", "manifests"}
+    assert load(config).config.http.port == 1
+
+
 @real_as_root
 def test_restart_keeps_user_edits(directory: Path, steps: list[str]) -> None:
-    from agent.commands.run_directory import prepare_directory
-    from agent.model.cpuset import CPUSet
-
     (directory / "config.yaml").write_text("cpuManagerPolicy: none\n")
     assert prepare_directory(directory, CPUSet.parse("0-3")).read_text() == "cpuManagerPolicy: none\n"
 

@@ -1,7 +1,8 @@
 """Every name in earlier_names.txt still works, including its parameters and members.
 
-In that file, an unindented line is a module. The lines below it are `name`, `name(parameters)`, where `=0` stands for
-any default, or `Class: members`. A module may be listed once for each release.
+In that file, an unindented line is a module, or a comment that names a release. The lines below a module are `name`,
+`name(parameters)`, where `=0` stands for any default, or `Class: members`. Each release lists only the lines that
+earlier releases lack. earlier_names.py writes the file; a name that no listed release had does not belong in it.
 """
 
 from __future__ import annotations
@@ -14,23 +15,22 @@ import subprocess
 import sys
 import warnings
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from agent import moved
 from agent.model.queue import Queue
+from tests.earlier_names import LIST, RELEASES, members
 from tests.policy.cpu_machines import regular
-
-LIST = Path(__file__).with_name("earlier_names.txt")
 
 
 def modules() -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
     for block in re.split(r"\n(?=\S)", LIST.read_text(encoding="utf-8").strip()):
         module, *lines = block.split("\n")
-        found.setdefault(module, []).extend(line.strip() for line in lines)
+        if not module.startswith("#"):
+            found.setdefault(module, []).extend(line.strip() for line in lines)
     return found
 
 
@@ -59,15 +59,14 @@ def argument_combinations(parameters: str) -> Iterator[tuple[list[str], dict[str
 @pytest.mark.parametrize(("module", "lines"), modules().items(), ids=modules())
 def test_every_deprecated_name_resolves_to_its_replacement(module: str, lines: list[str]) -> None:
     for line in lines:
-        name, _, members = line.partition(": ")
+        name, _, listed = line.partition(": ")
         name, _, parameters = name.partition("(")
         found, told = import_with_warnings(module, name)
         home = getattr(found, "__module__", None)
         if inspect.isclass(found) and str(home).startswith("agent."):
             assert getattr(sys.modules[str(home)], found.__name__) is found, f"{module}.{name} is a second {found}"
-            fields = getattr(found, "__dataclass_fields__", ())
-            for member in set(members.split()) - set(fields):
-                inspect.getattr_static(found, member)  # AttributeError names it
+        if listed:
+            assert set(listed.split()) - members(found) - set(dir(found)) == set(), f"{module}.{name} lacks members"
         if module in moved.MODULES:
             assert told, f"{module}.{name}: no warning"
         if parameters:
@@ -84,6 +83,53 @@ def assert_accepts_parameters(found: Any, parameters: str, line: str) -> None:
             pytest.fail(f"{line}: {error}; today {signature}")
         got = {name: value for name, value in bound.arguments.items() if isinstance(value, str)}
         assert got == {renamed.get(value, value): value for value in got.values()}, f"{line}: today {signature}"
+        if renamed.keys() & kwargs.keys():  # a signature does not show whether the old keywords are translated
+            assert got.items() <= received_arguments(found, args, kwargs).items(), line
+
+
+def received_arguments(found: Any, args: list[str], kwargs: dict[str, str]) -> dict[str, Any]:
+    """Call a function or class, stop the call before its body runs, and return the arguments that reached the body."""
+    body = found
+    if inspect.isclass(found):
+        body = found.__new__ if issubclass(found, tuple) else found.__init__
+    code = inspect.unwrap(body).__code__
+
+    class StoppedError(Exception):
+        pass
+
+    def stop(frame, event, _):
+        if event == "call" and frame.f_code is code:
+            raise StoppedError(dict(frame.f_locals))
+
+    previous = sys.getprofile()
+    sys.setprofile(stop)
+    try:
+        with pytest.raises(StoppedError) as stopped:
+            found(*args, **kwargs)
+    finally:
+        sys.setprofile(previous)
+    return stopped.value.args[0]
+
+
+def test_list_has_the_names_of_every_release() -> None:
+    listed = re.findall(r"^# (.+) \((\w+)\)\n[^#]", LIST.read_text(encoding="utf-8"), re.MULTILINE)
+    assert {commit: release for release, commit in listed} == RELEASES
+
+
+@pytest.mark.parametrize(("reason", "location"), [("why", "place"), ("reason", "location")], ids=["0.1.0", "0.2.0"])
+def test_exceptions_accept_the_keywords_of_each_release(reason: str, location: str) -> None:
+    """Runs in a new process, because a program that uses these names has not imported `agent.moved`."""
+    program = f"""
+from agent.formats.fields import FieldError
+from agent.formats.kubelet_files.go_types import GoCPUSetError
+from agent.formats.queue_objects import QueueObjectError
+print(GoCPUSetError("3-1", {reason}="descending range"))
+print(QueueObjectError("Queue", "team", FieldError("spec", "is missing"), {location}="queues.yaml:7"))
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=120).splitlines() == [
+        "CPU set '3-1': descending range",
+        "queues.yaml:7: Queue team: spec: is missing",
+    ]
 
 
 def test_deprecation_warning_contains_the_new_name() -> None:

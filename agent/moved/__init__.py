@@ -5,7 +5,7 @@ stub that forwards each name to its current location, so nothing is loaded twice
 this file.
 
 When you move or rename a released name, add the old one to a table below. tests/test_moved.py checks every name in
-tests/earlier_names.txt.
+tests/earlier_names.txt, which lists those of 0.1.0 and 0.2.0. Later names are internal, unless `pinfold` exports them.
 """
 
 from __future__ import annotations
@@ -373,7 +373,9 @@ NAMES: Mapping[str, str] = {
 # current class or function -> the old and new names of its members, fields and parameters
 INSIDE: Mapping[str, Mapping[str, str]] = {
     "agent.formats.fields.FieldError": {"problem": "why"},
+    "agent.formats.kubelet_files.go_types.GoCPUSetError": {"why": "reason"},
     "agent.formats.kubelet_files.handover.Forms": {"bubbles": "pod_entries"},
+    "agent.formats.queue_objects.QueueObjectError": {"place": "location"},
     "agent.policy.admission.draft.AdmissionDraft": {"bubble": "pod_cpus"},
     "agent.policy.admission.explain.Derivation": {"claims": "exclusive_requests"},
     "agent.policy.admission.pod_level.slice_cpus": {"bubble": "pod_cpus"},

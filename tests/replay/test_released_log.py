@@ -1,4 +1,4 @@
-"""A decision log that pinfold 0.1.0 wrote still replays, although rejection messages are now worded differently."""
+"""The decision logs of earlier releases still replay, even if rejection messages are now worded differently."""
 
 from pathlib import Path
 
@@ -6,13 +6,17 @@ import pytest
 
 from agent.cli import main
 
-LOG = Path(__file__).resolve().parents[2] / "fixtures/decision-log-0.1.0.jsonl"
+FIXTURES = Path(__file__).resolve().parents[2] / "fixtures"
 
 
-def test_decision_log_from_version_0_1_0_replays_without_differences(capsys):
-    assert "cpu: asked 20;" in LOG.read_text()
+@pytest.mark.parametrize(
+    ("version", "rejection", "records"), [("0.1.0", "cpu: asked 20;", 2), ("0.2.0", "TopologyAffinityError", 4)]
+)
+def test_decision_log_of_each_release_replays_without_differences(capsys, version, rejection, records):
+    log = FIXTURES / f"decision-log-{version}.jsonl"
+    assert rejection in log.read_text()
     with pytest.raises(SystemExit) as exited:
-        main(["replay", "--check", str(LOG)])
+        main(["replay", "--check", str(log)])
     output = capsys.readouterr()
     assert exited.value.code == 0
-    assert "2 ok, 0 differ" in output.out + output.err
+    assert f"{records} ok, 0 differ" in output.out + output.err

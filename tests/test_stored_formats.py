@@ -1,0 +1,177 @@
+"""The files and annotations that pinfold 0.2.0 wrote are read completely. Never edit or regenerate these fixtures."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from agent.accountant.store import AccountantStore, JournalStatus
+from agent.fleet.admission_inputs import decode_admission_inputs, encode_admission_inputs
+from agent.fleet.nodes import decode_published_topology
+from agent.fleet.status import AgentMode, AgentStatus, ContainerPinning, PodPinning, PodState, decode_pod_status
+from agent.formats import state as state_file
+from agent.formats.heartbeat import Heartbeat
+from agent.model.cpuset import CPUSet
+from agent.model.occupancy import STATUS_ANNOTATION, NodePolicies
+from agent.model.state import Epoch, ResizeState
+from agent.node.state.files import FileOps
+from agent.node.state.host_record import HostRecordFile
+from agent.node.state.late_starts import LateStartsFile
+from agent.node.state.mode import Mode, ModeFile
+from agent.node.state.report_epoch import ReportEpoch
+from agent.policy.cgroups.late import LatePinnedContainers
+from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.host_isolation import IsolationTarget, OriginalHostAffinities, SavedAffinity
+from agent.queues.accounting.ledger import Reservation
+from agent.queues.accounting.node_report import decode_report, encode_report
+from agent.queues.rules.resize_admission import CPUMemory
+from tests.commands.test_pin import SLICE, Node
+
+STORED = Path(__file__).resolve().parents[1] / "fixtures/stored-0.2.0"
+BOOT_ID = "first"
+REPORT_EPOCH = Epoch.parse("01a2b4a79291-96bb6be7f1ce8186")
+cpus = CPUSet.parse
+
+
+@pytest.fixture
+def stored(tmp_path):
+    """A copy of the fixtures, because opening a file may rewrite it."""
+    return shutil.copytree(STORED, tmp_path, dirs_exist_ok=True)
+
+
+def assert_nothing_lost(old, new, path=""):
+    """Assert that every value of a stored JSON document is in its new encoding, which may have more fields."""
+    if isinstance(old, dict):
+        for key in old.keys() - {"schema"}:
+            assert key in new, f"{path}.{key}"
+            assert_nothing_lost(old[key], new[key], f"{path}.{key}")
+    elif isinstance(old, list):
+        for index, pair in enumerate(zip(old, new, strict=True)):
+            assert_nothing_lost(*pair, f"{path}[{index}]")
+    else:
+        assert new == old, path
+
+
+def as_text(resources):
+    return {name: str(amount) for name, amount in resources.items()}
+
+
+def test_state_file_has_its_allocations_and_its_infeasible_resize():
+    data = (STORED / "agent/pinfold_state").read_bytes()
+    state = state_file.decode(data)
+    assert (list(state.pods), state.generation) == (["db", "web"], 4)
+    assert (state.grants.cpu.default, state.grants.cpu.held) == (cpus("0,2-16,18-31"), cpus("1,17"))
+    resize = state.pods["web"].resize
+    assert resize.state is ResizeState.INFEASIBLE
+    assert as_text(resize.desired.containers[0].resources.limits) == {"cpu": "750m", "memory": "64Mi"}
+    assert_nothing_lost(json.loads(data.splitlines()[1]), json.loads(state_file.encode(state).splitlines()[1]))
+
+
+def test_mode_file_keeps_a_node_paused_or_released():
+    """An unknown mode counts as `paused`, so only the second file shows that the content is read."""
+    assert ModeFile(STORED / "agent/mode").mode is Mode.PAUSED
+    assert ModeFile(STORED / "agent-released/mode").mode is Mode.RELEASED
+
+
+def test_report_epoch_exceeds_the_stored_one_even_if_the_clock_was_set_back():
+    older = Epoch.parse("000000000001-0000000000000000")
+    assert ReportEpoch(STORED / "agent", FileOps(), older, now_seconds=1.0).epoch > REPORT_EPOCH
+
+
+def test_late_starts_file_lists_running_and_restarted_containers():
+    assert LateStartsFile(STORED / "agent", FileOps(), BOOT_ID).load() == LatePinnedContainers(
+        frozenset({ContainerCgroup("db", "main", "c" * 64), ContainerCgroup("cache", "main", "d" * 64)}),
+        frozenset({ContainerCgroup("cache", "main")}),
+    )
+
+
+def test_host_isolation_file_has_every_original_affinity():
+    def saved(original, written):
+        return SavedAffinity(cpus(original), frozenset({cpus(written)}))
+
+    assert HostRecordFile(STORED / "agent", BOOT_ID).load() == OriginalHostAffinities(
+        saved={
+            (IsolationTarget.SERVICES, "system.slice"): saved("", "0-1,4-7"),
+            (IsolationTarget.SERVICES, "user.slice"): saved("1-4", "1,4"),
+            (IsolationTarget.INTERRUPTS, "default"): saved("0-7", "0-1,4-7"),
+            (IsolationTarget.INTERRUPTS, "24"): saved("0-7", "0-1,4-7"),
+            (IsolationTarget.INTERRUPTS, "25"): saved("2", "0-1"),
+            (IsolationTarget.WORKQUEUES, ""): saved("0-7", "0-1,4-7"),
+        },
+        irqs={"default": (), "24": ("eth0",), "25": ("eth1",), "26": ("ahci",)},
+        bans={50: cpus("7")},
+    )
+
+
+def test_ledger_has_the_last_reservation_of_each_pod_and_no_released_one(stored):
+    expected = {
+        "p1": Reservation("prod/p1", "leaf", True, CPUMemory(6000, 0), CPUMemory(4000, 0), 4e9, 2, True),
+        "p3": Reservation("dev/p3", "other", False, CPUMemory(1000, 2 << 30), CPUMemory(1000, 1 << 30), 4e9 + 0.5),
+    }
+    for _ in range(2):  # the first load rewrites the file
+        with AccountantStore(stored / "accountant") as store:
+            ledger, status = store.load_ledger()
+        assert (ledger.reservations, status) == (expected, JournalStatus.WHOLE)
+
+
+def test_accountant_reads_the_same_report_from_its_saved_copy_and_from_the_agent(stored):
+    with AccountantStore(stored / "accountant") as store:
+        (report,) = store.load_reports()
+    assert report == decode_report((STORED / "report.json").read_bytes())
+    assert (report.node, report.stamp, list(report.pods)) == ("worker-1", (REPORT_EPOCH, 5), ["db", "web"])
+    (saved,) = STORED.glob("accountant/nodes/*.json")
+    assert_nothing_lost(json.loads(saved.read_bytes()), json.loads(encode_report(report)))
+
+
+def read_topology_object():
+    return decode_published_topology(json.loads((STORED / "kubernetes/noderesourcetopology.json").read_bytes()))
+
+
+def test_topology_object_has_the_agent_status_and_heartbeat():
+    published = read_topology_object()
+    assert published.error == ""
+    assert published.policies == NodePolicies("static", "Static", "single-numa-node", "container")
+    assert {node: zone["cpu"].free for node, zone in published.zones.items()} == {0: 0, 1: 4}
+    assert published.status == AgentStatus("0.2.0", True, AgentMode.ENFORCING, "", (), True, {"Pinned": 2}, {})
+    assert published.heartbeat == Heartbeat(datetime(2026, 12, 26, 23, 20, 15, tzinfo=UTC).timestamp(), 60)
+
+
+def test_admission_annotation_has_the_machine_its_configuration_and_its_free_resources():
+    annotation = read_topology_object().admission
+    inputs = decode_admission_inputs(annotation)
+    assert dict(inputs.managers.machine.topology.numa_masks) == {0: 0x0F, 1: 0xF0}
+    assert (inputs.free.cpu.default, inputs.pod_count) == (cpus("0,4-7"), 3)
+    assert as_text(inputs.requested) == {"cpu": "3", "memory": "2Gi"}
+    assert_nothing_lost(json.loads(annotation), json.loads(encode_admission_inputs(inputs)))
+
+
+def test_pod_status_annotation_has_the_allocation():
+    annotations = json.loads((STORED / "kubernetes/pod-annotations.json").read_bytes())
+    container = ContainerPinning("app", cpus("1-2"), cpus("0"), "applied")
+    assert decode_pod_status(annotations[STATUS_ANNOTATION], "db") == PodPinning(
+        PodState.PINNED, "", cpus("1-2"), cpus("0"), cpus("0"), (container,)
+    )
+
+
+def test_pinned_workloads_keep_their_cpus_and_can_be_resized_and_unpinned(tmp_path):
+    node = Node(tmp_path)
+    shutil.copytree(STORED / "pin", tmp_path, dirs_exist_ok=True)
+    node.handle_dbus_call("Reload", ())
+    assert node.db["Slice"] == SLICE
+    with node.manager.listening(), node.agent():
+        node.restart()
+        node.host.agent.call("look", {})
+        # Without the stored state, `db` would be admitted first and get CPUs 1-2.
+        assert {name: pod["cpus"] for name, pod in node.pods().items()} == {"shop": "1", "db": "2-3"}
+        assert (node.cpus(), node.pods()["db"]["enforcement"]) == ("2-3", "applied")
+        node.pin(cpu="3")
+        assert node.cpus() == "2-4"
+        assert "memory: 1Gi" in (node.manifests / "pin-db.yaml").read_text()
+        node.stop()
+        node.unpin()
+        node.unpin("shop", container=True)
+        assert (node.pods(), node.files(), node.db["Slice"]) == ({}, {}, "system.slice")

@@ -3,22 +3,31 @@
 from __future__ import annotations
 
 import threading
+import time
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
 from agent.accountant.lease import LeaseCandidate, LeaseName
-from agent.accountant.replica import Replica
+from agent.accountant.objects import ClusterObjectCache, QueueObjectPoller
+from agent.accountant.queries import StandbyError
+from agent.accountant.replica import ForwardingDependencies, Replica
 from agent.accountant.service import AccountantService
 from agent.commands.queues_serve import build_lease_candidate
 from agent.config.load import ConfigError
 from agent.config.schema import Config
 from agent.daemon.source_settings import read_pod_namespace
+from agent.errors import AgentError
 from agent.kube.access import ConnectionSettings
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.election import ElectionOptions
-from agent.queues.accounting.ledger import LedgerOptions
-from tests.accountant.clusters import Clock
+from agent.queues.accounting.ledger import LedgerOptions, Reservation
+from agent.queues.accounting.ledger_file import LedgerHandover
+from agent.queues.rules.resize_admission import CPUMemory
+from agent.serve.health import HealthChecks
+from tests.accountant.api_server import APIServer
+from tests.accountant.clusters import Clock, pod, pod_group, queue
 from tests.accountant.leases import LeaseStore, serve_leases
 from tests.waiting import wait_until
 
@@ -63,6 +72,59 @@ def test_new_leader_rebuilds_ledger_before_serving() -> None:
         replica.stop()
         assert replica.standby_reason() != ""
         assert store.holder() == ""
+
+
+def bound_pod(name, cpu):
+    return {"apiVersion": "v1", "kind": "Pod", **pod(name, cpu, nodeName="n1")}
+
+
+@contextmanager
+def stepped_down_while_catching_up(fetch_ledger):
+    """Yield a replica that took over the Lease from `a` and released it before it served, its API server and its poller."""
+    server = APIServer(queue("leaf"), pod_group("pg", "leaf"), bound_pod("p1", "4"))  # resourceVersions 2 to 4
+    server.leases.put("a", 600)
+    with server.running(), ExitStack() as stack:
+        connection, service = ConnectionSettings(server.part.url), AccountantService(LEDGER, time.time)
+        cache = ClusterObjectCache(connection)
+        cache.start()
+        stack.callback(cache.stop)
+        poller = QueueObjectPoller([], cache, service, HealthChecks())
+        wait_until(lambda: poller.poll() or service.can_lead())
+        options = ElectionOptions("b", lease_seconds=600, retry_seconds=0.02)
+        lease = LeaseCandidate(connection, LeaseName("pinfold", "queues"), options)
+        replica = Replica(service, lease, 0.0, ForwardingDependencies(poller, fetch_ledger))
+        replica.start()
+        stack.callback(replica.stop)
+        wait_until(lambda: "held by a" in replica.standby_reason())
+        server.leases.put("", 1)
+        wait_until(lambda: "is waiting until the API server shows" in replica.standby_reason(), replica.standby_reason)
+        with pytest.raises(StandbyError, match="has not released the lease"):
+            replica.export_ledger()
+        replica.step_down()
+        wait_until(lambda: server.leases.holder() == "")
+        yield replica, server, poller
+
+
+def test_replica_hands_over_its_ledger_only_after_it_has_caught_up_with_pod_events() -> None:
+    reserved = {"p1": Reservation("prod/p1", "leaf", True, CPUMemory(6000, 0), CPUMemory(4000, 0), time.time() + 600)}
+    with stepped_down_while_catching_up(lambda holder: LedgerHandover(reserved, 5)) as (replica, server, poller):
+        with pytest.raises(StandbyError, match="the ledger of this replica may be incomplete"):
+            replica.export_ledger()
+        server.put(bound_pod("p2", "1"), "ADDED")
+        wait_until(lambda: poller.poll() or poller.pods_version == 5)
+        handover = replica.export_ledger()
+    assert (handover.reservations["p1"].target, handover.pod_event) == (CPUMemory(6000, 0), 5)
+
+
+def test_replica_that_could_not_fetch_the_previous_ledger_does_not_hand_over_its_own() -> None:
+    def unreachable(holder):
+        raise AgentError(f"{holder}: connection refused")
+
+    with (
+        stepped_down_while_catching_up(unreachable) as (replica, _, _),
+        pytest.raises(StandbyError, match="the ledger of this replica may be incomplete"),
+    ):
+        replica.export_ledger()
 
 
 def test_replica_without_lease_is_always_the_leader() -> None:

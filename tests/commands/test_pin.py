@@ -262,6 +262,20 @@ def test_pin_is_rolled_back_if_another_drop_in_overrides_the_slice(node):
     assert (node.pods(), node.files()) == ({}, {})
 
 
+def test_rollback_makes_systemd_forget_the_removed_slice_setting(node):
+    def remove_manifest_during_reload(member, body):
+        if member == "Reload":
+            (node.manifests / "pin-db.yaml").unlink(missing_ok=True)
+            loaded.append(node.db["Slice"])
+        return node.handle_dbus_call(member, body)
+
+    loaded, node.manager.act = [], remove_manifest_during_reload
+    with pytest.raises(AgentError, match="manifest"):
+        node.pin(cpu="1", memory="1Gi")
+    assert (node.db["Slice"], node.pods(), node.files()) == ("system.slice", {}, {})
+    assert loaded == ["system.slice", SLICE], "the command must fail after systemd has loaded the drop-in"
+
+
 def test_pin_command_does_not_overwrite_unrelated_manifests_or_pods(node):
     other = "{apiVersion: v1, kind: Pod, metadata: {name: db}, spec: {containers: [{name: a, image: b}]}}"
     (node.manifests / "mine.yaml").write_text(other)

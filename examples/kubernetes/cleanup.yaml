@@ -101,7 +101,7 @@ spec:
       initContainers:
         - name: release
           args: [cleanup, node]
-          image: localhost/pinfold:0.2.0
+          image: localhost/pinfold:0.3.0
           imagePullPolicy: IfNotPresent
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
@@ -136,7 +136,7 @@ spec:
       containers:
         - name: done
           command: [sleep, infinity]
-          image: localhost/pinfold:0.2.0
+          image: localhost/pinfold:0.3.0
           imagePullPolicy: IfNotPresent
           securityContext:
             runAsNonRoot: true

@@ -67,7 +67,7 @@ spec:
       containers:
         - name: pinfold
           args: [run, --fallback-config, /etc/pinfold-revision/config.yaml]
-          image: localhost/pinfold:0.2.0
+          image: localhost/pinfold:0.3.0
           imagePullPolicy: IfNotPresent
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}

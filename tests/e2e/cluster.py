@@ -1,10 +1,9 @@
-"""Helpers for the test cluster (node.sh): run commands on its node, manage objects, and read containers' CPU affinity."""
+"""The test cluster: start and stop its nodes, manage its objects, and install the chart."""
 
 from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -15,27 +14,24 @@ import pytest
 
 from agent.model.cpuset import CPUSet
 from tests.e2e import images, packages
+from tests.e2e.node import POLLING, SCRIPT, TIMEOUT_SECONDS, Node, allowed_cpus
 from tests.systemd.cache import REPOSITORY
-from tests.waiting import wait_for_value, wait_until
+from tests.waiting import wait_until
 
 NODE = "node1"
 EXAMPLES = REPOSITORY / "examples/kubernetes"
 CHART = REPOSITORY / "charts/pinfold"
-TIMEOUT_SECONDS = 120
-POLLING = {"timeout": TIMEOUT_SECONDS, "interval": 0.5}  # each poll starts kubectl
 HOST_TOOLS = ("buildah", "mmdebstrap", "busybox", "curl", "ip", "iptables", "nsenter", "openssl", "pgrep", "unshare")
+IMAGE_ARCHIVE = "clone/pinfold.tar"  # saved by the Kubernetes guide
+KUBELET_CONFIG = "var/lib/kubelet/config.yaml"
 AGENT = ("--namespace=kube-system", "--selector=app.kubernetes.io/name=pinfold")
 
 
-def allowed_cpus(text: str) -> CPUSet:
-    """Return the first `Cpus_allowed_list` value in a /proc/PID/status file or a container's log."""
-    match = re.search(r"Cpus_allowed_list:\s*(\S+)", text)
-    assert match, f"no CPU list in {text!r}"
-    return CPUSet.parse(match[1])
+class Cluster(Node):
+    """A cluster with its files in `directory`, and its first node, which has the control plane.
 
-
-class Cluster:
-    """A cluster with its files in `directory`. The constructor skips the test if a prerequisite is missing."""
+    The constructor skips the test if a prerequisite is missing.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.cpus = CPUSet.of(os.sched_getaffinity(0))
@@ -47,8 +43,7 @@ class Cluster:
             pytest.skip(f"not installed: {', '.join(missing)}; run `make packages`")
         containerd = os.environ.get("CONTAINERD_BIN") or packages.containerd()
         programs = (packages.kubernetes(), packages.helm(), packages.etcd(), containerd, packages.runc())
-        self.directory = directory
-        self._environment = {
+        environment = {
             "PATH": os.pathsep.join([*map(str, programs), os.environ["PATH"]]),
             "TMPDIR": str(directory),
             "HOME": str(directory),
@@ -57,31 +52,48 @@ class Cluster:
             "BUILDAH_ISOLATION": "chroot",
             "STORAGE_DRIVER": "overlay",
         }
+        super().__init__(NODE, directory, environment)
+        self.workers: dict[str, Node] = {}
         (directory / "images").mkdir()
         images.busybox_archive(directory / "images/pause.tar", "localhost/pause:1", images.PAUSE)
         images.busybox_archive(directory / "images/busybox.tar", "busybox:1", ["sh"])
 
-    def node(self, *arguments, stdin="", check=True, cwd=None, timeout=600) -> str:
-        """Run node.sh and return its output. With `check=False`, failures are ignored and stderr is included."""
-        command = [str(Path(__file__).with_name("node.sh")), *map(str, arguments)]
-        done = subprocess.run(
-            command,
-            input=stdin,
-            env=self._environment,
-            cwd=cwd or self.directory,
-            capture_output=True,
-            text=True,
-            timeout=timeout,
-            check=False,
-        )
-        if not check:
-            return done.stdout + done.stderr
-        assert done.returncode == 0, f"{' '.join(command[1:])}\n{done.stdout[-3000:]}{done.stderr[-3000:]}"
-        return done.stdout
+    @contextmanager
+    def supervised(self) -> Iterator[None]:
+        """Stop all nodes at the end of the block, or when this process is killed."""
+        command = ["sh", "-c", 'read line; exec "$0" "$1" down', SCRIPT, NODE]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, env=self._environment, start_new_session=True) as guard:
+            yield
+        assert guard.returncode == 0, "the cluster did not stop"
 
-    def run(self, *command, **options) -> str:
-        """Run a command as root on the node."""
-        return self.node("run", *command, **options)
+    @contextmanager
+    def worker(self, name: str, kubelet: str = "", machine: Path | None = None) -> Iterator[Node]:
+        """Temporarily add a worker, `node2` to `node9`. It has pinfold's image, but no label that selects an agent.
+
+        kubelet: lines to add to the kubelet's configuration.
+        machine: a directory of fixtures/sysfs, whose CPUs and NUMA nodes the kubelet sees; see `show-machine.sh`.
+        """
+        worker = self.workers[name] = Node(name, self.directory / name, self._environment)
+        worker.directory.mkdir()
+        try:
+            worker.node("up", "--bare")
+            worker.run("ctr", "-n", "k8s.io", "images", "import", self.directory / IMAGE_ARCHIVE)
+            with (worker.directory / KUBELET_CONFIG).open("a") as config:
+                config.write(kubelet)
+            if machine:
+                worker.run(SCRIPT.with_name("show-machine.sh"), machine)
+            worker.node("join")
+            yield worker
+        except BaseException:
+            for title, text in worker.logs().items():  # they are deleted before pytest reports the failure
+                print(f"--- {title} ---\n{text}")
+            raise
+        finally:
+            worker.node("down")
+            self.kubectl("delete", f"node/{name}", "--ignore-not-found")
+            self.kubectl("delete", "pods", "--all-namespaces", f"--field-selector=spec.nodeName={name}", "--force")
+            self.kubectl("delete", f"noderesourcetopologies/{name}", "--ignore-not-found")
+            shutil.rmtree(self.workers.pop(name).directory)
 
     def kubectl(self, *arguments, **options) -> str:
         return self.run("kubectl", *arguments, timeout=TIMEOUT_SECONDS, **options)
@@ -129,28 +141,17 @@ class Cluster:
         return allowed_cpus(wait_until(lambda: self.kubectl("logs", pod, "-c", container), f"log of {pod}", **POLLING))
 
     def pid(self, pod: str) -> int:
-        """Return the host PID of the pod's first container."""
-        container = self.get("pod", pod)["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
-        return int(self.run("cat", f"/run/containerd/io.containerd.runtime.v2.task/k8s.io/{container}/init.pid"))
-
-    def affinity(self, pid: int) -> CPUSet:
-        """Return the CPU affinity of a process. Fails if the process has exited."""
-        return allowed_cpus(self.run("cat", f"/proc/{pid}/status"))
-
-    def wait_for_affinity(self, pid: int, expected: CPUSet) -> None:
-        wait_for_value(lambda: str(self.affinity(pid)), str(expected), **POLLING)
+        """Return the PID that the pod's first container has on its node."""
+        found = self.get("pod", pod)
+        container = found["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
+        node = self.workers.get(found["spec"]["nodeName"], self)
+        return int(node.run("cat", f"/run/containerd/io.containerd.runtime.v2.task/k8s.io/{container}/init.pid"))
 
     def in_agent(self, *command, **options) -> str:
         return self.kubectl("-n", "kube-system", "exec", "daemonset/pinfold", "--", *command, **options)
 
     def doctor(self) -> str:
         return self.in_agent("pinfold", "doctor", "--config", "/etc/pinfold/config.yaml", check=False)
-
-    def metric(self, name: str) -> float | None:
-        """Return the value of one of the agent's metric series, such as `up{a="b"}`, or None if the agent does not respond."""
-        page = self.run("curl", "--silent", "--noproxy", "*", "http://127.0.0.1:9557/metrics", check=False)
-        found = re.search(rf"^{re.escape(name)} (\S+)$", page, re.M)
-        return float(found[1]) if found else None
 
     def events(self, pod: str) -> dict[str, str]:
         """Return the pod's warning events, by reason."""
@@ -163,7 +164,7 @@ class Cluster:
     def wait_for_agent(self) -> None:
         """Wait until the agent is ready and connected to the runtime."""
         self.kubectl("-n", "kube-system", "rollout", "status", "daemonset/pinfold")
-        wait_for_value(lambda: (self.metric("pinfold_ready"), self.metric("pinfold_nri_connected")), (1, 1), **POLLING)
+        self.wait_until_pinning()
 
     @contextmanager
     def agent_down(self) -> Iterator[None]:
@@ -206,16 +207,8 @@ class Cluster:
             restart_with(before)
 
     def diagnostics(self) -> dict[str, str]:
-        """Return the cluster's logs by title. They are read from disk, so they are available even if the API server is down."""
-        files = [
-            *sorted(self.directory.glob("var/log/pods/kube-system_pinfold*/*/*.log")),
-            *(self.directory / f"log/{name}.log" for name in ("kubelet", "containerd", "init")),
-        ]
-        found = {
-            str(path.relative_to(self.directory)): "\n".join(path.read_text(errors="replace").splitlines()[-60:])
-            for path in files
-            if path.exists()
-        }
+        """Return the logs of all nodes, the pods and the warnings, by title."""
+        found = {title: text for node in (self, *self.workers.values()) for title, text in node.logs().items()}
         found["pods"] = self.kubectl("get", "pods", "-A", "--request-timeout=5s", check=False)
         found["warnings"] = self.kubectl("events", "-A", "--types=Warning", "--request-timeout=5s", check=False)[-4000:]
         return found

@@ -26,9 +26,9 @@ def machine(pytestconfig):
     """The cluster object before it is started. It is a separate fixture so that logs are available if startup fails."""
     with memory_directory() as directory:
         cluster = pytestconfig.stash[RUNNING] = Cluster(directory)
-        yield cluster
-        del pytestconfig.stash[RUNNING]
-        cluster.node("down")
+        with cluster.supervised():
+            yield cluster
+            del pytestconfig.stash[RUNNING]
 
 
 @pytest.fixture(scope="package")

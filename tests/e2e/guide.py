@@ -6,8 +6,9 @@ import re
 import shutil
 from pathlib import Path
 
-from tests.e2e.cluster import NODE, TIMEOUT_SECONDS, Cluster
+from tests.e2e.cluster import NODE, Cluster
 from tests.e2e.images import base_archive
+from tests.e2e.node import TIMEOUT_SECONDS
 from tests.systemd.cache import REPOSITORY
 from tests.systemd.document import select
 

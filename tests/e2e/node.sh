@@ -1,39 +1,46 @@
 #!/bin/bash
-# A one-node Kubernetes cluster for the tests; cluster.py calls this. Needs root and cgroup v1.
+# A Kubernetes cluster of one to nine nodes for the tests; node.py calls this. Needs root and cgroup v1.
 #
-#   node.sh up                   start; after `down` this is a reboot: objects, images and /var/lib stay, /run is empty
-#   node.sh up --bare            start containerd only; `node.sh control-plane` and `start kubelet` start the rest
-#   node.sh run COMMAND...       run on the node, where kubectl and ctr are set up
-#   node.sh stop|start PROGRAM   etcd, kube-apiserver, kube-controller-manager, kube-scheduler, kube-proxy, containerd, kubelet
-#   node.sh down                 kill everything at once
+#   node.sh NODE up                   start; after `down` this is a reboot: objects, images and /var/lib stay, /run is empty
+#   node.sh NODE up --bare            start containerd only; `control-plane` (on node1) and `join` start the rest
+#   node.sh NODE run COMMAND...       run on the node, where kubectl and ctr are set up
+#   node.sh NODE stop|start PROGRAM   etcd, kube-apiserver, kube-controller-manager, kube-scheduler, kube-proxy, containerd, kubelet
+#   node.sh NODE link off|on          disconnect a worker from the network, or connect it again
+#   node.sh NODE down                 kill everything on the node at once; for node1, also on the workers
 #
-#   CLUSTER_DIR                  data, configuration (written once), log/, and images/*.tar to import
+#   NODE                         node1 has the control plane, and must be up before the workers node2 to node9
+#   CLUSTER_DIR                  data, configuration (written once), log/, and images/*.tar to import; a worker's are in NODE/
 #   PATH, CNI_BIN                where the programs and the CNI plugins are
 #   FEATURE_GATES                such as DRAConsumableCapacity=true
 #
-# The node has its own network, mounts, process ids, host name and cgroup root. So its paths are the usual ones,
+# Each node has its own network, mounts, process ids, host name and cgroup root. So its paths are the usual ones,
 # nothing listens on the host, and killing its first process kills all others. There is no cluster DNS.
 set -euo pipefail
 : "${CLUSTER_DIR:?}" "${CNI_BIN:?}" "${FEATURE_GATES:=}"
 self=$(realpath "$0")
 dir=$(realpath -m "$CLUSTER_DIR")
 pki=$dir/pki
-node=node1 address=10.200.0.1 port=21443 services=10.96.0.0/24 pods=10.244.0.0/24
+usage() { sed -n '2,17s/^# \?//p' "$self" >&2; exit 2; }
+[[ ${1:-} == node[1-9] ]] || usage
+node=$1 number=${1#node}
+shift
+address=10.200.0.$number port=21443 services=10.96.0.0/24 pods=10.244.$((number - 1)).0/24
+if ((number == 1)); then home=$dir; else home=$dir/$node; fi # the node's own files
 export CLUSTER_DIR=$dir KUBECONFIG=$dir/super-admin.conf KUBECACHEDIR=$dir/cache
 
 await() { # what, command...
     local what=$1 end=$((SECONDS + 180))
     shift
     until "$@" >/dev/null 2>&1; do
-        ((SECONDS < end)) || { echo "timed out: $what; see $dir/log" >&2; return 1; }
+        ((SECONDS < end)) || { echo "timed out: $what; see $home/log" >&2; return 1; }
         sleep 0.3
     done
     echo "${SECONDS} s: $what"
 }
 
-first_process() { # its id on the host; fails if the node is down
+first_process() { # [a node's directory]: its id on the host; fails if the node is down
     local pid
-    pid=$(pgrep -P "$(cat "$dir/unshare.pid" 2>/dev/null)" 2>/dev/null) &&
+    pid=$(pgrep -P "$(cat "${1:-$home}/unshare.pid" 2>/dev/null)" 2>/dev/null) &&
         grep -qzxF "CLUSTER_DIR=$dir" "/proc/$pid/environ" && echo "$pid"
 }
 
@@ -50,10 +57,10 @@ hierarchies() { # lines of: folder, controllers, the caller's cgroup
 }
 
 configure() {
-    cat >"$dir/kubeadm.yaml" <<END
+    cat >"$home/kubeadm.yaml" <<END
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration
-localAPIEndpoint: {advertiseAddress: $address, bindPort: $port}
+localAPIEndpoint: {advertiseAddress: 10.200.0.1, bindPort: $port}
 nodeRegistration: {name: $node, criSocket: "unix:///run/containerd/containerd.sock"}
 ---
 apiVersion: kubeadm.k8s.io/v1beta4
@@ -63,21 +70,25 @@ certificatesDir: "$pki"
 encryptionAlgorithm: ECDSA-P256
 networking: {serviceSubnet: $services}
 END
-    kubeadm init phase certs all --config "$dir/kubeadm.yaml"
-    kubeadm init phase kubeconfig all --config "$dir/kubeadm.yaml" --kubeconfig-dir "$dir"
-    mkdir -p "$dir/cni" /var/lib/kubelet
-    cat >"$dir/cni/10-pods.conflist" <<END
+    if ((number == 1)); then
+        kubeadm init phase certs all --config "$home/kubeadm.yaml"
+        kubeadm init phase kubeconfig all --config "$home/kubeadm.yaml" --kubeconfig-dir "$home"
+    else
+        kubeadm init phase kubeconfig kubelet --config "$home/kubeadm.yaml" --kubeconfig-dir "$home"
+    fi
+    mkdir -p "$home/cni" /var/lib/kubelet
+    cat >"$home/cni/10-pods.conflist" <<END
 {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "ptp",
  "ipam": {"type": "host-local", "subnet": "$pods", "dataDir": "/run/cni-ipam", "routes": [{"dst": "0.0.0.0/0"}]}}]}
 END
-    cat >"$dir/containerd.toml" <<END
+    cat >"$home/containerd.toml" <<END
 version = 2
 disabled_plugins = ["io.containerd.internal.v1.opt"]
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = "localhost/pause:1"
   restrict_oom_score_adj = true
   disable_apparmor = true
-  cni = {bin_dir = "$CNI_BIN", conf_dir = "$dir/cni"}
+  cni = {bin_dir = "$CNI_BIN", conf_dir = "$home/cni"}
 [plugins."io.containerd.nri.v1.nri"]
   disable = false
 END
@@ -112,17 +123,17 @@ launch() {
         --use-service-account-credentials --root-ca-file "$pki/ca.crt" --service-account-private-key-file "$pki/sa.key"
         --flex-volume-plugin-dir "$dir/volume-plugins" --kube-api-qps 200) ;;
     kube-scheduler) flags=("$gates" --kubeconfig "$dir/scheduler.conf" --leader-elect=false --secure-port 0) ;;
-    kube-proxy) flags=(--kubeconfig "$KUBECONFIG" --cluster-cidr "$pods" --oom-score-adj 0 --conntrack-max-per-core 0
+    kube-proxy) flags=(--kubeconfig "$KUBECONFIG" --cluster-cidr 10.244.0.0/16 --oom-score-adj 0 --conntrack-max-per-core 0
         --healthz-bind-address 127.0.0.1:21256 --metrics-bind-address 127.0.0.1:21249) ;;
-    containerd) flags=(--config "$dir/containerd.toml") ;;
-    kubelet) flags=("$gates" --config /var/lib/kubelet/config.yaml --kubeconfig "$dir/kubelet.conf" --node-ip "$address"
+    containerd) flags=(--config "$home/containerd.toml") ;;
+    kubelet) flags=("$gates" --config /var/lib/kubelet/config.yaml --kubeconfig "$home/kubelet.conf" --node-ip "$address"
         --volume-plugin-dir "$dir/volume-plugins") ;;
     *) echo "no such program: $1" >&2; return 2 ;;
     esac
     (
         for procs in /sys/fs/cgroup/*/cgroup.procs; do echo 0 >"$procs"; done
         exec setsid "$1" "${flags[@]}"
-    ) </dev/null >>"$dir/log/$1.log" 2>&1 &
+    ) </dev/null >>"$home/log/$1.log" 2>&1 &
     echo $! >"/run/$1.pid"
 }
 
@@ -135,33 +146,46 @@ control_plane() {
     await controllers kubectl get serviceaccount/default configmap/kube-root-ca.crt
 }
 
+join_cluster() {
+    ((number == 1)) || launch kube-proxy
+    launch kubelet
+    await kubelet kubectl wait "node/$node" --for "jsonpath={.status.nodeInfo.bootID}=$(cat /run/sysctl.boot_id)"
+    await "node ready" kubectl wait "node/$node" --for condition=Ready
+}
+
 case ${1:-} in
 up)
     ! first_process >/dev/null || { echo "the node is up already" >&2; exit 1; }
     [ -d /sys/fs/cgroup/cpuset ] || { echo "needs cgroup v1" >&2; exit 1; }
-    mkdir -p "$dir"/{log,var/lib,var/log}
+    ((number == 1)) || hub=$(first_process "$dir") || { echo "node1 is down" >&2; exit 1; }
+    mkdir -p "$home"/{log,var/lib,var/log}
     (
         while read -r folder _ path; do
             own=$folder${path%/}/cluster-$$
             mkdir "$own"
-            echo "$own" >>"$dir/cgroups"
+            echo "$own" >>"$home/cgroups"
             [ ! -e "$own/cpuset.cpus" ] || for file in cpuset.cpus cpuset.mems; do cat "$own/../$file" >"$own/$file"; done
             # By default the whole node has the weight of one process, and its probes fail on a busy host.
             [ ! -e "$own/cpu.shares" ] || echo 65536 >"$own/cpu.shares"
             echo 0 >"$own/cgroup.procs"
         done <<<"$(hierarchies)"
-        exec setsid unshare --mount --net --pid --uts --cgroup --kill-child --mount-proc "$self" _init
-    ) </dev/null >"$dir/log/init.log" 2>&1 &
-    echo $! >"$dir/unshare.pid"
-    await namespaces "$self" run test -e /run/node-prepared
-    on_node "$self" _boot "${2:-}"
+        exec setsid unshare --mount --net --pid --uts --cgroup --kill-child --mount-proc "$self" "$node" _init
+    ) </dev/null >"$home/log/init.log" 2>&1 &
+    echo $! >"$home/unshare.pid"
+    await namespaces "$self" "$node" run test -e /run/node-prepared
+    if ((number > 1)); then # a cable between the bridges of this node and node1
+        nsenter -t "$hub" -n ip link delete "$node" 2>/dev/null || true # of the previous boot
+        nsenter -t "$hub" -n ip link add "$node" up master eth0 type veth peer name uplink netns "$(first_process)"
+        "$self" "$node" run ip link set uplink up master eth0
+    fi
+    on_node "$self" "$node" _boot "${2:-}"
     ;;
 _init)
     [ $$ = 1 ]
     hostname "$node"
     mount -t tmpfs -o mode=755 tmpfs /run
-    mount --bind "$dir/var/lib" /var/lib
-    mount --bind "$dir/var/log" /var/log
+    mount --bind "$home/var/lib" /var/lib
+    mount --bind "$home/var/log" /var/log
     umount -R /sys
     mount -t sysfs sysfs /sys
     mount -t tmpfs tmpfs /sys/fs/cgroup
@@ -176,27 +200,28 @@ _init)
     done
     mount --make-rshared /
     ip link set lo up
-    ip link add eth0 up type bridge # without ports: nothing leaves the node
+    ip link add eth0 address "02:00:00:00:00:0$number" up type bridge # its only ports lead to other nodes
     ip address add "$address/24" dev eth0
     ip route add "$services" dev eth0
+    for other in {1..9}; do ((other == number)) || ip route add "10.244.$((other - 1)).0/24" via "10.200.0.$other"; done
     touch /run/node-prepared
     while :; do sleep 3600 & wait; done # reaps orphans
     ;;
 _boot)
-    [ -e /var/lib/kubelet/config.yaml ] || configure >"$dir/log/kubeadm.log"
+    [ -e /var/lib/kubelet/config.yaml ] || configure >"$home/log/kubeadm.log"
     launch containerd
     await containerd ctr version
     for image in "$dir"/images/*.tar; do ctr -n k8s.io images import "$image" >/dev/null; done
     [ "$2" != --bare ] || exit 0
-    control_plane
-    launch kubelet
-    await kubelet kubectl wait "node/$node" --for "jsonpath={.status.nodeInfo.bootID}=$(cat /run/sysctl.boot_id)"
-    await "node ready" kubectl wait "node/$node" --for condition=Ready
+    ((number > 1)) || control_plane
+    join_cluster
     ;;
-control-plane) on_node "$self" _control-plane ;;
+control-plane | join) on_node "$self" "$node" "_$1" ;;
 _control-plane) control_plane ;;
+_join) join_cluster ;;
 run) shift; on_node "$@" ;;
-start | stop) on_node "$self" "_$1" "${2:?which program?}" ;;
+link) on_node ip link set uplink "$([ "${2:?off or on?}" = on ] && echo up || echo down)" ;;
+start | stop) on_node "$self" "$node" "_$1" "${2:?which program?}" ;;
 _start) launch "$2" ;;
 _stop)
     pid=$(cat "/run/$2.pid")
@@ -204,14 +229,15 @@ _stop)
     await "$2 ended" test ! -e "/proc/$pid"
     ;;
 down)
+    ((number > 1)) || for worker in "$dir"/node[2-9]; do [ ! -d "$worker" ] || "$self" "${worker##*/}" down; done
     if pid=$(first_process); then
         kill -KILL "$pid"
         await "processes ended" test ! -e "/proc/$pid"
     fi
-    [ ! -e "$dir/cgroups" ] || while read -r own; do
+    [ ! -e "$home/cgroups" ] || while read -r own; do
         [ ! -d "$own" ] || await "cgroups removed" find "$own" -depth -type d -delete >/dev/null
-    done <"$dir/cgroups"
-    rm -f "$dir/cgroups" "$dir/unshare.pid"
+    done <"$home/cgroups"
+    rm -f "$home/cgroups" "$home/unshare.pid"
     ;;
-*) sed -n '2,15s/^# \?//p' "$self" >&2; exit 2 ;;
+*) usage ;;
 esac

@@ -6,8 +6,8 @@ import os
 
 import pytest
 
-from tests.e2e.cluster import POLLING
 from tests.e2e.guide import snippet
+from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, assert_pinned, container, pod
 from tests.systemd.cache import REPOSITORY
 from tests.waiting import wait_for_value, wait_until

@@ -10,7 +10,8 @@ import pytest
 import yaml
 
 from agent import __version__
-from tests.e2e.cluster import AGENT, CHART, EXAMPLES, NODE, POLLING
+from tests.e2e.cluster import AGENT, CHART, EXAMPLES, NODE
+from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_never_moved, assert_pinned, pod
 from tests.systemd.cache import REPOSITORY
 from tests.systemd.document import bash_blocks

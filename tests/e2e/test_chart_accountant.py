@@ -7,7 +7,8 @@ import sys
 
 import pytest
 
-from tests.e2e.cluster import NODE, POLLING
+from tests.e2e.cluster import NODE
+from tests.e2e.node import POLLING
 from tests.e2e.prometheus import operator_crds, prometheus, scrape_config
 from tests.e2e.test_queues import GROUP, SYSTEM, definition, member, pod_group, queue
 from tests.systemd.document import bash_blocks

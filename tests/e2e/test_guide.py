@@ -8,8 +8,9 @@ import re
 import pytest
 
 from agent import __version__
-from tests.e2e.cluster import AGENT, NODE, POLLING, allowed_cpus
+from tests.e2e.cluster import AGENT, NODE
 from tests.e2e.guide import snippet
+from tests.e2e.node import POLLING, allowed_cpus
 from tests.e2e.packages import IMAGE_PYTHON
 from tests.e2e.workloads import assert_pinned, pod
 from tests.systemd.document import GUIDES, bash_blocks

@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from agent.model.cpuset import CPUSet
-from tests.e2e.cluster import NODE, POLLING
+from tests.e2e.cluster import NODE
 from tests.e2e.guide import snippet
+from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
 from tests.systemd.cache import REPOSITORY
 from tests.waiting import wait_for_value, wait_until

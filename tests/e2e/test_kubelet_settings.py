@@ -9,7 +9,8 @@ import textwrap
 import pytest
 import yaml
 
-from tests.e2e.cluster import NODE, POLLING
+from tests.e2e.cluster import NODE
+from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, assert_pinned, container, pod
 from tests.waiting import wait_for_value, wait_until
 

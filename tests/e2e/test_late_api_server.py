@@ -9,7 +9,7 @@ import time
 import pytest
 
 from agent.policy.reconcile.completeness import SETTLE_SECONDS
-from tests.e2e.cluster import POLLING
+from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
 from tests.systemd.cache import REPOSITORY
 from tests.waiting import wait_for_value, wait_until

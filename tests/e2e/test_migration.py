@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.cluster import AGENT, NODE, POLLING
+from tests.e2e.cluster import AGENT, NODE
 from tests.e2e.guide import SECTIONS, commands
+from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_never_moved, assert_pinned, pod
 from tests.waiting import wait_until
 

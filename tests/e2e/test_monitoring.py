@@ -7,8 +7,9 @@ import json
 import pytest
 import yaml
 
-from tests.e2e.cluster import NODE, POLLING
+from tests.e2e.cluster import NODE
 from tests.e2e.guide import snippet
+from tests.e2e.node import POLLING
 from tests.e2e.prometheus import operator_crds, prometheus, scrape_config
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
 from tests.systemd.document import GUIDES

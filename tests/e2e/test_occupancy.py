@@ -7,7 +7,8 @@ import json
 import pytest
 
 from agent.model.quantity import Quantity
-from tests.e2e.cluster import NODE, POLLING
+from tests.e2e.cluster import NODE
+from tests.e2e.node import POLLING
 from tests.e2e.workloads import pod
 from tests.waiting import wait_for_value
 

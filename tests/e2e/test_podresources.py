@@ -7,7 +7,7 @@ import json
 import pytest
 
 from agent import __version__
-from tests.e2e.cluster import POLLING
+from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, RESERVED_CPU, assert_pinned, container, pod
 from tests.waiting import wait_until
 

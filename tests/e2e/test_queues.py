@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.e2e.cluster import EXAMPLES, NODE, POLLING
+from tests.e2e.cluster import EXAMPLES, NODE
 from tests.e2e.guide import SECTIONS
+from tests.e2e.node import POLLING
 from tests.e2e.workloads import pod
 from tests.systemd.cache import REPOSITORY
 from tests.waiting import wait_for_value, wait_until

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.cluster import AGENT, POLLING, allowed_cpus
+from tests.e2e.cluster import AGENT
+from tests.e2e.node import POLLING, allowed_cpus
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
 from tests.waiting import wait_until
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.cluster import AGENT, allowed_cpus
+from tests.e2e.cluster import AGENT
+from tests.e2e.node import allowed_cpus
 from tests.e2e.workloads import IDLE, ONE_CPU, assert_pinned, container, pod
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image

@@ -43,14 +43,14 @@ packages: venv ## As root: install the packages for test-root, test-e2e and test
 test-root: packages ## As root: test with real cgroups, containerd, systemd and a browser
 	$(PYTEST) --long -m real --ignore tests/e2e --ignore tests/node_vm
 
-test-e2e: packages ## As root: test the image and the manifests in a one-node cluster
+test-e2e: packages ## As root: test the image and the manifests in a cluster
 	$(PYTEST) --long tests/e2e
 
 test-vm: packages ## As root: test the systemd unit in a virtual machine
 	$(PYTEST) --long tests/node_vm
 
-ci: ## As root: run everything
-	bash .ci/run
+ci: ## As root: run everything, or only STAGES
+	bash .ci/run $(STAGES)
 
 image: ## Build the container image
 	$(BUILDER) build -f examples/kubernetes/Containerfile -t localhost/pinfold:$(VERSION) .

@@ -14,6 +14,8 @@ from hypothesis import HealthCheck, settings
 from agent.serve.loop import ServingLoop
 from tests.shared import SHARED
 
+YOUNG_OBJECTS = 20_000  # allocations between two garbage collections; Python's default is 700
+
 # No deadlines: the machines that run this are shared, and a slow moment is not a defect.
 settings.register_profile(
     "quick", max_examples=60, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
@@ -53,8 +55,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = selected
 
 
-def pytest_collection_finish() -> None:
-    gc.freeze()  # otherwise every full collection scans the thousands of collected tests
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from scanning the thousands of collected tests, which takes a tenth of a run."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(YOUNG_OBJECTS)
+        gc.enable()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -32,6 +32,7 @@ def stderr_lines(command: list[str], log: Path, journal: str | None) -> list[str
     return log.read_text().splitlines()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("journal", "prefix"),
     [

@@ -49,6 +49,7 @@ def single_value_strategy(field: FieldDescriptor) -> Documents:
     return SCALARS[field.cpp_type] if field.message_type is None else documents(field.message_type)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", TYPES)
 @settings(max_examples=25)
 @given(data=st.data())

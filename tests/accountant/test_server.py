@@ -128,6 +128,7 @@ def key_pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair]:
     return ca, make_pair(ca, directory, "server", "accountant")
 
 
+@pytest.mark.long
 def test_server_restores_state_after_kill_and_reloads_object_files(
     tmp_path: Path, key_pairs: tuple[Pair, Pair]
 ) -> None:

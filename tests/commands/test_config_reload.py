@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.agents import Agent, running
 
 
@@ -23,6 +25,7 @@ def test_reload_returns_once_the_new_configuration_is_in_effect(tmp_path: Path) 
         assert agent.status()["policy"]["topologyManagerPolicy"] == "restricted"
 
 
+@pytest.mark.long
 def test_reload_with_invalid_configuration_fails_and_keeps_the_previous_configuration(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.config["reservedSystemCPUs"] = "77"

@@ -45,6 +45,7 @@ def test_fallback_config_is_used_if_the_main_config_is_invalid(agent, tmp_path, 
             agent.kill()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_empty", [False, True], ids=["the same", "empty"])
 def test_invalid_configuration_fails_without_a_usable_fallback(agent, tmp_path, is_empty):
     agent.config["reservedSystemCPUs"] = "4000"
@@ -67,6 +68,7 @@ def test_observe_mode_does_not_persist_simulated_allocations(tmp_path):
     assert not (agent.state / "pinfold_state").exists()
 
 
+@pytest.mark.long
 def test_hints_inside_a_pod_do_not_mention_systemctl(tmp_path):
     host = Host(tmp_path)
     kubeadm(host)

@@ -34,6 +34,7 @@ def lines(*records: object) -> bytes:
     return b"".join((each if isinstance(each, bytes) else json.dumps(each).encode()) + b"\n" for each in records)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("broken", "error"),
     [

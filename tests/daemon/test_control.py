@@ -85,6 +85,7 @@ def test_command_exits_quietly_on_broken_pipe(tmp_path: Path) -> None:
     assert (process.returncode, said) == (141, b"")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("option", ["--plan", "--apply"])
 def test_repair_reports_missing_state_file_and_creates_nothing(tmp_path: Path, option: str) -> None:
     directory = tmp_path / "none"

@@ -156,6 +156,7 @@ def test_sockets_are_not_accessible_to_other_users(agent: Agent) -> None:
     assert sockets == {"control.sock": 0o600, "kubelet.sock": 0o660, "node.sock": 0o660}
 
 
+@pytest.mark.long
 def test_unauthenticated_remote_clients_get_only_metrics(tmp_path: Path) -> None:
     ca, number = make_ca(tmp_path), reserve_port()
     server, client = make_pair(ca, tmp_path, "server", "node-1"), make_pair(ca, tmp_path, "client", "operator")

@@ -129,6 +129,7 @@ class Reader:
         self.seen = state
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_epoch_and_generation_never_decrease_despite_file_damage(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch

@@ -133,6 +133,7 @@ def test_second_agent_on_same_state_directory_is_rejected(tmp_path: Path) -> Non
         assert str(first.process.pid) in second.log()
 
 
+@pytest.mark.long
 def test_agent_takes_over_socket_only_if_it_is_stale(tmp_path: Path) -> None:
     with running(tmp_path / "one") as first:
         second = Agent(tmp_path / "two", {**first.config, "podResources": {"socket": str(first.socket)}})

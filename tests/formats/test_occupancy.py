@@ -82,6 +82,7 @@ def test_report_has_documented_format() -> None:
     assert (pod["requested"]["cpu"], pod["effective"]["cpu"]) == ("4", "2")
 
 
+@pytest.mark.long
 @given(histories())
 def test_cached_encoding_equals_uncached_encoding(history: list[tuple[Node, Occupancy]]) -> None:
     encoder = OccupancyEncoder()
@@ -91,6 +92,7 @@ def test_cached_encoding_equals_uncached_encoding(history: list[tuple[Node, Occu
         assert list(json.loads(text)["pods"]) == list(report.pods)
 
 
+@pytest.mark.long
 @given(histories())
 def test_incremental_reports_reconstruct_the_full_report(history: list[tuple[Node, Occupancy]]) -> None:
     base, known = None, dict[str, Any]()

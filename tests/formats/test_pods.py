@@ -37,6 +37,7 @@ def test_pod_round_trips(pod: Pod) -> None:
     assert decode_pod(json.loads(json.dumps(encoded))) == pod
 
 
+@pytest.mark.long
 @given(pods, pods)
 def test_cached_pod_decoding_matches_uncached_decoding(before: Pod, after: Pod) -> None:
     earlier = encode_pod(before)

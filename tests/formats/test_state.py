@@ -47,6 +47,7 @@ def test_round_trip_preserves_state_and_pod_order(state: State) -> None:
     assert encode(back) == encode(state)
 
 
+@pytest.mark.long
 @given(st.data())
 def test_reused_encoder_writes_same_bytes(data: st.DataObject) -> None:
     encoder = StateEncoder()

@@ -197,6 +197,7 @@ def histories(draw: st.DrawFn) -> list[tuple[Node, Occupancy]]:
 SMALL = capacity("cpu=7 memory=12Gi")
 
 
+@pytest.mark.long
 @given(histories())
 def test_cached_report_equals_fresh_report(history: list[tuple[Node, Occupancy]]) -> None:
     maker = OccupancyMaker(ORIGIN)
@@ -267,6 +268,7 @@ def test_report_always_matches_state_it_was_built_from(history: list[tuple[Node,
             assert pod.resize.state is record.resize.state
 
 
+@pytest.mark.long
 @given(histories())
 def test_zone_totals_equal_sum_of_pod_allocations(history: list[tuple[Node, Occupancy]]) -> None:
     for _, report in history:
@@ -286,6 +288,7 @@ def test_zone_totals_equal_sum_of_pod_allocations(history: list[tuple[Node, Occu
                     assert all(size <= pod.held[node_id].memory[kind] for kind, size in each.memory.items())
 
 
+@pytest.mark.long
 @given(histories())
 def test_totals_do_not_drop_before_scale_down_is_applied(history: list[tuple[Node, Occupancy]]) -> None:
     """A pod's charge falls only when it terminates, its resize is withdrawn or infeasible, or a scale-down is applied."""
@@ -299,6 +302,7 @@ def test_totals_do_not_drop_before_scale_down_is_applied(history: list[tuple[Nod
                 assert all(amount <= now[name] for name, amount in was.items())
 
 
+@pytest.mark.long
 @given(histories())
 def test_pod_memory_adds_up_to_numa_node_totals(history: list[tuple[Node, Occupancy]]) -> None:
     for node_, _ in history:

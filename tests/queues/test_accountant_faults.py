@@ -132,6 +132,7 @@ def test_state_recovers_from_faults_once_every_node_reports_again(seed: int, nod
     assert_converges(cluster)
 
 
+@pytest.mark.long
 def test_state_converges_with_thousands_of_faulty_nodes() -> None:
     cluster = Cluster(2000, seed=1)
     for agent in cluster.agents:

@@ -297,6 +297,7 @@ def test_two_candidates_never_lead_at_the_same_time(
         assert one == other or begin >= end, holds
 
 
+@pytest.mark.long
 @settings(max_examples=100, deadline=None)
 @given(machine_lists, st.lists(weathers, max_size=30))
 def test_stable_leader_emerges_after_network_recovers(

@@ -33,6 +33,7 @@ DIFFERENT = [
 ]  # docs/concepts/queue-rules.md lists the differences
 
 
+@pytest.mark.long
 def test_scheduling_cycle_matches_recorded_kai_decisions():
     assert [case["id"] for case in RECORDED if changes(case) not in case["changes"]] == DIFFERENT
 

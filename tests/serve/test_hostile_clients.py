@@ -105,6 +105,7 @@ def test_idle_connections_do_not_block_others(server: PodResourcesServer, path: 
         stranger.close()
 
 
+@pytest.mark.long
 def test_thousands_of_concurrent_calls_all_complete(server: PodResourcesServer, path: Path) -> None:
     calm = path.with_name("calm.sock")
 

@@ -113,6 +113,7 @@ def enlarge_pod_level_resources(spec: Json) -> None:
     spec["resources"] = {"limits": {"cpu": "12", "memory": "12Gi"}, "requests": {"cpu": "12", "memory": "12Gi"}}
 
 
+@pytest.mark.long
 @settings(max_examples=max(300, settings().max_examples))
 @given(configs, specs(), st.data())
 def test_container_gets_exclusive_cpus_after_applying_suggested_changes(

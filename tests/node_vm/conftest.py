@@ -20,6 +20,15 @@ TOOLS = {
     "mke2fs": "e2fsprogs",
     "debugfs": "e2fsprogs",
 }
+DURATIONS = pytest.StashKey[dict[str, dict[str, float]]]()  # scenario -> boot or step -> seconds
+
+
+def pytest_terminal_summary(terminalreporter, config: pytest.Config) -> None:
+    """Print how long each boot and each guest step took."""
+    for scenario, durations in config.stash.get(DURATIONS, {}).items():
+        terminalreporter.section(f"guest steps of {scenario}")
+        for name, seconds in (*durations.items(), ("total", sum(durations.values()))):
+            terminalreporter.line(f"{seconds:7.1f} s  {name}")
 
 
 @pytest.fixture(scope="session")
@@ -38,6 +47,7 @@ def pinfold_job(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(autouse=True)
-def _print_logs(everything: Seen) -> None:
-    """Print the guest's logs, which pytest shows if the test fails."""
+def _report_guest(everything: Seen, request: pytest.FixtureRequest) -> None:
+    """Print the guest's logs, which pytest shows if the test fails, and keep its durations for the summary."""
+    request.config.stash.setdefault(DURATIONS, {})[request.path.stem] = everything["durations"]
     print(everything["logs"])

@@ -1,6 +1,7 @@
 """Runs steps inside the virtual node and records what they observe; the tests outside check the records.
 
-Runs as root with the guest's own Python. /job has pinfold (site/), the shipped unit files (systemd/), and out/ for results.
+Runs as root with the guest's own Python. /job has pinfold (site/, also mounted at /opt/pinfold/site),
+the shipped unit files (systemd/), and out/ for results.
 """
 
 from __future__ import annotations
@@ -21,6 +22,10 @@ from tests.waiting import wait_until
 JOB = Path("/job")
 CGROUP = Path("/sys/fs/cgroup")
 TIMEOUT_SECONDS = 240.0  # emulated CPUs on a busy machine
+_LONGEST_PAUSE_SECONDS = 1.5
+# Unit settings for a Go program and its children. Go wakes up every 20 microseconds while it works, and its idle threads spin.
+# All emulated CPUs share one host thread, so that takes more time than the work itself. Joining a cpuset resets the affinity.
+QUIET_GO = "CPUAffinity=0\nTimerSlackNSec=10ms"
 
 Step = Callable[[], Any]
 
@@ -42,12 +47,16 @@ def guide_blocks(name: str) -> list[str]:
     return list(json.loads((JOB / "guides.json").read_text())[name])
 
 
-def until(done: Callable[[], Any], what: str, interval: float = 0.2) -> Any:
+def until(done: Callable[[], Any], what: str, interval: float | None = None) -> Any:
     """Poll until the result is true.
+
+    All emulated CPUs share one host thread, so each poll slows down what it waits for. Without an `interval`, the pause grows
+    with the time waited.
 
     Exceptions count as false, because files and sockets may not exist yet. On timeout, the last exception is shown.
     """
     last: object = None
+    began = time.monotonic()
 
     def attempt() -> Any:
         nonlocal last
@@ -55,10 +64,16 @@ def until(done: Callable[[], Any], what: str, interval: float = 0.2) -> Any:
             last = done()
         except Exception as error:  # noqa: BLE001 - reported on timeout
             last = error
-            return None
-        return last
+        else:
+            if last:
+                return last
+        if interval is None:
+            time.sleep(min((time.monotonic() - began) / 6, _LONGEST_PAUSE_SECONDS))
+        return None
 
-    return wait_until(attempt, lambda: f"{what}; last result: {last!r}", timeout=TIMEOUT_SECONDS, interval=interval)
+    return wait_until(
+        attempt, lambda: f"{what}; last result: {last!r}", timeout=TIMEOUT_SECONDS, interval=interval or 0.2
+    )
 
 
 def status() -> Any:
@@ -105,12 +120,12 @@ def install_unit(config: str) -> list[dict[str, Any]]:
 
 
 def run_steps(first_boot: Sequence[Step], second_boot: Sequence[Step]) -> None:
-    """Run this boot's steps until one fails, and write their results and the logs to out/."""
+    """Run this boot's steps until one fails, and write their results, their durations and the logs to out/."""
     boot = 2 if (JOB / "out/1.json").exists() else 1
     if boot == 1:
         _install_program()
     sys.path.insert(0, "/opt/pinfold/site")
-    seen = {}
+    seen, durations = {}, {f"boot {boot}": time.monotonic()}
     for step in first_boot if boot == 1 else second_boot:
         started = time.monotonic()
         try:
@@ -119,20 +134,21 @@ def run_steps(first_boot: Sequence[Step], second_boot: Sequence[Step]) -> None:
             seen["error"] = traceback.format_exc()
             print(seen["error"], sh("pinfold", "status")["said"])
             break
-        progress = f"{step.__name__}: {time.monotonic() - started:.1f} s"
+        finally:
+            durations[step.__name__] = time.monotonic() - started
+        progress = f"{step.__name__}: {durations[step.__name__]:.1f} s"
         Path("/dev/console").write_text(f"{progress}\n")
         print(progress, json.dumps(seen[step.__name__])[:2000])
     sh("journalctl", "--sync")
     for unit in ("pinfold", "kubelet", "containerd"):
         print(f"--- {unit} ---")
         print(sh("journalctl", "--boot", "--lines=300", f"--unit={unit}", "--output=short-monotonic")["said"])
-    (JOB / f"out/{boot}.json").write_text(json.dumps(seen, indent=1))
+    (JOB / f"out/{boot}.json").write_text(json.dumps({"seen": seen, "durations": durations}, indent=1))
 
 
 def _install_program() -> None:
     program = Path("/opt/pinfold/bin/pinfold")
     program.parent.mkdir(parents=True)
-    subprocess.run(["cp", "-a", JOB / "site", "/opt/pinfold/site"], check=True)
     program.write_text('#!/bin/sh\nPYTHONPATH=/opt/pinfold/site exec /usr/bin/python3 -m agent "$@"\n')
     program.chmod(0o755)
     Path("/usr/local/bin/pinfold").symlink_to(program)

@@ -1,6 +1,6 @@
 """The virtual node's root disk: Debian with systemd, container engines, Redis and a kernel, cached outside the repository.
 
-A unit in it mounts the second disk, runs its `run.sh` and powers off, so the node needs no network. The disk is built without
+Units in it mount the second disk, run its `run.sh` and power off, so the node needs no network. The disk is built without
 loop devices (mmdebstrap(1), mke2fs -d).
 """
 
@@ -23,14 +23,27 @@ _DISABLED = (
     "podman.service podman.socket podman-restart podman-auto-update.service"
 )
 DISK = "6G"
+# Early, so that pinfold's unit can start at boot. The path is that of the install guide.
+_MOUNT_UNIT = """\
+[Unit]
+Description=The second disk
+DefaultDependencies=no
+Before=sysinit.target
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=/bin/sh -c 'mount /dev/vdb /job && mount --bind /job/site /opt/pinfold/site'
+[Install]
+WantedBy=sysinit.target
+"""
 _UNIT = """\
 [Unit]
 Description=The job on the second disk
 After=multi-user.target
 [Service]
 Type=oneshot
-ExecStart=/bin/sh -c 'mkdir -p /job && mount /dev/vdb /job && /bin/sh /job/run.sh > /job/out/log 2>&1'
-ExecStopPost=/bin/sh -c 'sync; umount /job; poweroff -f'
+ExecStart=/bin/sh -c '/bin/sh /job/run.sh > /job/out/log 2>&1'
+ExecStopPost=/bin/sh -c 'sync; poweroff -f'
 TimeoutStartSec=infinity
 [Install]
 WantedBy=default.target
@@ -47,13 +60,17 @@ _SETUP = (
     _write("setup", "/etc/initramfs-tools/conf.d/modules", "MODULES=list\n"),
     _write("setup", "/usr/share/initramfs-tools/modules.d/disks", "virtio_pci\nvirtio_blk\next4\n"),
     _write("customize", "/etc/systemd/system/job.service", _UNIT),
+    _write("customize", "/etc/systemd/system/job-disk.service", _MOUNT_UNIT),
     _write("customize", "/etc/hosts", "127.0.0.1 localhost node\n"),
     _write("customize", "/etc/hostname", "node\n"),
     _write("customize", "/etc/resolv.conf", ""),
-    '--customize-hook=chroot "$1" systemctl enable job.service',
+    '--customize-hook=mkdir -p "$1"/job "$1"/opt/pinfold/site',
+    '--customize-hook=chroot "$1" systemctl enable job.service job-disk.service',
+    # They have nothing to generate here, and would run at every daemon-reload.
+    '--customize-hook=rm "$1"/lib/systemd/system-generators/*',
     f'--customize-hook=chroot "$1" systemctl disable {_DISABLED}',
     '--customize-hook=rm -f "$1"/etc/cni/net.d/*',
-    '--customize-hook=chroot "$1" systemctl mask timers.target getty.target e2scrub_reap.service',
+    '--customize-hook=chroot "$1" systemctl mask timers.target getty.target e2scrub_reap.service systemd-udev-trigger.service',
 )
 
 

@@ -315,10 +315,7 @@ def _restarted(kill: int) -> Any:
     before = {name: cgroup_settings(group) for name, group in GROUPS.items()}
     main, held = show("MainPID")["MainPID"], allocations()
     os.kill(int(main), kill)
-    until(
-        lambda: show("MainPID", "ActiveState") not in ({"MainPID": main, "ActiveState": "active"},) and status(),
-        "a new agent",
-    )
+    until(lambda: str(status()["agent"]["pid"]) != main, "a new agent")
     until(lambda: show("MainPID")["MainPID"] not in (main, "0"), "another process")
     until(lambda: status()["ready"], "ready")
     until(lambda: show("ActiveState")["ActiveState"] != "activating", "systemd to receive READY=1")

@@ -15,6 +15,7 @@ from typing import Any
 from tests.node_vm.guest import (
     CGROUP,
     JOB,
+    QUIET_GO,
     guide_blocks,
     install_unit,
     properties,
@@ -76,24 +77,24 @@ makeIPTablesUtilChains: false
 localStorageCapacityIsolation: false
 evictionHard: {{memory.available: 100Mi}}
 """,
-    "/etc/systemd/system/containerd.service": """\
+    "/etc/systemd/system/containerd.service": f"""\
 [Service]
 Type=notify
 ExecStartPre=/sbin/modprobe overlay
 ExecStart=/usr/local/bin/containerd
-Environment=GOMAXPROCS=2
+{QUIET_GO}
 Delegate=yes
 KillMode=process
 TimeoutStartSec=600
 [Install]
 WantedBy=multi-user.target
 """,
-    "/etc/systemd/system/kubelet.service": """\
+    "/etc/systemd/system/kubelet.service": f"""\
 [Unit]
 After=containerd.service
 [Service]
-ExecStart=/usr/local/bin/kubelet --config=/var/lib/kubelet/config.yaml
-Environment=GOMAXPROCS=2
+ExecStart=/usr/local/bin/kubelet --config=/var/lib/kubelet/config.yaml --housekeeping-interval=1h
+{QUIET_GO}
 Restart=always
 [Install]
 WantedBy=multi-user.target

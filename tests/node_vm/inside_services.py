@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from tests.node_vm.guest import (
     CGROUP,
     JOB,
+    QUIET_GO,
     guide_blocks,
     install_unit,
     properties,
@@ -78,7 +81,13 @@ def journal(unit: str) -> str:
 
 
 def sleepers(seconds: str) -> list[str]:
-    return str(sh("pgrep", "--full", f"^sleep {seconds}$")["said"]).split()
+    """Return the PIDs of the `sleep` processes whose argument matches this pattern."""
+    found = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        with suppress(OSError):  # the process has exited
+            if re.fullmatch(f"sleep\0{seconds}\0", path.read_text(errors="replace")):
+                found.append(path.parent.name)
+    return sorted(found, key=int)
 
 
 def install() -> Any:
@@ -86,11 +95,16 @@ def install() -> Any:
     (UNITS / "worker@.service").write_text(WORKER_UNIT)
     (UNITS / "labourer@.service").symlink_to("worker@.service")
     (UNITS / "own.service").write_text("[Service]\nCPUAffinity=0\nExecStart=/bin/sleep 1\n")
+    with Path("/etc/redis/redis.conf").open("a") as redis:
+        redis.write("hz 1\n")  # its timer, by default ten times a second, slows down all emulated CPUs
     root = Path("/srv/busybox/bin")
     root.mkdir(parents=True)
     shutil.copy("/bin/busybox", root)
     (root / "grep").symlink_to("busybox")
     sh("tar", "-C", str(root.parent), "-cf", "/srv/busybox.tar", ".")
+    for unit in ("containerd", "docker"):
+        (UNITS / f"{unit}.service.d").mkdir()
+        (UNITS / f"{unit}.service.d/emulated.conf").write_text(f"[Service]\n{QUIET_GO}\n")
     Path("/etc/docker").mkdir(exist_ok=True)
     Path("/etc/docker/daemon.json").write_text('{"iptables": false, "bridge": "none"}')
     return sh("systemctl", "enable", "--now", "pinfold", REDIS, WORKER) | {"redis": service(REDIS)}
@@ -174,7 +188,9 @@ def agent_returns() -> Any:
 
 def docker() -> Any:
     sh("docker", "import", "/srv/busybox.tar", "busybox")
-    return guide("4. Pin a Docker container")
+    ran = guide("4. Pin a Docker container")
+    sh("systemctl", "stop", "docker.socket", "docker", "containerd")  # or they react to every later change of units
+    return ran
 
 
 def release() -> Any:

@@ -16,8 +16,11 @@ CPU = "max,vendor=GenuineIntel,family=6,model=85,stepping=7"
 EMULATION = ("-accel", "tcg,thread=single")
 KERNEL_ARGUMENTS = (
     "root=/dev/vda rw console=ttyS0 quiet no_timer_check oops=panic panic=-1",
-    "mitigations=off nokaslr cryptomgr.notests init_on_alloc=0 systemd.mask=systemd-udev-trigger.service",  # for speed
+    "mitigations=off nokaslr cryptomgr.notests init_on_alloc=0",  # for speed
+    "systemd.setenv=GOMAXPROCS=1 systemd.setenv=GOGC=400 systemd.setenv=GODEBUG=asyncpreemptoff=1",  # see guest.QUIET_GO
 )
+# A nice value counts only within a session (autogroup). This applies it against other sessions and the cluster's cgroups too.
+OWN_SCHEDULER_GROUP = ("setsid", "sh", "-c", 'nice 2> /dev/null > /proc/self/autogroup; exec "$@"', "sh")
 NUMA = [
     *("-object", "memory-backend-ram,id=m0,size=1G", "-object", "memory-backend-ram,id=m1,size=1G"),
     *("-numa", "node,nodeid=0,cpus=0-3,memdev=m0", "-numa", "node,nodeid=1,cpus=4-7,memdev=m1"),
@@ -38,7 +41,8 @@ class Machine:
         self._root, self._job = directory / "root.qcow2", directory / "job.img"
         backing = ["-b", str(image / "disk.qcow2"), "-F", "qcow2"]
         run(["qemu-img", "create", "-q", "-f", "qcow2", *backing, str(self._root)])
-        run(["mke2fs", "-q", "-t", "ext4", "-L", "job", "-d", str(job), str(self._job), JOB_DISK])
+        # without a journal, so that `out` can read what the guest has synced
+        run(["mke2fs", "-q", "-t", "ext4", "-O", "^has_journal", "-L", "job", "-d", str(job), str(self._job), JOB_DISK])
 
     def boot(self, arguments: str = "") -> None:
         """Run the virtual machine with these additional kernel arguments until it powers off.
@@ -57,6 +61,8 @@ class Machine:
             )
         ]
         command = [
+            *("setpriv", "--pdeathsig=KILL"),  # qemu ends with the test process, however that ends
+            *OWN_SCHEDULER_GROUP,
             *("qemu-system-x86_64", *EMULATION, "-machine", "q35", "-cpu", CPU, "-m", "2048"),
             *("-smp", "8,sockets=2,cores=2,threads=2", *NUMA, *drives, "-nodefaults", "-no-user-config"),
             *("-device", "virtio-rng-pci,vectors=0"),  # a device with an IRQ that a scenario may remove and add

@@ -27,7 +27,8 @@ def run_scenario(
 ) -> Seen:
     """Run a guest script on a new virtual node, and return the result of each step by name.
 
-    The guest's output is under the key `logs`, and the traceback of a failed step under `error`.
+    The guest's output is under the key `logs`, the seconds of each boot and step under `durations`, and the traceback of a
+    failed step under `error`.
 
     script: a module of this package that calls `guest.run_steps`.
     files: copied to /job.
@@ -50,7 +51,7 @@ def run_scenario(
 def _boot(job: Path, directory: Path, boots: Sequence[str]) -> Seen:
     directory.mkdir()
     machine = Machine(base_image(), job, directory)
-    seen: dict[str, Any] = {"logs": ""}
+    seen: dict[str, Any] = {"logs": "", "durations": {}}
     for boot, arguments in enumerate(boots, start=1):
         machine.boot(arguments)
         out = machine.out()
@@ -58,7 +59,9 @@ def _boot(job: Path, directory: Path, boots: Sequence[str]) -> Seen:
         (directory / "logs").write_text(seen["logs"])
         if not (out / f"{boot}.json").exists():
             pytest.fail(f"boot {boot} left no results\n{seen['logs']}")
-        seen |= json.loads((out / f"{boot}.json").read_text())
+        results = json.loads((out / f"{boot}.json").read_text())
+        seen |= results["seen"]
+        seen["durations"] |= results["durations"]
         if "error" in seen:
             break
     return seen

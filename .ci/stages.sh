@@ -13,6 +13,7 @@ stage_lint() {
 }
 
 # As a newcomer: no privileges, the usual descriptor limit, the system's Python, and a copy of the checkout.
+# The PID namespace hides the kubelets and agents of the test cluster.
 unprivileged() (
     if [ ! -d "$work/home/pinfold" ]; then
         mkdir -p "$work/home/pinfold"
@@ -21,8 +22,8 @@ unprivileged() (
     fi
     cd "$work/home/pinfold"
     ulimit -n 1024
-    exec setpriv --reuid=nobody --regid=nogroup --clear-groups --no-new-privs \
-        env -u XDG_CACHE_HOME HOME="$work/home" USER=nobody LOGNAME=nobody PATH=/usr/local/bin:/usr/bin:/bin bash -euc "$1"
+    unshare --pid --fork --kill-child --mount-proc bash -c '"$@"; exit' init setpriv --reuid=nobody --regid=nogroup --clear-groups \
+        --no-new-privs env -u XDG_CACHE_HOME HOME="$work/home" USER=nobody LOGNAME=nobody PATH=/usr/local/bin:/usr/bin:/bin bash -euc "$1"
 )
 
 stage_test() {

@@ -32,6 +32,7 @@ COMMANDS: Mapping[str, tuple[str, str]] = {
     "config": ("agent.commands.config", "Check, show or reload the configuration."),
     "podresources": ("agent.commands.podresources", "Query the PodResources API as a monitoring agent does."),
     "queues": ("agent.commands.queues", "Show queue quotas, check resizes and simulate reclaim."),
+    "scheduler-extender": ("agent.commands.scheduler_extender", "Let kube-scheduler choose nodes that can pin a pod."),
     "replay": ("agent.commands.replay", "Replay recorded decisions and compare the results."),
     "gather": ("agent.commands.gather", "Collect a support bundle."),
     "topology": ("agent.commands.topology", "Show the machine's sockets, NUMA nodes, caches and CPUs."),

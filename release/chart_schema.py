@@ -37,8 +37,9 @@ def values_schema(distributions: Iterable[str]) -> Schema:
         "paths": _object(runtimeSocket=_PATH, nriSocket=_PATH, kubeletRoot=_PATH, state=_PATH),
     }
     pool = _object(labelValues={"type": "array", "items": _TEXT, "minItems": 1}, **pool_keys)
+    image = _object(repository=_TEXT, tag=_TEXT, pullPolicy={"enum": ["Always", "IfNotPresent", "Never"]})
     values = _object(
-        image=_object(repository=_TEXT, tag=_TEXT, pullPolicy={"enum": ["Always", "IfNotPresent", "Never"]}),
+        image=image,
         imagePullSecrets=_OBJECTS,
         nodeSelector={**_LABELS, "type": ["object", "null"]},
         tolerations=_OBJECTS,
@@ -56,6 +57,17 @@ def values_schema(distributions: Iterable[str]) -> Schema:
         securityContext=_OBJECT,
         migration=_object(enabled=_FLAG),
         devicePlugin=_object(enabled=_FLAG),
+        scheduler=_object(
+            enabled=_FLAG,
+            replicas=_POSITIVE,
+            image=image,
+            weight={**_POSITIVE, "maximum": 100},
+            namespacePolicy=_FLAG,
+            resources=_OBJECT,
+            extenderResources=_OBJECT,
+            nodeSelector=_LABELS,
+            tolerations=_OBJECTS,
+        ),
         accountant=_object(
             enabled=_FLAG,
             replicas=_POSITIVE,

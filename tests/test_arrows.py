@@ -39,6 +39,7 @@ BELOW = {
         "bounded_calls",
         "worker",
     },
+    "extender": {"fleet", "formats", "kube", "serve", "log", "worker"},
     "daemon": {
         "model",
         "policy",

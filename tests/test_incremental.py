@@ -257,4 +257,6 @@ def test_incrementally_updated_pod_list_equals_a_fresh_list(seed: int) -> None:
             listed.mark_deleted(str(number))
         first = PodCache("apiserver")
         first.replace(list(objects.values()))
-        assert replace(listed.build_source_view(0), deleted=frozenset()) == first.build_source_view(0)
+        view, expected = listed.build_source_view(0), first.build_source_view(0)
+        in_list_order = tuple(sorted(view.wanted, key=expected.wanted.index))  # a new list has no order of arrival
+        assert replace(view, deleted=frozenset(), wanted=in_list_order) == expected

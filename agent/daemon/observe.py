@@ -118,7 +118,7 @@ class PodSources:
             else:
                 wanted[uid] = last
         return MergedPods(
-            tuple(wanted.values()),
+            _in_order_of_binding(wanted, views),
             frozenset(views),
             frozenset(name for name, view in views.items() if view.is_stale),
             instances,
@@ -160,6 +160,18 @@ class PodSources:
             log_event(_log, logging.ERROR if view.fault else logging.WARNING, "pod source", source=name, problem=text)
         else:
             log_event(_log, logging.INFO, "pod source recovered", source=name)
+
+
+def _in_order_of_binding(wanted: Mapping[str, DesiredPod], views: Mapping[str, SourceView]) -> tuple[DesiredPod, ...]:
+    """Order the pods as the API server's watch has delivered them, between the static pods and those that it has not yet.
+
+    A polled source cannot tell which of two new pods was bound first. The kubelet and the scheduler extender use that order.
+    """
+    if len(views) == 1 or "apiserver" not in views:
+        return tuple(wanted.values())
+    watched = {uid: wanted[uid] for each in views["apiserver"].wanted if (uid := each.pod.uid) in wanted}
+    static = {uid: each for uid, each in wanted.items() if uid not in watched and is_static_pod(each.pod)}
+    return tuple((static | watched | dict(wanted)).values())
 
 
 _NO_MANIFESTS = ManifestListing()  # used if no manifest directory is configured

@@ -1,9 +1,10 @@
-"""The cluster view of `kubectl pinfold`, derived from what the agents publish. All I/O is in `agent.kubectl`.
+"""Views of the cluster, derived from what the agents publish. Their I/O is in `agent.kubectl` and `agent.extender`.
 
 | file | contents |
 | --- | --- |
 | status.py | agent and pod status, and their annotations |
 | admission_inputs.py | the annotation that contains the inputs of pod admission |
+| allocations.py | the annotation that lists the allocations by pod |
 | publish.py | builds these annotations from the agent's state |
 | nodes.py | a node's health and free resources, from its Node, NodeResourceTopology object and agent pod |
 | pods.py | whether a pod is pinned, from the Pod and the health of its node |
@@ -11,4 +12,7 @@
 | estimate.py | approximate admission inputs for agents that publish only zones |
 | fit.py | runs the agent's admission logic for a workload on each node |
 | output.py | formats results as objects and table rows |
+| shapes.py | the fields of a pod that determine its allocation |
+| forecast.py | a node's report plus the pod events that it does not reflect yet, and admission on the result |
+| placement.py | the scheduler extender's nodes and pods, and its answers |
 """

@@ -31,6 +31,7 @@ from agent.replay.node import decode_config
 ADMISSION = "pinfold.dev/admission"
 # Adds `devices`. Nodes without devices keep the first schema, which the plugin of 0.2.0 reads.
 DEVICES_SCHEMA = 2
+ISOLATED_UID = "isolated"  # the isolated CPUs in use are encoded as the allocation of this pod
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +50,7 @@ def encode_admission_inputs(inputs: AdmissionInputs) -> str:
     """Encode the admission inputs as an annotation value."""
     machine, free = inputs.managers.machine, inputs.free
     isolated = inputs.managers.config.isolated_cpus
-    # the isolated CPUs in use are encoded as the allocation of a single pod
-    taken = {"isolated": held} if isolated and (held := free.cpu.held & isolated) else {}
+    taken = {ISOLATED_UID: held} if isolated and (held := free.cpu.held & isolated) else {}
     devices = {"devices": _encode_inventory(inputs.devices)} if inputs.devices.allocatable else {}
     return encode_object(
         {

@@ -14,7 +14,7 @@ from itertools import count, islice
 from agent.errors import BadInputError
 from agent.fleet.admission_inputs import ADMISSION, AdmissionInputs, decode_admission_inputs
 from agent.fleet.estimate import estimate_admission_inputs, estimate_devices
-from agent.fleet.nodes import ENABLE_STATUS, AgentHealth, FleetNode
+from agent.fleet.nodes import ENABLE_STATUS, AgentHealth, FleetNode, PublishedTopology
 from agent.fleet.status import AgentMode
 from agent.fleet.workloads import Workload
 from agent.model.cpuset import CPUSet, node_mask
@@ -96,7 +96,7 @@ def _simulate_replica_admissions(workload: Workload, node: ClusterNode, agent: F
         yield unavailable
         return
     try:
-        inputs, estimate = _get_admission_inputs(agent)
+        inputs, estimate = get_admission_inputs(agent.published)
     except BadInputError as error:
         yield NodeFit(node.name, FitVerdict.UNKNOWN, f"the agent's published data cannot be read: {error}")
         return
@@ -160,12 +160,11 @@ def _check_agent_availability(agent: FleetNode) -> NodeFit | None:
     return None
 
 
-def _get_admission_inputs(agent: FleetNode) -> tuple[AdmissionInputs, tuple[str, ...]]:
+def get_admission_inputs(published: PublishedTopology) -> tuple[AdmissionInputs, tuple[str, ...]]:
     """Return a node's admission inputs, and the reasons why they are only an estimate (empty if they are exact).
 
     Raises BadInputError if the published data is invalid.
     """
-    published = agent.published
     if published.admission:
         try:
             inputs = decode_admission_inputs(published.admission)

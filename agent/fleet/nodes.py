@@ -23,6 +23,8 @@ from agent.model.quantity import Quantity
 
 _POLICY_ATTRIBUTES = ("cpuManagerPolicy", "memoryManagerPolicy", "topologyManagerPolicy", "topologyManagerScope")
 ENABLE_STATUS = "set reports.kubernetes.status: true"
+FOREIGN_OBJECT = "the NodeResourceTopology object was written by another exporter"
+AGENT_LABEL = ("app.kubernetes.io/name", "pinfold")
 
 
 class AgentHealth(StrEnum):
@@ -46,7 +48,7 @@ class PublishedTopology:
     zones: Mapping[int, Mapping[str, Amounts]] = field(default_factory=dict)
     status: AgentStatus | None = None
     heartbeat: Heartbeat | None = None
-    admission: str = ""  # the raw admission annotation; only `fit` decodes it
+    admission: str = ""  # the raw admission annotation; decoded only where it is needed
     error: str = ""  # why the object cannot be used
 
 
@@ -102,7 +104,7 @@ def decode_published_topology(document: JSONObject) -> PublishedTopology:
     try:
         attributes = {each["name"].text(): each.get("value").text() for each in root.get("attributes").elements()}
         if not all(name in attributes for name in _POLICY_ATTRIBUTES):
-            return PublishedTopology(error="the NodeResourceTopology object was written by another exporter")
+            return PublishedTopology(error=FOREIGN_OBJECT)
         policies = NodePolicies(*(attributes[name] for name in _POLICY_ATTRIBUTES))
         zones = dict(sorted(map(_decode_numa_zone, root.get("zones").elements())))
         annotations = root["metadata"].get("annotations")

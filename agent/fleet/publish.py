@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 
 from agent import __version__
 from agent.fleet.admission_inputs import ADMISSION, AdmissionInputs, encode_admission_inputs
+from agent.fleet.allocations import ALLOCATIONS, AllocationsEncoder
 from agent.fleet.status import (
     AgentMode,
     AgentStatus,
@@ -79,6 +80,7 @@ class StatusBuilder:
         self._verdicts: Mapping[str, Mapping[str, ContainerVerdict]] = {}
         self._pinnings: IncrementalCache[str, PodPinning | None] = IncrementalCache()
         self._texts: IncrementalCache[str, str | None] = IncrementalCache()
+        self._allocations = AllocationsEncoder()
 
     def build_annotations(
         self, state: State, managers: Managers, agent_status: AgentRuntimeStatus, total_requests: ResourceList
@@ -116,9 +118,9 @@ class StatusBuilder:
         free = free_for_new_pods(managers, state.grants, state.pods.values())
         devices = DeviceInventory.of(agent_status.devices)
         inputs = AdmissionInputs(managers, free, total_requests, len(state.pods), agent_status.hugepages, devices)
-        return StatusAnnotations(
-            {STATUS_ANNOTATION: encode_agent_status(status), ADMISSION: encode_admission_inputs(inputs)}, texts
-        )
+        node = {STATUS_ANNOTATION: encode_agent_status(status), ADMISSION: encode_admission_inputs(inputs)}
+        allocations = self._allocations.encode(state)
+        return StatusAnnotations({**node, ALLOCATIONS: allocations} if allocations else node, texts)
 
 
 def _build_pod_status_if_needed(

@@ -113,6 +113,33 @@ migration:
 devicePlugin:
   enabled: false
 
+# A second kube-scheduler that sends pods only to nodes that can pin them. Pods opt in with `schedulerName: pinfold`. It never
+# affects other pods. See `pinfold docs scheduling`.
+scheduler:
+  enabled: false
+  replicas: 2
+  image:
+    repository: registry.k8s.io/kube-scheduler
+    tag: "" # defaults to the cluster's version, so run `helm upgrade` after you upgrade the cluster
+    pullPolicy: IfNotPresent
+  # How strongly the tightest NUMA node is preferred. Spreading and preferred affinity have a weight of 2 each.
+  # A lower weight favors them, and leaves more CPUs unusable.
+  weight: 20
+  # Sets schedulerName for new pods in namespaces with the label pinfold/scheduler=true. Needs MutatingAdmissionPolicy.
+  namespacePolicy: false
+  resources: # of kube-scheduler
+    requests:
+      cpu: 100m
+      memory: 128Mi
+  extenderResources:
+    requests:
+      cpu: 100m
+      memory: 128Mi
+    limits:
+      memory: 1Gi
+  nodeSelector: {}
+  tolerations: []
+
 # The queue accountant, its webhook and certificate, and reports from the agents. It needs KAI-Scheduler's CRDs.
 accountant:
   enabled: false

@@ -67,7 +67,9 @@ class _PodIndex:
     """
 
     def __init__(self) -> None:
-        self._order: list[tuple[str, str, str]] = []  # sorted; parallel to `wanted`
+        self.batch = 0  # counts the lists and watch events
+        self._batches: dict[str, int] = {}  # the batch in which each pod arrived
+        self._order: list[tuple[int, str, str, str]] = []  # sorted; parallel to `wanted`
         self.wanted: list[DesiredPod] = []
         self._instances: dict[str, tuple[tuple[str, ContainerCgroup], ...]] = {}
         self._running: dict[str, str] = {}
@@ -75,11 +77,13 @@ class _PodIndex:
 
     def update(self, key: str, old_pod: NodePod | None, new_pod: NodePod | None, source: str) -> None:
         had = self._instances.pop(key, ()), self._running.pop(key, "")
+        batch = self._batches.pop(key, self.batch)
         if old_pod is not None:
-            position = bisect_left(self._order, _sort_key(key, old_pod))
+            position = bisect_left(self._order, _sort_key(batch, key, old_pod))
             del self._order[position], self.wanted[position]
         if new_pod is not None:
-            position = bisect_left(self._order, rank := _sort_key(key, new_pod))
+            position = bisect_left(self._order, rank := _sort_key(batch, key, new_pod))
+            self._batches[key] = batch
             self._order.insert(position, rank)
             self.wanted.insert(position, _to_desired_pod(new_pod, source))
             self._instances[key] = tuple(
@@ -97,8 +101,8 @@ class _PodIndex:
         return self._merged
 
 
-def _sort_key(key: str, node_pod: NodePod) -> tuple[str, str, str]:
-    return node_pod.pod.creation_timestamp, node_pod.pod.namespaced_name, key
+def _sort_key(batch: int, key: str, node_pod: NodePod) -> tuple[int, str, str, str]:
+    return batch, node_pod.pod.creation_timestamp, node_pod.pod.namespaced_name, key
 
 
 @dataclass(slots=True)
@@ -125,6 +129,7 @@ class PodCache:
             self._check_count(
                 self._active + entry.is_active, len(self._entries) + 1, self._containers + entry.containers
             )
+        self._index.batch += 1
         self._store_or_remove_entry(uid, entry)
 
     def _check_count(self, active: int, total: int, containers: int) -> None:
@@ -174,6 +179,7 @@ class PodCache:
             listed[uid], active, total = (digest, entry), active + entry.is_active, total + 1
             containers += entry.containers
             self._check_count(active, total, containers)
+        self._index.batch += 1
         incomplete = bool(decode_errors) or "" in listed
         for uid in self._entries.keys() - listed.keys():
             if not incomplete or self._entries[uid].pod is None:
@@ -210,7 +216,7 @@ class PodCache:
         return kept
 
     def build_source_view(self, last_contact: float) -> SourceView:
-        """Return a snapshot of the pods, sorted by creation time, which is the order in which a restarted kubelet admits them."""
+        """Return a snapshot of the pods in the kubelet's admission order: by arrival, and within one list by creation time."""
         instances, running = self._index.containers_and_running_pods()
         return SourceView(
             wanted=tuple(self._index.wanted),

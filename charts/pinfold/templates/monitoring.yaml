@@ -19,6 +19,22 @@ spec:
       interval: {{ .interval }}
       relabelings:
         - {action: replace, sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: node}
+{{- if $.Values.scheduler.enabled }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: pinfold-scheduler
+  namespace: {{ quote $.Release.Namespace }}
+  labels: {{ toJson .labels }}
+spec:
+  selector:
+    matchLabels: {app.kubernetes.io/name: pinfold-scheduler}
+  jobLabel: app.kubernetes.io/name
+  podMetricsEndpoints:
+    - port: metrics
+      interval: {{ .interval }}
+{{- end }}
 {{- if $.Values.accountant.enabled }}
 ---
 apiVersion: monitoring.coreos.com/v1

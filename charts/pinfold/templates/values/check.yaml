@@ -5,7 +5,7 @@
 {{- range $path := list
   "image" "config" "config.sources" "config.enforcement" "rollout" "crd" "migration" "devicePlugin" "cleanup" "test"
   "accountant" "accountant.config" "accountant.config.auth" "accountant.config.webhook" "accountant.certManager"
-  "accountant.networkPolicy" "monitoring" }}
+  "accountant.networkPolicy" "monitoring" "scheduler" "scheduler.image" }}
   {{- if not (include "pinfold.hasValue" (list $.Values $path)) }}
     {{- fail (printf "%s is null, which removes all of its defaults. Delete the line, or write `{}` after it. In an upgrade, use --reset-then-reuse-values instead of --reuse-values" $path) }}
   {{- end }}

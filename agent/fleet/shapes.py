@@ -1,0 +1,96 @@
+"""Reduces a pod to its shape: the fields that determine its allocation. Equal pods share one shape, and so their results."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import NamedTuple
+
+from agent.formats.fields import Field
+from agent.formats.json_text import compact
+from agent.formats.pods import JSONObject, decode_pod
+from agent.model.pod import LOAD_BALANCING, MEMORY, PREFER_ISOLATED, Pod, QOSClass, most_at_once
+from agent.policy.admission.eligibility import exclusive_requests_in_scope
+from agent.policy.managers import Managers
+from agent.policy.reconcile.devices import asks_for_a_place
+from agent.policy.topologymanager.options import TopologyScope
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Shape:
+    """A nameless Guaranteed pod. Shapes are compared by identity, which makes them fast as keys."""
+
+    pod: Pod
+    needs: dict[str, Needs | None] = field(default_factory=dict)  # a cache for `find_needs`, by `needs_key`
+
+
+class Amount(NamedTuple):
+    """A number of exclusive CPUs, and bytes of pinned memory."""
+
+    cpus: int
+    memory: int
+
+
+class Needs(NamedTuple):
+    """What a shape needs under one node's policies."""
+
+    total: Amount
+    unit: Amount  # the largest part that is aligned together: a container, or the pod in scope pod
+
+
+def decode_shape(document: JSONObject) -> Shape | None:
+    """Return a pod's shape; None if its QoS class rules out an allocation. Raises BadInputError."""
+    root = Field(document)
+    qos = root.get("status").get("qosClass").text()
+    if qos in (QOSClass.BURSTABLE, QOSClass.BEST_EFFORT):
+        return None
+    spec, annotations = root["spec"], root["metadata"].get("annotations").entries()
+    containers = {
+        kind: [
+            {key: each.get(key).value for key in ("name", "resources", "restartPolicy")} for each in listed.elements()
+        ]
+        for kind in ("initContainers", "containers")
+        if (listed := spec.get(kind)).present
+    }
+    kept = {key: each.value for key, each in annotations if key.startswith((PREFER_ISOLATED, LOAD_BALANCING))}
+    return _decode_shape(
+        compact(
+            {
+                "metadata": {"name": "pod", "annotations": kept},
+                "spec": {**containers, "resources": spec.get("resources").value},
+                "status": {"qosClass": qos},
+            }
+        )
+    )
+
+
+@lru_cache(maxsize=4096)
+def _decode_shape(text: str) -> Shape:
+    return Shape(decode_pod(json.loads(text)))
+
+
+def find_needs(managers: Managers, shape: Shape) -> Needs | None:
+    """Return what a shape needs on a node; None if it gets no allocation there."""
+    if not asks_for_a_place(managers, shape.pod):
+        return None
+    asked = exclusive_requests_in_scope(managers, shape.pod)
+
+    def amount(cpus: int, memory: int) -> Amount:
+        return Amount(cpus if managers.cpu is not None else 0, memory if managers.memory is not None else 0)
+
+    parts = [
+        (each.kind, amount(asked.cpus.get(each.name, 0), asked.memory.get(each.name, {}).get(MEMORY, 0)))
+        for each in shape.pod.containers
+    ]
+    total = amount(
+        asked.pod_cpus or most_at_once((kind, each.cpus) for kind, each in parts),
+        (asked.pod_memory or {}).get(MEMORY, 0) or most_at_once((kind, each.memory) for kind, each in parts),
+    )
+    is_pod_scope = managers.effective_scope is TopologyScope.POD
+    return Needs(total, total if is_pod_scope else max(each for _, each in parts))
+
+
+def needs_key(managers: Managers) -> str:
+    """Return a key that is equal for nodes on which every shape has the same needs."""
+    return str((managers.gates, managers.effective_scope, managers.cpu is None, managers.memory is None))

@@ -1,0 +1,21 @@
+{{/* The KubeSchedulerConfiguration, given the root context. */}}
+{{- define "pinfold.schedulerConfig" -}}
+apiVersion: kubescheduler.config.k8s.io/v1
+kind: KubeSchedulerConfiguration
+leaderElection: {leaderElect: true, resourceName: pinfold-scheduler, resourceNamespace: {{ quote .Release.Namespace }}}
+percentageOfNodesToScore: 100 # a sample could miss the only node that can pin the pod
+podInitialBackoffSeconds: 1
+podMaxBackoffSeconds: 2 # a pod is bound within seconds after room appears, however long it has waited
+profiles:
+  - schedulerName: pinfold
+extenders:
+  - urlPrefix: http://127.0.0.1:9561
+    filterVerb: filter
+    prioritizeVerb: prioritize
+    preemptVerb: preempt
+    bindVerb: bind
+    weight: {{ .Values.scheduler.weight }}
+    nodeCacheCapable: true
+    ignorable: false # true would also ignore a rejection by `bind`
+    httpTimeout: 30s
+{{- end }}

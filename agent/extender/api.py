@@ -78,8 +78,7 @@ def _filter(cluster: LiveCluster, arguments: Field) -> object:
     pod, names = _decode_pod(arguments), _decode_node_names(arguments)
     if pod is None:
         return {"NodeNames": names}
-    with cluster.synced() as placement:
-        passed, failed = placement.filter(pod, names, time.time())
+    passed, failed = cluster.filter(pod, names)
     # These nodes have passed the scheduler's own filters, so it would find no victim on them, and report that as an error.
     return {"NodeNames": passed, "FailedAndUnresolvableNodes": failed}
 

@@ -6,7 +6,7 @@ import json
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from http import HTTPStatus
 from math import inf
@@ -29,6 +29,10 @@ OUTDATED_SECONDS = 30.0  # without contact to the API server
 _LIMITS = ListLimits(page=500, page_bytes=256 << 20, pages=100_000)
 _MAX_BACKOFF_SECONDS = 5.0
 _EXPIRY_SECONDS = 1.0
+_BIND_WAIT_SECONDS = 0.1
+_QUIET_SECONDS = 0.2  # a burst of releases is over after this time without one
+_BURST_SECONDS = 1.0  # the longest wait for that
+_BURST_SHARE = 0.2  # of its time, the scheduler spends at most this much on those waits
 _log = logging.getLogger("pinfold")
 
 
@@ -93,7 +97,9 @@ class LiveCluster:
         self._pods = _Watch(settings, "/api/v1/pods", "Pod", self._list_pods, self._on_pod)
         self._waker = RetryLoop("wake", self._wake_pods, self._on_wake_error, lambda: None, None, _MAX_BACKOFF_SECONDS)
         self._to_wake: PendingPod | None = None
-        self._expired_at = -inf
+        self._expired_at = self._next_burst_wait = -inf
+        self._unbound = ""  # the UID of the last pod that passed `filter`, until `bind` has checked it
+        self._checked = threading.Condition(self._lock)
 
     def start(self) -> None:
         """Start the watches."""
@@ -174,10 +180,33 @@ class LiveCluster:
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
         return server.send(method, path, json.dumps(body).encode(), kind, limit=MAX_OBJECT_BYTES)
 
-    def bind(self, namespace: str, name: str, uid: str, node: str) -> None:
-        """Check a pod again, and bind it.
+    def filter(self, pod: PendingPod, names: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+        """Return the nodes that pass, and the reasons of those that fail. Raises NotSyncedError.
 
-        The scheduler filters the next pod before the previous one is bound, so its choice may be outdated.
+        The scheduler binds in the background, so this first waits a moment for the previous pod's binding. Otherwise the pods
+        of a burst would all choose the same room.
+        """
+        if pod.has_waited:
+            self._wait_for_releases()
+        with self.synced() as placement:
+            self._checked.wait_for(lambda: self._unbound in ("", pod.uid), _BIND_WAIT_SECONDS)
+            passed, failed = placement.filter(pod, names, time.time())
+            self._unbound = pod.uid if passed else ""
+            return passed, failed
+
+    def _wait_for_releases(self) -> None:
+        """Wait while pods end in a burst. Otherwise small pods would take each piece of room before a large one can form."""
+        if (began := time.monotonic()) < self._next_burst_wait:
+            return
+        while (
+            time.monotonic() < began + _BURST_SECONDS
+            and 0 <= time.time() - self._placement.released_at < _QUIET_SECONDS
+        ):
+            time.sleep(_QUIET_SECONDS / 4)
+        self._next_burst_wait = began + (time.monotonic() - began) / _BURST_SHARE
+
+    def bind(self, namespace: str, name: str, uid: str, node: str) -> None:
+        """Check a pod again, because its node may have changed since `filter`, and bind it.
         Raises NoRoomError, NotSyncedError, AccessError or BadInputError.
         """
         binding = {
@@ -192,6 +221,9 @@ class LiveCluster:
             node_lock = self._node_locks.setdefault(node, threading.Semaphore())
         with node_lock:  # the agent must see the node's pods in the order in which they were checked
             with self.synced() as placement:
+                if self._unbound == pod.uid:
+                    self._unbound = ""
+                    self._checked.notify_all()
                 placement.forget_binding(pod.uid)  # from an attempt that timed out
                 if not pod.may_share and (reason := placement.check(pod, node).reason):
                     raise NoRoomError(f"node {node} has changed, so the pod is scheduled again: {reason}")

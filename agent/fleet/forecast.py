@@ -160,7 +160,7 @@ class Forecast:
 
     def _measure(self, grants: Grants) -> tuple[Amount, ...]:
         managers = self._inputs.managers
-        free = managers.cpu.unallocated_cpus(grants.cpu) - managers.cpu.reserved if managers.cpu else CPUSet()
+        free = self._find_free_cpus(grants)
         memory = {
             node: table.free for node, each in grants.memory.machine.items() if (table := each.memory.get(MEMORY))
         }
@@ -239,17 +239,22 @@ class Forecast:
         return count
 
     def _measure_waste(self, found: Prediction) -> int:
-        """Return the CPUs that stay free on the pod's NUMA nodes. A split, a misalignment or an uncertain fit counts for more."""
-        grants, masks = found.verdict.grants, self._inputs.managers.machine.topology.numa_masks
-        cpus = grants.cpu.held_by(_NEW).mask
-        nodes = node_mask(node for node, mask in masks.items() if mask & cpus) | nodes_of(
-            charged_blocks(grants.memory, _NEW)
-        )
-        left = sum((grants.cpu.default.mask & mask).bit_count() for node, mask in masks.items() if nodes >> node & 1)
-        reserved = self._inputs.managers.cpu.reserved.mask & grants.cpu.default.mask if self._inputs.managers.cpu else 0
-        left -= sum((reserved & mask).bit_count() for node, mask in masks.items() if nodes >> node & 1)
+        """Return the CPUs that are left on the pod's NUMA nodes once the terminating pods have ended.
+
+        A second NUMA node, a misaligned device or a fit that depends on the kubelet's choice of devices counts for more.
+        """
+        managers, grants = self._inputs.managers, found.verdict.grants
+        masks, cpus = managers.machine.topology.numa_masks, grants.cpu.held_by(_NEW)
+        nodes = node_mask(node for node, mask in masks.items() if mask & cpus.mask)
+        nodes |= nodes_of(charged_blocks(grants.memory, _NEW))
+        free = self._find_free_cpus(self._eventual[0].grants) - cpus
+        left = sum((free.mask & mask).bit_count() for node, mask in masks.items() if nodes >> node & 1)
         flaws = max(nodes.bit_count() - 1, 0) + bool(found.misaligned) + found.caveat.startswith("whether")
         return left + _SPLIT_WASTE * flaws
+
+    def _find_free_cpus(self, grants: Grants) -> CPUSet:
+        manager = self._inputs.managers.cpu
+        return manager.unallocated_cpus(grants.cpu) - manager.reserved if manager is not None else CPUSet()
 
 
 _LACKS_CPUS, _LACKS_NUMA_NODE = Verdict(NO_CPUS), Verdict(NO_NUMA_NODE)

@@ -53,16 +53,23 @@ class PendingPod:
     shape: Shape
     priority: int
     may_share: bool  # its annotation lets it run in the shared pool
+    has_waited: bool  # the scheduler has found no node for it before
 
 
 def decode_pending_pod(document: JSONObject) -> PendingPod | None:
     """Return None if the pod's QoS class rules out an allocation. Raises BadInputError."""
     if (shape := decode_shape(document)) is None:
         return None
-    metadata, priority = Field(document)["metadata"], Field(document)["spec"].get("priority").integer() or 0
-    may_share = metadata.get("annotations").get(ANNOTATION).value == SHARE
+    root = Field(document)
+    metadata, conditions = root["metadata"], root.get("status").get("conditions").elements()
     return PendingPod(
-        metadata["uid"].text(), metadata["namespace"].text(), metadata["name"].text(), shape, priority, may_share
+        metadata["uid"].text(),
+        metadata["namespace"].text(),
+        metadata["name"].text(),
+        shape,
+        root["spec"].get("priority").integer() or 0,
+        may_share=metadata.get("annotations").get(ANNOTATION).value == SHARE,
+        has_waited=any(each.get("reason").value == "Unschedulable" for each in conditions),
     )
 
 
@@ -93,6 +100,7 @@ class Placement:
         self._nodes: dict[str, _Node] = {}
         self._spare_bits: list[int] = []
         self._events = count(1)
+        self.released_at = -inf  # when a Guaranteed pod last ended
         self._node_of: dict[str, str] = {}  # by UID: the node on which a pod is bound or nominated
         self._rejected: dict[str, tuple[PendingPod, int, float]] = {}  # by UID, with the nodes and the time
         self._missed: dict[str, PendingPod] = {}  # by UID: pods that an earlier process may have rejected
@@ -221,6 +229,7 @@ class Placement:
             # The containers of a force-deleted pod can still run. Its room is free once the report says so.
             runs = any(each.get("state").get("running").present for each in status.get("containerStatuses").elements())
             ended = pod.ended or (0 if runs and not is_finished else next(self._events))
+            self.released_at = now if ended != pod.ended else self.released_at
             pod = replace(pod, ended=ended, is_listed=False, expires=pod.expires if pod.ended else soon)
         else:
             pod = replace(pod, is_listed=True)

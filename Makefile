@@ -10,7 +10,7 @@ VERSION = $(shell $(PYTHON) -c 'import agent; print(agent.__version__)')
 DEBIAN := buildah busybox-static chromium chromium-driver containerd curl debhelper e2fsprogs iproute2 iptables lintian \
 	mmdebstrap openssl procps prometheus python3-venv qemu-system-x86 qemu-utils runc systemd-container
 # Tests marked `real` that can run beside a cluster.
-TOOLS := tests/chart tests/docs/test_monitoring.py tests/kubectl tests/release tests/serve/test_page_real.py tests/systemd
+TOOLS := tests/chart tests/docs/test_monitoring.py tests/extender tests/kubectl tests/release tests/serve/test_page_real.py tests/systemd
 
 .PHONY: help venv lint test test-long packages test-root test-tools test-e2e test-vm ci image deb dist lock generate
 

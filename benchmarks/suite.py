@@ -37,6 +37,8 @@ BENCHMARKS = {
     "fleet": "the accountant with 5,000 nodes and 150,000 pods, compared with release 0.1.0",
     "list_pods": "memory of an accountant that lists many pods at startup",
     "plugin": "CPU time of kubectl pinfold on 5,000 nodes",
+    "placement": "pods that reach a node that cannot pin them, compared with the stock scheduler",
+    "extender": "CPU time per pod and memory of the scheduler extender with 5,000 nodes",
 }
 CURVES = {
     "cpus": "CPUs, 16 to 1,024",

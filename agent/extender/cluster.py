@@ -224,7 +224,6 @@ class LiveCluster:
                 if self._unbound == pod.uid:
                     self._unbound = ""
                     self._checked.notify_all()
-                placement.forget_binding(pod.uid)  # from an attempt that timed out
                 if not pod.may_share and (reason := placement.check(pod, node).reason):
                     raise NoRoomError(f"node {node} has changed, so the pod is scheduled again: {reason}")
                 placement.assume_binding(pod, node, time.time())

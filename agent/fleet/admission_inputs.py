@@ -85,10 +85,17 @@ def decode_admission_inputs(annotation: str) -> AdmissionInputs:
         raise
     except (AgentError, LookupError, TypeError, ValueError, AttributeError) as error:
         raise FieldError("", f"has an invalid machine or configuration: {error}") from error
-    hugepages = root.get("freeHugepages")
+    hugepages, free = root.get("freeHugepages"), decode_grants(root["free"]["cpu"].value, root["free"]["memory"].value)
+    Field(managers.min_shared_cpus, "config.min_shared_cpus").count()
+    has_tables = managers.memory is None or all(
+        node in free.memory.machine and amounts.keys() <= free.memory.machine[node].memory.keys()
+        for node, amounts in machine.numa_memory.items()
+    )
+    if not has_tables or not free.cpu.default <= machine.topology.all:
+        raise root["free"].error("does not match the machine")
     return AdmissionInputs(
         managers,
-        decode_grants(root["free"]["cpu"].value, root["free"]["memory"].value),
+        free,
         decode_resources(root["requested"]),
         root["pods"].count(),
         FreeHugepages(FreeHugepagesRule.REFUSE, hugepages.decoded(_decode_amounts_by_numa_node))

@@ -2,7 +2,7 @@
 
 The agent takes the lowest NUMA node that fits, so the order of events matters. It admits pods in the order of their bindings,
 but can release a pod earlier or later than the watch shows: one pass releases before it admits, and a release waits for the
-pod's containers. A new pod must therefore fit with the releases first, in the order of the watch, and last.
+pod's containers. A new pod must therefore fit however the releases fall between the bindings.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from agent.fleet.admission_inputs import ISOLATED_UID, AdmissionInputs
 from agent.fleet.allocations import WAITING, Allocation
@@ -29,10 +29,12 @@ from agent.policy.topologymanager.options import TopologyPolicyName
 # The scheduler groups nodes by their reason in the pod's Event, so a reason names nothing that differs between nodes.
 NO_CPUS = "pinfold: too few free exclusive CPUs"
 NO_NUMA_NODE = "pinfold: no NUMA node has enough room"
-RESIZING = "pinfold: a pod is being resized"
+AWAITS_REPORT = "pinfold: the node's next report is needed"
 PREEMPTING = "pinfold: the room is kept for a preempting pod"
 _EPOCH = Epoch(0, "0" * 16)  # a placeholder: State requires an epoch, but admission ignores it
 _NEW = "new"  # the UID of the pod to place
+_MAX_ORDERS = 32
+_T = TypeVar("_T")
 _SPLIT_WASTE = 10_000  # more than the CPUs of any NUMA node
 
 
@@ -42,6 +44,13 @@ class Report:
 
     inputs: AdmissionInputs
     allocations: Mapping[str, Allocation] | None  # by UID; None if the agent publishes only totals
+    needs_key: str
+
+    def needs_of(self, shape: Shape) -> Needs | None:
+        """Return what a shape needs on this node; None if it gets no allocation."""
+        if self.needs_key not in shape.needs:
+            shape.needs[self.needs_key] = find_needs(self.inputs.managers, shape)
+        return shape.needs[self.needs_key]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,33 +87,31 @@ class _Outcome:
 class Forecast:
     """The possible states of one node. It does not change."""
 
-    __slots__ = ("_current", "_eventual", "_held", "_inputs", "_is_resizing", "_pods", "_shares_freed_room", "room")
-
     def __init__(self, report: Report, pods: Mapping[str, BoundPod]) -> None:
-        self._inputs, self._pods, self._held = report.inputs, pods, report.allocations or {}
+        self._inputs, self._held, self._needs_of = report.inputs, report.allocations or {}, report.needs_of
+        self._pods = pods = {
+            uid: each
+            for uid, each in pods.items()
+            if not each.is_released and (uid in self._held or report.needs_of(each.shape))
+        }
         # What a release frees is unknown without allocations, and a waiting resize takes it first.
         self._shares_freed_room = report.allocations is not None and not any(
             each.resize == WAITING for each in self._held.values()
         )
-        self._is_resizing = any(each.is_resized and self._awaits_resize(uid, each) for uid, each in pods.items())
         unplaced = tuple(uid for uid, each in self._held.items() if each.is_unplaced and uid in pods)
         start = _Outcome(self._inputs.free, self._inputs.devices, unplaced)
-        new = (
-            [uid for uid in pods if uid not in self._held] if report.allocations is not None else self._guess_new_pods()
+        outcomes = self._replay(start, self._guess_new_pods() if report.allocations is None else self._find_new_pods())
+        self._awaits_report = not outcomes or any(
+            each.is_resized and self._has_grown(uid, each) for uid, each in pods.items()
         )
-        # each event is (position, is a release, UID)
-        bindings = sorted((pods[uid].bound, False, uid) for uid in new)
-        releases = sorted((each.ended, True, uid) for uid, each in pods.items() if each.ended)
-        running = [each for each in bindings if not pods[each[2]].ended]
-        orders = {(*sorted(bindings + releases),), (*releases, *running), (*bindings, *releases)}
-        self._current = [self._replay(start, order) for order in sorted(orders)]
+        self._current = outcomes or [start]
         ending = [uid for uid, each in pods.items() if each.is_terminating and not each.ended]
         self._eventual = [self._release_all(each, ending) for each in self._current]
         self.room = self._measure(self._current[0].grants)  # by NUMA node, in one of the states
 
-    def _awaits_resize(self, uid: str, pod: BoundPod) -> bool:
+    def _has_grown(self, uid: str, pod: BoundPod) -> bool:
         """Return whether the pod has grown, and the report shows neither its new allocation nor why it has none."""
-        held, needs = self._held.get(uid), find_needs(self._inputs.managers, pod.shape)
+        held, needs = self._held.get(uid), self._needs_of(pod.shape)
         if held is None or needs is None or held.resize or held.is_unplaced:
             return False
         memory = sum(block.size for block in held.memory if block.type == MEMORY)
@@ -118,7 +125,7 @@ class Forecast:
         cpus = {
             uid: needs.total.cpus
             for uid, each in sorted(self._pods.items(), key=lambda item: -item[1].bound)
-            if (needs := find_needs(managers, each.shape)) is not None
+            if (needs := self._needs_of(each.shape)) is not None
         }
         held = len(managers.cpu.allocatable - managers.cpu.unallocated_cpus(self._inputs.free.cpu))
         missing, found = sum(cpus.values()) - held, []
@@ -128,10 +135,31 @@ class Forecast:
                 missing -= count
         return found
 
-    def _replay(self, outcome: _Outcome, events: Iterable[tuple[int, bool, str]]) -> _Outcome:
-        for _, is_release, uid in events:
-            outcome = self._release_all(outcome, [uid]) if is_release else self._place(outcome, uid)
-        return outcome
+    def _find_new_pods(self) -> list[str]:
+        """Return the pods that the report lacks, except those that have come and gone before one that it has."""
+        pods = self._pods
+        newest = max((each.bound for uid, each in pods.items() if uid in self._held), default=0)
+        return [uid for uid, each in pods.items() if uid not in self._held and (not each.ended or each.bound > newest)]
+
+    def _replay(self, start: _Outcome, new: Sequence[str]) -> list[_Outcome]:
+        """Return the outcome of every order in which the agent may handle the events; none if there are too many."""
+        bindings = sorted(new, key=lambda uid: self._pods[uid].bound)
+        while bindings and self._pods[bindings[-1]].ended:  # it has left no trace
+            bindings.pop()
+        ended = [uid for uid, each in self._pods.items() if each.ended and uid in self._held]
+        paths = [(start, tuple(ended))]  # each with the releases that are still to come
+        for uid in bindings:
+            for gone in ended:
+                paths += [
+                    (self._release_all(outcome, [gone]), tuple(each for each in rest if each != gone))
+                    for outcome, rest in paths
+                    if gone in rest
+                ]
+                if len(paths := _distinct(paths)) > _MAX_ORDERS:
+                    return []
+            own = (uid,) if self._pods[uid].ended else ()
+            paths, ended = [(self._place(outcome, uid), rest + own) for outcome, rest in paths], [*ended, *own]
+        return _distinct([self._release_all(outcome, rest) for outcome, rest in paths])
 
     def _admit(self, outcome: _Outcome, uid: str, shape: Shape) -> Prediction:
         managers, pod, state = self._inputs.managers, replace(shape.pod, uid=uid), State(_EPOCH, grants=outcome.grants)
@@ -195,10 +223,9 @@ class Forecast:
 
         preemptors: the pods that will take the room of the terminating pods, and take precedence.
         """
-        if self._is_resizing:
-            return Verdict(RESIZING)
-        outcomes = [*self._current, *self._eventual]
-        distinct = [each for index, each in enumerate(outcomes) if each not in outcomes[:index]]
+        if self._awaits_report:
+            return Verdict(AWAITS_REPORT)
+        distinct = _distinct([*self._current, *self._eventual])
         results = [self._admit(each, _NEW, shape) for each in distinct]
         if (rejected := next((each for each in results if not each.verdict.admitted), None)) is not None:
             return Verdict(_describe_rejection(rejected))
@@ -217,7 +244,7 @@ class Forecast:
             after = self._release_all(replace(outcome, devices=self._with_devices_of(gone, outcome.devices)), gone)
             if self._count_fitting(after, [*preemptors, shape]) == self._count_fitting(after, preemptors):
                 return False
-        return not self._is_resizing
+        return not self._awaits_report
 
     def _with_devices_of(self, uids: Iterable[str], inventory: DeviceInventory) -> DeviceInventory:
         """Return the inventory with the devices of these pods free, if they can be assumed to be beside the pods' CPUs."""
@@ -258,6 +285,10 @@ class Forecast:
 
 
 _LACKS_CPUS, _LACKS_NUMA_NODE = Verdict(NO_CPUS), Verdict(NO_NUMA_NODE)
+
+
+def _distinct(values: Sequence[_T]) -> list[_T]:
+    return [each for index, each in enumerate(values) if each not in values[:index]]
 
 
 def _with_owner(grants: Grants, uid: str, held: Allocation) -> Grants:

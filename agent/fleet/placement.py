@@ -23,7 +23,7 @@ from agent.fleet.nodes import (
     decode_published_topology,
     index_agent_pods_by_node,
 )
-from agent.fleet.shapes import Shape, decode_shape, find_needs, needs_key
+from agent.fleet.shapes import Shape, decode_shape, needs_key
 from agent.fleet.status import AgentMode
 from agent.formats.fields import Field
 from agent.formats.node_pods import MIRROR
@@ -79,7 +79,6 @@ class _Node:
     published: PublishedTopology | None = None  # without the parts that `report` has
     report: Report | None = None
     report_hash: int = 0
-    needs_key: str = ""
     agents: dict[str, tuple[AgentPod, float]] = field(default_factory=dict)  # by UID, with the Unix time of its start
     unavailable: str = ""  # why it can pin no pod
     pods: dict[str, BoundPod] = field(default_factory=dict)
@@ -169,12 +168,13 @@ class Placement:
         node = self._nodes[name]
         if (digest := hash((published.admission, allocations, str(published.zones)))) == node.report_hash:
             return  # a heartbeat
-        report = Report(get_admission_inputs(published)[0], decode_allocations(allocations) if allocations else None)
+        inputs = get_admission_inputs(published)[0]
+        report = Report(inputs, decode_allocations(allocations) if allocations else None, needs_key(inputs.managers))
         for uid in (node.report.allocations or ()) if node.report and report.allocations is not None else ():
             pod = node.pods.get(uid)
             if pod is not None and uid not in (report.allocations or ()) and (pod.ended or pod.is_terminating):
                 node.pods[uid] = replace(pod, is_released=True)
-        node.report, node.report_hash, node.needs_key = report, digest, needs_key(report.inputs.managers)
+        node.report, node.report_hash = report, digest
         self._invalidate(name)
 
     def remove_report(self, name: str, now: float) -> None:
@@ -322,9 +322,7 @@ class Placement:
     def _forecast(self, node: _Node) -> Forecast:
         assert node.report is not None
         if node.forecast is None:
-            node.forecast = Forecast(
-                node.report, {uid: each for uid, each in node.pods.items() if not each.is_released}
-            )
+            node.forecast = Forecast(node.report, node.pods)
         return node.forecast
 
     def _estimate(self, pod: PendingPod, node: _Node | None) -> Verdict:
@@ -334,9 +332,7 @@ class Placement:
         if node.report is None:
             asked = exclusive_requests(pod.shape.pod, _GATES) if node.unavailable else None
             return Verdict(node.unavailable) if asked and (asked.cpus or asked.pod_cpus) else _PASSED
-        if node.needs_key not in (needs := pod.shape.needs):
-            needs[node.needs_key] = find_needs(node.report.inputs.managers, pod.shape)
-        if (needed := needs[node.needs_key]) is None:
+        if (needed := node.report.needs_of(pod.shape)) is None:
             return _PASSED
         return (
             Verdict(node.unavailable) if node.unavailable else (node.forecast or self._forecast(node)).estimate(needed)
@@ -358,6 +354,7 @@ class Placement:
 
     def filter(self, pod: PendingPod, names: Sequence[str], now: float) -> tuple[list[str], dict[str, str]]:
         """Return the nodes that pass, and the reasons of those that fail. The tightest fits are tried first."""
+        self.forget_binding(pod.uid)  # from an attempt that timed out
         if pod.may_share:
             return list(names), {}
         passed, failed, candidates = [], {}, []

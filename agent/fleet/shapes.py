@@ -22,7 +22,7 @@ class Shape:
     """A nameless Guaranteed pod. Shapes are compared by identity, which makes them fast as keys."""
 
     pod: Pod
-    needs: dict[str, Needs | None] = field(default_factory=dict)  # a cache for `find_needs`, by `needs_key`
+    needs: dict[str, Needs | None] = field(default_factory=dict)  # the results of `find_needs`, by `needs_key`
 
 
 class Amount(NamedTuple):

@@ -224,6 +224,18 @@ def certificate(directory: Path, *, address: str = "127.0.0.1") -> tuple[Path, P
     return made, key
 
 
+def write_kubeconfig(directory: Path, url: str) -> Path:
+    """Write a kubeconfig for a test server, and return its path."""
+    config = {
+        "current-context": "test",
+        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+        "clusters": [{"name": "test", "cluster": {"server": url}}],
+        "users": [{"name": "test", "user": {}}],
+    }
+    (directory / "kubeconfig").write_text(json.dumps(config))
+    return directory / "kubeconfig"
+
+
 def pod(name: str, version: int = 1, cpu: str = "", *, uid: str = "", **parts: Any) -> dict[str, Any]:
     """Return a pod as an API server sends it; `parts` has additional `metadata` and `status` fields."""
     resources = {"requests": {"cpu": cpu, "memory": "64Mi"}, "limits": {"cpu": cpu, "memory": "64Mi"}} if cpu else {}

@@ -89,11 +89,8 @@ class Forecast:
 
     def __init__(self, report: Report, pods: Mapping[str, BoundPod]) -> None:
         self._inputs, self._held, self._needs_of = report.inputs, report.allocations or {}, report.needs_of
-        self._pods = pods = {
-            uid: each
-            for uid, each in pods.items()
-            if not each.is_released and (uid in self._held or report.needs_of(each.shape))
-        }
+        pods = {uid: each for uid, each in pods.items() if uid in self._held or report.needs_of(each.shape)}
+        self._pods = pods = {uid: each for uid, each in pods.items() if not each.is_released}
         # What a release frees is unknown without allocations, and a waiting resize takes it first.
         self._shares_freed_room = report.allocations is not None and not any(
             each.resize == WAITING for each in self._held.values()

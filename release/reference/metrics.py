@@ -10,6 +10,9 @@ import yaml
 from prometheus_client import ProcessCollector
 
 from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
+from agent.extender.cluster import LiveCluster
+from agent.extender.metrics import ExtenderMetrics
+from agent.kube.access import ConnectionSettings
 from agent.serve.metrics import NodeCollector, NodeMetricsInput, format_metrics
 from agent.serve.podresources import PodResourcesCallLabels
 from agent.serve.series import Counters
@@ -59,6 +62,9 @@ def regions() -> dict[str, str]:
         "process": _table(parse(format_metrics(ProcessCollector(registry=None).collect()))),
         "accountant": _table(each for each in accountant if each.name.startswith("pinfold_")),
         "kai": _table(each for each in accountant if not each.name.startswith("pinfold_")),
+        "extender": _table(
+            each for each in parse(_extender_text()) if re.fullmatch("pinfold_.*(?<!_created)", each.name)
+        ),
         "alerts": _alerts(),
     }
 
@@ -84,6 +90,10 @@ def _agent_text() -> str:
     node = NodeMetricsInput(view.state, view.managers.machine, ready=True)
     calls = {PodResourcesCallLabels("default", "v1", "List", "OK"): 1}
     return format_metrics(NodeCollector(lambda: node, Counters(), lambda: calls, kubelet_names=True).collect())
+
+
+def _extender_text() -> str:
+    return format_metrics(ExtenderMetrics(LiveCluster(ConnectionSettings("http://127.0.0.1"))).registry.collect())
 
 
 def _accountant_text() -> str:

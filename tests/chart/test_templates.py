@@ -302,3 +302,34 @@ def test_device_plugin_is_off_by_default_and_its_policy_needs_the_api(rendered):
     assert (policies(rendered(enabled)), policies(rendered(enabled, flag))) == (set(), {beta})
     directory = config(objects := rendered(enabled)).devicePlugin.directory
     assert host_path(pod(objects), directory) == "/var/lib/kubelet/device-plugins"
+
+
+SCHEDULER = {"scheduler": {"enabled": True}}
+
+
+def test_scheduler_is_off_by_default_and_changes_no_other_object(rendered):
+    default, enabled = rendered({}), rendered(SCHEDULER)
+    assert not [name for name in default if "scheduler" in name]
+    assert {name: each for name, each in enabled.items() if "scheduler" not in name} == default
+
+
+def test_scheduler_image_follows_the_clusters_version_without_the_vendors_suffix(rendered):
+    spec = rendered(SCHEDULER, "--kube-version=v1.35.2-eks-1234")["Deployment/pinfold-scheduler"]["spec"]
+    assert spec["template"]["spec"]["containers"][0]["image"].endswith("/kube-scheduler:v1.35.2")
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"scheduler": {"enabled": True, "namespacePolicy": True}}, "needs MutatingAdmissionPolicy"),
+        ({**SCHEDULER, "config": {"reports": None}}, "set config.reports.kubernetes.status"),
+        (
+            {**SCHEDULER, "pools": {"a": {"config": {"reports": {"kubernetes": {"status": False}}}}}},
+            "set pools.a.config",
+        ),
+    ],
+)
+def test_scheduler_that_could_not_work_is_rejected(rendered, values, message):
+    with pytest.raises(subprocess.CalledProcessError) as failure:
+        rendered(values)
+    assert message in failure.value.stderr

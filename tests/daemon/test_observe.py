@@ -78,6 +78,21 @@ def test_only_changed_pods_are_reconciled(tmp_path: Path) -> None:
         assert (seen.scope.wanted, seen.scope.uids) == ([added], [deleted.pod.uid])
 
 
+def test_pods_are_admitted_in_the_order_of_their_bindings() -> None:
+    """The scheduler extender has checked them in that order. The kubelet's list has only their creation times."""
+    older, newer, unwatched = pod("older", 1), pod("newer", 2), pod("unwatched", 0)
+    static = pod("static", 3, metadata={"annotations": {"kubernetes.io/config.source": "file"}})
+    caches = [PodCache("kubelet"), PodCache("apiserver")]
+    caches[0].replace([older, newer, unwatched, static])
+    for each in (newer, older, {**newer, "status": {"phase": "Pending"}}):
+        caches[1].put(each)
+    runners = [PodSourceRunner(each.source, lambda: 1.0, lambda: None) for each in caches]
+    for runner, cache in zip(runners, caches, strict=True):
+        runner.publish(cache.build_source_view(1.0))
+    wanted = PodSources(runners, HealthChecks()).poll().wanted
+    assert [each.pod.name for each in wanted] == ["static", "newer", "older", "unwatched"]
+
+
 def test_deleted_pod_does_not_return_while_a_polled_source_still_lists_it() -> None:
     watched, polled = PodCache("apiserver"), PodCache("kubelet")
     feeds = [PodSourceRunner(name, lambda: 3600.0, lambda: None) for name in ("kubelet", "apiserver")]

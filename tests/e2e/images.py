@@ -6,6 +6,7 @@ import hashlib
 import io
 import json
 import platform
+import re
 import shutil
 import subprocess
 import tarfile
@@ -34,6 +35,19 @@ def busybox_archive(path: Path, name: str, command: Sequence[str]) -> Path:
         for applet in sorted(set(subprocess.check_output([busybox, "--list"], text=True).split()) - {"busybox"}):
             _add(tar, f"bin/{applet}", type=tarfile.SYMTYPE, linkname="busybox")
     return _write_archive(path, name, layer.getvalue(), command)
+
+
+def program_archive(path: Path, name: str, program: Path) -> Path:
+    """Write an image of one of the host's programs and its libraries to `path`."""
+    listed = subprocess.run(["ldd", program], capture_output=True, text=True, check=False).stdout
+    layer = io.BytesIO()
+    with tarfile.open(fileobj=layer, mode="w", dereference=True) as tar:
+        tar.add(program, f"bin/{program.name}")
+        for library in map(Path, re.findall(r"(/\S+) \(0x", listed)):
+            tar.add(
+                library, f"lib/{library.name}" if library.is_relative_to(program.parent) else str(library).lstrip("/")
+            )
+    return _write_archive(path, name, layer.getvalue(), [program.name])
 
 
 def base_archive() -> Path:

@@ -1,17 +1,20 @@
-"""A worker has its own agent and allocations, and keeps them during a network partition."""
+"""A worker has its own agent and allocations, and keeps them during a network partition. The scheduler uses both nodes."""
 
 from __future__ import annotations
 
 import pytest
+import yaml
 
-from tests.e2e.cluster import NODE
+from tests.e2e import images, packages
+from tests.e2e.cluster import CHART, NODE
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_pinned, pod
-from tests.waiting import wait_for_value
+from tests.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
 EXCLUSIVE = "kubelet_cpu_manager_exclusive_cpu_allocation_count"
+SCHEDULER = ("--namespace=kube-system", "--selector=app.kubernetes.io/name=pinfold-scheduler")
 
 
 @pytest.fixture(scope="module")
@@ -46,6 +49,58 @@ def test_each_node_pins_only_its_own_pods(cluster, worker):
 
     assignable = len(cluster.cpus) - 1
     wait_for_value(published, {NODE: assignable, worker.name: assignable - 1}, **POLLING)
+
+
+def node_of(cluster, name):
+    return cluster.get("pod", name)["spec"].get("nodeName")
+
+
+@pytest.fixture
+def scheduler(cluster, guide, worker):
+    """Follow the guide, with the cluster's own kube-scheduler as the image."""
+    repository = yaml.safe_load((CHART / "values.yaml").read_text())["scheduler"]["image"]["repository"]
+    version = cluster.get("node", NODE)["status"]["nodeInfo"]["kubeletVersion"].partition("-")[0]
+    archive = cluster.directory / "scheduler.tar"
+    images.program_archive(archive, f"{repository}:{version}", packages.kubernetes() / "kube-scheduler")
+    for node in (cluster, worker):
+        node.run("ctr", "-n", "k8s.io", "images", "import", archive)
+    archive.unlink()
+    try:
+        guide.follow("1. Enable the scheduler")
+        guide.follow("2. Opt in")
+        dry_run = ("run", "probe", "--image=busybox:1", "--dry-run=server", "--output=jsonpath={.spec.schedulerName}")
+        wait_until(lambda: cluster.kubectl(*dry_run) == "pinfold", "the admission policy", **POLLING)
+        yield
+    finally:
+        cluster.kubectl("label", "namespace", "default", "pinfold/scheduler-")
+        cluster.upgrade({})
+
+
+def test_scheduler_sends_pods_only_to_nodes_that_can_pin_them(cluster, worker, scheduler):
+    """The worker's kubelet counts the reserved CPU too, so the default scheduler would send it another pod."""
+    cpus = len(cluster.cpus) - 1
+    size = {"limits": {"cpu": str(cpus), "memory": "64Mi"}}
+    cluster.start(pod("a", size), pod("b", size))
+    assert {node_of(cluster, name) for name in "ab"} == {NODE, worker.name}
+    for name in "ab":
+        assert len(cluster.first_cpus(name)) == cpus
+        assert 0 not in cluster.first_cpus(name)
+
+    cluster.apply(pod("waits", {"limits": {"cpu": "1", "memory": "64Mi"}}))
+    wait_until(lambda: "FailedScheduling" in cluster.events("waits"), "the Event", **POLLING)
+    assert "pinfold: too few free exclusive CPUs" in cluster.events("waits")["FailedScheduling"]
+
+    def leader():
+        return cluster.get("-n", "kube-system", "lease/pinfold-scheduler")["spec"]["holderIdentity"].partition("_")[0]
+
+    first, freed = leader(), node_of(cluster, "a")
+    cluster.kubectl("-n", "kube-system", "delete", f"pod/{first}", "--wait=false")
+    cluster.kubectl("delete", "pod/a")
+    cluster.wait("condition=Ready", "pod/waits")
+    assert node_of(cluster, "waits") == freed
+    assert_pinned(cluster.first_cpus("waits"))
+    assert leader() != first
+    assert "forbidden" not in cluster.kubectl("logs", *SCHEDULER, "--all-containers", "--tail=-1", "--ignore-errors")
 
 
 def test_pod_that_is_deleted_during_a_partition_keeps_its_cpu_until_the_node_returns(cluster, worker):

@@ -11,6 +11,7 @@ from prometheus_client import (
     Counter,
     Histogram,
     ProcessCollector,
+    disable_created_metrics,
     generate_latest,
 )
 from prometheus_client.core import GaugeMetricFamily, Metric
@@ -26,6 +27,7 @@ class ExtenderMetrics(Collector):
     """Counts requests, and reads the gauges from the cluster at every scrape."""
 
     def __init__(self, cluster: LiveCluster) -> None:
+        disable_created_metrics()  # type: ignore[no-untyped-call]
         self._cluster, self.registry = cluster, CollectorRegistry()
         self._requests = Counter(
             "pinfold_extender_requests",

@@ -62,9 +62,7 @@ def regions() -> dict[str, str]:
         "process": _table(parse(format_metrics(ProcessCollector(registry=None).collect()))),
         "accountant": _table(each for each in accountant if each.name.startswith("pinfold_")),
         "kai": _table(each for each in accountant if not each.name.startswith("pinfold_")),
-        "extender": _table(
-            each for each in parse(_extender_text()) if re.fullmatch("pinfold_.*(?<!_created)", each.name)
-        ),
+        "extender": _table(each for each in parse(_extender_text()) if each.name.startswith("pinfold_")),
         "alerts": _alerts(),
     }
 

@@ -16,6 +16,10 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
+from agent.extender.cluster import LiveCluster
+from agent.extender.metrics import ExtenderMetrics
+from agent.kube.access import ConnectionSettings
+from agent.serve.routes import Request
 from agent.serve.series import Counters
 from release.reference.metrics import Family, parse
 from tests.accountant.clusters import Clock, report, service
@@ -83,7 +87,8 @@ def labels(served: str, accountant: str, measured: str) -> dict[str, set[str]]:
 @pytest.fixture(scope="module")
 def families(served: str, accountant: str, measured: str) -> dict[str, Family]:
     """Return the scraped metric families by name, each from the scrape in which it has the most labels."""
-    scraped = parse(served + accountant + measured)
+    extender = ExtenderMetrics(LiveCluster(ConnectionSettings("http://127.0.0.1"))).serve(Request("/metrics")).body
+    scraped = parse(served + accountant + measured + extender.decode())
     return {each.name: each for each in sorted(scraped, key=lambda each: len(each.labels))}
 
 

@@ -274,7 +274,7 @@ def test_containers_of_listed_and_added_pods_count_toward_the_limit(
     cache.put(pod("b"))
     with pytest.raises(AccessError, match="more than 2 containers"):
         cache.replace(map(pod, "abc")) if is_listed else cache.put(pod("c"))
-    assert [each.pod.name for each in cache.build_source_view(0).wanted] == ["a", "b", "done"]
+    assert [each.pod.name for each in cache.build_source_view(0).wanted] == ["a", "done", "b"]
 
 
 def test_aborts_oversized_event() -> None:

@@ -52,6 +52,10 @@ class LoadClient:
         self.socket.sendall(PREFACE + frame(SETTINGS, 0, 0, settings))
         self._open_window(LARGEST_WINDOW - 65535)
 
+    def close(self) -> None:
+        """Close the connection."""
+        self.socket.close()
+
     def start(self) -> None:
         """Send the next call."""
         self._stream += 2

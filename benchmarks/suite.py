@@ -16,6 +16,7 @@ from benchmarks.row import Row
 
 BENCHMARKS = {
     "latency": "tail latency of a probe with noisy pods and noisy host processes (root)",
+    "kubelet": "pod starts, resizes and PodResources in a real cluster, compared with the static kubelet (root)",
     "take_cpus": "picking CPUs",
     "hints": "NUMA hints and their merge",
     "admission": "admission of a pod, state write included",

@@ -45,6 +45,7 @@ BELOW = {
         "policy",
         "formats",
         "fleet",
+        "replay",
         "node",
         "kube",
         "serve",

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import click
 
-from agent.commands.agent_discovery import find_config
+from agent import __version__
 from agent.commands.explain_interference import add_interference_findings
 from agent.commands.options import add_config_options, add_namespace_option, add_socket_option, parse_config_overrides
 from agent.commands.output import add_output_option, print_result
@@ -21,8 +21,6 @@ from agent.daemon.confined_units import avoid_local_units
 from agent.daemon.node_kubelet import load_with_kubelet_defaults
 from agent.daemon.settings import feature_gates, manager_config, node_capacity, read_free_hugepages
 from agent.errors import AgentError
-from agent.formats.documents import MAX_BYTES
-from agent.formats.explanation import explain_each
 from agent.formats.pod_names import full_names
 from agent.formats.pod_templates import (
     DecodedTemplateFile,
@@ -38,25 +36,16 @@ from agent.model.state import Epoch, State
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
 from agent.policy.admission.lint import LintFinding, LintSeverity, lint_pod
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.discovery import policy_machine
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.grants import refit
-from agent.policy.managers import Managers, start
-from agent.policy.memorymanager.hugepages import FreeHugepages
+from agent.policy.managers import start
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
-from agent.serve.control_client import AgentNotRunningError, ControlClient
+from agent.replay.snapshot import AdmissionSnapshot, decode_snapshot
+from agent.serve.control_client import AgentNotRunningError, ControlClient, RemoteError
 
 _POSITIVE_VERDICTS = ("admitted", "resize accepted")
 _OFFLINE_HINT = "to check the file without an agent, add --offline or --lint"
-
-
-@dataclass(frozen=True, slots=True)
-class _OfflineNodeSnapshot:
-    managers: Managers
-    capacity: NodeCapacity
-    state: State
-    hugepages: FreeHugepages | None = None
 
 
 @click.command()
@@ -101,8 +90,8 @@ def command(
 
     POD is a manifest file, a directory of manifests, - for standard input, or the name of an admitted or rejected pod on this
     node. Manifests may contain Pods, Deployments, StatefulSets, DaemonSets, Jobs and CronJobs; other kinds are
-    skipped. The running agent evaluates the pods in order. With --offline, the command evaluates them itself. Nothing is
-    changed.
+    skipped. The pods are evaluated in order, against the running agent's allocations. With --offline, no agent is needed.
+    Nothing is changed.
 
     The exit status is 1 if a pod or a resize does not fit. With --lint, it is 1 if a pod would be rejected on every node.
 
@@ -171,10 +160,11 @@ def _explain_via_agent(
         each: dict(read_manifest_files([each])) for each in dict.fromkeys(files_and_pod_names) if isinstance(each, Path)
     }
     found = _decode_manifest_files({name: data for each in files.values() for name, data in each.items()})
+    node = _fetch_snapshot(client) if found else None
     for subject in files_and_pod_names:
         if isinstance(subject, Path):
             for name in filter(found.__contains__, files[subject]):
-                yield from _explain_manifest_file(client, socket, name, found[name])
+                yield from _explain_manifest_file(client, node, name, found[name])
         else:
             name = subject if namespace is None else full_names(subject, namespace)[0]
             yield from (
@@ -182,26 +172,27 @@ def _explain_via_agent(
             )
 
 
-def _explain_manifest_file(
-    client: ControlClient, socket: Path, name: str, decoded_file: DecodedTemplateFile
-) -> Sequence[Mapping[str, Any]]:
-    """Return the agent's explanation of each pod in a manifest file.
-
-    A large file is evaluated in this process instead, to avoid blocking the agent.
-    """
-    data = decoded_file.text.encode()
-    if len(data) > MAX_BYTES and (values := load(find_config(None)).config).control.socket == str(socket):
-        directory = Path(values.state.directory)
-        click.echo(
-            f"note: {visible(name)} is large, so it is evaluated locally, using the state in {directory}", err=True
-        )
-        return _explain_offline({name: data}, _load_offline_node_snapshot(None, find_config(None), (), directory))
+def _fetch_snapshot(client: ControlClient) -> AdmissionSnapshot | None:
+    """Return the agent's snapshot; None if the agent has another version, whose decisions may differ from this one's."""
     try:
-        results: Sequence[Mapping[str, Any]] = client.call("explain", {"file": name, "manifest": decoded_file.text})[
-            "pods"
-        ]
+        answer = client.call("snapshot", {})
     except AgentNotRunningError as error:
         raise AgentNotRunningError(str(error), hint=f"{error.hint}; {_OFFLINE_HINT}") from error
+    except RemoteError as error:
+        if not str(error).startswith("unknown method"):
+            raise
+        return None
+    return decode_snapshot(answer["snapshot"]) if answer["version"] == __version__ else None
+
+
+def _explain_manifest_file(
+    client: ControlClient, node: AdmissionSnapshot | None, name: str, decoded_file: DecodedTemplateFile
+) -> Sequence[Mapping[str, Any]]:
+    """Explain each pod in a manifest file. That can take minutes, so this process does it if it has the agent's snapshot."""
+    if node is not None:
+        found = decode_templates(decoded_file.text.encode(), name, gates=node.managers.gates, max_bytes=MAX_FILE_BYTES)
+        return _explain_templates(node, found.templates)
+    results: Sequence[Mapping[str, Any]] = client.call("explain", {"file": name, "manifest": decoded_file.text})["pods"]
     if len(results) != len(decoded_file.templates):
         raise AgentError(
             f"{name}: the running agent is too old to check workloads", hint=f"restart the agent; {_OFFLINE_HINT}"
@@ -209,12 +200,13 @@ def _explain_manifest_file(
     return results
 
 
-def _explain_offline(files: Mapping[str, bytes], node: _OfflineNodeSnapshot) -> list[Mapping[str, Any]]:
-    templates = [
-        each for found in _decode_manifest_files(files, node.managers.gates).values() for each in found.templates
-    ]
-    results = explain_each(node.managers, node.capacity, node.state, templates, node.hugepages)
-    return [{"text": each.text, "json": each.encoded} for each in results]
+def _explain_offline(files: Mapping[str, bytes], node: AdmissionSnapshot) -> list[Mapping[str, Any]]:
+    decoded = _decode_manifest_files(files, node.managers.gates).values()
+    return _explain_templates(node, [each for found in decoded for each in found.templates])
+
+
+def _explain_templates(node: AdmissionSnapshot, templates: Iterable[PodTemplate]) -> list[Mapping[str, Any]]:
+    return [{"text": each.text, "json": each.encoded} for each in node.explain(templates)]
 
 
 def _load_config_for_lint(path: Path | None, flags: tuple[str, ...]) -> Config:
@@ -227,7 +219,7 @@ def _load_config_for_lint(path: Path | None, flags: tuple[str, ...]) -> Config:
 
 def _load_offline_node_snapshot(
     root: Path | None, config_path: Path | None, flags: tuple[str, ...], state_path: Path | None
-) -> _OfflineNodeSnapshot:
+) -> AdmissionSnapshot:
     config = load_with_kubelet_defaults(config_path, parse_config_overrides(flags)).config
     with open_sysroot(root if root is not None else Path(config.node.root)) as directory:
         machine = policy_machine(read_topology(directory))
@@ -241,7 +233,7 @@ def _load_offline_node_snapshot(
     fitted = replace(state, grants=refit(managers, state.grants))
     # the manifest may be meant for a Kubernetes node
     capacity = replace(node_capacity(machine, config), has_kubelet=True)
-    return _OfflineNodeSnapshot(managers, capacity, fitted, hugepages)
+    return AdmissionSnapshot(managers, capacity, fitted, hugepages)
 
 
 def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:

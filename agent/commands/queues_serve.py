@@ -30,13 +30,9 @@ from agent.log import configure_logging, log_event
 from agent.node.service_manager import from_environment
 from agent.node.signals import handle_signals
 from agent.queues.accounting.election import ElectionOptions, address_from_identity, format_identity
-from agent.serve.loop import ServingLoop
+from agent.serve.loop import SWITCH_SECONDS, ServingLoop
 
 _log = logging.getLogger("pinfold")
-
-# Metric scrapes and page rendering use the CPU for several milliseconds in another thread. With Python's default thread
-# switch interval, each switch could delay an admission review by 5 ms.
-SWITCH_SECONDS = 0.0002
 
 
 @click.command()

@@ -99,7 +99,7 @@ def command(
     names = [*pods, *read_pod_names(files)]
     shown: Mapping[str, Any] | None = None
     while True:
-        status = client.call("status", {})
+        status = client.call("status", {"cached": shown is not None})
         if (current := _strip_interference_percentages(status)) != shown:
             chosen = filter_status(status, names, namespace, exclusive=exclusive, refused=refused)
             if shown is not None:

@@ -7,7 +7,7 @@ writes cgroups (`enforcement`), checks them (`verification`) and publishes (`pub
     main                          state, rules, mode, cgroups     runs the loop
     source-*, hotplug, signals    a connection, its latest view   sets an inbox flag without blocking
     kubelet-settings              the kubelet's settings          sets an inbox flag without blocking
-    control, control-client       the socket; one request         queues a request and waits for the response
+    control, control-client       the socket; one request         answers a query from the view, or queues a change
     nri                           the runtime's connection        queues a request with a deadline; reads the snapshot
     serving and its pool          gRPC, HTTP                      reads the snapshot and the published view
     report-writer, accountant,    a connection and its backlog    receives items to send from the loop;
@@ -20,6 +20,7 @@ Where to add a feature:
 * a reloadable key: a field of `state.NodeRules` or `LoopOptions`, set and listed in `rules`
 * new data to persist: a method of `StateManager` that ends in `_commit`
 * an input of the cgroup settings: `EnforcementTarget`
+* a fact for the status: a field of `AgentRuntimeStatus`, set in `Daemon._publish`
 * an input of the reports: `NodeView.build_report` and `has_same_report_as`
 * a backend: its `BackendTraits` in `agent.config.schema`, and `backends.build_backend`
 * a thread: an `agent.worker.Worker` that is given the `inbox`

@@ -7,9 +7,11 @@ needed, so that an idle agent reads nothing.
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from math import inf
 from pathlib import PurePosixPath
 
@@ -67,7 +69,7 @@ def asks_for_new_cpus(snapshot: Snapshot, seen: Observation) -> bool:
 
 
 class ConfinedUnits:
-    """The host's confined units, as last read. Used only by the reconcile loop.
+    """The host's confined units, as last read. Any thread may call `read`.
 
     get_watched: returns the units if another thread is watching them, and None otherwise.
     """
@@ -84,6 +86,7 @@ class ConfinedUnits:
         self._confinements: Sequence[Confinement] = ()
         self._stamp: object = None
         self._read_at = -inf
+        self._reading = threading.Lock()
         self._logged: frozenset[str] = frozenset()
 
     def read(self, calls: BoundedCalls, max_age_seconds: float | None) -> Sequence[Confinement]:
@@ -94,23 +97,20 @@ class ConfinedUnits:
         if (watched := self._get_watched()) is not None:
             self._confinements, self._read_at = watched, -inf
         elif max_age_seconds is not None or self._read_at == -inf:
-            workloads, now = self._workloads(), time.monotonic()
-            known = self._stamp if now - self._read_at < (max_age_seconds or 0.0) else None
-
-            def read_if_changed() -> tuple[object, Sequence[Confinement] | None]:
-                stamp = self._isolator.units.files.read_stamp()
-                return stamp, None if stamp == known else self._isolator.read_confinements(workloads)[0]
-
             try:
-                self._stamp, found = calls.run("host-units", read_if_changed)
+                calls.run("host-units", partial(self._read_if_changed, self._workloads(), max_age_seconds or 0.0))
             except (TimeoutError, HostSettingError) as error:
-                found = self._confinements
                 if self._stamp is not None or self._read_at == -inf:
                     log_event(_log, logging.WARNING, "the host's units cannot be read", error=error)
-                self._stamp = None
-            if found is not None:
-                self._confinements, self._read_at = found, now
+                self._stamp, self._read_at = None, time.monotonic()
         return self._confinements
+
+    def _read_if_changed(self, workloads: frozenset[PurePosixPath], max_age_seconds: float) -> None:
+        with self._reading:
+            now, stamp = time.monotonic(), self._isolator.units.files.read_stamp()
+            if stamp != self._stamp or now - self._read_at >= max_age_seconds:
+                self._confinements = self._isolator.read_confinements(workloads)[0]
+                self._stamp, self._read_at = stamp, now
 
     def problems(self, snapshot: Snapshot) -> tuple[str, ...]:
         """Return a message for each unit that has only exclusive CPUs. A new one is also logged."""

@@ -1,46 +1,39 @@
-"""Handlers for control socket requests. They run in the reconcile loop's thread."""
+"""Handlers for the control requests that change something. They run in the reconcile loop; the others are in `queries`."""
 
 from __future__ import annotations
 
 import logging
-import os
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Protocol
 
-from agent.daemon.confined_units import BEFORE_ALLOCATING_SECONDS, FOR_STATUS_SECONDS
+from agent.daemon.confined_units import BEFORE_ALLOCATING_SECONDS
 from agent.daemon.desired import DesiredSettings
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.host_isolation import HostIsolation, HostRestoreResult
 from agent.daemon.host_workloads import PinWatch, confirm_pod_pinned, manifest_directory, require_workload_slices
-from agent.daemon.interference import InterferenceMeter
 from agent.daemon.state import StateManager
 from agent.errors import AgentError, BadInputError
-from agent.formats.explanation import Explanation, explain, explain_each
 from agent.formats.manifests import decode_manifests
 from agent.formats.pod_names import full_names, similar_pod
-from agent.formats.pod_templates import decode_templates
-from agent.formats.status import encode_status, encode_steps
+from agent.formats.status import encode_steps
 from agent.log import log_event
 from agent.model.cpuset import CPUSet
-from agent.model.pod import ContainerKind, Pod
-from agent.model.state import PodRecord
+from agent.model.pod import ContainerKind
+from agent.model.state import PodRecord, State
 from agent.node.machine.processes import Process
-from agent.node.state.mode import Mode
 from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.intents import has_slice
 from agent.policy.cgroups.names import ContainerCgroup, QOSCgroup
 from agent.policy.cgroups.pins import RECLAIM_IN_PROGRESS, Pin
-from agent.policy.cgroups.verification import NodeVerification
-from agent.policy.memorymanager.hugepages import asks_for_hugepages
 from agent.policy.pods.host_workloads import is_host_workload
-from agent.policy.reconcile.devices import alignment_notes
+from agent.policy.reconcile.observation import Refused
 from agent.serve.control import ControlRequestError
 from agent.serve.control_client import FINISHED, PREPARE, ExecFinished, ExecGrant, ExecRequest
 from agent.serve.health import HealthChecks
 
+REFRESH = "refresh"
 _log = logging.getLogger("pinfold")
 
 
@@ -66,28 +59,19 @@ class ControlMethods:
     health_checks: HealthChecks
     problems: Callable[[], Sequence[str]]  # problems that do not affect readiness, one sentence each
     reconcile: ReconcileCallback
-    meter: InterferenceMeter
-    page: str = ""  # the URL of the status page; empty if disabled
-    late_starts: Callable[[], Mapping[str, tuple[str, ...]]] = dict  # by pod UID, containers that started unpinned
-    verification: Callable[[], NodeVerification] = NodeVerification
     stop: Callable[[], None] = lambda: None  # stops the agent, like SIGTERM
     host: HostIsolation | None = None
-    read_host_units: Callable[[float], None] = lambda max_age_seconds: None
+    read_host_units: Callable[[float | None], None] = lambda max_age_seconds: None
     pins: PinWatch = field(default_factory=lambda: PinWatch(None, has_rebooted=False))
-    started_seconds: float = field(default_factory=time.time)
 
     def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
         """Handle one control request and return its response. Any AgentError is sent to the client unchanged."""
         match method:
-            case "status":
-                self.read_host_units(FOR_STATUS_SECONDS)
-                self._verify_host_workloads()
-                return self._build_status()
-            case "explain":
-                self.read_host_units(0.0)
-                return {"pods": [{"text": each.text, "json": each.encoded} for each in self._explain_pods(params)]}
-            case "interference":
-                return self._get_interference_inputs(str(params.get("pod")))
+            case _ if method == REFRESH:
+                self.read_host_units(None)
+                if params.get("pins"):
+                    self._verify_host_workloads()
+                return {}
             case "reload":
                 self._reload_config()
                 return {}
@@ -122,26 +106,6 @@ class ControlMethods:
         raise BadInputError(
             f"unknown method {method[:40]!r}", hint="use the same pinfold version for the agent and the command"
         )
-
-    def _build_status(self) -> Mapping[str, Any]:
-        problems = self.health_checks.problems()
-        agent = {"pid": os.getpid(), "startedSeconds": self.started_seconds, "page": self.page}
-        status = encode_status(
-            self.state_manager.state,
-            self.state_manager.managers,
-            self.state_manager.refused,
-            [*problems, *self.problems()],
-            ready=self.health_checks.is_ready(),
-            paused=self.state_manager.mode is not Mode.RUNNING,
-            released=self.state_manager.mode is Mode.RELEASED,
-            misaligned=self.state_manager.misaligned,
-            late_starts=self.late_starts(),
-            verification=self.verification(),
-            interference=self.meter.interference,
-        )
-        if self.host is not None and (isolation := self.host.status()) is not None:
-            status = {**status, "hostIsolation": isolation}
-        return {**status, "agent": agent}
 
     def _reload_config(self) -> None:
         self.desired.reload()
@@ -213,55 +177,6 @@ class ControlMethods:
         self.reconcile(resync=True)
         return {"directory": str(own), "steps": encode_steps(plan)}
 
-    # --- explain ---
-
-    def _explain_pods(self, params: Mapping[str, Any]) -> list[Explanation]:
-        """Explain the allocation decision for each pod in a manifest, or for an admitted or rejected pod given by name."""
-        state_manager = self.state_manager
-        if "manifest" not in params:
-            self._verify_host_workloads()
-            pod = self._find_admitted_or_rejected_pod(str(params.get("pod", "")))
-            mode = state_manager.mode
-            notes = (
-                *self.verification().enforcement_notes(
-                    pod, paused=mode is not Mode.RUNNING, released=mode is Mode.RELEASED
-                ),
-                *alignment_notes(state_manager.misaligned, pod),
-            )
-            state, devices = state_manager.state, state_manager.devices
-            return [
-                explain(state_manager.managers, state_manager.node_capacity, state, pod, devices, enforcement=notes)
-            ]
-        text = str(params["manifest"]).encode(errors="surrogatepass")  # lone surrogates are reported as invalid UTF-8
-        found = decode_templates(text, str(params.get("file", "manifest")), gates=state_manager.managers.gates)
-        hugepages = (
-            state_manager.rules.options.free_hugepages()
-            if any(asks_for_hugepages(each.desired.pod) for each in found.templates)
-            else None
-        )
-        return list(
-            explain_each(
-                state_manager.managers,
-                state_manager.node_capacity,
-                state_manager.state,
-                found.templates,
-                hugepages,
-                is_paused=self.state_manager.mode is not Mode.RUNNING,
-                devices=state_manager.devices,
-            )
-        )
-
-    def _get_interference_inputs(self, pod_name: str) -> Mapping[str, Any]:
-        site = self.meter.interference_diagnosis_inputs(
-            self.state_manager.snapshot.enforcement_target, self.verification(), pod_name
-        )
-        isolation = self.host.status() if self.host is not None else None
-        return {**site, "isolated": list(isolation["parts"]) if isolation else []}
-
-    def _find_admitted_or_rejected_pod(self, name: str) -> Pod:
-        refused = [self.state_manager.refused[each] for each in full_names(name) if each in self.state_manager.refused]
-        return refused[0].pod if refused else self._find_admitted_pod(name).pod
-
     # --- pin ---
 
     def _verify_host_workloads(self) -> None:
@@ -269,9 +184,9 @@ class ControlMethods:
 
         systemd can restart a workload without notifying the agent, so earlier results may be stale.
         """
-        if any(map(is_host_workload, self.state_manager.state.pods)) or self.pins.problems():
+        if (uids := list(filter(is_host_workload, self.state_manager.state.pods))) or self.pins.problems():
             self.pins.invalidate(thorough=True)
-            self.enforcement.invalidate_cache()
+            self.enforcement.invalidate_pods(uids)
             self.reconcile()
 
     def _find_abandoned_pins(self) -> Sequence[str]:
@@ -316,7 +231,7 @@ class ControlMethods:
                 "cannot run the command in a cgroup: enforcement.backend is none",
                 hint="set enforcement.backend to cgroup and restart the agent",
             )
-        pod = self._find_admitted_pod(name).pod
+        pod = find_admitted_pod(self.state_manager.state, self.state_manager.refused, name).pod
         if self.enforcement.slices is not None and is_host_workload(pod.uid):
             raise BadInputError(
                 f"pod {pod.namespaced_name} is managed by `pinfold pin`",
@@ -346,18 +261,6 @@ class ControlMethods:
             must_report=found.kind is ContainerKind.INIT,
         )
 
-    def _find_admitted_pod(self, name: str) -> PodRecord:
-        here = {record.pod.namespaced_name: record for record in self.state_manager.state.pods.values()}
-        refused = self.state_manager.refused
-        for full in full_names(name):
-            if full in here:
-                return here[full]
-            if full in refused:
-                why = f"{refused[full].reason}: {refused[full].message}"
-                raise UnknownPodError(f"pod {full} was rejected: {why}", hint=refused[full].hint)
-        full = full_names(name)[-1]
-        raise UnknownPodError(f"pod {full} not found on this node", hint=similar_pod(full, (*here, *refused)) or None)
-
     def _finish_exec(self, request: ExecFinished) -> None:
         how = f"exit code {request.exit_code}" if request.signal is None else f"signal {request.signal}"
         record = self.state_manager.state.pods.get(request.uid)
@@ -365,6 +268,19 @@ class ControlMethods:
         log_event(_log, logging.INFO, "exec finished", pod=name, container=request.container, how=how)
         if self.enforcement.exec_cgroups is not None:
             self.enforcement.exec_cgroups.remove(ContainerCgroup(request.uid, request.container))
+
+
+def find_admitted_pod(state: State, rejected: Mapping[str, Refused], name: str) -> PodRecord:
+    """Return the admitted pod with this [NAMESPACE/]NAME. Raises UnknownPodError."""
+    here = {record.pod.namespaced_name: record for record in state.pods.values()}
+    for full in full_names(name):
+        if full in here:
+            return here[full]
+        if full in rejected:
+            why = f"{rejected[full].reason}: {rejected[full].message}"
+            raise UnknownPodError(f"pod {full} was rejected: {why}", hint=rejected[full].hint)
+    full = full_names(name)[-1]
+    raise UnknownPodError(f"pod {full} not found on this node", hint=similar_pod(full, (*here, *rejected)) or None)
 
 
 def _parse_bool_param(method: str, params: Mapping[str, Any], name: str, *, default: bool | None = None) -> bool:

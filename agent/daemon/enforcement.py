@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Mapping
+from contextlib import nullcontext
 from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 
+from agent.daemon.enforcement_scope import find_changed_pods, replace_pods
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet, node_mask
 from agent.model.machine import Machine
@@ -36,6 +38,9 @@ from agent.policy.cgroups.verification import (
 from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.resize.state import Actuation, in_progress
+
+_EVERY_POD = "/all"  # not a valid UID
+_MAX_SCOPE = 32  # with more changed pods, one scan of all cgroups is faster than a lookup for each
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,9 +135,12 @@ class Enforcement:
     )
     _steady: _CachedApplyResult | None = None
     _applied: EnforcementTarget | None = None  # the target of the last `apply`
+    _unsettled: set[str] = field(default_factory=set)  # UIDs of the pods that the next `apply` visits in any case
+    _stale: set[str] = field(default_factory=set)  # likewise, and they make it due
+    _known_running: frozenset[ContainerCgroup] = frozenset()  # `running_containers` of the last `apply`
     _opened_for: Machine | None = None
     _intents: tuple[EnforcementTarget, Intents] | None = None
-    _known_container_ids: frozenset[str] = frozenset()  # IDs of the kubelet containers known to the last `apply`
+    _known_containers: Instances = field(default_factory=dict)  # the kubelet containers known to the last `apply`
     _weight_problems: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
@@ -141,8 +149,8 @@ class Enforcement:
 
     def needs_apply(self, target: EnforcementTarget) -> bool:
         """Return whether the desired cgroup state has changed, or a container has started, since the last `apply`."""
-        started = self.kubelet is not None and not self.kubelet.listed.keys() <= self._known_container_ids
-        return started or not target.is_same_as(self._applied)
+        started = self.kubelet is not None and not self.kubelet.listed.keys() <= self._known_containers.keys()
+        return started or bool(self._stale) or not target.is_same_as(self._applied)
 
     def invalidate_cache(self) -> None:
         """Make the next reconcile iteration check all cgroups again.
@@ -150,6 +158,10 @@ class Enforcement:
         This is needed, for example, when a timed-out write completes, because it may have overwritten newer settings.
         """
         self._applied = None
+
+    def invalidate_pods(self, uids: Collection[str]) -> None:
+        """Make the next reconcile iteration check the cgroups of these pods again."""
+        self._stale.update(uids)
 
     def pin_container(self, target: EnforcementTarget, container_id: str, key: ContainerCgroup) -> Settings:
         """Write the cpuset of one kubelet container now, without a full enforcement pass, and return its settings.
@@ -182,43 +194,82 @@ class Enforcement:
         """Record that a container's cpuset was applied before the container started running."""
         self.found_unpinned[key] = False
 
-    def apply(self, target: EnforcementTarget) -> EnforcementResult:
+    def apply(self, target: EnforcementTarget, *, only_changes: bool = False) -> EnforcementResult:
         """Write every cgroup setting that differs from its desired value.
 
         Raises CgroupError if the cgroup hierarchy cannot be read.
+
+        only_changes: visit only the pods that have changed since the last call, if the change cannot affect others.
         """
-        self._applied, self.verdicts, last, self._steady = None, {}, self._steady, None
+        known = self.kubelet.listed if self.kubelet is not None else {}
+        running = frozenset(self.running_containers)
+        scope = self._select_pods(target, known, running) if only_changes else None
+        verdicts, last = self.verdicts, self._steady
+        self._applied, self.verdicts, self._steady, self._stale = None, {}, None, set()
         if self._opened_for is not None and self._opened_for is not target.machine:
             self.ensure_parent_cgroup()
         self._opened_for = target.machine
-        known = frozenset(self.kubelet.listed) if self.kubelet is not None else frozenset()
         unstarted = (
             self.slices.start(target.state.pods, self._get_cached_cgroup_intents(target))
             if self.slices is not None
             else {}
         )
         self._set_parent_cpu_weight(target)
-        seen, tasks = self.located = self._read_cgroups_and_tasks(target)
-        self._known_container_ids = known
-        if last is not None and target.is_same_as(last.target) and (seen, tasks) == (last.seen, last.tasks):
+        seen, tasks = self._read_cgroups_and_tasks(target, scope)
+        self.located = (seen, tasks) if scope is None else self._merge_located(scope, seen, tasks)
+        self._known_containers, self._known_running = known, running
+        if (
+            scope is None
+            and last is not None
+            and target.is_same_as(last.target)
+            and (seen, tasks) == (last.seen, last.tasks)
+        ):
             self.enforcer.mark_converged(last.settings)
             self._steady, self.verdicts, done = last, last.verdicts, EnforcementResult()
         else:
-            done = self._write_and_verify(target, seen, tasks)
+            done = self._write_and_verify(target, seen, tasks, scope)
+        if scope is not None:
+            self.verdicts = replace_pods(verdicts, scope, self.verdicts)
+        faults = {**unstarted, **done.faults}
+        failed = (*faults, *done.starved)
+        self._unsettled = {_EVERY_POD if isinstance(key, QOSCgroup) else key.pod for key in failed}
         self._applied = target
-        return replace(done, faults={**unstarted, **done.faults, **self._remove_stale_cgroups(target.state)})
+        return replace(done, faults={**faults, **self._remove_stale_cgroups(target.state)})
+
+    def _select_pods(
+        self, target: EnforcementTarget, containers: Instances, running: frozenset[ContainerCgroup]
+    ) -> set[str] | None:
+        """Return the UIDs of the pods whose cgroups may need a write or a new verdict; None for all cgroups."""
+        before = self._applied
+        if before is None or not replace(target, state=before.state).is_same_as(before):
+            return None
+        if (uids := find_changed_pods(before.state, target.state)) is None:
+            return None
+        known = self._known_containers
+        uids.update((containers.get(each) or known[each]).pod for each in containers.keys() ^ known.keys())
+        uids.update(key.pod for key in running ^ self._known_running)
+        uids.update(self._unsettled, self._stale, in_progress(target.state))
+        return None if _EVERY_POD in uids or len(uids) > _MAX_SCOPE else uids
+
+    def _merge_located(
+        self, uids: Collection[str], seen: CgroupSnapshot, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]
+    ) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]]:
+        before, tasks_before = self.located
+        groups, paths = replace_pods(before.groups, uids, seen.groups), replace_pods(before.paths, uids, seen.paths)
+        return replace(seen, groups=groups, paths=paths), replace_pods(tasks_before, uids, tasks)
 
     def _write_and_verify(
         self,
         target: EnforcementTarget,
         snapshot: CgroupSnapshot,
         tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
+        scope: Collection[str] | None,
     ) -> EnforcementResult:
         """Plan the cgroup writes, perform them and verify the result."""
         self.found_unpinned = {
             key: late
             for key, late in self.found_unpinned.items()
-            if key in snapshot.groups or key in snapshot.unreadable
+            if (scope is not None and key.pod not in scope) or key in snapshot.groups or key in snapshot.unreadable
         }
         self._record_unpinned_starts(target, snapshot.groups, tasks)
         intents = adjust_settings_for_task_locations(self._get_cached_cgroup_intents(target), snapshot.groups, tasks)
@@ -229,10 +280,10 @@ class Enforcement:
         plan, held = hold_back(plan, limits, self.enforcer.prepare_memory_limits(limits))
         applied = self.enforcer.apply(plan)
         settings = {key: intents.of(key).settings for key in snapshot.groups if key not in pinned}
-        self.enforcer.mark_converged(settings)
+        self.enforcer.mark_converged(settings, is_complete=scope is None)
         faults: dict[CgroupKey, AgentError] = {**snapshot.unreadable, **applied.failed}
         self.verdicts = self._verify_containers(target, snapshot, tasks, pinned, faults)
-        if not (pinned or faults or resizing or plan.starved or snapshot.drift):
+        if scope is None and not (pinned or faults or resizing or plan.starved or snapshot.drift):
             self._steady = _CachedApplyResult(target, snapshot, tasks, settings, self.verdicts)
         actuation = self._read_resize_progress(resizing, target, {**faults, **{each.key: each for each in held}})
         return EnforcementResult(
@@ -240,14 +291,26 @@ class Enforcement:
         )
 
     def _read_cgroups_and_tasks(
-        self, target: EnforcementTarget
+        self, target: EnforcementTarget, scope: Collection[str] | None = None
     ) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]]:
-        """Read all cgroups, and find the containers' tasks. Raises CgroupError."""
-        pods = target.state.pods
-        if self.kubelet is not None:
-            self.kubelet.pods = [uid for uid, record in pods.items() if admitted_by_kubelet(record.source)]
-        intents = self._get_cached_cgroup_intents(target)
-        seen = self.enforcer.observe(desired_settings=lambda key: intents.of(key).settings)
+        """Read the cgroups of these pods, or all cgroups, and find the containers' tasks. Raises CgroupError."""
+        pods, intents = target.state.pods, self._get_cached_cgroup_intents(target)
+
+        def get_settings(key: CgroupKey) -> Settings:
+            return intents.of(key).settings
+
+        if scope is None:
+            if self.kubelet is not None:
+                self.kubelet.pods = [uid for uid, record in pods.items() if admitted_by_kubelet(record.source)]
+            seen = self.enforcer.observe(desired_settings=get_settings)
+        else:
+            pods, parts = {uid: pods[uid] for uid in scope if uid in pods}, []
+            for uid in sorted(scope):
+                with (
+                    self.kubelet.restrict_to_pod(uid, may_be_absent=True) if self.kubelet is not None else nullcontext()
+                ):
+                    parts.append(self.enforcer.observe(uid, get_settings))
+            seen = CgroupSnapshot.join(parts)
         return seen, self._locate_tasks(seen, pods, [key for key in self.running_containers if key.pod in pods])
 
     def _locate_tasks(
@@ -309,7 +372,7 @@ class Enforcement:
         """Return which pod resizes have failed, and which pods' cgroups do not have their desired values yet."""
         if not resizing_pod_uids:
             return Actuation()
-        differing = {pin.key for pin in self.plan_writes(target)}
+        differing = {pin.key for pin in self.plan_writes(target, resizing_pod_uids)}
         errors = {key.pod: str(why) for key, why in failures.items() if not isinstance(key, QOSCgroup)}
         unsettled = {key.pod for key in differing if not isinstance(key, QOSCgroup)}
         return Actuation({uid: why for uid, why in errors.items() if uid in resizing_pod_uids}, frozenset(unsettled))
@@ -381,9 +444,9 @@ class Enforcement:
         """Return an error if a parent cgroup's cpuset lacks any of the given CPUs. Raises CgroupError."""
         return self.exec_cgroups.check_parent_cpuset(cpus) if self.exec_cgroups is not None else None
 
-    def plan_writes(self, target: EnforcementTarget) -> tuple[Pin, ...]:
-        """Dry-run `apply` and return the planned cgroup writes. Raises CgroupError."""
-        seen, tasks = self._read_cgroups_and_tasks(target)
+    def plan_writes(self, target: EnforcementTarget, uids: Collection[str] | None = None) -> tuple[Pin, ...]:
+        """Dry-run `apply`, for these pods or for all, and return the planned cgroup writes. Raises CgroupError."""
+        seen, tasks = self._read_cgroups_and_tasks(target, uids)
         return pins_of(
             adjust_settings_for_task_locations(self._get_cached_cgroup_intents(target), seen.groups, tasks), seen.groups
         ).pins

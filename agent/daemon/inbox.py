@@ -5,13 +5,25 @@ from __future__ import annotations
 import enum
 import queue
 import threading
+import time
 from collections.abc import Mapping
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future, wait
+from contextlib import suppress
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any
 
 from agent.daemon.starts import StartRequest
 from agent.errors import AgentError
+from agent.serve.control import PATIENT_CALLER, Caller
+
+_POLL_SECONDS = 0.25
+
+
+class RequestCancelledError(AgentError):
+    """A control request was cancelled, and has no effect."""
+
+    hint = "nothing was changed; run `pinfold status` to see whether the agent is stalled, then repeat the command"
 
 
 class ChangedInput(enum.Enum):
@@ -34,6 +46,13 @@ class ControlRequest:
     method: str
     params: Mapping[str, Any]
     response: Future[Mapping[str, Any]] = field(default_factory=Future)
+    caller: Caller = PATIENT_CALLER
+
+    def begin(self) -> bool:
+        """Return whether to handle the request. If so, it can no longer be cancelled."""
+        if self.caller.has_given_up:
+            self.response.cancel()
+        return self.response.set_running_or_notify_cancel()
 
 
 class Inbox:
@@ -59,11 +78,24 @@ class Inbox:
         """Queue a request for the reconcile loop, which later sets the request's `response` future."""
         self._queue.put(request)
 
-    def submit_and_wait(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Submit a control request and wait for the response. Re-raises the handler's exception."""
-        request = ControlRequest(method, params)
+    def submit_and_wait(
+        self, method: str, params: Mapping[str, Any], caller: Caller = PATIENT_CALLER, *, wait_until: float = inf
+    ) -> Mapping[str, Any]:
+        """Submit a control request and wait for the response. Re-raises the handler's exception.
+
+        Raises RequestCancelledError if the caller gives up before the loop begins the request.
+
+        wait_until: the monotonic time after which to raise that error even if the loop has begun.
+        """
+        request = ControlRequest(method, params, caller=caller)
         self.submit(request)
-        return request.response.result()
+        with suppress(CancelledError):
+            while not wait([request.response], _POLL_SECONDS).done:
+                if (caller.has_given_up and request.response.cancel()) or time.monotonic() > wait_until:
+                    break
+            else:
+                return request.response.result()
+        raise RequestCancelledError(f"the request {method[:40]!r} was cancelled, because the reconcile loop is busy")
 
     def next_request(self, timeout_seconds: float) -> ControlRequest | StartRequest | None:
         """Wait for the next queued request and return it. Return None on timeout, or if the loop is woken without a request."""
@@ -91,7 +123,8 @@ class Inbox:
         while not self._queue.empty():
             request = self._queue.get()
             if isinstance(request, ControlRequest):
-                request.response.set_exception(error)
+                if request.begin():
+                    request.response.set_exception(error)
             elif request is not None:
                 request.response.cancel()
 

@@ -14,7 +14,8 @@ import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from agent.bounded_calls import BoundedCalls
 from agent.daemon.confined_units import BEFORE_ALLOCATING_SECONDS, ConfinedUnits, asks_for_new_cpus
@@ -32,6 +33,7 @@ from agent.daemon.late_starts import UnpinnedStartTracker
 from agent.daemon.observe import InputCollector, PodSources
 from agent.daemon.problems import ProblemReporter
 from agent.daemon.publish import KubeletCheckpointWriter, Publisher
+from agent.daemon.queries import QUERIES, ControlQueries
 from agent.daemon.starts import PendingStarts, StartRequest
 from agent.daemon.state import StateManager
 from agent.daemon.verification import ContainerVerifier
@@ -43,6 +45,7 @@ from agent.node.cgroups.errors import CgroupError
 from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
+from agent.node.state.mode import Mode
 from agent.node.state.store import NAME, NewerStateFileError, StateWriteError, detect_storage_problem, needs_saving
 from agent.own_weight import raise_own_cpu_weight
 from agent.policy.cgroups.interference import NodeInterference
@@ -51,7 +54,10 @@ from agent.policy.managers import isolcpus_warning
 from agent.policy.pods.host_workloads import CONTAINER
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.observation import Decision
+from agent.serve.control import PATIENT_CALLER, Caller
+from agent.serve.control_client import FINISHED
 from agent.serve.health import HealthCheckResult, HealthChecks, SourceHealth, check_workers
+from agent.serve.node_view import NodeView
 from agent.serve.series import Counters
 
 if TYPE_CHECKING:
@@ -60,6 +66,7 @@ if TYPE_CHECKING:
 
 _LONGEST_WAIT_SECONDS = 10.0
 _STALLED_SECONDS = 20.0
+_ERROR_PAUSE_SECONDS = 0.1  # an error that recurs must not make the loop spin
 _RETRY_SECONDS = 1.0  # retry delay after a change could not be saved or applied
 
 
@@ -99,7 +106,7 @@ class LoopOutputs:
 
 
 class Daemon:
-    """The reconcile loop. Other threads may use only `inbox`, `health_checks`, `source_health` and `interference`."""
+    """The reconcile loop. Other threads may use only `inbox`, `call`, `health_checks`, `source_health` and `interference`."""
 
     def __init__(
         self,
@@ -137,10 +144,10 @@ class Daemon:
             find_upsize_rejections=inputs.refuse_growth,
         )
         self._starts = PendingStarts(state_manager, enforcement, outputs.host)
-        self._late = late = UnpinnedStartTracker(
+        self._late = UnpinnedStartTracker(
             state_manager, gate, inputs.sources.find_pod, problems, calls, outputs.announce, outputs.restart
         )
-        self._verifier = verifier = ContainerVerifier(enforcement)
+        self._verifier = ContainerVerifier(enforcement)
         self._meter = inputs.meter or InterferenceMeter(enforcement)
         self._methods = ControlMethods(
             state_manager,
@@ -149,18 +156,33 @@ class Daemon:
             health_checks,
             self._problem_messages,
             self._run_iteration,
-            self._meter,
-            outputs.page,
-            late_starts=late.containers_by_pod,
-            verification=lambda: verifier.verification,
             stop=inbox.stop,
             host=outputs.host,
             read_host_units=self._read_host_units,
             pins=self._observer.pins,
         )
+        self._queries = ControlQueries(
+            inbox,
+            outputs.publisher.snapshots,
+            lambda: state_manager.snapshot,
+            health_checks,
+            self._meter,
+            outputs.host,
+            inputs.units,
+            outputs.page,
+        )
+        self._warnings: tuple[str, ...] = ()
+        self._failed_steps: set[str] = set()
         self._recovered = False  # whether the containers that ran before the agent started have been adopted
         self._mispinned = 0  # cgroups that differed from the state after the last enforcement
         self._heartbeat = self._last_poll = self._last_resync = time.monotonic()
+
+    def call(self, method: str, params: Mapping[str, Any], caller: Caller = PATIENT_CALLER) -> Mapping[str, Any]:
+        """Handle a control request, from its client's thread. Only a request that changes something runs in the loop."""
+        if method in QUERIES:
+            return self._queries.call(method, params, caller)
+        # a command has exited, whether or not its client still waits
+        return self.inbox.submit_and_wait(method, params, PATIENT_CALLER if method == FINISHED else caller)
 
     def source_health(self) -> Mapping[str, SourceHealth]:
         """Return the health of every pod source by name."""
@@ -183,8 +205,11 @@ class Daemon:
         self._wait_for_nri_connection()
         self._problems.notify_started()
         while not self.inbox.stopping:
-            self.run_once(_LONGEST_WAIT_SECONDS)
-            service.notify_watchdog()
+            with self._step("iteration"):
+                self.run_once(_LONGEST_WAIT_SECONDS)
+                service.notify_watchdog()
+            if "iteration" in self._failed_steps:
+                time.sleep(_ERROR_PAUSE_SECONDS)
         service.notify_stopping()
         self.inbox.reject_queued(AgentError("the agent is stopping", hint="retry after the agent has restarted"))
 
@@ -196,7 +221,8 @@ class Daemon:
         if self._gate is not None:
             end = time.monotonic() + self._gate.options.startup_seconds
             while not (self._gate.is_connected or self.inbox.stopping) and (left := end - time.monotonic()) > 0:
-                self.run_once(left)
+                with self._step("iteration"):
+                    self.run_once(left)
 
     def run_once(self, timeout_seconds: float = 0.0) -> None:
         """Wait for a request, a change notification or the next periodic check, then handle it."""
@@ -233,16 +259,21 @@ class Daemon:
         )
 
     def _handle_control_request(self, request: ControlRequest) -> None:
+        if not request.begin():
+            return
         try:
             response = self._methods.call(request.method, request.params)
         except Exception as error:  # noqa: BLE001 - the error is returned to the client, and the loop continues
+            respond = partial(request.response.set_exception, error)
             if self._state_manager.write_error is not None:
-                self._problems.report_write_failure(self._state_manager.write_error)
-            request.response.set_exception(error)
+                with self._step("requests"):
+                    self._problems.report_write_failure(self._state_manager.write_error)
         else:
-            self._mirror.write()
-            request.response.set_result(response)
-        self._publish()
+            respond = partial(request.response.set_result, response)
+            with self._step("kubelet files"):
+                self._mirror.write()
+        self._publish()  # first, so that the client's next query shows the effect
+        respond()
 
     def _handle_start_request(self, request: StartRequest) -> None:
         """Pin a container that is waiting to start. If its pod has no allocation yet, run a reconcile iteration first."""
@@ -259,22 +290,24 @@ class Daemon:
         resync: also check the cgroups, sockets, state file and topology, which can change without a notification.
         """
         self._outputs.publisher.record_iteration_start(time.monotonic())
-        self._handle_change_notifications()
+        with self._step("notifications"):
+            self._handle_change_notifications()
         if resync:
-            raise_own_cpu_weight()
-            self._desired.poll_machine()
-            self._observer.pins.invalidate()
-        converged = self._apply_pending_changes()
-        listing = self._observer.list_manifests()
-        if resync or not converged or not self._can_skip_iteration(listing):
-            decisions = self._decide_allocations(listing, config_applied=converged)
-            self._mirror.write()
+            with self._step("machine"):
+                self._observer.pins.invalidate()
+                self._desired.poll_machine()
+                raise_own_cpu_weight()
+        converged, listing = self._apply_pending_changes(), self._list_manifests()
+        if listing is None or resync or not converged or not self._can_skip_iteration(listing):
+            decisions = None if listing is None else self._decide_allocations(listing, config_applied=converged)
+            with self._step("kubelet files"):
+                self._mirror.write()
             if resync:
-                self._check_sockets()
-                with self._catch_and_report_errors():
+                with self._step("periodic checks"):
+                    self._check_sockets()
                     self._check_config(self._calls)
-            if resync and decisions is not None:
-                self._check_storage()
+                    if decisions is not None:
+                        self._check_storage()
             # skip enforcement until running containers are adopted, or they would be unpinned
             if self._recovered or decisions is not None:
                 self._enforce_cgroups(resync=resync)
@@ -285,6 +318,11 @@ class Daemon:
         self._last_poll = time.monotonic()
         if resync:
             self._last_resync = self._last_poll
+
+    def _list_manifests(self) -> ManifestListing | None:
+        with self._step("manifest listing"):
+            return self._observer.list_manifests()
+        return None  # type: ignore[unreachable] # after an error
 
     def _handle_change_notifications(self) -> None:
         changed = self.inbox.take_changes()
@@ -360,14 +398,31 @@ class Daemon:
         except Exception as error:  # noqa: BLE001 - a bug must not cause a crash loop: allocations are kept and served
             self._problems.report_internal_error(check_name, error)
 
+    @contextlib.contextmanager
+    def _step(self, name: str) -> Iterator[None]:
+        """Run a step whose errors are all unexpected. One fails the health check `name` until the step succeeds."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - a bug must not cause a crash loop, nor keep other steps from running
+            self._failed_steps.add(name)
+            with contextlib.suppress(Exception):  # the check is set before the service manager is told
+                self._problems.report_internal_error(name, error)
+        else:
+            if name in self._failed_steps:
+                self._failed_steps.remove(name)
+                self._problems.clear(name)
+
     def _enforce_cgroups(self, *, resync: bool) -> None:
         target = self._state_manager.snapshot.enforcement_target
         if self._outputs.host is not None:
-            self._outputs.host.update(self._state_manager.snapshot)
-        if not resync and not self._enforcement.needs_apply(target):
+            with self._step("host isolation"):
+                self._outputs.host.update(self._state_manager.snapshot)
+        if resync:
+            self._enforcement.invalidate_cache()
+        elif not self._enforcement.needs_apply(target):
             return
         with self._catch_and_report_errors("enforcement"):
-            done = self._enforcement.apply(target)
+            done = self._enforcement.apply(target, only_changes=True)
             narrow = self._enforcement.parent_cpuset_error(target.machine.topology.all)
             for line in self._recorder.record_drift(done):
                 self._outputs.publisher.record_reverted_drift(line)
@@ -385,14 +440,27 @@ class Daemon:
             self._meter.update(self._state_manager.snapshot.enforcement_target, sample=resync)
 
     def _publish(self) -> None:
-        self._problems.update_status()
-        self._outputs.publisher.publish(
-            self._problem_messages(),
-            pending=bool(self._desired.pending_description),
-            mispinned=self._mispinned,
-            late_starts=self._late.containers_by_pod(),
-            verification=self._verifier.verification,
-        )
+        manager = self._state_manager
+        with self._step("status"):
+            self._problems.update_status()
+            self._warnings = self._problem_messages()
+        with self._step("publish"):
+            view = NodeView(
+                state=manager.state,
+                managers=manager.managers,
+                capacity=manager.node_capacity,
+                refused=manager.refused,
+                problems=self._warnings,
+                paused=manager.mode is not Mode.RUNNING,
+                released=manager.mode is Mode.RELEASED,
+                devices=manager.devices,
+                misaligned=manager.misaligned,
+                mispinned=self._mispinned,
+                late_starts=self._late.containers_by_pod(),
+                verification=self._verifier.verification,
+                hugepages=manager.rules.options.reported_hugepages(),
+            )
+            self._outputs.publisher.publish(view, has_pending_changes=bool(self._desired.pending_description))
 
     def _check_sockets(self) -> None:
         try:

@@ -112,7 +112,7 @@ class ProblemReporter:
         """Report an unexpected exception. Call this in the `except` block, so that the traceback is logged."""
         text = f"{type(error).__name__}: {error}"
         if text not in self._logged.get(check_name, ""):
-            _log.exception("a decision failed")
+            _log.exception("a decision failed" if check_name == "decision" else "a step of the reconcile loop failed")
         hint = "running pods keep their allocations; please report this bug with the output of `pinfold gather`"
         self.report(check_name, AgentError(f"internal error: {text}", hint=hint))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -21,7 +21,6 @@ from agent.model.state import State
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.mode import Mode
 from agent.node.state.report_epoch import ReportEpoch
-from agent.policy.cgroups.verification import NodeVerification
 from agent.policy.managers import Managers
 from agent.policy.podresources import PodResourcesViewBuilder, Shape
 from agent.serve.health import HealthCheckResult, HealthChecks
@@ -58,7 +57,7 @@ class Publisher:
     ) -> None:
         self._state_manager = state_manager
         self._health_checks = health_checks
-        self._snapshots = snapshots
+        self.snapshots = snapshots
         self._publish_responses = publish_responses
         self._views = PodResourcesViewBuilder(shape)
         self._upstream = upstream
@@ -85,51 +84,24 @@ class Publisher:
         """Record that a cgroup change made by another program was reverted."""
         self._drift.append(description)
 
-    def publish(
-        self,
-        problems: Sequence[str],
-        *,
-        pending: bool = False,
-        mispinned: int = 0,
-        late_starts: Mapping[str, tuple[str, ...]] | None = None,
-        verification: NodeVerification | None = None,
-    ) -> None:
-        """Publish the node's current state to the local servers and report targets.
+    def publish(self, view: NodeView, *, has_pending_changes: bool) -> None:
+        """Complete a view of the node, and publish it to the local servers and report targets.
 
-        problems: the problems that do not affect readiness, one sentence each.
-        pending: whether a configuration, topology or mode change is not applied yet.
-        mispinned: the number of cgroups that differ from their desired settings.
-        late_starts: by pod UID, the containers that started unpinned.
+        has_pending_changes: whether a configuration, topology or mode change is not applied yet.
         """
         state_manager = self._state_manager
-        self._publish_podresources(
-            state_manager.state,
-            state_manager.managers,
-            self._upstream.devices() if self._upstream is not None else _NO_DEVICES,
+        devices = self._upstream.devices() if self._upstream is not None else _NO_DEVICES
+        self._publish_podresources(view.state, view.managers, devices)
+        view = replace(
+            view, drift=tuple(self._drift), pinning=self._get_pinning_status(has_pending_changes=has_pending_changes)
         )
-        failed = self._health_checks.problems()
-        view = NodeView(
-            state_manager.state,
-            state_manager.managers,
-            state_manager.node_capacity,
-            state_manager.refused,
-            (*failed, *problems),
-            ready=not failed,
-            drift=tuple(self._drift),
-            paused=state_manager.mode is not Mode.RUNNING,
-            released=state_manager.mode is Mode.RELEASED,
-            devices=state_manager.devices,
-            misaligned=state_manager.misaligned,
-            mispinned=mispinned,
-            late_starts=late_starts or {},
-            verification=verification or NodeVerification(),
-            pinning=self._get_pinning_status(has_pending_changes=pending),
-            hugepages=state_manager.rules.options.reported_hugepages(),
-        )
+        view = view.with_failed_checks(self._health_checks.problems())
         view = self._with_report_stamp(view, state_manager.bound)
-        if self._reporter is not None:
-            self._reporter.update(view, state_manager.bound, self._since)
-        self._snapshots.publish(view)
+        try:
+            if self._reporter is not None:
+                self._reporter.update(view, state_manager.bound, self._since)
+        finally:
+            self.snapshots.publish(view)
 
     def _with_report_stamp(self, view: NodeView, bound_pods: tuple[BoundPod, ...]) -> NodeView:
         """Return a copy of the node view that includes the version (epoch and generation) of its occupancy report.

@@ -22,7 +22,7 @@ from agent.errors import AgentError
 from agent.formats.occupancy import OccupancyEncoder
 from agent.formats.status import UNDELIVERED
 from agent.log import log_event
-from agent.model.occupancy import BoundPod, Occupancy, Pinning
+from agent.model.occupancy import BoundPod, Occupancy
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.reconcile.events import PodEvent
 from agent.serve.health import HealthChecks
@@ -214,20 +214,7 @@ class Reporter:
         before = self._annotated
         if self._status_builder is None or (before is not None and view.is_same_as(before[0])):
             return False
-        from agent.fleet.publish import AgentRuntimeStatus
-
-        condition = AgentRuntimeStatus(
-            ready=view.ready,
-            paused=view.paused or view.pinning is Pinning.PAUSED,
-            released=view.released,
-            problems=view.problems,
-            verification=view.verification,
-            misaligned=view.misaligned,
-            late_starts=view.late_starts,
-            hugepages=view.hugepages,
-            devices=view.devices,
-        )
-        status = self._status_builder.build_annotations(view.state, view.managers, condition, report.totals)
+        status = self._status_builder.build_annotations(view.state, view.managers, view, report.totals)
         self._annotated = view, replace(report, status=status)
         return before is None or before[1].status != status
 

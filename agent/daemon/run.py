@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import signal
+import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
@@ -63,7 +64,7 @@ from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import why_nothing_is_pinned
 from agent.policy.podresources import Shape
 from agent.serve.health import HealthCheckResult, HealthChecks
-from agent.serve.loop import ServingLoop
+from agent.serve.loop import SWITCH_SECONDS, ServingLoop
 from agent.serve.series import Counters
 from agent.serve.sockets import check_sockets_not_in_use
 
@@ -83,6 +84,7 @@ def run(
     on_started: called once all sockets are listening.
     """
     config, inbox = loaded.config, Inbox()
+    sys.setswitchinterval(SWITCH_SECONDS)
     # the default action of SIGHUP would terminate the agent during startup, and systemd would not restart it
     signal.signal(signal.SIGHUP, lambda *_: inbox.notify(ChangedInput.CONFIGURATION))
     found = (

@@ -81,7 +81,6 @@ class AgentServers:
         self.devices = _build_upstream_client(config, loop, get_snapshot, inbox.notify, get_kubelet)
         self.views = NodeSnapshots()
         self._plugin = _build_device_plugin(config, loop, self.views, inbox.notify)
-        self._control = ControlServer(Path(config.control.socket), inbox.submit_and_wait)
         self._listening = SocketRecreator(())
 
     def recreate_sockets(self) -> str:
@@ -121,8 +120,8 @@ class AgentServers:
             )
         if http_sockets.metrics is not None:
             self._start_metrics_server(lazy_metrics_routes(is_private=False), http_sockets.metrics, stack)
-        stack.enter_context(self._control)
-        self._listening = SocketRecreator([self.resources, self._control, *([service] if service is not None else [])])
+        control = stack.enter_context(ControlServer(Path(self._config.control.socket), daemon.call))
+        self._listening = SocketRecreator([self.resources, control, *([service] if service is not None else [])])
 
     def _start_node_service(self, stack: ExitStack) -> NodeService | None:
         config = self._config

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import replace
 
 from agent import __version__
 from agent.fleet.admission_inputs import ADMISSION, AdmissionInputs, encode_admission_inputs
@@ -22,51 +22,31 @@ from agent.model.cpuset import CPUSet, node_mask, union
 from agent.model.derived import IncrementalCache
 from agent.model.occupancy import STATUS_ANNOTATION, StatusAnnotations
 from agent.model.pod import Pod, QOSClass, ResourceList
-from agent.model.podresources import NO_DEVICES, NodeDevices
-from agent.model.state import Grants, PodPhase, PodProblem, PodRecord, State, nodes_of
+from agent.model.state import Grants, PodPhase, PodRecord, State, nodes_of
 from agent.policy.admission.eligibility import exclusive_requests_in_scope
 from agent.policy.admission.placements import placements
 from agent.policy.admission.sharing import find_sharing_reasons, main_sharing_reason
 from agent.policy.cgroups.late import describe_unpinned_start
-from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
+from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
-from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
 from agent.policy.reconcile.device_choice import DeviceInventory
 from agent.policy.room import free_for_new_pods
+from agent.policy.runtime_status import AgentRuntimeStatus as AgentRuntimeStatus
 
 # Kubernetes limits the total size of an object's annotations to 256 KiB.
 _MAX_PROBLEMS = 10
 _MAX_TEXT = 1000
 
 
-@dataclass(frozen=True, slots=True)
-class AgentRuntimeStatus:
-    """The agent's runtime status, which is not part of its saved state."""
-
-    ready: bool
-    paused: bool  # also true while the state cannot be saved
-    released: bool
-    problems: Sequence[str]
-    verification: NodeVerification
-    misaligned: Mapping[str, PodProblem]  # by UID
-    late_starts: Mapping[str, tuple[str, ...]]  # by UID
-    hugepages: FreeHugepages | None = None
-    devices: NodeDevices = NO_DEVICES
-
-    @property
-    def mode(self) -> AgentMode:
-        if self.verification.disabled:
-            return AgentMode.OBSERVING
-        return AgentMode.RELEASED if self.released else AgentMode.PAUSED if self.paused else AgentMode.ENFORCING
-
-    @property
-    def not_enforced_reason(self) -> str:
-        return self.verification.not_enforced_reason(paused=self.paused, released=self.released)
+def _find_mode(status: AgentRuntimeStatus) -> AgentMode:
+    if status.verification.disabled:
+        return AgentMode.OBSERVING
+    return AgentMode.RELEASED if status.released else AgentMode.PAUSED if status.admits_no_pod else AgentMode.ENFORCING
 
 
 class StatusBuilder:
@@ -108,7 +88,7 @@ class StatusBuilder:
         status = AgentStatus(
             version=__version__,
             ready=agent_status.ready,
-            mode=agent_status.mode,
+            mode=_find_mode(agent_status),
             not_enforced=agent_status.not_enforced_reason[:_MAX_TEXT],
             problems=tuple(each[:_MAX_TEXT] for each in agent_status.problems[:_MAX_PROBLEMS]),
             in_pod=self._in_pod,
@@ -146,9 +126,9 @@ def _build_pinning_status(
     pod, verdicts = record.pod, agent_status.verification.by_pod.get(record.pod.uid, {})
     scoped_requests = exclusive_requests_in_scope(managers, pod)
     wants_cpus, has_allocation = bool(scoped_requests.cpus or scoped_requests.pod_cpus), holds(grants, pod.uid)
-    if agent_status.mode in (AgentMode.OBSERVING, AgentMode.RELEASED) and (wants_cpus or has_allocation):
+    if _find_mode(agent_status) in (AgentMode.OBSERVING, AgentMode.RELEASED) and (wants_cpus or has_allocation):
         return PodPinning(
-            PodState.NOT_PINNED if agent_status.mode is AgentMode.RELEASED else PodState.UNKNOWN,
+            PodState.NOT_PINNED if _find_mode(agent_status) is AgentMode.RELEASED else PodState.UNKNOWN,
             agent_status.not_enforced_reason,
         )
     if record.unplaced is not None:

@@ -1,8 +1,8 @@
 """The control socket server, through which the local root user queries and controls the agent.
 
 Each request and each response is one line of JSON: {"method": "status", "params": {}} -> {"result": {...}}, or
-{"error": {"kind", "message", "hint", "exit_status"}}. The caller provides the function that handles the requests. The client is
-`agent.serve.control_client`.
+{"error": {"kind", "message", "hint", "exit_status"}}. A request with "startWithinSeconds" is cancelled if it has not begun by
+then. The caller provides the function that handles the requests. The client is `agent.serve.control_client`.
 """
 
 from __future__ import annotations
@@ -12,11 +12,15 @@ import errno
 import json
 import logging
 import os
+import select
 import socket
 import struct
 import threading
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from math import inf
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeAlias
@@ -36,7 +40,24 @@ _BACKLOG = 128  # with a full backlog, connect(2) fails immediately for a client
 _PEER = struct.Struct("3i")  # struct ucred: pid, uid, gid
 _log = logging.getLogger(__name__)
 
-Handler: TypeAlias = Callable[[str, Mapping[str, Any]], Mapping[str, Any]]
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The client of one request.
+
+    start_by: the monotonic time after which the request must not begin, because its client is about to time out.
+    """
+
+    is_gone: Callable[[], bool] = lambda: False
+    start_by: float = inf
+
+    @property
+    def has_given_up(self) -> bool:
+        return time.monotonic() > self.start_by or self.is_gone()
+
+
+PATIENT_CALLER = Caller()
+Handler: TypeAlias = Callable[[str, Mapping[str, Any], Caller], Mapping[str, Any]]
 
 
 class ControlRequestError(BadInputError):
@@ -62,15 +83,14 @@ class ControlServer:
 
     Use it as a context manager, or call `start` and `stop`.
 
-    handler: called with the method and its parameters, by one thread at a time. An AgentError is returned to the client
-        unchanged. Any other exception is a bug: it is logged, and the client gets a generic error.
+    handler: called in the client's thread with the method, its parameters and its caller. An AgentError is returned to
+        the client unchanged. Any other exception is a bug: it is logged, and the client gets a generic error.
     """
 
     def __init__(self, path: Path, handler: Handler) -> None:
         self._handler = handler
         self._file = SocketFile(SocketAccess(path, mode=0o600))
         self._socket: socket.socket | None = None
-        self._one_at_a_time = threading.Lock()
         self._clients: set[socket.socket] = set()
         self._clients_lock = threading.Lock()
         self._thread: threading.Thread | None = None
@@ -156,7 +176,7 @@ class ControlServer:
                 return
             with client.makefile("rb") as requests:
                 while request := requests.readline(MAX_REQUEST_BYTES + 1):
-                    client.sendall(_encode_line(self._handle_request(request)))
+                    client.sendall(_encode_line(self._handle_request(request, client)))
                     if not request.endswith(b"\n"):
                         return  # the request is too long or truncated, so the next one cannot be located
         except OSError:
@@ -166,11 +186,11 @@ class ControlServer:
                 self._clients.discard(client)
             client.close()
 
-    def _handle_request(self, request: bytes) -> Mapping[str, Any]:
+    def _handle_request(self, request: bytes, client: socket.socket) -> Mapping[str, Any]:
         try:
-            method, params = _decode_request(request)
-            with self._one_at_a_time:
-                return {"result": self._handler(method, params)}
+            method, params, seconds = _decode_request(request)
+            caller = Caller(partial(_has_closed, client), time.monotonic() + seconds)
+            return {"result": self._handler(method, params, caller)}
         except AgentError as error:
             return _error_response(error)
         except Exception:  # noqa: BLE001 - one bad request must not stop the server; the log has the traceback
@@ -180,12 +200,21 @@ class ControlServer:
             )
 
 
+def _has_closed(client: socket.socket) -> bool:
+    """Return whether the client has closed its socket. One that has only finished sending still waits for the response."""
+    if client.fileno() < 0:
+        return True
+    poll = select.poll()
+    poll.register(client, select.POLLHUP)
+    return bool(poll.poll(0))
+
+
 def _reject_client(client: socket.socket, error: AgentError) -> None:
     with client, contextlib.suppress(OSError):  # the client may be gone already
         client.sendall(_encode_line(_error_response(error)))
 
 
-def _decode_request(request: bytes) -> tuple[str, Mapping[str, Any]]:
+def _decode_request(request: bytes) -> tuple[str, Mapping[str, Any], float]:
     if not request.endswith(b"\n"):
         raise ControlRequestError(f"control request is truncated or exceeds {MAX_REQUEST_BYTES} bytes")
     try:
@@ -197,7 +226,10 @@ def _decode_request(request: bytes) -> tuple[str, Mapping[str, Any]]:
     params = decoded.get("params", {})
     if not isinstance(params, dict):
         raise ControlRequestError(f"control request {decoded['method'][:40]!r}: params is not an object")
-    return decoded["method"], params
+    seconds = decoded.get("startWithinSeconds", inf)
+    if not isinstance(seconds, int | float) or not seconds >= 0:
+        raise ControlRequestError("control request: startWithinSeconds is not a number of seconds")
+    return decoded["method"], params, min(seconds, 1e9)
 
 
 def _error_response(error: AgentError) -> Mapping[str, Any]:

@@ -22,6 +22,7 @@ from agent.own_pod import SEE_AGENT_LOG, hint_for_deployment
 
 CONTROL_SOCKET = Path("/run/pinfold/control.sock")
 MAX_ANSWER_BYTES = 64 * 1024 * 1024  # far more than the status of a full node
+_START_SHARE = 2 / 3  # of the timeout; a request that begins by then has time to finish
 
 
 class AgentNotRunningError(AgentError):
@@ -71,7 +72,8 @@ class ControlClient:
 
         Raises RemoteError if the agent returns an error, AgentNotRunningError, or ControlSocketError.
         """
-        request = json.dumps({"method": method, "params": params}, separators=(",", ":")).encode() + b"\n"
+        fields = {"method": method, "params": params, "startWithinSeconds": self._timeout_seconds * _START_SHARE}
+        request = json.dumps(fields, separators=(",", ":")).encode() + b"\n"
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
                 connection.settimeout(self._timeout_seconds)
@@ -85,6 +87,9 @@ class ControlClient:
             raise AgentNotRunningError(f"{self._path}: no agent is listening") from error
         except PermissionError as error:
             raise ControlSocketError(f"{self._path}: permission denied", hint="run the command as root") from error
+        except TimeoutError as error:
+            hint = "check whether the agent is hung; the request is cancelled unless the agent had already begun it"
+            raise ControlSocketError(f"{self._path}: {error}", hint=hint) from error
         except OSError as error:
             raise ControlSocketError(
                 f"{self._path}: {error}", hint="check whether the agent is hung or has just exited"

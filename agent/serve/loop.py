@@ -11,6 +11,9 @@ from typing import Any, Self, TypeVar
 from agent.serve.connections import ConnectionBudget
 
 T = TypeVar("T")
+# For `sys.setswitchinterval`. Scrapes and pages use the CPU for milliseconds. With Python's default, each system call of an
+# urgent thread, such as one that pins a container, could meanwhile wait 5 ms for the interpreter.
+SWITCH_SECONDS = 0.0002
 
 
 class ServingLoop:

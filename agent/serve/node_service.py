@@ -13,10 +13,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import TypeVar
 from urllib.parse import quote
 
@@ -448,11 +450,11 @@ class NodeService:
         request = await _decode_request(v1.ExplainRequest, data, context)
         if self._waiting >= MAX_WAITING:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many concurrent Explain requests")
-        self._waiting += 1
+        self._waiting, is_over = self._waiting + 1, threading.Event()
         try:
             async with self._explaining:  # one at a time: each costs at least as much as a decision
                 view = self._snapshots.read()[1]
-                explained = await asyncio.to_thread(_explain_requested_pods, view, request)
+                explained = await asyncio.to_thread(_explain_requested_pods, view, request, is_over)
         except LookupError as error:
             await context.abort(grpc.StatusCode.NOT_FOUND, str(error.args[0]))
         except AgentError as error:
@@ -461,6 +463,7 @@ class NodeService:
             )
         finally:
             self._waiting -= 1
+            is_over.set()  # a cancelled call leaves its thread running
         messages = [explanation_message(each.text, each.encoded, json.dumps(each.encoded)) for each in explained]
         return await self._serialize_response(v1.ExplainResponse(explanations=messages), context)
 
@@ -491,7 +494,7 @@ class _TooManyManifestsError(AgentError):
     """An Explain request contains too many pods."""
 
 
-def _explain_requested_pods(view: NodeView, request: v1.ExplainRequest) -> list[Explanation]:
+def _explain_requested_pods(view: NodeView, request: v1.ExplainRequest, is_over: threading.Event) -> list[Explanation]:
     """Explain the allocation decision for a pod given by name, or for each pod in a manifest.
 
     Raises LookupError if the name is unknown, or AgentError if the manifest is invalid.
@@ -508,4 +511,5 @@ def _explain_requested_pods(view: NodeView, request: v1.ExplainRequest) -> list[
         raise _TooManyManifestsError(
             f"the manifest has too many pods: {len(found.pods)}", hint=f"send at most {MAX_EXPLAINED} pods per request"
         )
-    return list(explain_each(view.managers, view.capacity, view.state, found.pods, devices=view.devices))
+    pods = takewhile(lambda _: not is_over.is_set(), found.pods)
+    return list(explain_each(view.managers, view.capacity, view.state, pods, devices=view.devices))

@@ -7,46 +7,40 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 from agent.formats.explanation import Explanation, explain
 from agent.formats.status import encode_status
-from agent.model.occupancy import BoundPod, Occupancy, Pinning
+from agent.model.occupancy import BoundPod, Occupancy
 from agent.model.pod import Pod
-from agent.model.podresources import NO_DEVICES, NodeDevices
-from agent.model.state import Epoch, PodProblem, State
+from agent.model.state import Epoch, State
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.cgroups.interference import NodeInterference
-from agent.policy.cgroups.verification import NodeVerification
 from agent.policy.managers import Managers
-from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.occupancy import OccupancyMaker
 from agent.policy.reconcile.devices import alignment_notes
 from agent.policy.reconcile.observation import Refused
+from agent.policy.runtime_status import AgentRuntimeStatus
 
 
-@dataclass(frozen=True, slots=True)
-class NodeView:
-    """An immutable snapshot of the node."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeView(AgentRuntimeStatus):
+    """An immutable snapshot of the node: the source of `pinfold status`, the status page, metrics and annotations."""
 
     state: State
     managers: Managers
     capacity: NodeCapacity
     refused: Mapping[str, Refused] = field(default_factory=dict)  # by "namespace/name"
-    problems: tuple[str, ...] = ()  # one sentence each
-    ready: bool = True
-    paused: bool = False
     drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
-    devices: NodeDevices = NO_DEVICES
-    misaligned: Mapping[str, PodProblem] = field(default_factory=dict)  # pods with misaligned devices, by UID
-    pinning: Pinning = Pinning.ON
-    hugepages: FreeHugepages | None = None  # the kernel's free counts, if a shortage rejects pods
-    released: bool = False
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
     report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
-    late_starts: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # by UID: containers that started unpinned
-    verification: NodeVerification = field(default_factory=NodeVerification)
+    failed_checks: int = 0  # how many of the first `problems` are failed health checks
+
+    def with_failed_checks(self, failed: tuple[str, ...]) -> NodeView:
+        """Return the view with these results of the health checks, which can change while the loop is blocked."""
+        problems = (*failed, *self.problems[self.failed_checks :])
+        return replace(self, problems=problems, ready=not failed, failed_checks=len(failed))
 
     def status(self, *, pods: bool = True, interference: NodeInterference | None = None) -> dict[str, Any]:
         """Return the node's status in the format of `pinfold status -o json`.
@@ -104,16 +98,11 @@ class NodeView:
 
     def is_same_as(self, other: NodeView) -> bool:
         """Return whether two node snapshots are equal. For speed, large fields are compared by object identity."""
-        return (
-            self.has_same_report_as(other)
-            and (self.refused is other.refused or self.refused == other.refused)
-            and (self.misaligned, self.late_starts) == (other.misaligned, other.late_starts)
-            and (self.released, self.mispinned) == (other.released, other.mispinned)
-            and self.verification == other.verification
-            and self.report_stamp == other.report_stamp
-            and (self.problems, self.ready, self.paused, self.drift)
-            == (other.problems, other.ready, other.paused, other.drift)
-        )
+        pairs = ((getattr(self, name), getattr(other, name)) for name in _SMALL_FIELDS)
+        return self.has_same_report_as(other) and all(own is theirs or own == theirs for own, theirs in pairs)
+
+
+_SMALL_FIELDS = [each.name for each in fields(NodeView) if each.name not in ("state", "managers", "capacity")]
 
 
 def find_pod(view: NodeView, name: str) -> Pod | None:

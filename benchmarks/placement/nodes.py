@@ -23,7 +23,6 @@ from agent.model.state import Epoch, State
 from agent.node.machine.topology import read_topology
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.admission.pod import admit
-from agent.policy.cgroups.verification import NodeVerification
 from agent.policy.discovery import policy_machine
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, Managers, start
@@ -79,7 +78,7 @@ class SimulatedAgent:
     def build_report(self) -> dict[str, Any]:
         """Return the node's NodeResourceTopology object."""
         report = self._occupancy.report(self.state, self.managers, self._capacity, time.time())
-        status = AgentRuntimeStatus(True, self.is_paused, False, (), NodeVerification(), {}, {})
+        status = AgentRuntimeStatus(paused=self.is_paused)
         report = replace(
             report, status=self._status.build_annotations(self.state, self.managers, status, report.totals)
         )

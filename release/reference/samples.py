@@ -73,7 +73,7 @@ def node_view() -> NodeView:
     pods = [DesiredPod(each.pod) for each in decode_manifests(_PODS.encode(), "sample").pods]
     state = decide(rules.managers, rules.node, empty, Observation(pods, now_seconds=NOW_SECONDS), {}).state
     verification = NodeVerification({uid: {"main": ContainerVerdict(EnforcementStatus.APPLIED)} for uid in state.pods})
-    return NodeView(state, rules.managers, rules.node, verification=verification)
+    return NodeView(state=state, managers=rules.managers, capacity=rules.node, verification=verification)
 
 
 def node_report() -> Occupancy:

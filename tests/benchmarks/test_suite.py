@@ -36,7 +36,12 @@ CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0,
     [
         pytest.param(name, marks=[pytest.mark.real] * (name in NEED_ROOT))
         for name in (*BENCHMARKS, *CURVES)
-        if name not in ("devices", "placement")  # tests/e2e and tests/extender run them in the clusters that they have
+        if name
+        not in (
+            "devices",
+            "kubelet",
+            "placement",
+        )  # tests/e2e and tests/extender run them in the clusters that they have
     ],
 )
 def test_results_of_every_benchmark_can_be_saved_and_loaded(name: str, tmp_path: Path) -> None:

@@ -160,7 +160,7 @@ class Node:
                 self.folder / "state", rules(managers, boot_id=boot, options=LoopOptions(manifests=self.manifests))
             ) as state_manager,
             looping(state_manager, enforcement or self.enforcement(), units=units) as daemon,
-            ControlServer(self.folder / "control.sock", daemon.inbox.submit_and_wait),
+            ControlServer(self.folder / "control.sock", daemon.call),
         ):
             yield
 

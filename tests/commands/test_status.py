@@ -110,15 +110,12 @@ def test_file_paths_are_distinguished_from_pod_names(text: str, file: bool) -> N
     assert is_file_argument(text) is file
 
 
-def test_file_above_the_agents_size_limit_is_evaluated_locally(invoke, tmp_path: Path, monkeypatch) -> None:
-    """A file as large as kubectl's output for a whole node is evaluated locally, with the agent's configuration."""
-    monkeypatch.setattr(
-        "agent.commands.explain.find_config", lambda named: next(tmp_path.parent.glob("status*/config.yaml"))
-    )
+def test_file_above_the_agents_size_limit_is_explained(invoke, tmp_path: Path) -> None:
+    """kubectl's output for a whole node can be that large."""
     file = tmp_path / "pods.yaml"
     file.write_text(pod_text("new", "4") + "# " + "x" * MAX_BYTES)
     status, out, err = invoke("explain", "-o", "json", str(file))
     (answer,) = json.loads(out)
     assert (status, answer["admitted"]) == (0, True)
     assert {"default/db"} == {owner for node in answer["resources"][0]["nodes"] for owner in node["held"]}
-    assert "evaluated locally" in err
+    assert not err

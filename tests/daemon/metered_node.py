@@ -50,7 +50,7 @@ class MeteredNode(Node):
         self.call("look")
 
     def call(self, method, **params):
-        return self.daemon.inbox.submit_and_wait(method, params)
+        return self.daemon.call(method, params)
 
     def readings(self):
         return {(each["name"], each["container"]): each for each in self.call("status")["interference"]}

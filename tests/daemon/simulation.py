@@ -12,6 +12,7 @@ import os
 import stat
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
@@ -27,6 +28,7 @@ from agent.daemon.initial_state import load_saved_state
 from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
 from agent.daemon.observe import PodSources
 from agent.daemon.publish import Publisher
+from agent.daemon.queries import QUERIES
 from agent.daemon.report import Reporter
 from agent.daemon.rules import ConfiguredRules
 from agent.formats.state import decode
@@ -189,6 +191,13 @@ class Simulation:
         raise AssertionError("the loop does not converge")
 
     def call(self, method: str, **params):
+        if method in QUERIES:  # its thread asks the loop to refresh the view
+            with ThreadPoolExecutor(1) as pool:
+                answer = pool.submit(self.daemon.call, method, params)
+                while wait([answer], 0.001).not_done:
+                    if not self.inbox._queue.empty():
+                        self.daemon.run_once()
+            return answer.result()
         request = ControlRequest(method, params)
         self.inbox.submit(request)
         while not request.response.done():

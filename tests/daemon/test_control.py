@@ -67,13 +67,11 @@ def test_explain_accepts_maximum_size_manifest_with_non_ascii_text(agent: Agent,
     assert json.loads(done.stdout)[0]["admitted"] is True
 
 
-def test_rejects_oversized_manifest(agent: Agent, tmp_path: Path) -> None:
-    path = tmp_path / "web.yaml"
-    path.write_text(pod_text("web", "2") + "# " + "\u00e9" * MAX_BYTES + "\n")
-    command = [sys.executable, "-m", "agent", "explain", "--socket", str(agent.directory / "control.sock"), str(path)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 2
-    assert f"{MAX_BYTES >> 10} KiB" in done.stderr
+def test_rejects_oversized_manifest(agent: Agent) -> None:
+    with pytest.raises(RemoteError) as failure:
+        agent.control.call("explain", {"manifest": pod_text("web", "2") + "# " + "\u00e9" * MAX_BYTES + "\n"})
+    assert failure.value.exit_status == 2
+    assert f"{MAX_BYTES >> 10} KiB" in str(failure.value)
 
 
 def test_command_exits_quietly_on_broken_pipe(tmp_path: Path) -> None:

@@ -112,7 +112,7 @@ class Node:
         """Add or replace a pod, and wait for the decision."""
         self.kubelet.fields[listed.uid] = fields
         self.kubelet.pods = [*(each for each in self.kubelet.pods if each.uid != listed.uid), listed]
-        self.inbox.submit_and_wait("look", {})
+        self.daemon.call("look", {})
 
     def create_cgroup(self, uid: str, qos=QOSClass.GUARANTEED, instance=ID) -> Path:
         group = pod_cgroup(Driver.CGROUPFS, qos, uid) / instance
@@ -150,13 +150,15 @@ def gated(
         node = Node(folder, state_manager, name, wait, **options)
         node.kubelet.synced = connect  # otherwise from the second iteration on, as a real source
         outputs = {"announce": node.events.append, **(outputs or {})}
-        with looping(state_manager, node.cgroups, node.kubelet, inbox=node.inbox, gate=node.gate, **outputs):
+        with looping(
+            state_manager, node.cgroups, node.kubelet, inbox=node.inbox, gate=node.gate, **outputs
+        ) as node.daemon:
             node.kubelet.synced = True
             node.gate.start()
             try:
                 if connect:
                     node.runtime.shake_hands(timeout_millis=60_000)
-                node.inbox.submit_and_wait("status", {})  # the iteration that the handshake caused is over
+                node.daemon.call("status", {})  # the iteration that the handshake caused is over
                 yield node
             finally:
                 node.kubelet.free.set()
@@ -181,7 +183,7 @@ def test_an_exclusive_container_starts_once_it_is_pinned(node: Node) -> None:
 
 def test_shared_containers_start_without_waiting_if_no_cpu_is_exclusive(node: Node) -> None:
     del node.kubelet.pods[0]
-    node.inbox.submit_and_wait("look", {})
+    node.daemon.call("look", {})
     node.block_loop()
     node.runtime.call("StartContainer", request("web", 0, "/kubepods/besteffort/pod{uid}"))
     node.runtime.call("StartContainer", request("api", 2, "/kubepods/burstable/pod{uid}"))
@@ -218,7 +220,7 @@ def test_cri_backend_creates_non_exclusive_container_in_shared_pool(tmp_path):
 
 
 def test_containers_start_without_waiting_after_release_command(node: Node) -> None:
-    node.inbox.submit_and_wait("release", {"apply": True})
+    node.daemon.call("release", {"apply": True})
     node.runtime.call("StartContainer", request("db"))
     assert (node.cgroups.pinned, node.started()) == ([], {"shared": 1})
 
@@ -262,10 +264,10 @@ def test_container_of_unlisted_pod_waits_until_the_deadline(tmp_path: Path) -> N
     with gated(tmp_path, wait=0.3) as node:
         node.runtime.call("StartContainer", request("stranger"))
         assert node.started() == {"unknown": 1}
-        node.inbox.submit_and_wait("status", {})
+        node.daemon.call("status", {})
         node.kubelet.pods.append(pod("stranger", cpu="1"))
-        node.inbox.submit_and_wait("look", {})
-        node.inbox.submit_and_wait("status", {})
+        node.daemon.call("look", {})
+        node.daemon.call("status", {})
         assert not node.requests[0].response.done(), "the expired request was dropped"
 
 
@@ -305,7 +307,7 @@ def test_cri_o_receives_cpuset_on_container_create_and_update(tmp_path: Path) ->
         node.runtime.call("StartContainer", request("db"))
         assert node.cgroups.pinned == ["db/app"]
         assert node.runtime.call("CreateContainer", request("small")).payload == b""
-        node.inbox.submit_and_wait("release", {"apply": True})
+        node.daemon.call("release", {"apply": True})
         assert node.runtime.call("CreateContainer", request("db")).payload == b"", "released: no container is pinned"
 
 
@@ -353,7 +355,7 @@ def test_release_dry_run_does_not_affect_container_creation(tmp_path: Path, monk
             return read(path)
 
         monkeypatch.setattr(node.kernel, "read", create_container_then_read)
-        node.inbox.submit_and_wait("release", {"apply": False})
+        node.daemon.call("release", {"apply": False})
         created = map(nri.CreateContainerResponse.FromString, payloads)
         assert {each.adjust.linux.resources.cpu.cpus for each in created} == {"1"}
 
@@ -386,5 +388,5 @@ def test_unknown_pod_is_not_pinned_while_state_is_unwritable(tmp_path):
         node.list_pod(pod("other", cpu="1"))
         node.create_cgroup("stranger")
         node.runtime.call("StartContainer", request("stranger"))
-        node.inbox.submit_and_wait("status", {})
+        node.daemon.call("status", {})
         assert node.cgroups.pinned == []

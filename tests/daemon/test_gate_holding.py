@@ -100,7 +100,7 @@ def test_creation_of_exempt_containers_is_never_blocked(tmp_path, changes, liste
 def test_release_command_unblocks_waiting_containers(tmp_path):
     with gated(tmp_path, unplaced="wait") as node:
         node.list_pod(LARGE)
-        node.inbox.submit_and_wait("release", {"apply": True})
+        node.daemon.call("release", {"apply": True})
         assert create_container(node).code == 0
 
 
@@ -145,10 +145,7 @@ def test_required_nri_plugin_subscribes_to_validation_events(tmp_path):
 def test_status_reports_runtime_too_old_for_required_nri_plugins(tmp_path):
     with gated(tmp_path, required=True) as node:
         assert not node.runtime.events & VALIDATION
-        assert (
-            "containerd 2.1.9 does not support required plugins"
-            in node.inbox.submit_and_wait("status", {})["problems"][0]
-        )
+        assert "containerd 2.1.9 does not support required plugins" in node.daemon.call("status", {})["problems"][0]
 
 
 def test_gate_reconnects_without_validation_if_runtime_does_not_support_it(tmp_path):

@@ -80,9 +80,7 @@ def test_hung_disk_does_not_block_status_requests(tmp_path: Path, disk: CallGate
         daemon.inbox.notify()
         assert wait_until(lambda: state_manager.needs_save)
         for _ in range(3):
-            assert [each["uid"] for each in daemon.inbox.submit_and_wait("status", {})["pods"]] == ["a"], (
-                "not stored, so not decided"
-            )
+            assert [each["uid"] for each in daemon.call("status", {})["pods"]] == ["a"], "not stored, so not decided"
         assert daemon.health_checks.is_ready(), "a busy disk is no fault yet"
         kubelet.pods = [pod("a"), pod("c")]  # b has gone while its state was on the way
         kubelet.deleted = frozenset({"b"})
@@ -218,16 +216,14 @@ def test_pods_are_kept_while_manifest_file_system_hangs(
     ):
 
         def names() -> list[str]:
-            return [each["name"] for each in daemon.inbox.submit_and_wait("status", {})["pods"]]
+            return [each["name"] for each in daemon.call("status", {})["pods"]]
 
         daemon.inbox.notify()
         assert wait_until(lambda: names() == ["a"])
         disk.open.clear()
         (tmp_path / "manifests" / "b.yaml").write_text(pod_text("b", "2"))
         daemon.inbox.notify()
-        assert wait_until(
-            lambda: any("timed out" in each for each in daemon.inbox.submit_and_wait("status", {})["problems"])
-        )
+        assert wait_until(lambda: any("timed out" in each for each in daemon.call("status", {})["problems"]))
         assert names() == ["a"]
         disk.open.set()
         assert wait_until(lambda: names() == ["a", "b"])

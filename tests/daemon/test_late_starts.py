@@ -36,8 +36,8 @@ def connect(node, uid="db", instance=ID, state=RUNNING):
 
 
 def pods_started_unpinned(node):
-    node.inbox.submit_and_wait("look", {})
-    return [each["uid"] for each in node.inbox.submit_and_wait("status", {})["pods"] if each["startedUnpinned"]]
+    node.daemon.call("look", {})
+    return [each["uid"] for each in node.daemon.call("status", {})["pods"] if each["startedUnpinned"]]
 
 
 def test_container_started_during_agent_downtime_is_reported_as_unpinned(tmp_path):
@@ -46,7 +46,7 @@ def test_container_started_during_agent_downtime_is_reported_as_unpinned(tmp_pat
         assert pods_started_unpinned(node) == pods_started_unpinned(node) == ["db"]
         assert [(each.reason, each.warning, each.pod.uid) for each in node.events] == [("StartedUnpinned", True, "db")]
         assert "started unpinned: container app started before" in click.unstyle(
-            "\n".join(format_node_status(node.inbox.submit_and_wait("status", {})))
+            "\n".join(format_node_status(node.daemon.call("status", {})))
         )
         node.runtime.call("StopContainer", request("db"))
         assert pods_started_unpinned(node) == []
@@ -123,11 +123,11 @@ def test_unplaced_container_is_reported_as_late_after_cpus_are_allocated(tmp_pat
 
 def test_release_and_resume_commands_cause_no_late_start_reports(tmp_path):
     with gated(tmp_path) as node:
-        node.inbox.submit_and_wait("release", {"apply": True})
+        node.daemon.call("release", {"apply": True})
         node.create_cgroup("db")
         node.runtime.call("StartContainer", request("db"))
-        node.inbox.submit_and_wait("look", {})
-        node.inbox.submit_and_wait("pause", {"on": False})
+        node.daemon.call("look", {})
+        node.daemon.call("pause", {"on": False})
         assert pods_started_unpinned(node) == []
 
 

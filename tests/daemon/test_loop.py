@@ -48,7 +48,7 @@ def test_wakeup_backlog_does_not_delay_control_request(tmp_path, monkeypatch):
     """Wakeups must not queue ahead of requests, because under constant pod churn that backlog would never drain."""
     source = HungSource()
     with started(tmp_path) as state_manager, looping(state_manager, build_observe_only_enforcement(), source) as daemon:
-        assert daemon.inbox.submit_and_wait("status", {})["ready"]
+        assert daemon.call("status", {})["ready"]
         monkeypatch.setattr(daemon._observer, "is_unchanged", lambda listing: False)  # pods come and go without end
         source.free.clear()
         daemon.inbox.notify()
@@ -60,13 +60,9 @@ def test_wakeup_backlog_does_not_delay_control_request(tmp_path, monkeypatch):
         source.looked = daemon.inbox.notify  # there is news again whenever it looks
         answered = []
 
-        def encode_status(*_, **__):
-            answered.append(source.views)
-            return {}
-
-        monkeypatch.setattr("agent.daemon.control.encode_status", encode_status)
+        daemon._methods.read_host_units = lambda _: answered.append(source.views)
         threading.Timer(0.2, source.free.set).start()  # once the question waits behind all that
-        daemon.inbox.submit_and_wait("status", {})
+        daemon.call("status", {})
         source.looked = lambda: None
         assert answered[0] < seen + 20
 
@@ -75,7 +71,7 @@ def test_readiness_check_fails_after_worker_crash(tmp_path):
     done = threading.Event()
     worker = Worker("report-writer", crash_once(done.wait), done.set)
     with started(tmp_path) as state_manager, looping(state_manager, build_observe_only_enforcement()) as daemon:
-        assert daemon.inbox.submit_and_wait("status", {})["ready"]
+        assert daemon.call("status", {})["ready"]
         worker.start()
         try:
             (problem,) = wait_until(daemon.health_checks.problems)

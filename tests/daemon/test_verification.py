@@ -107,10 +107,10 @@ class Node:
 
     def status(self):
         """The status after the grace period for missing tasks."""
-        self.daemon.inbox.submit_and_wait("look", {})
+        self.daemon.call("look", {})
         time.sleep(0.04)
-        self.daemon.inbox.submit_and_wait("look", {})
-        return self.daemon.inbox.submit_and_wait("status", {})
+        self.daemon.call("look", {})
+        return self.daemon.call("status", {})
 
     def verdict(self, pod="db", index=0):
         (found,) = (each["containers"][index] for each in self.status()["pods"] if each["name"] == pod)
@@ -280,7 +280,7 @@ def test_nested_crun_cgroup_is_updated_when_pinning_and_unpinning(node):
     with node.agent():
         assert node.verdict() == node.verdict("web") == ("applied", "")
         assert (node.allowed(db), node.allowed(web)) == (("1-2", None), (SHARED, 150_000))
-        assert node.daemon.inbox.submit_and_wait("release", {"apply": True})["failed"] == {}
+        assert node.daemon.call("release", {"apply": True})["failed"] == {}
         assert (node.allowed(db), node.allowed(web)) == (("0-7", 200_000), ("0-7", 150_000))
 
 
@@ -374,7 +374,7 @@ def test_cpuset_partition_in_container_is_not_reported_as_drift(node, caplog):
         assert (status["ready"], status["enforcement"]["applied"], node.kernel.writes) == (True, 2, [])
         assert "drift" not in caplog.text
 
-        failed = node.daemon.inbox.submit_and_wait("release", {"apply": True})["failed"]
+        failed = node.daemon.call("release", {"apply": True})["failed"]
         assert [f"{main} is a cpuset partition with CPUs 1-2" in each for each in failed.values()] == [True]
         assert str(node.hierarchy.observe(proxy).cpus) == SHARED, (
             "its CPUs in a sibling's cpuset invalidate a partition"
@@ -415,7 +415,7 @@ def test_no_cfs_quota_is_written_if_kubelet_disables_quotas(node):
     with node.agent(cfs_quota=False):
         assert node.status()["enforcement"]["applied"] == 2
         assert [node.allowed(each) for each in groups] == [("1-2", None), (SHARED, None)]
-        node.daemon.inbox.submit_and_wait("release", {"apply": True})
+        node.daemon.call("release", {"apply": True})
         assert [node.allowed(each) for each in groups] == [("0-7", None)] * 2
 
 
@@ -437,9 +437,9 @@ def test_every_view_reports_when_enforcement_is_off(node, mode, outcome, text):
     node.run_pod("db", main="2")
     with node.agent(enforcement=build_observe_only_enforcement() if mode == "none" else None):
         if mode != "none":
-            node.daemon.inbox.submit_and_wait(mode, {"on": True, "apply": True})
+            node.daemon.call(mode, {"on": True, "apply": True})
         status = {**node.status(), "drift": []}
-        (explained,) = node.daemon.inbox.submit_and_wait("explain", {"pod": "db"})["pods"]
+        (explained,) = node.daemon.call("explain", {"pod": "db"})["pods"]
     assert status["notEnforced"] in explained["text"]
     assert (status["pods"][0]["containers"][0]["enforcement"], text in status["notEnforced"]) == (outcome, True)
     assert f"not enforced: {status['notEnforced']}" in click.unstyle("\n".join(format_node_status(status)))

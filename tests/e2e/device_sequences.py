@@ -6,17 +6,16 @@ kubelet's PodResources API, so the result does not depend on pinfold's own check
 
 from __future__ import annotations
 
-import http.client
 import json
 import random
-import socket
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from itertools import takewhile
 from typing import NamedTuple
 
 from agent.model.cpuset import CPUSet
+from tests.e2e.api import API, PODS
 from tests.e2e.cluster import Cluster
 from tests.e2e.guide import INSTALLATION, Guide
 from tests.e2e.node import POLLING, TIMEOUT_SECONDS
@@ -33,7 +32,6 @@ MOST_CPUS = 26  # of the 30 that are assignable
 POLICY = "single-numa-node"
 KUBELET = f"topologyManagerPolicy: {POLICY}\n"
 STATIC_KUBELET = f"cpuManagerPolicy: static\n{KUBELET}"
-PODS = "/api/v1/namespaces/default/pods"
 FAST = {"timeout": TIMEOUT_SECONDS, "interval": 0.03}  # below the rate limit of the kubelet's PodResources API
 
 
@@ -69,13 +67,7 @@ class Driver:
 
     def __init__(self, numa: NUMANode, *, is_static: bool = False) -> None:
         self._numa, self._is_static, self._live = numa, is_static, set()
-        self._socket = numa.cluster.directory / "api.sock"
-        if (
-            not self._accepts_connections()
-        ):  # kubectl takes too long for hundreds of calls; the proxy ends with the node
-            self._socket.unlink(missing_ok=True)
-            numa.cluster.run("sh", "-c", f"setsid kubectl proxy --unix-socket={self._socket} > /dev/null 2>&1 &")
-            wait_until(self._accepts_connections, "kubectl proxy", **POLLING)
+        self._request = API(numa.cluster).request
 
     def one_at_a_time(
         self, arrivals: Sequence[Arrival], before: Callable[[int], None] = lambda number: None
@@ -141,32 +133,6 @@ class Driver:
         if all(cpus <= NUMA_CPUS[each.topology.nodes[0].ID] for each in devices):
             return "aligned"
         return "misaligned" if mark else "misaligned silently"
-
-    def _connect(self) -> socket.socket:
-        peer = socket.socket(socket.AF_UNIX)
-        try:
-            peer.settimeout(TIMEOUT_SECONDS)
-            peer.connect(str(self._socket))
-        except OSError:
-            peer.close()
-            raise
-        return peer
-
-    def _accepts_connections(self) -> bool:
-        try:
-            self._connect().close()
-        except OSError:
-            return False
-        return True
-
-    def _request(self, method: str, path: str, body: object = None):
-        with closing(http.client.HTTPConnection("localhost")) as connection:
-            connection.sock = self._connect()
-            connection.request(method, path, body and json.dumps(body), {"Content-Type": "application/json"})
-            response = connection.getresponse()
-            text = response.read()
-        assert response.status < 300, text
-        return json.loads(text)
 
 
 def added_tokens(numa: NUMANode, manifest) -> dict[str, str]:

@@ -39,14 +39,13 @@ def busybox_archive(path: Path, name: str, command: Sequence[str]) -> Path:
 
 def program_archive(path: Path, name: str, program: Path) -> Path:
     """Write an image of one of the host's programs and its libraries to `path`."""
-    listed = subprocess.run(["ldd", program], capture_output=True, text=True, check=False).stdout
+    # ldd omits the loader of a program without libraries
+    listed = subprocess.run(["ldd", program, "/bin/sh"], capture_output=True, text=True, check=False).stdout
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w", dereference=True) as tar:
         tar.add(program, f"bin/{program.name}")
-        for library in map(Path, re.findall(r"(/\S+) \(0x", listed)):
-            tar.add(
-                library, f"lib/{library.name}" if library.is_relative_to(program.parent) else str(library).lstrip("/")
-            )
+        for library in set(re.findall(r"(/\S+) \(0x", listed)):
+            tar.add(library, library.lstrip("/"))
     return _write_archive(path, name, layer.getvalue(), [program.name])
 
 

@@ -73,7 +73,9 @@ class Worker:
         applied = {pod.uid: {each.name: APPLIED for each in pod.containers} for pod in self.pods.values()}
         stamp = self.state.epoch, 10 * self.state.generation + list(Pinning).index(view.get("pinning", Pinning.ON))
         view = {"verification": NodeVerification(applied), "report_stamp": stamp, "devices": self.devices, **view}
-        self._reporter.update(NodeView(self.state, self.managers, self.capacity, **view), (), 0.0)
+        self._reporter.update(
+            NodeView(state=self.state, managers=self.managers, capacity=self.capacity, **view), (), 0.0
+        )
 
     def topology(self, heartbeat: Heartbeat | None = None, *, status: bool = True) -> dict[str, Any]:
         """Return the NodeResourceTopology object.

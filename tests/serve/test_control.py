@@ -30,13 +30,14 @@ from agent.serve.control_client import (
     RemoteError,
 )
 from agent.serve.sockets import SocketInUseError
+from tests.waiting import wait_until
 
 
 class PodUnknownError(BadInputError):
     hint = "see pinfold status"
 
 
-def handler(method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
+def handler(method: str, params: Mapping[str, Any], caller) -> Mapping[str, Any]:
     match method:
         case "echo":
             return {"params": params}
@@ -155,7 +156,10 @@ def test_resumes_accepting_once_descriptors_are_free(tmp_path: Path) -> None:
     """The server must keep accepting after accept(2) fails."""
     path = tmp_path / "own.sock"
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with ControlServer(path, lambda method, params: {"method": method}), socket.socket(socket.AF_UNIX) as waiting:
+    with (
+        ControlServer(path, lambda method, params, caller: {"method": method}),
+        socket.socket(socket.AF_UNIX) as waiting,
+    ):
         resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
         try:
             waiting.connect(str(path))
@@ -182,25 +186,23 @@ def test_excess_connections_get_busy_error(path: Path) -> None:
             client.close()
 
 
-def test_handler_is_never_called_concurrently(path: Path) -> None:
-    inside = threading.Semaphore(1)
-    overlaps: list[str] = []
+def test_slow_request_blocks_no_other_and_learns_that_its_client_has_gone(path: Path) -> None:
+    callers = []
 
-    def slow(method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        if not inside.acquire(blocking=False):
-            overlaps.append(method)
-            return {}
-        threading.Event().wait(0.02)
-        inside.release()
+    def slow(method, params, caller):
+        if method == "slow":
+            callers.append(caller)
+            wait_until(caller.is_gone)
         return {}
 
-    with ControlServer(path, slow):
-        threads = [threading.Thread(target=ControlClient(path).call, args=("m", {})) for _ in range(8)]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-    assert overlaps == []
+    with ControlServer(path, slow), socket.socket(socket.AF_UNIX) as client:
+        client.connect(str(path))
+        client.sendall(b'{"method": "slow"}\n')
+        client.shutdown(socket.SHUT_WR)  # as `nc` does; it still waits for the response
+        wait_until(lambda: callers)
+        assert (ControlClient(path).call("fast", {}), callers[0].has_given_up) == ({}, False)
+        client.close()
+        wait_until(lambda: callers[0].has_given_up)
 
 
 @pytest.mark.usefixtures("server")
@@ -268,7 +270,7 @@ def test_invalid_response_raises_socket_error(tmp_path: Path, answer: bytes) -> 
 def test_stop_lets_request_in_progress_finish(path: Path) -> None:
     entered, go_on = threading.Event(), threading.Event()
 
-    def slow(method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
+    def slow(method: str, params: Mapping[str, Any], caller) -> Mapping[str, Any]:
         entered.set()
         go_on.wait(10)
         return {"done": True}

@@ -36,7 +36,7 @@ def empty_view(managers: Managers | None = None) -> NodeView:
     managers = managers or node(regular(16, sockets=2, numa=2), memory_policy="Static", topology_policy="restricted")
     policy = PolicyInForce("static", reserved_cpus=CPUSet.of([0]), memory_policy="Static", topology_policy="restricted")
     state = State(Epoch(1, "00112233445566aa"), 1, "boot", policy, fresh(managers))
-    return NodeView(state, managers, CAPACITY)
+    return NodeView(state=state, managers=managers, capacity=CAPACITY)
 
 
 def with_pods(view: NodeView, *pods: Pod) -> NodeView:

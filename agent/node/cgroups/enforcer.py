@@ -6,7 +6,7 @@ actual values from the kernel instead of caching them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 from typing import Protocol
@@ -40,6 +40,16 @@ class CgroupSnapshot:
     drift: tuple[Drift, ...] = ()
     unreadable: Mapping[CgroupKey, AgentError] = field(default_factory=dict)
     paths: Mapping[CgroupKey, PurePosixPath] = field(default_factory=dict)
+
+    @classmethod
+    def join(cls, parts: Sequence[CgroupSnapshot]) -> CgroupSnapshot:
+        """Combine the snapshots of different pods."""
+        return cls(
+            {key: each for part in parts for key, each in part.groups.items()},
+            tuple(each for part in parts for each in part.drift),
+            {key: each for part in parts for key, each in part.unreadable.items()},
+            {key: each for part in parts for key, each in part.paths.items()},
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +100,11 @@ class Enforcer(Protocol):
         The usage is RECLAIMING until the kernel has finished. Cgroups that were removed or report no usage are omitted.
         """
 
-    def mark_converged(self, settings: Mapping[CgroupKey, Settings]) -> None:
-        """Record that these cgroups have their desired settings, so that any later change counts as drift."""
+    def mark_converged(self, settings: Mapping[CgroupKey, Settings], *, is_complete: bool = True) -> None:
+        """Record that these cgroups have their desired settings, so that any later change counts as drift.
+
+        is_complete: whether all cgroups were checked.
+        """
 
 
 class NoOpEnforcer:
@@ -111,7 +124,7 @@ class NoOpEnforcer:
     def prepare_memory_limits(self, limits: Mapping[PodCgroup | ContainerCgroup, int]) -> Mapping[CgroupKey, int]:
         return {}
 
-    def mark_converged(self, settings: Mapping[CgroupKey, Settings]) -> None:
+    def mark_converged(self, settings: Mapping[CgroupKey, Settings], *, is_complete: bool = True) -> None:
         return
 
 
@@ -151,14 +164,16 @@ class CgroupEnforcer:
 
     def observe(self, pod_uid: str | None = None, desired_settings: Wanted = _select_all_settings) -> CgroupSnapshot:
         found = self._find()
+        before = self._groups
         groups = found
         if pod_uid is not None:  # `find_cgroups` may have skipped the cgroups of other pods
             found = {key: group for key, group in found.items() if _belongs_to_pod(key, pod_uid)}
-            groups = {key: group for key, group in self._groups.items() if not _belongs_to_pod(key, pod_uid)} | found
+            before = {key: group for key, group in before.items() if _belongs_to_pod(key, pod_uid)}
+            groups = {**self._groups, **found}
+            for key in before.keys() - found.keys():
+                del groups[key]
         # A restarted container has a new cgroup under the same key; earlier writes went to the old one.
-        for key in [
-            key for key, group in self._groups.items() if (now := groups.get(key)) is not group and now != group
-        ]:
+        for key in [key for key, group in before.items() if (now := groups.get(key)) is not group and now != group]:
             self._written.pop(key, None)
         self._groups = groups
         return self._read_cgroups(found, desired_settings)
@@ -230,9 +245,9 @@ class CgroupEnforcer:
                 used[key] = usage
         return used
 
-    def mark_converged(self, settings: Mapping[CgroupKey, Settings]) -> None:
+    def mark_converged(self, settings: Mapping[CgroupKey, Settings], *, is_complete: bool = True) -> None:
         self._written.update(settings)
-        if self._on_settled is not None:
+        if self._on_settled is not None and is_complete:  # the callback forgets the cgroups that it is not given
             self._on_settled({self._groups[key]: each for key, each in settings.items() if key in self._groups})
 
 

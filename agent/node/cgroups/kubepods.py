@@ -244,6 +244,7 @@ class KubeletCgroups:
         self._query_runtime = query_runtime
         self._clock = clock
         self._only: str | None = None
+        self._keeps_top = False
         self._scan: KubepodsScan | None = None
         self._from_runtime: Instances = {}
         self._queried_at = -math.inf
@@ -258,7 +259,9 @@ class KubeletCgroups:
         """Return the QoS, pod and known container cgroups. Raises CgroupError if the hierarchy cannot be read."""
         # locate kubepods on every call: the kubelet may start later, or restart with another driver or root
         uids = self.pods if self._only is None else (self._only,)
-        top = self.top = locate_kubepods(self._hierarchy, self._root, uids, self.top)
+        if self.top is None or not self._keeps_top:
+            self.top = locate_kubepods(self._hierarchy, self._root, uids, self.top)
+        top = self.top
         if top is None:
             return {}
         if self._only is not None:
@@ -276,16 +279,18 @@ class KubeletCgroups:
         return scan.find_all_cgroups(self._known_containers_by_id())
 
     @contextmanager
-    def restrict_to_pod(self, uid: str) -> Iterator[None]:
+    def restrict_to_pod(self, uid: str, *, may_be_absent: bool = False) -> Iterator[None]:
         """Make `find` return only the cgroups of one pod while the `with` block runs.
 
         Inside the block, `find` does not query the container runtime, which is blocked waiting for the agent.
+
+        may_be_absent: the pod may have no cgroup, so its absence is no reason to search for another kubepods cgroup.
         """
-        self._only = uid
+        self._only, self._keeps_top = uid, may_be_absent
         try:
             yield
         finally:
-            self._only = None
+            self._only, self._keeps_top = None, False
 
     def _known_containers_by_id(self) -> Instances:
         return {**self.listed, **self._from_runtime}

@@ -45,7 +45,7 @@ class Node:
     server: ControlServer | None = None
     finished: list[ExecFinished] = field(default_factory=list)
 
-    def handle(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
+    def handle(self, method: str, params: Mapping[str, Any], caller) -> Mapping[str, Any]:
         match method:
             case "exec-prepare":
                 if params["pod"] != "web":

@@ -1,0 +1,124 @@
+"""Handlers for the control requests that change nothing. They run in the client's thread, and read the published view."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+from agent import __version__
+from agent.bounded_calls import BoundedCalls
+from agent.daemon.confined_units import FOR_STATUS_SECONDS, ConfinedUnits
+from agent.daemon.control import REFRESH, find_admitted_pod
+from agent.daemon.host_isolation import HostIsolation
+from agent.daemon.inbox import Inbox, RequestCancelledError
+from agent.daemon.interference import InterferenceMeter
+from agent.daemon.state import Snapshot
+from agent.formats.explanation import Explanation
+from agent.formats.pod_names import full_names
+from agent.formats.pod_templates import decode_templates
+from agent.serve.control import Caller
+from agent.serve.health import HealthChecks
+from agent.serve.node_view import NodeSnapshots, NodeView
+
+if TYPE_CHECKING:
+    from agent.replay.snapshot import AdmissionSnapshot
+
+QUERIES = frozenset({"status", "explain", "snapshot", "interference"})
+_REFRESH_SECONDS = 10.0  # if the loop is busy for longer, the answer is from the last view
+
+
+@dataclass(slots=True)
+class ControlQueries:
+    """The handlers of QUERIES. Thread-safe."""
+
+    inbox: Inbox
+    views: NodeSnapshots
+    get_snapshot: Callable[[], Snapshot]
+    health_checks: HealthChecks
+    meter: InterferenceMeter
+    host: HostIsolation | None
+    units: ConfinedUnits | None
+    page: str  # the URL of the status page; empty if disabled
+    started_seconds: float = field(default_factory=time.time)
+    _calls: BoundedCalls = field(default_factory=BoundedCalls)
+    _refreshing: threading.Lock = field(default_factory=threading.Lock)
+    _explaining: threading.Lock = field(default_factory=threading.Lock)
+
+    def call(self, method: str, params: Mapping[str, Any], caller: Caller) -> Mapping[str, Any]:
+        """Handle one query and return its response. Any AgentError is sent to the client unchanged."""
+        if method == "interference":
+            return self._get_interference_inputs(str(params.get("pod")))
+        is_new_pod = method == "snapshot" or "manifest" in params
+        if params.get("cached") is not True:
+            self._refresh(FOR_STATUS_SECONDS if method == "status" else 0.0, caller, checks_pins=not is_new_pod)
+        view = self.views.read()[1]
+        if method == "status":
+            return self._build_status(view)
+        if method == "snapshot":
+            from agent.replay.snapshot import encode_snapshot
+
+            return {"version": __version__, "snapshot": encode_snapshot(self._take_snapshot(view))}
+        found = self._explain_manifest(view, params, caller) if is_new_pod else [_explain_pod(view, params)]
+        return {"pods": [{"text": each.text, "json": each.encoded} for each in found]}
+
+    def _refresh(self, max_unit_age_seconds: float, caller: Caller, *, checks_pins: bool) -> None:
+        """Let the loop publish what changes without notice: the host's units, and the processes of pinned services."""
+        deadline = time.monotonic() + _REFRESH_SECONDS
+        if not all(each.ok for each in self.health_checks.liveness_results().values()):
+            return
+        if not self._refreshing.acquire(
+            timeout=_REFRESH_SECONDS
+        ):  # so that a container's start waits behind at most one
+            return
+        try:
+            if self.units is not None:
+                self.units.read(self._calls, max_unit_age_seconds)
+            self.inbox.submit_and_wait(
+                REFRESH, {"pins": checks_pins}, replace(caller, start_by=deadline), wait_until=deadline
+            )
+        except RequestCancelledError:
+            pass
+        finally:
+            self._refreshing.release()
+
+    def _build_status(self, view: NodeView) -> Mapping[str, Any]:
+        status = view.with_failed_checks(self.health_checks.problems()).status(interference=self.meter.interference)
+        del status["drift"]
+        if self.host is not None and (isolation := self.host.status()) is not None:
+            status["hostIsolation"] = isolation
+        return {**status, "agent": {"pid": os.getpid(), "startedSeconds": self.started_seconds, "page": self.page}}
+
+    def _take_snapshot(self, view: NodeView) -> AdmissionSnapshot:
+        from agent.replay.snapshot import AdmissionSnapshot
+
+        hugepages = self.get_snapshot().rules.options.free_hugepages()
+        return AdmissionSnapshot(view.managers, view.capacity, view.state, hugepages, view.paused, view.devices)
+
+    def _explain_manifest(self, view: NodeView, params: Mapping[str, Any], caller: Caller) -> list[Explanation]:
+        """Explain the pods of a manifest. This competes with the loop for the interpreter, so `pinfold explain` avoids it."""
+        text = str(params["manifest"]).encode(errors="surrogatepass")  # lone surrogates are reported as invalid UTF-8
+        found = []
+        with self._explaining:
+            decoded = decode_templates(text, str(params.get("file", "manifest")), gates=view.managers.gates)
+            for each in self._take_snapshot(view).explain(decoded.templates):
+                if caller.is_gone():
+                    raise RequestCancelledError("the client has disconnected")
+                found.append(each)
+        return found
+
+    def _get_interference_inputs(self, pod_name: str) -> Mapping[str, Any]:
+        target, verification = self.get_snapshot().enforcement_target, self.views.read()[1].verification
+        isolation = self.host.status() if self.host is not None else None
+        site = self.meter.interference_diagnosis_inputs(target, verification, pod_name)
+        return {**site, "isolated": list(isolation["parts"]) if isolation else []}
+
+
+def _explain_pod(view: NodeView, params: Mapping[str, Any]) -> Explanation:
+    """Explain an admitted or rejected pod. Raises UnknownPodError."""
+    name = str(params.get("pod", ""))
+    rejected = [view.refused[each].pod for each in full_names(name) if each in view.refused]
+    return view.explain(rejected[0] if rejected else find_admitted_pod(view.state, view.refused, name).pod)

@@ -1,0 +1,107 @@
+"""A snapshot of everything that explains an admission, so that `pinfold explain` can evaluate manifests in its own process."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from typing import Any
+
+from agent.formats import state as state_format
+from agent.formats.decision_record import decode_device_nodes, encode_config, encode_device_nodes, topology_record
+from agent.formats.explanation import Explanation, explain_each
+from agent.formats.fields import Field
+from agent.formats.pod_templates import PodTemplate
+from agent.formats.resource_lists import decode_resources, encode_resources
+from agent.model.cpuset import CPUSet
+from agent.model.podresources import NO_DEVICES, NodeDevices
+from agent.model.state import State
+from agent.policy.admission.node_fit import NodeCapacity
+from agent.policy.managers import Managers, start
+from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
+from agent.replay.node import decode_config
+from agent.replay.runner import JSONObject, decode_machine
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionSnapshot:
+    """A node as a new pod would find it."""
+
+    managers: Managers
+    capacity: NodeCapacity
+    state: State
+    hugepages: FreeHugepages | None = None
+    is_paused: bool = False
+    devices: NodeDevices = NO_DEVICES
+
+    def explain(self, templates: Iterable[PodTemplate]) -> Iterator[Explanation]:
+        """Simulate admitting the pods in order, and explain each result."""
+        return explain_each(
+            self.managers,
+            self.capacity,
+            self.state,
+            templates,
+            self.hugepages,
+            is_paused=self.is_paused,
+            devices=self.devices,
+        )
+
+
+def encode_snapshot(node: AdmissionSnapshot) -> dict[str, Any]:
+    """Encode a snapshot as JSON values. The format is internal: only the same version of pinfold decodes it."""
+    machine, devices = node.managers.machine, node.devices
+    return {
+        "machine": topology_record(machine)["input"],
+        "memoryBytes": machine.memory_bytes,
+        "isolated": str(machine.isolated),
+        "coreTypes": state_format.encode_sets(machine.core_types),
+        "config": encode_config(node.managers.config),
+        "capacity": encode_resources(node.capacity.capacity),
+        "allocatable": encode_resources(node.capacity.allocatable),
+        "hasKubelet": node.capacity.has_kubelet,
+        "state": state_format.encode(node.state).decode(),
+        "hugepages": node.hugepages
+        and [node.hugepages.rule, [[key, dict(each)] for key, each in node.hugepages.free.items()]],
+        "paused": node.is_paused,
+        "devices": {
+            "pods": {
+                uid: {name: encode_device_nodes(held) for name, held in each.items()}
+                for uid, each in devices.pods.items()
+            },
+            "allocatable": None if devices.allocatable is None else encode_device_nodes(devices.allocatable),
+            "asked": None if devices.asked is None else sorted(devices.asked),
+            "tokens": {uid: sorted(ids) for uid, ids in devices.tokens.items()},
+            "plain": {name: getattr(devices, name) for name in _PLAIN_DEVICE_FIELDS},
+        },
+    }
+
+
+_PLAIN_DEVICE_FIELDS = ("answering", "wait_seconds", "error", "has_tokens", "kubelet_policy", "kubelet_scope")
+
+
+def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
+    """Decode the output of `encode_snapshot`."""
+    root, devices, hugepages = Field(fields), fields["devices"], fields["hugepages"]
+    machine = replace(
+        decode_machine(fields["machine"]),
+        memory_bytes=fields["memoryBytes"],
+        isolated=CPUSet.parse(fields["isolated"]),
+        core_types=root["coreTypes"].decoded(state_format.decode_sets),
+    )
+    config = replace(decode_config(fields["config"]), feature_gates=fields["config"]["feature_gates"])
+    amounts = decode_resources(root["capacity"]), decode_resources(root["allocatable"])
+    return AdmissionSnapshot(
+        start(machine, config),
+        NodeCapacity(*amounts, has_kubelet=fields["hasKubelet"]),
+        state_format.decode(fields["state"].encode()),
+        hugepages and FreeHugepages(FreeHugepagesRule(hugepages[0]), dict(hugepages[1])),
+        fields["paused"],
+        NodeDevices(
+            pods={uid: each.mapping(decode_device_nodes) for uid, each in root["devices"]["pods"].entries()},
+            allocatable=None
+            if devices["allocatable"] is None
+            else decode_device_nodes(devices["allocatable"], "devices"),
+            asked=None if devices["asked"] is None else frozenset(devices["asked"]),
+            tokens={uid: frozenset(ids) for uid, ids in devices["tokens"].items()},
+            **devices["plain"],
+        ),
+    )

@@ -1,0 +1,147 @@
+"""Workers on which `benchmarks.bench_kubelet` times what users wait for. Each method returns milliseconds."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from datetime import datetime
+from itertools import count
+from pathlib import Path
+
+import grpc
+
+from agent.proto import podresources_v1_pb2 as v1
+from agent.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
+from tests.e2e.api import API, PODS
+from tests.e2e.cluster import NODE, Cluster
+from tests.e2e.guide import INSTALLATION, Guide
+from tests.e2e.node import POLLING, TIMEOUT_SECONDS, Node, allowed_cpus
+from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
+from tests.systemd.cache import REPOSITORY, memory_directory
+from tests.waiting import wait_for_value, wait_until
+
+KUBELET, PINFOLD, IDLE_PLUGIN = "static kubelet", "pinfold", "static kubelet with an idle NRI plugin"
+_SETTINGS = 'reservedSystemCPUs: "0"\nmaxPods: 300\n'
+_STATIC = "cpuManagerPolicy: static\ntopologyManagerPolicy: best-effort\n"
+_SHARED = {"requests": {"cpu": "0", "memory": "8Mi"}}
+_OFTEN = {"timeout": TIMEOUT_SECONDS, "interval": 0.05}
+_numbers = count()
+
+
+class TimedNode:
+    def __init__(self, api: API, node: Node, role: str) -> None:
+        self._api, self.node, self.role, self._resident = api, node, role, []
+        self._root = Path(f"/proc/{(node.directory / 'unshare.pid').read_text().strip()}/root")
+        own = role == PINFOLD
+        self.socket = (
+            self._root / "run/pinfold" if own else node.directory / "var/lib/kubelet"
+        ) / "pod-resources/kubelet.sock"
+
+    def _create(self, resources, **spec):
+        manifest = pod(f"pod-{next(_numbers)}", resources, nodeName=self.node.name, **spec)
+        return self._api.request("POST", PODS, manifest)["metadata"]
+
+    def _first_output(self, metadata) -> tuple[float, str]:
+        """Wait for a container's first line, and return it with the Unix time that the runtime has recorded."""
+        log = self.node.directory / f"var/log/pods/default_{metadata['name']}_{metadata['uid']}/main/0.log"
+        line = wait_until(lambda: log.exists() and log.read_text(), f"the output of {metadata['name']}", **_OFTEN)
+        return datetime.fromisoformat(line.split()[0]).timestamp(), line
+
+    def _count_tasks(self) -> int:
+        directory = self._root / "run/containerd/io.containerd.runtime.v2.task/k8s.io"
+        return len(os.listdir(directory)) if directory.exists() else 0  # noqa: PTH208
+
+    def time_start(self, shared_pods: int = 0) -> float:
+        """Create a pinned pod and this many others at once; time until the last has printed a line. Then remove them."""
+        tasks, began = self._count_tasks(), time.time()
+        pods = [self._create(ONE_CPU), *(self._create(_SHARED) for _ in range(shared_pods))]
+        outputs = [self._first_output(each) for each in pods]
+        if self.role == PINFOLD:  # the kubelet's managers pin a container before it starts, too
+            assert_pinned(allowed_cpus(outputs[0][1]))
+        for each in pods:
+            self._api.request("DELETE", f"{PODS}/{each['name']}?gracePeriodSeconds=0")
+        wait_for_value(self._count_tasks, tasks, **_OFTEN)
+        time.sleep(0.15)
+        return 1000 * (max(at for at, _ in outputs) - began)
+
+    def time_resize(self, millis: int) -> float:
+        """Resize a shared pod; time until the pod's status, or pinfold's report, shows the request."""
+        path, cpu = f"{PODS}/{self._resident[0]['name']}", f"{millis}m"
+
+        def is_shown():
+            if self.role != PINFOLD:
+                return (
+                    self._api.request("GET", path)["status"]["containerStatuses"][0]["allocatedResources"]["cpu"] == cpu
+                )
+            report = self._api.request(
+                "GET", f"/apis/topology.node.k8s.io/v1alpha2/noderesourcetopologies/{self.node.name}"
+            )
+            return json.loads(report["metadata"]["annotations"]["pinfold.dev/admission"])["requested"]["cpu"] == cpu
+
+        patch = {"spec": {"containers": [{"name": "main", "resources": {"requests": {"cpu": cpu}}}]}}
+        began = time.monotonic()
+        self._api.request("PATCH", f"{path}/resize", patch)
+        wait_until(is_shown, "the resize", interval=0.004)
+        took = time.monotonic() - began
+        time.sleep(0.5)
+        return 1000 * took
+
+    def fill(self, total: int, *, run: bool) -> None:
+        """Add shared pods until PodResources lists `total`. Unless they `run`, a missing volume keeps them from starting."""
+        missing = {"volumes": [{"name": "missing", "hostPath": {"path": "/missing", "type": "Directory"}}]}
+        for _ in range(total - self._count_listed()):
+            manifest = pod(f"pod-{next(_numbers)}", _SHARED, nodeName=self.node.name, **({} if run else missing))
+            manifest["spec"]["containers"][0]["volumeMounts"] = (
+                [] if run else [{"name": "missing", "mountPath": "/missing"}]
+            )
+            self._resident.append(self._api.request("POST", PODS, manifest)["metadata"])
+        wait_for_value(self._count_listed, total, **POLLING)
+        for each in self._resident if run else ():
+            self._first_output(each)
+
+    def _count_listed(self) -> int:
+        with grpc.insecure_channel(f"unix:{self.socket}", (("grpc.use_local_subchannel_pool", 1),)) as channel:
+            return len(PodResourcesListerStub(channel).List(v1.ListPodResourcesRequest(), timeout=30).pod_resources)
+
+
+@contextmanager
+def cluster_with_chart() -> Iterator[Cluster]:
+    """Start a cluster with the shipped chart, and no agent on the control plane's node."""
+    with memory_directory() as directory, (cluster := Cluster(directory)).supervised():
+        cluster.node("up")
+        guide = Guide(cluster)
+        for heading in INSTALLATION:
+            guide.follow(heading)
+        cluster.kubectl("label", "node", NODE, "pinfold/enabled-")
+        yield cluster
+
+
+@contextmanager
+def timed_nodes(cluster: Cluster, roles) -> Iterator[list[TimedNode]]:
+    """Temporarily add one worker for each role, in this order."""
+    with ExitStack() as stack:
+        api, nodes = API(cluster), []
+        for number, role in enumerate(roles, 2):
+            node = stack.enter_context(
+                cluster.worker(f"node{number}", _SETTINGS + ("" if role == PINFOLD else _STATIC))
+            )
+            if role == PINFOLD:
+                cluster.kubectl("label", "node", node.name, "pinfold/enabled=true")
+                node.wait_until_pinning()
+            elif role == IDLE_PLUGIN:
+                plugin = shlex.join([sys.executable, "-m", "tests.e2e.idle_nri_plugin"])
+                node.run("sh", "-c", f"setsid {plugin} > /dev/null 2>&1 < /dev/null &", cwd=REPOSITORY)
+                wait_until(
+                    lambda node=node: not node.run("ls", "/run/idle-nri-plugin", check=False).startswith("ls"),
+                    **POLLING,
+                )
+            nodes.append(TimedNode(api, node, role))
+        try:
+            yield nodes
+        finally:
+            api.request("DELETE", f"{PODS}?gracePeriodSeconds=0")

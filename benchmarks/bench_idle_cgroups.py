@@ -1,7 +1,7 @@
 """CPU usage of an idle agent that checks the real cgroups of 250 kubelet pods, compared with backend `none`. Needs root.
 
 The agent uses the DaemonSet's sources and the default periods. Every second pod has a sidecar. Each container has a
-process, and each pod a pause cgroup.
+process, and each pod a pause cgroup. A sample is 20 s, which spans every period.
 
 In the second row, every second pod has an exclusive CPU, whose interference is measured. That needs more CPUs than
 most machines have, so the topology, /proc/stat and the cpuset controller are plain files. The other controllers are real.
@@ -34,7 +34,7 @@ from tests.ports import reserve_port
 
 
 def rows(scale: Scale) -> Iterator[Row]:
-    count, seconds = scale.pick(250, 4), scale.pick(60.0, 0.5)
+    count, seconds = scale.pick(250, 4), scale.pick([20.0] * 5, [0.5])
     for what, exclusive in (
         (f"idle with {count} pods, share of one CPU", 1),
         (f"  {count // 2} of them exclusive", count // 2),
@@ -43,18 +43,18 @@ def rows(scale: Scale) -> Iterator[Row]:
             checking, without = _measure(count, exclusive, seconds, settle_seconds=scale.pick(25.0, 0.0))
         except pytest.skip.Exception as reason:
             raise CannotRunError(str(reason)) from reason
-        reference, target = Reference("backend none", Figure.of([without])), Target("< 0.5 %", "most", 0.5)
-        yield Row(what, Figure.of([checking]), "%", reference=reference, target=target)
+        reference, target = Reference("backend none", without), Target("at most 0.3 %", "p50", 0.3)
+        yield Row(what, checking, "%", reference=reference, target=target, compared="p50")
 
 
-def _measure(count: int, exclusive: int, seconds: float, settle_seconds: float) -> list[float]:
+def _measure(count: int, exclusive: int, seconds: list[float], settle_seconds: float) -> list[Figure]:
     pods, port = Pods(), reserve_port()
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         hierarchy, parent = stack.enter_context(real_parent(frozenset({"cpuset", "cpu", "cpuacct", "memory"})))
         need_cpus(2, hierarchy)
         listed = [
-            _run_pod(hierarchy, parent, number, stack, is_exclusive=number % 2 == 0 and number < 2 * exclusive)
+            run_pod(hierarchy, parent, number, stack, is_exclusive=number % 2 == 0 and number < 2 * exclusive)
             for number in range(count)
         ]
         for each in listed:
@@ -82,7 +82,7 @@ def _measure(count: int, exclusive: int, seconds: float, settle_seconds: float) 
         containers = sum(len(each["spec"]["containers"]) for each in listed)
         agents[0].until(lambda status: status["enforcement"]["applied"] == containers)
         time.sleep(settle_seconds)
-        shares = _cpu_percent(agents, seconds)
+        shares = [Figure.of(each) for each in zip(*(_cpu_percent(agents, each) for each in seconds), strict=True)]
         status = agents[0].status()
         if status["enforcement"]["applied"] != containers:
             raise WrongResultError(f"expected {containers} enforced containers: {status['enforcement']}")
@@ -123,7 +123,7 @@ def _with_plain_cpusets(mounts: Path, hierarchy: Hierarchy, parent: PurePosixPat
     return mounts
 
 
-def _run_pod(
+def run_pod(
     hierarchy: Hierarchy, parent: PurePosixPath, number: int, stack: ExitStack, *, is_exclusive: bool
 ) -> dict[str, Any]:
     """Create a pod's cgroups and processes, and return the pod."""

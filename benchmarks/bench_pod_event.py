@@ -76,13 +76,13 @@ class Node:
             lambda: self.pods.put(running),
             lambda: self.pods.remove(running["metadata"]["uid"]),
         )
-        return fmean(self._cost(event, saves=True) for event in events)
+        return fmean(self.cost(event, saves=True) for event in events)
 
     def irrelevant_update(self, number: int) -> float:
         """Change an annotation that pinfold does not read; return the cost."""
         annotated = _pod(self.agent, 0, pinned=is_pinned(0))
         annotated["metadata"]["annotations"] = {"example.com/revision": str(number)}
-        return self._cost(lambda: self.pods.put(annotated), saves=False)
+        return self.cost(lambda: self.pods.put(annotated), saves=False)
 
     def wait_until_quiet(self, done: Callable[[], bool] = lambda: True) -> float:
         """Wait until `done` and the agent is idle; return its CPU time at the start of the idle period."""
@@ -94,7 +94,8 @@ class Node:
                 return used
         raise WrongResultError(f"timed out waiting for the agent to handle an event: {self.agent.log()[-2000:]}")
 
-    def _cost(self, event: Callable[[], None], *, saves: bool) -> float:
+    def cost(self, event: Callable[[], None], *, saves: bool) -> float:
+        """Return the cost of an event. saves: whether it changes the state."""
         header, used = self._state_header(), self._cpu_ms()
         event()
         time.sleep(_QUIET_SECONDS)

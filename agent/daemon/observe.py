@@ -16,6 +16,7 @@ from agent.daemon.state import StateManager
 from agent.kube.sources.manifests import ManifestDirectory, ManifestListing
 from agent.kube.sources.source import PodSourceRunner, SourceView
 from agent.log import log_event
+from agent.model.derived import find_changed_slices
 from agent.model.pod import Pod
 from agent.model.state import ResizeState, State
 from agent.node.cgroups.kubepods import Instances
@@ -72,6 +73,7 @@ class PodSources:
         self._health_checks = health_checks
         self._logged: dict[str, str] = {}
         self._deleted: frozenset[str] = frozenset()  # deleted pods that another source still lists
+        self._watched: Sequence[DesiredPod] = ()  # the API server's pods at the last poll
 
     def start(self, on_change: Callable[[], None]) -> None:
         """Start the pod sources. They call `on_change`, from any thread, when their pods change."""
@@ -107,6 +109,8 @@ class PodSources:
                     wanted[each.pod.uid] = each
             instances.update(view.instances)
             ended.update(dict.fromkeys(view.deleted))
+        if "apiserver" in views and len(views) > 1:
+            self._refresh_if_resized(views["apiserver"].wanted, wanted)
         ended.update(dict.fromkeys(self._deleted))  # a source reports only its latest deletions
         # A polled source lags behind a watch, which may already show the replacement pod. Static pods are skipped
         # because they reuse their UID.
@@ -126,6 +130,13 @@ class PodSources:
             frozenset().union(*(view.deleted for view in views.values())),
             {name: view.heard for name, view in views.items()},
         )
+
+    def _refresh_if_resized(self, watched: Sequence[DesiredPod], merged: Mapping[str, DesiredPod]) -> None:
+        """Poll now if the watch shows a new resize. The kubelet's list takes precedence, but is read only every few seconds."""
+        changed, self._watched = watched[find_changed_slices(self._watched, watched)[1]], watched
+        pairs = ((each, merged[each.pod.uid]) for each in changed if each.pod.uid in merged)
+        if any(not same_sizes(new.pod, old.pod) or new.resize != old.resize for new, old in pairs):
+            self.refresh()
 
     def find_pod(self, uid: str) -> DesiredPod | None:
         """Look up a pod by UID in the latest data from the pod sources. Thread-safe."""

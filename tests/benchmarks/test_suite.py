@@ -26,7 +26,7 @@ ROW = Row(
     recorded=Recorded(0.5, "a program in Go"),
     target=Target("p50 < 1 ms", "p50", 1.0),
 )
-NEED_ROOT = ("enforce", "gate", "gate_busy", "idle_cgroups", "latency", "startup")
+NEED_ROOT = ("enforce", "gate", "gate_busy", "idle_cgroups", "latency", "pod_event_cgroups", "startup")
 CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0, 10.0), (1000.0, 100.0))),))
 
 

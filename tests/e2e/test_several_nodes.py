@@ -65,7 +65,9 @@ def scheduler(cluster, guide, worker):
     for node in (cluster, worker):
         node.run("ctr", "-n", "k8s.io", "images", "import", archive)
     archive.unlink()
+    nothing = {"requests": {"cpu": "0"}}  # otherwise the scheduler's own filter would find the nodes full
     try:
+        cluster.upgrade({"scheduler": {"resources": nothing, "extenderResources": nothing}})
         guide.follow("1. Enable the scheduler")
         guide.follow("2. Opt in")
         dry_run = ("run", "probe", "--image=busybox:1", "--dry-run=server", "--output=jsonpath={.spec.schedulerName}")

@@ -1,0 +1,54 @@
+"""A change visits only the cgroups that it can affect, with the same result as a pass over all. The kernel is a fake."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.daemon.test_verification import Node
+from tests.waiting import wait_until
+
+
+@pytest.fixture
+def node(tmp_path):
+    node = Node(tmp_path)
+    node.others = [node.run_pod(f"other{number}", app="0.1")[0] for number in range(3)]
+    with node.agent(resync_seconds=3600.0):
+        node.daemon.call("look", {})
+        yield node
+
+
+def handle_change(node, name, monkeypatch):
+    """Let the agent handle a change, and return the pods whose cgroups it has read."""
+    read, observe = set(), node.hierarchy.observe
+
+    def recording(group, *arguments):
+        read.update(each for each in ("other0", "new", "pinned") if each in str(group))
+        return observe(group, *arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(node.hierarchy, "observe", recording)
+        node.daemon.inbox.notify()
+        wait_until(lambda: name in node.daemon._verifier.verification.by_pod)
+    return read
+
+
+def test_shared_pod_is_enforced_without_reading_the_others(node, monkeypatch):
+    node.run_pod("pinned", app="1")
+    assert handle_change(node, "pinned", monkeypatch) == {"other0", "pinned"}  # the shared pool has changed
+    (group,) = node.run_pod("new", app="0.5")
+    assert handle_change(node, "new", monkeypatch) == {"new"}
+    assert node.allowed(group)[0] == node.allowed(node.others[0])[0]
+    partial = node.daemon.call("status", {"cached": True})["pods"]
+    node.daemon.call("look", {})
+    verdicts = [[each["containers"][0]["enforcement"] for each in pods] for pods in (partial, node.status()["pods"])]
+    assert verdicts == [["applied"] * 5] * 2
+
+
+def test_drift_of_an_unchanged_pod_is_found_by_the_next_resync(node, monkeypatch):
+    shared = node.allowed(node.others[0])[0]
+    node.cgroup(node.others[0], cpus="0")
+    node.run_pod("new", app="0.5")
+    handle_change(node, "new", monkeypatch)
+    node.daemon.call("look", {})
+    assert node.allowed(node.others[0])[0] == shared
+    assert node.daemon._outputs.publisher.snapshots.read()[1].drift

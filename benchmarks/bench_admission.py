@@ -1,6 +1,6 @@
-"""Time of one pod admission including the state write, compared with a reference model and the kubelet.
+"""Time of one pod admission including the state write, compared with a reference model.
 
-The machines match those of the kubelet's measurement: two sockets, two threads per core, uncore caches of 8 cores,
+The machines have two sockets, two threads per core, uncore caches of 8 cores,
 two reserved CPUs, static CPU and memory policies, and `restricted`. Ten Guaranteed pods are running when a pod with
 one or four containers of 2 CPUs and 1 GiB each arrives.
 
@@ -29,20 +29,13 @@ from agent.policy.reconcile.observation import DesiredPod, Observation
 from benchmarks.disks import disks
 from benchmarks.figure import Figure, Scale, milliseconds, repeated
 from benchmarks.problems import WrongResultError
-from benchmarks.row import KUBELET, Recorded, Reference, Row, Target
+from benchmarks.row import Reference, Row
 from tests.nodes import GIB, named
 from tests.pods import guaranteed
 from tests.policy.admission.reference_admission import ReferenceNode
 
 INITIAL_PODS = 10
 ROOM = NodeCapacity({}, {name: Quantity.of(2**50) for name in ("cpu", "memory", "pods")})
-# kubelet 1.36.2, restricted, container scope: (CPUs, containers) -> fastest ms by 2, 4, 8 NUMA nodes, on tmpfs and on disk
-GO = {
-    (128, 1): {"tmpfs": (0.595, 0.632, 9.066), "disk": (1.342, 2.674, 22.173)},
-    (128, 4): {"tmpfs": (2.544, 2.773, 67.654), "disk": (10.022, 8.796, 111.157)},
-    (256, 1): {"tmpfs": (1.558, 1.283, 21.926), "disk": (3.562, 2.478, 32.781)},
-    (256, 4): {"tmpfs": (7.458, 5.721, 104.774), "disk": (41.655, 34.354, 164.872)},
-}
 NUMA_NODES = (2, 4, 8)
 
 
@@ -127,16 +120,6 @@ def measure_model(here: Scene) -> Figure:
     return Figure.of([took])
 
 
-def target(containers: int, numa: int, disk: str, go: float) -> Target | None:
-    """Return the performance target, which applies only to four containers on tmpfs."""
-    if containers != 4 or disk != "tmpfs":
-        return None
-    return {
-        8: Target("min at most 1/10 of Go's", "least", go / 10),
-        2: Target("min not above Go's", "least", go),
-    }.get(numa)
-
-
 def rows(scale: Scale) -> Iterator[Row]:
     with disks() as places:
         for cpus in scale.pick((128, 256), (128,)):
@@ -145,11 +128,8 @@ def rows(scale: Scale) -> Iterator[Row]:
                     here = scene(cpus, numa, containers)
                     reference = Reference("reference model", measure_model(here))
                     for disk, directory in places.items():
-                        go = GO[cpus, containers][disk][NUMA_NODES.index(numa)]
                         yield Row(
                             f"admit {containers} container{'s'[: containers - 1]}, {cpus} CPUs, {numa} NUMA nodes, {disk}",
                             measure_with_write(here, 3 * scale.seconds, directory),
                             reference=reference,
-                            recorded=Recorded(go, KUBELET),
-                            target=target(containers, numa, disk, go),
                         )

@@ -25,7 +25,7 @@ from agent.policy.topologymanager.merge import Merged, merge
 from agent.policy.topologymanager.options import TopologyPolicy, TopologyPolicyName
 from agent.policy.topologymanager.providers import cpu_hints, memory_hints
 from benchmarks.figure import Figure, Scale, repeated
-from benchmarks.row import KUBELET, Recorded, Reference, Row, Target
+from benchmarks.row import Reference, Row, Target
 from tests.policy.topologymanager import reference_merge
 
 GIB = 1 << 30
@@ -33,13 +33,6 @@ LEAST_CPUS, LEAST_CPUS_PER_NODE = 128, 8
 NODE_COUNTS = (2, 4, 8, 16, 34, 64)
 REQUEST_SIZES = ("small", "span", "half", "most")
 MOST_ENUMERATED_STEPS = 10_000  # the largest number of hint combinations to enumerate: a fraction of a second
-# kubelet 1.36.2, 128 CPUs: fastest ms for CPU hints, memory hints and merge, by NUMA nodes (`closest` at 16 never
-# finished)
-GO = {
-    "restricted": {2: 0.0687, 4: 0.279, 8: 20.89},
-    "closest": {2: 0.0690, 4: 0.280, 8: 19.414},
-    "single": {2: 0.0683, 4: 0.2547, 8: 4.557, 16: 2392.167},
-}
 BUDGET = (16, 34, 64)  # the NUMA node counts to which the target applies
 LIMIT_MS = 20.0
 
@@ -137,13 +130,11 @@ def case(nodes: int, busy: bool, ask: str, scale: Scale) -> Iterator[Row]:
     node = build(nodes, busy, ask)
     reference = enumeration(node, scale)
     for name, policy in POLICIES.items():
-        go = None if busy else GO[name].get(nodes)
         exact = decide(node, policy).exact
         yield Row(
             f"{nodes} NUMA nodes, {'busy' if busy else 'idle'}, {ask}, {name}{'' if exact else ' ~'}",
             repeated(lambda policy=policy: decide(node, policy), scale.seconds / 3),  # type: ignore[misc]
             reference=Reference("enumeration", reference) if reference is not None and name == "restricted" else None,
-            recorded=Recorded(go, KUBELET) if go is not None else None,
         )
 
 

@@ -1,6 +1,6 @@
 """Resource usage of an idle agent with 250 pods on 512 CPUs and the default periods, read from /proc.
 
-A wake-up is a voluntary context switch of any of its threads. For comparison, a kubelet uses about 85 MB.
+A wake-up is a voluntary context switch of any of its threads.
 """
 
 from __future__ import annotations
@@ -10,9 +10,8 @@ from collections.abc import Iterator
 
 from benchmarks.big_node import precise_cpu_ms, prepared, process_id, resident_mib, switches, until_ready
 from benchmarks.figure import Figure, Scale
-from benchmarks.row import Recorded, Row, Target
+from benchmarks.row import Row, Target
 
-KUBELET_MIB = 85e6 / 2**20
 SETTLE_SECONDS = 5.0  # until the startup work has finished
 QUICK_SETTLE_SECONDS = 0.5  # until the threads that served the readiness requests have exited
 
@@ -28,8 +27,7 @@ def rows(scale: Scale) -> Iterator[Row]:
         took = time.perf_counter() - began
         cpu_after, (woken_after, pushed_after) = precise_cpu_ms(pid), switches(pid)
         resident, peak = resident_mib(pid), resident_mib(pid, "VmHWM")
-    kubelet = Recorded(KUBELET_MIB, "a kubelet")
-    yield one(f"resident memory, {pods} pods", resident, "MiB", Target("< 80 MiB", "most", 80), kubelet)
+    yield one(f"resident memory, {pods} pods", resident, "MiB", Target("< 80 MiB", "most", 80))
     yield one("peak resident memory", peak, "MiB")
     share = (cpu_after - cpu) / took / 10
     yield one("idle, share of one CPU", share, "%", Target("< 0.5 %", "most", 0.5))
@@ -37,5 +35,5 @@ def rows(scale: Scale) -> Iterator[Row]:
     yield one("idle, involuntary context switches", (pushed_after - pushed) / took, "1/s")
 
 
-def one(what: str, value: float, unit: str, target: Target | None = None, recorded: Recorded | None = None) -> Row:
-    return Row(what, Figure.of([value]), unit, recorded=recorded, target=target)
+def one(what: str, value: float, unit: str, target: Target | None = None) -> Row:
+    return Row(what, Figure.of([value]), unit, target=target)

@@ -32,11 +32,8 @@ from agent.serve.podresources import Endpoint, PodResourcesServer
 from agent.serve.sockets import SocketAccess
 from benchmarks.figure import Figure, Scale
 from benchmarks.http2_load import measure
-from benchmarks.row import KUBELET, Recorded, Reference, Row, Target
+from benchmarks.row import Reference, Row
 
-# kubelet 1.36.2, List over gRPC on a unix socket, end to end, fastest ms: (pods, clients)
-GO = {(110, 1): 0.388, (500, 1): 1.248}
-BUDGET_PODS = 500  # docs/performance.md
 METHODS = ("List", "GetAllocatableResources")
 ROUNDS = 3
 
@@ -159,20 +156,9 @@ def measure_servers(method: str, clients: int, paths: Mapping[str, Path], calls:
 
 
 def list_rows(pods: int, clients: int, paths: Mapping[str, Path], calls: int) -> Iterator[Row]:
-    figures, go = measure_servers("List", clients, paths, calls), GO.get((pods, clients))
-    targets: tuple[Target | None, ...] = (None,)
-    if go is not None and pods == BUDGET_PODS:
-        targets = Target("p50 not above Go's min", "p50", go), Target("p99 not above Go's min", "p99", go)
-    plural = "" if clients == 1 else "s"
-    for target in targets:
-        yield Row(
-            f"List, {pods} pods, {clients} client{plural}{f', {target.statistic}' if target else ''}",
-            figures["prepared"],
-            reference=Reference("rebuilt per call", figures["rebuilt"]),
-            recorded=Recorded(go, KUBELET) if go is not None else None,
-            target=target,
-            compared="p50",
-        )
+    figures, plural = measure_servers("List", clients, paths, calls), "" if clients == 1 else "s"
+    reference = Reference("rebuilt per call", figures["rebuilt"])
+    yield Row(f"List, {pods} pods, {clients} client{plural}", figures["prepared"], reference=reference, compared="p50")
     yield Row(f"  the same bytes from gRPC's thread pool server, {clients} client{plural}", figures["threads"])
 
 
@@ -182,7 +168,6 @@ def allocatable_rows(pods: int, paths: Mapping[str, Path], calls: int) -> Iterat
         f"GetAllocatableResources, {pods} pods, 1 client",
         figures["prepared"],
         reference=Reference("rebuilt per call", figures["rebuilt"]),
-        recorded=Recorded(0.050, KUBELET),
         compared="p50",
     )
 

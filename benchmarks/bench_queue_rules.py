@@ -1,4 +1,4 @@
-"""The queue rules compared with a reference implementation and KAI-Scheduler, in the common table format.
+"""The queue rules compared with a reference implementation, in the common table format.
 
 `benchmarks.bench_queues` does the measuring. Each figure is the CPU time of the fastest call.
 """
@@ -10,9 +10,7 @@ from collections.abc import Iterator
 from benchmarks import bench_queues
 from benchmarks.figure import Figure, Scale
 from benchmarks.problems import WrongResultError
-from benchmarks.row import KAI, Recorded, Reference, Row, Target
-
-BUDGET = "fair share, 1,000 queues x 3 resources"  # docs/performance.md
+from benchmarks.row import Reference, Row
 
 
 def rows(scale: Scale) -> Iterator[Row]:
@@ -36,6 +34,4 @@ def _row(found: bench_queues.Row) -> Row:
         reference=None
         if found.reference is None
         else Reference("reference rules", Figure.of([found.reference / 1000])),
-        recorded=None if found.go is None else Recorded(found.go / 1000, KAI),
-        target=Target("not above Go's", "least", found.go / 1000) if found.what == BUDGET and found.go else None,
     )

@@ -8,7 +8,7 @@ Reclaim: 1,000 queues (10 departments, 90 teams, 900 leaves) and 50 victims on 5
 Accounting: 1,000 queues of depth 4, 2,000 nodes and 50,000 pods.
 One change: with 5,000 and with 50,000 pods, which must cost the same.
 
-Figures are the process CPU time of the fastest call, in microseconds. The `go` column has recorded constants (see GO).
+Figures are the process CPU time of the fastest call, in microseconds.
 """
 
 from __future__ import annotations
@@ -46,17 +46,6 @@ from agent.queues.rules.tree import build
 from agent.queues.rules.workloads import Directory
 from tests.queues.reference import reference_fair_shares, reference_reclaimable
 
-# KAI-Scheduler 0.18.0, its `proportion` plugin in one Go process: CPU microseconds per operation, garbage collection included,
-# median of three runs on 2 logical CPUs of an Intel Xeon with a load of 10-28. Constants of that run, not measured here.
-GO = {
-    "fair share 10": 53.6,
-    "fair share 100": 503.8,
-    "fair share 1000": 7628.7,
-    "reclaimable off": 394.8,
-    "reclaimable on": 396.0,
-    "can reclaim": 0.9,
-    "queue order": 7.6,
-}
 NO_LIMIT = ResourceQuantities(UNLIMITED, UNLIMITED, UNLIMITED)
 EPOCH = Epoch(1, "0" * 16)
 
@@ -68,12 +57,11 @@ class Row:
     what: str
     pinfold: float
     reference: float | None = None
-    go: float | None = None
 
     def __str__(self) -> str:
         ratio = f"{self.reference / self.pinfold:.1f}x" if self.reference is not None else ""
-        reference, go = (f"{figure:,.1f}" if figure is not None else "-" for figure in (self.reference, self.go))
-        return f"{self.what:52}{self.pinfold:14,.1f}{reference:>14}{ratio:>8}{go:>12}"
+        reference = f"{self.reference:,.1f}" if self.reference is not None else "-"
+        return f"{self.what:52}{self.pinfold:14,.1f}{reference:>14}{ratio:>8}"
 
 
 def fastest(call: Callable[[], object], seconds: float) -> float:
@@ -88,7 +76,7 @@ def fastest(call: Callable[[], object], seconds: float) -> float:
 
 
 def flat_group(size: int) -> tuple[dict[str, QueueShare], ResourceQuantities]:
-    """Return the fair share workload with which the Go figures were measured."""
+    """Return the fair share workload."""
     chance, shares = random.Random(1), dict[str, QueueShare]()
     for number in range(size):
         deserved = ResourceQuantities(
@@ -115,11 +103,11 @@ def fair_share_rows(seconds: float) -> Iterator[Row]:
             raise SystemExit(f"fair share of {size} queues differs from the reference")
         ours = fastest(partial(divide_cluster, tree, shares, total, options), seconds)
         theirs = fastest(partial(reference_fair_shares, shares, total, options), seconds)
-        yield Row(f"fair share, {size:,} queues x 3 resources", ours, theirs, GO[f"fair share {size}"])
+        yield Row(f"fair share, {size:,} queues x 3 resources", ours, theirs)
 
 
 def three_levels() -> dict[str, QueueShare]:
-    """Return the reclaim workload of the Go figures: every leaf except the reclaimer's is over its fair share."""
+    """Return the reclaim workload: every leaf except the reclaimer's is over its fair share."""
     shares: dict[str, QueueShare] = {}
 
     def add(name: str, parent: str, held: float, due: float) -> None:
@@ -148,12 +136,12 @@ def reclaim_rows(seconds: float) -> Iterator[Row]:
             raise SystemExit("reclaim was rejected, but should be allowed")
         ours = fastest(partial(reclaimable, shares, reclaimer, victims, options), seconds)
         theirs = fastest(partial(reference_reclaimable, shares, reclaimer, victims, options), seconds)
-        yield Row(f"reclaimable, 50 victims, flag {switch}", ours, theirs, GO[f"reclaimable {switch}"])
+        yield Row(f"reclaimable, 50 victims, flag {switch}", ours, theirs)
     options = QueueOptions()
-    yield Row("can reclaim", fastest(lambda: can_reclaim(shares, reclaimer, options), seconds), None, GO["can reclaim"])
+    yield Row("can reclaim", fastest(lambda: can_reclaim(shares, reclaimer, options), seconds), None)
     left, right = Contender(shares["l1"], one), Contender(shares["l2"], one)
     order = fastest(lambda: compare(left, right, one, options), seconds)
-    yield Row("queue order, one comparison", order, None, GO["queue order"])
+    yield Row("queue order, one comparison", order, None)
 
 
 def deep_tree() -> list[Queue]:
@@ -284,7 +272,7 @@ def main() -> None:
     arguments = parser.parse_args()
     if not arguments.json:
         print("load average: " + " ".join(f"{load:.1f}" for load in os.getloadavg()))
-        print(f"{'what, µs':52}{'pinfold':>14}{'reference':>14}{'ratio':>8}{'go':>12}")
+        print(f"{'what, µs':52}{'pinfold':>14}{'reference':>14}{'ratio':>8}")
     for rows in (fair_share_rows, reclaim_rows, accounting_rows, change_rows):
         for row in rows(arguments.seconds):
             print(json.dumps(asdict(row)) if arguments.json else row, flush=True)

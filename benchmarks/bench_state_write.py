@@ -1,8 +1,7 @@
 """The cost of saving one decision durably: time, bytes, and system calls that reach the disk.
 
 The machine has 512 CPUs on four NUMA nodes. The first 250 pods have one exclusive CPU and 64 MiB each. Only the save
-is timed. It is compared with the recorded time of the kubelet, which writes its CPU checkpoint (v2) and its memory
-checkpoint (v1) twice each per admission.
+is timed.
 """
 
 from __future__ import annotations
@@ -24,15 +23,10 @@ from benchmarks.bench_admission import ROOM, managers
 from benchmarks.disks import disks
 from benchmarks.figure import Figure, Scale, repeated
 from benchmarks.problems import WrongResultError
-from benchmarks.row import KUBELET, Recorded, Row, Target
+from benchmarks.row import Row, Target
 from tests.nodes import named
 from tests.pods import guaranteed
 
-# kubelet 1.36.2, ms of 2 CPU files and 2 memory files, by pods
-GO = {
-    "tmpfs": {10: 2 * (0.030 + 0.064), 110: 2 * (0.215 + 0.282), 500: 2 * (1.083 + 1.389)},
-    "disk": {10: 2 * (0.185 + 0.257), 110: 2 * (0.511 + 0.472), 500: 2 * (1.314 + 1.570)},
-}
 EXCLUSIVE = 250  # the maximum number of pods with an exclusive CPU; they fit on 512 CPUs
 
 
@@ -96,7 +90,6 @@ def rows(scale: Scale) -> Iterator[Row]:
                 yield Row(
                     f"save a decision, {pods} pods, {disk}",
                     took,
-                    recorded=Recorded(GO[disk][pods], f"{KUBELET}, four files"),
                 )
             sizes[pods] = files.written / took.count
             yield count(f"bytes written, {pods} pods", sizes[pods], "bytes")

@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks.bench_podresources import BUDGET_PODS, server
+from benchmarks.bench_podresources import server
 from benchmarks.curve import Curve, Series
 from benchmarks.figure import Figure, Scale, milliseconds
 from benchmarks.http2_load import measure
@@ -20,7 +20,7 @@ def curves(scale: Scale) -> Iterator[Curve]:
     rates, latencies = list[tuple[float, float]](), list[tuple[float, Figure]]()
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "kubelet.sock"
-        with server("prepared", path, scale.pick(BUDGET_PODS, 5)):
+        with server("prepared", path, scale.pick(500, 5)):
             for clients in scale.pick(SIZES, (1, 2)):
                 calls = max(scale.pick(1500, 10), 4 * clients)
                 found = list[float]()
@@ -31,7 +31,7 @@ def curves(scale: Scale) -> Iterator[Curve]:
         Series("p50", tuple((clients, figure.p50) for clients, figure in latencies)),
         Series("p99", tuple((clients, figure.p99) for clients, figure in latencies)),
     )
-    title = f"PodResources List, {BUDGET_PODS} pods"
+    title = f"PodResources List, {500} pods"
     yield Curve("clients-latency", f"{title}: latency, by clients", "concurrent clients", "ms", waits)
     rate = (Series("calls", tuple(rates)),)
     yield Curve("clients-rate", f"{title}: calls a second, by clients", "concurrent clients", "1/s", rate)

@@ -57,8 +57,7 @@ def document(runs: Mapping[str, Run]) -> str:
 def _lines(runs: Mapping[str, Run]) -> Iterator[str]:
     yield "# Figures\n"
     yield "Written by `.venv/bin/python -m benchmarks --curves --record`, and explained in docs/performance.md.\n"
-    yield "`min` is the fastest operation, and `(3.0x)` is the other's time divided by pinfold's. The Go figures are a guide:"
-    yield "they were recorded earlier on a busy machine of the same type (fastest operation; CPU time for KAI-Scheduler).\n"
+    yield "`(3.0x)` is the other's time divided by pinfold's.\n"
     yield "## Budgets\n"
     targets = [row for name in BENCHMARKS if name in runs for row in runs[name].rows if row.target is not None]
     yield f"{sum(bool(row.met) for row in targets)} of {len(targets)} met.\n"

@@ -8,17 +8,6 @@ from typing import Any, Self
 
 from benchmarks.figure import Figure
 
-KUBELET = "kubelet 1.36.2"
-KAI = "KAI-Scheduler 0.18"
-
-
-@dataclass(frozen=True, slots=True)
-class Recorded:
-    """A figure recorded earlier for a Go program, on a loaded machine of the same type. It is only a rough guide."""
-
-    value: float
-    source: str
-
 
 @dataclass(frozen=True, slots=True)
 class Reference:
@@ -49,14 +38,13 @@ class Row:
     """One measurement with its comparisons and target.
 
     unit: the unit of all its figures.
-    compared: the statistic used for the ratios to the reference and the Go figure.
+    compared: the statistic used for the ratio to the reference.
     """
 
     what: str
     measured: Figure
     unit: str = "ms"
     reference: Reference | None = None
-    recorded: Recorded | None = None
     target: Target | None = None
     compared: str = "least"
 
@@ -71,23 +59,17 @@ class Row:
         return None if self.reference is None else _ratio(self.reference.figure.at(self.compared), self._own)
 
     @property
-    def recorded_ratio(self) -> float | None:
-        """The Go program's value divided by the measured one."""
-        return None if self.recorded is None else _ratio(self.recorded.value, self._own)
-
-    @property
     def _own(self) -> float:
         return self.measured.at(self.compared)
 
     def encode(self) -> dict[str, Any]:
-        reference, recorded, target = self.reference, self.recorded, self.target
+        reference, target = self.reference, self.target
         return {
             "what": self.what,
             "unit": self.unit,
             "measured": self.measured.encode(),
             "compared": self.compared,
             "reference": reference and {"name": reference.name, "figure": reference.figure.encode()},
-            "recorded": recorded and {"value": recorded.value, "source": recorded.source},
             "target": target and {"text": target.text, "statistic": target.statistic, "limit": target.limit},
             "met": self.met,
         }
@@ -95,13 +77,12 @@ class Row:
     @classmethod
     def decode(cls, fields: Mapping[str, Any]) -> Self:
         """Decode the output of `encode`."""
-        reference, recorded, target = fields["reference"], fields["recorded"], fields["target"]
+        reference, target = fields["reference"], fields["target"]
         return cls(
             fields["what"],
             Figure(**fields["measured"]),
             fields["unit"],
             reference and Reference(reference["name"], Figure(**reference["figure"])),
-            recorded and Recorded(**recorded),
             target and Target(**target),
             fields["compared"],
         )

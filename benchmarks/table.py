@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from benchmarks.row import Row
 
-HEAD = ("what", "p50", "p99", "min", "reference, same run", "Go, as recorded", "target", "")
+HEAD = ("what", "p50", "p99", "range", "reference, same run", "target", "")
 
 
 def amount(value: float, unit: str) -> str:
@@ -27,19 +27,17 @@ def digits(value: float) -> str:
 def cells(row: Row) -> tuple[str, ...]:
     """Return the row's cells in the order of HEAD."""
     figure, unit = row.measured, row.unit
-    reference = recorded = target = verdict = ""
+    reference = target = verdict = ""
     if row.reference is not None:
         other = amount(row.reference.figure.at(row.compared), unit)
         reference = f"{row.reference.name}: {other}{_times(row.reference_ratio)}"
-    if row.recorded is not None:
-        recorded = f"{row.recorded.source}: {amount(row.recorded.value, unit)}{_times(row.recorded_ratio)}"
     if row.target is not None:
         target = row.target.text
         verdict = "met" if row.met else f"missed, {row.target.missed_by(figure):.1f}x the target"
     if figure.count == 1:
-        return row.what, amount(figure.p50, unit), "", "", reference, recorded, target, verdict
-    values = (amount(value, unit) for value in (figure.p50, figure.p99, figure.least))
-    return row.what, *values, reference, recorded, target, verdict
+        return row.what, amount(figure.p50, unit), "", "", reference, target, verdict
+    spread = f"{amount(figure.least, unit)} to {amount(figure.most, unit)}"
+    return row.what, amount(figure.p50, unit), amount(figure.p99, unit), spread, reference, target, verdict
 
 
 def _times(ratio: float | None) -> str:
@@ -56,7 +54,7 @@ def text_table(rows: Iterable[Row]) -> str:
 def markdown_table(rows: Iterable[Row]) -> str:
     """Format the rows as a Markdown table, omitting empty columns."""
     head, *lines = _without_empty_columns([HEAD, *map(cells, rows)])
-    ruler = ["---", *("---:" if name in ("p50", "p99", "min") else "---" for name in head[1:])]
+    ruler = ["---", *("---:" if name in ("p50", "p99", "range") else "---" for name in head[1:])]
     return "\n".join(f"| {' | '.join(line)} |" for line in (head, ruler, *lines))
 
 

@@ -15,7 +15,7 @@ from benchmarks.curve import Curve, Series, fitted_slope
 from benchmarks.figure import QUICK, Figure, repeated
 from benchmarks.latency_probe import serve
 from benchmarks.plot import render
-from benchmarks.row import Recorded, Reference, Row, Target
+from benchmarks.row import Reference, Row, Target
 from benchmarks.suite import BENCHMARKS, CURVES, Run, run
 from benchmarks.table import HEAD, amount, cells, markdown_table, text_table
 
@@ -23,7 +23,6 @@ ROW = Row(
     "restart",
     Figure(1.0, 2.0, 3.0, 4.0, 5),
     reference=Reference("plain", Figure.of([4.0, 5.0])),
-    recorded=Recorded(0.5, "a program in Go"),
     target=Target("p50 < 1 ms", "p50", 1.0),
 )
 NEED_ROOT = ("enforce", "gate", "gate_busy", "idle_cgroups", "latency", "pod_event_cgroups", "startup")
@@ -85,9 +84,8 @@ def test_result_row_compares_timing_with_reference_and_target() -> None:
         "what": "restart",
         "p50": "2 ms",
         "p99": "3 ms",
-        "min": "1 ms",
+        "range": "1 ms to 4 ms",
         "reference, same run": "plain: 4 ms (4x)",
-        "Go, as recorded": "a program in Go: 500 µs (0.50x)",
         "target": "p50 < 1 ms",
         "": "missed, 2.0x the target",
     }
@@ -96,7 +94,7 @@ def test_result_row_compares_timing_with_reference_and_target() -> None:
 
 def test_tables_omit_empty_columns() -> None:
     bare = [Row("a", Figure.of([1.0])), Row("b", Figure.of([2.0, 3.0]))]
-    assert text_table(bare).splitlines()[0].split() == ["what", "p50", "p99", "min"]
+    assert text_table(bare).splitlines()[0].split() == ["what", "p50", "p99", "range"]
     assert markdown_table([Row("a", Figure.of([1.0]))]).splitlines() == [
         "| what | p50 |",
         "| --- | ---: |",

@@ -31,7 +31,7 @@ def curves(scale: Scale) -> Iterator[Curve]:
         Series("p50", tuple((clients, figure.p50) for clients, figure in latencies)),
         Series("p99", tuple((clients, figure.p99) for clients, figure in latencies)),
     )
-    title = f"PodResources List, {500} pods"
+    title = "PodResources List, 500 pods"
     yield Curve("clients-latency", f"{title}: latency, by clients", "concurrent clients", "ms", waits)
     rate = (Series("calls", tuple(rates)),)
     yield Curve("clients-rate", f"{title}: calls a second, by clients", "concurrent clients", "1/s", rate)

@@ -331,7 +331,7 @@ class Enforcement:
         groups, intents = snapshot.groups, self._get_cached_cgroup_intents(target)
         if written_cgroups:
             groups = {key: each for key, each in groups.items() if key not in written_cgroups}
-            groups |= self.enforcer.read(written_cgroups).groups
+            groups |= self.enforcer.read(written_cgroups, lambda key: intents.of(key).settings).groups
             if any(each.place is not TaskLocation.OWN or each.problem for each in tasks.values()):
                 tasks = self._locate_tasks(
                     snapshot, target.state.pods, [key for key in tasks if not is_host_workload(key.pod)]

@@ -136,9 +136,10 @@ def test_pod_must_fit_if_the_agent_releases_before_it_admits():
 def test_pod_must_also_fit_once_the_terminating_pods_have_ended():
     """More room can reject a pod in scope container: its first container then takes the NUMA node that the second needs."""
     managers = node(regular(16, numa=2), memory_policy="Static", topology_policy="restricted")
-    pods = pinned("stays", 4), pinned("ends", 3), pinned("memory", 4, memory="60Gi")
+    pods = pinned("stays", 4), pinned("ends", 2), pinned("memory", 4, memory="60Gi")
     new = named("new", guaranteed("3", "1Gi", "first"), guaranteed("1", "30Gi", "second"))
     cluster = Cluster(*pods, managers=managers)
+    assert not cluster.placement.check(pending(new), "n1").reason
     cluster.end_on_agent(pods[1])
     assert not admit(managers, cluster.worker.state.grants, new).admitted
     cluster.show(replace(pods[1], deletion_timestamp="2027-01-01T00:00:00Z"))

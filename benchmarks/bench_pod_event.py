@@ -18,7 +18,15 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.bench_idle import one
-from benchmarks.big_node import TIMEOUT_SECONDS, is_pinned, prepared, process_id, resident_mib, until_ready
+from benchmarks.big_node import (
+    TIMEOUT_SECONDS,
+    is_pinned,
+    precise_cpu_ms,
+    prepared,
+    process_id,
+    resident_mib,
+    until_ready,
+)
 from benchmarks.figure import Figure, Scale
 from benchmarks.problems import WrongResultError
 from benchmarks.row import Reference, Row, Target
@@ -106,8 +114,7 @@ class Node:
             return stream.readline()
 
     def _cpu_ms(self) -> float:
-        # the clock that clock_getcpuclockid(3) returns: exact, and it includes threads that have exited
-        return time.clock_gettime(~process_id(self.agent) << 3 | 2) * 1000
+        return precise_cpu_ms(process_id(self.agent))
 
 
 @contextmanager

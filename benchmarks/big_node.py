@@ -115,8 +115,8 @@ def cpu_ms(pid: int) -> float:
 
 
 def precise_cpu_ms(pid: int) -> float:
-    """Return the CPU time of the process's live threads, with nanosecond precision (/proc/PID/task/TID/schedstat)."""
-    return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e6
+    """Return the CPU time of the process, including threads that have exited, with nanosecond precision."""
+    return time.clock_gettime(~pid << 3 | 2) * 1000  # the clock that clock_getcpuclockid(3) returns
 
 
 def switches(pid: int) -> tuple[int, int]:

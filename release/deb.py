@@ -17,13 +17,15 @@ from email.utils import format_datetime
 from pathlib import Path
 
 from agent import __version__
+from agent.manual import ATTACHMENTS
 from agent.version import NOTE, build_commit
 from release.bundle import BuildError, run
 from release.lock import CHECKOUT
 
 SOURCE = (
     *("agent", "pinfold", "completion", "debian", "docs", "man", "release", "systemd"),
-    *("CHANGELOG.md", "LICENSE", "README.md", "hatch_build.py", "pyproject.toml", "requirements.lock"),
+    *("LICENSE", "README.md", "hatch_build.py", "pyproject.toml", "requirements.lock"),
+    *ATTACHMENTS.values(),
 )
 _INSTALL_TOOLS = "as root, run: apt-get install debhelper python3-venv"
 
@@ -38,12 +40,7 @@ def make(output: Path, source: Path = CHECKOUT) -> Path:
         raise BuildError(f"{str(error).splitlines()[-1]}; {_INSTALL_TOOLS}") from error
     with tempfile.TemporaryDirectory() as temporary:
         tree = Path(temporary) / "pinfold"
-        tree.mkdir()
-        for name in SOURCE:
-            if (source / name).is_dir():
-                shutil.copytree(source / name, tree / name, ignore=shutil.ignore_patterns("__pycache__"))
-            else:
-                shutil.copy(source / name, tree)
+        copy_source(source, tree)
         (tree / "agent" / NOTE).write_text(build_commit(source / "agent"), encoding="ascii")
         _add_changelog_entry(tree / "debian/changelog", source)
         # No compiler is needed, because the dependencies are installed from wheels.
@@ -53,6 +50,16 @@ def make(output: Path, source: Path = CHECKOUT) -> Path:
         for earlier in output.glob("pinfold_*.deb"):  # so that `apt install ./pinfold_*.deb` names one file
             earlier.unlink()
         return Path(shutil.copy(built, output))
+
+
+def copy_source(source: Path, tree: Path) -> None:
+    """Copy the files that the build needs from the checkout `source` to the new directory `tree`."""
+    for name in SOURCE:
+        (tree / name).parent.mkdir(parents=True, exist_ok=True)
+        if (source / name).is_dir():
+            shutil.copytree(source / name, tree / name, ignore=shutil.ignore_patterns("__pycache__"))
+        else:
+            shutil.copy(source / name, tree / name)
 
 
 def package_version(committed: datetime) -> str:

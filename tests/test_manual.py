@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.commands.docs import find_pages
+from agent.manual import find_pages
 
 ROOT = Path(__file__).resolve().parents[1]
 _REFERENCE = re.compile(r"pinfold docs ([a-z][\w.-]*\w)")

@@ -10,10 +10,10 @@ from pathlib import Path
 import click
 
 from agent.errors import AgentError, BadInputError
+from agent.manual import DATA_FORMATS, MERGED_PAGES, find_pages, section_of
 
 _PACKAGE = Path(__file__).resolve().parents[1]
 _SECTION_ORDER = ("", "guides", "concepts", "reference")  # other directories follow in alphabetical order
-_DATA_FORMATS = {".json": "JSON", ".yaml": "YAML"}
 
 
 def find_manual_directory() -> Path:
@@ -25,16 +25,6 @@ def find_manual_directory() -> Path:
         if (directory / "architecture.md").is_file():
             return directory
     raise AgentError(f"the manual is not installed in {_PACKAGE}", hint="reinstall pinfold from its wheel")
-
-
-def find_pages(directory: Path) -> dict[str, Path]:
-    """Return a mapping from page name to file for all pages of the manual.
-
-    The page name is the file name, without the ".md" suffix for Markdown files.
-    """
-    paths = sorted(directory.rglob("*"))
-    pages = {path.stem: path for path in paths if path.suffix == ".md"}
-    return pages | {path.name: path for path in paths if path.suffix in _DATA_FORMATS}
 
 
 def _complete_page_name(context: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:
@@ -77,12 +67,12 @@ def _select_page(pages: Mapping[str, Path], page_name: str) -> Path:
 
     Raises BadInputError if there is no such page.
     """
-    names = {name.lower(): name for name in pages}
+    names = {name.lower(): name for name in pages} | MERGED_PAGES
     key = page_name.partition("#")[0].rpartition("/")[2].lower().removesuffix(".md")
     if key in names:
         return pages[names[key]]
     similar = [*get_close_matches(key, names), *(name for name in names if key and name.startswith(key))]
-    suggestion = " or ".join(names[name] for name in list(dict.fromkeys(similar))[:3])
+    suggestion = " or ".join(list(dict.fromkeys(names[name] for name in similar))[:3])
     hint = "`pinfold docs` lists all pages"
     raise BadInputError(f"no such page: {page_name}", hint=f"did you mean {suggestion}? {hint}" if similar else hint)
 
@@ -92,7 +82,7 @@ def _format_page_index(directory: Path, pages: Mapping[str, Path]) -> Iterator[s
     sections: dict[str, list[str]] = {section: [] for section in _SECTION_ORDER}
     width = max(map(len, pages))
     for name, path in pages.items():
-        section = "/".join(path.relative_to(directory).parts[:-1])
+        section = section_of(path, directory)
         sections.setdefault(section, []).append(f"  {name:<{width}}  {_read_page_title(path)}")
     for section, lines in sections.items():
         if lines:
@@ -102,7 +92,7 @@ def _format_page_index(directory: Path, pages: Mapping[str, Path]) -> Iterator[s
 
 def _read_page_title(path: Path) -> str:
     """Return the title to show in the index: the first heading of a page, or the format of a data file."""
-    if path.suffix in _DATA_FORMATS:
-        return "(JSON Schema)" if path.name.endswith(".schema.json") else f"({_DATA_FORMATS[path.suffix]} file)"
+    if path.suffix in DATA_FORMATS:
+        return "(JSON Schema)" if path.name.endswith(".schema.json") else f"({DATA_FORMATS[path.suffix]} file)"
     lines = path.read_text(encoding="utf-8").splitlines()
     return next((line.removeprefix("# ") for line in lines if line.startswith("# ")), path.stem)

@@ -35,9 +35,9 @@ from agent.daemon.settings import manager_config
 from agent.daemon.source_settings import probe_sources
 from agent.errors import AgentError
 from agent.formats.node_resource_topology import SparseNUMAIdsError, check_numa_ids
-from agent.formats.safe_text import visible
 from agent.formats.status import CONFIG_DIFFERS, IGNORED_SETTING, UNDELIVERED
 from agent.formats.table import Tone, toned
+from agent.formats.terminal_text import labelled
 from agent.kube.client import StatusError
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
@@ -88,9 +88,9 @@ def has_no_failures(findings: Sequence[CheckResult]) -> bool:
 def format_check_results(findings: Sequence[CheckResult]) -> Iterator[str]:
     """Format the check results as lines of text."""
     for each in findings:
-        yield f"{toned(f'{each.level:<8}', _TONES[each.level])} {each.check:<12} {visible(each.text)}"
+        yield labelled(toned(f"{each.level:<8}", _TONES[each.level]) + f" {each.check:<12} ", each.text)
         if each.hint and each.level is not Severity.OK:
-            yield f"{'':<21} -> {visible(each.hint)}"
+            yield labelled(f"{'':<21} -> ", each.hint)
     failures = sum(each.level is Severity.FAILURE for each in findings)
     warnings = sum(each.level is Severity.WARNING for each in findings)
     summary = "pinfold cannot run correctly on this node" if failures else "pinfold can run on this node"

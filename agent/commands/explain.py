@@ -12,7 +12,7 @@ import click
 from agent import __version__
 from agent.commands.explain_interference import add_interference_findings
 from agent.commands.options import add_config_options, add_namespace_option, add_socket_option, parse_config_overrides
-from agent.commands.output import add_output_option, print_result
+from agent.commands.output import add_output_option, print_line, print_result, terminal_width
 from agent.commands.pods import MAX_FILE_BYTES, add_filename_option, is_file_argument, read_manifest_files
 from agent.commands.state_files import read_state
 from agent.config.load import load
@@ -29,7 +29,6 @@ from agent.formats.pod_templates import (
     decode_templates,
     describe_skipped_objects,
 )
-from agent.formats.safe_text import visible
 from agent.formats.table import Tone, toned
 from agent.model.plurals import format_count
 from agent.model.state import Epoch, State
@@ -71,7 +70,7 @@ _OFFLINE_HINT = "to check the file without an agent, add --offline or --lint"
     type=click.Path(path_type=Path),
     help="State file with the existing allocations.  [default: an empty node]",
 )
-@add_output_option()
+@add_output_option("wide")
 @add_socket_option
 def command(
     pods: tuple[str, ...],
@@ -91,7 +90,7 @@ def command(
     POD is a manifest file, a directory of manifests, - for standard input, or the name of an admitted or rejected pod on this
     node. Manifests may contain Pods, Deployments, StatefulSets, DaemonSets, Jobs and CronJobs; other kinds are
     skipped. The pods are evaluated in order, against the running agent's allocations. With --offline, no agent is needed.
-    Nothing is changed.
+    Nothing is changed. On a terminal, other pods are listed only for a resource that is lacking; -o wide lists them all.
 
     The exit status is 1 if a pod or a resize does not fit. With --lint, it is 1 if a pod would be rejected on every node.
 
@@ -115,19 +114,22 @@ def command(
     else:
         subjects = [*(Path(pod) if is_file_argument(pod) else pod for pod in pods), *files]
         results = list(_explain_via_agent(socket, subjects, namespace))
-    print_result(
-        output,
-        [result["json"] for result in results],
-        ("\n\n".join(_colour_verdict(result["text"]) for result in results),),
-    )
+    form = "text" if terminal_width(output) is None else "brief"
+    texts = (result.get(form, result["text"]) for result in results)  # older agents send no brief text
+    print_result(output, [result["json"] for result in results], _join_paragraphs(map(_format_explanation, texts)))
     return 0 if all(result["json"]["admitted"] for result in results) else 1
 
 
-def _colour_verdict(text: str) -> str:
-    """Colour the verdict, such as "admitted", at the end of an explanation's first line."""
-    first, end, rest = text.partition("\n")
+def _join_paragraphs(paragraphs: Iterable[Iterable[str]]) -> list[str]:
+    """Return the lines of all paragraphs, with an empty line between them."""
+    return [line for paragraph in paragraphs for line in ("", *paragraph)][1:]
+
+
+def _format_explanation(text: str) -> list[str]:
+    """Return the lines of an explanation, and colour the verdict, such as "admitted", at the end of the first line."""
+    first, *rest = text.split("\n")
     subject, comma, verdict = first.rpartition(", ")
-    return subject + comma + toned(verdict, Tone.GOOD if verdict in _POSITIVE_VERDICTS else Tone.BAD) + end + rest
+    return [subject + comma + toned(verdict, Tone.GOOD if verdict in _POSITIVE_VERDICTS else Tone.BAD), *rest]
 
 
 def _read_manifest_arguments(pods: Iterable[str], files: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
@@ -147,7 +149,7 @@ def _decode_manifest_files(
     if files and not any(each.templates for each in found.values()):
         raise NoPodError(", ".join(files), describe_skipped_objects(skipped) if skipped else "")
     if skipped:
-        click.echo(f"note: {describe_skipped_objects(skipped)}", err=True)
+        print_line(f"note: {describe_skipped_objects(skipped)}", err=True)
     return {name: each for name, each in found.items() if each.templates}
 
 
@@ -206,7 +208,7 @@ def _explain_offline(files: Mapping[str, bytes], node: AdmissionSnapshot) -> lis
 
 
 def _explain_templates(node: AdmissionSnapshot, templates: Iterable[PodTemplate]) -> list[Mapping[str, Any]]:
-    return [{"text": each.text, "json": each.encoded} for each in node.explain(templates)]
+    return [each.encode_all_forms() for each in node.explain(templates)]
 
 
 def _load_config_for_lint(path: Path | None, flags: tuple[str, ...]) -> Config:
@@ -255,7 +257,7 @@ def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
     print_result(
         output,
         [_encode_lint_result(*pod) for pod in pods],
-        ("\n\n".join("\n".join(_format_lint_result(*pod)) for pod in pods),),
+        _join_paragraphs(_format_lint_result(*pod) for pod in pods),
     )
     bad = any(finding.severity is LintSeverity.ERROR for _, _, findings in pods for finding in findings)
     return 1 if bad else 0
@@ -269,12 +271,12 @@ def _collect_lint_findings(
 
 def _format_lint_result(location: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Iterator[str]:
     name = f"{template.manifest.kind} {template.desired.pod.namespaced_name}"
-    yield visible(f"{location}: {name}: {format_count(len(findings), 'problem') if findings else 'no problems'} found")
+    yield f"{location}: {name}: {format_count(len(findings), 'problem') if findings else 'no problems'} found"
     for finding in findings:
         tone = Tone.BAD if finding.severity is LintSeverity.ERROR else Tone.WARNING
         severity, colon, text = str(finding).partition(":")
-        yield f"  {toned(severity, tone)}{colon}{visible(text)}"
-        yield f"    {visible(finding.advice)}"
+        yield "  " + toned(severity, tone) + colon + text
+        yield f"    {finding.advice}"
 
 
 def _encode_lint_result(location: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Mapping[str, Any]:

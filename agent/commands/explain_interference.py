@@ -53,8 +53,9 @@ def add_interference_findings(client: ControlClient, result: Encoded) -> Encoded
     except BadInputError:  # an older agent does not support this request
         return result
     findings = diagnose_interference(site)
-    lines = [result["text"], *(line for each in findings for line in render_finding(each))]
-    return {**result, "text": "\n".join(lines), "json": {**result["json"], "interference": findings}}
+    lines = [line for each in findings for line in render_finding(each)]
+    texts = {form: "\n".join([result[form], *lines]) for form in ("text", "brief") if form in result}
+    return {**result, **texts, "json": {**result["json"], "interference": findings}}
 
 
 def diagnose_interference(agent_response: Encoded, sleep: Callable[[float], None] = time.sleep) -> list[Encoded]:

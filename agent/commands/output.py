@@ -1,14 +1,24 @@
-"""The output formats of the commands: `-o text`, `wide`, `json`, `yaml` and `name`."""
+"""The output of the commands: the formats of `-o`, and the only functions that print.
+
+Every line is escaped here, so a name cannot send escape sequences or forge a line. On a terminal, it is also wrapped at
+words. `agent.formats.terminal_text` has the types for lines with colours, and for lines that must stay whole.
+"""
 
 from __future__ import annotations
 
 import json
+import os
+import sys
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 import click
 
+from agent.formats.terminal_text import labelled, unwrapped, wrap_line
+
 _F = TypeVar("_F", bound=Callable[..., Any])
+_DEFAULT_WIDTH = 80  # for a terminal that reports no size, such as a serial console
+_MIN_WIDTH = 20
 
 
 def add_output_option(*extra_formats: str) -> Callable[[_F], _F]:
@@ -20,15 +30,57 @@ def add_output_option(*extra_formats: str) -> Callable[[_F], _F]:
     return click.option("-o", "--output", type=click.Choice(forms), default="text", help="Output format.")
 
 
+def terminal_width(output_format: str = "text", *, err: bool = False) -> int | None:
+    """Return the columns that output must fit in: $COLUMNS or the terminal's width. Return None for a pipe or `-o wide`.
+
+    err: measure standard error instead of standard output.
+    """
+    stream = sys.stderr if err else sys.stdout
+    try:
+        columns = os.get_terminal_size(stream.fileno()).columns
+    except (AttributeError, OSError, ValueError):  # not a terminal, or closed
+        return None
+    wanted = os.environ.get("COLUMNS", "")
+    columns = int(wanted) if wanted.isdecimal() and len(wanted) < 6 else columns
+    return None if output_format == "wide" else max(columns or _DEFAULT_WIDTH, _MIN_WIDTH)
+
+
+def print_lines(lines: Iterable[str], *, err: bool = False) -> None:
+    """Print lines of text. A newline within one of them is escaped.
+
+    err: print to standard error.
+    """
+    width = terminal_width(err=err)
+    if wrapped := [part for line in lines for part in wrap_line(line, width)]:
+        click.echo("\n".join(wrapped), err=err)
+
+
+def print_line(line: str = "", *, err: bool = False) -> None:
+    """Print one line of text, as `print_lines` does."""
+    print_lines([line], err=err)
+
+
+def print_document(document: str | bytes) -> None:
+    """Print text unchanged that its own format makes safe, such as JSON, YAML, SVG, or a file of pinfold itself."""
+    ends_line = document[-1:] in ("\n", b"\n")
+    click.echo(document, nl=not ends_line)
+
+
+def format_hint(hint: str) -> str:
+    """Return the line that follows "pinfold: error:" or "pinfold: warning:"."""
+    return labelled("         hint:  ", hint)
+
+
 def print_result(output_format: str, value: object, lines: Iterable[str]) -> None:
     """Print a result in the selected output format.
 
     value: the result for the JSON and YAML formats.
     lines: the result for the text, wide and name formats.
     """
-    text = serialize_json_or_yaml(output_format, value) if output_format in ("json", "yaml") else "\n".join(lines)
-    if text:
-        click.echo(text)
+    if output_format in ("json", "yaml"):
+        print_document(serialize_json_or_yaml(output_format, value))
+    else:
+        print_lines(map(unwrapped, lines) if output_format == "name" else lines)
 
 
 def serialize_json_or_yaml(output_format: str, value: object) -> str:

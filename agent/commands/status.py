@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from agent.commands.options import add_namespace_option, add_socket_option
-from agent.commands.output import add_output_option, print_result
+from agent.commands.output import add_output_option, print_line, print_result, terminal_width
 from agent.commands.pods import add_filename_option, read_pod_names
 from agent.errors import BadInputError
 from agent.formats.interference import (
@@ -21,8 +21,7 @@ from agent.formats.interference import (
     summarize_measurement,
 )
 from agent.formats.pod_names import full_names, similar_pod
-from agent.formats.safe_text import visible
-from agent.formats.table import POD_MARKS, Cell, Tone, format_age, format_core_types, table_lines, toned
+from agent.formats.table import POD_MARKS, Cell, TableLayout, Tone, format_age, format_core_types, table_lines, toned
 from agent.formats.topology_text import format_bytes
 from agent.model.cpuset import CPUSet
 from agent.model.isolation import Isolation
@@ -49,6 +48,9 @@ _COLUMNS = (
 # columns that are omitted if they are empty
 _OPTIONAL_COLUMNS = ("CORES", "MEMORY", "KERNEL", "AGE", *_INTERFERENCE_COLUMNS)
 _WIDE_COLUMNS = ("UID", "LOST", "OTHERS", "STEAL")
+_NAME_COLUMNS = ("POD", "CONTAINER")
+# the columns that a narrow terminal can omit, least important first
+_DISPENSABLE_COLUMNS = ("QOS", "AGE", "MEMORY", "CORES", "INTERFERENCE", "KERNEL", "KIND", "STATUS", "NUMA")
 _KERNEL_MARKS = ("notApplied", "unverified")  # pod-level problems that the KERNEL column already shows per container
 _OUTCOME_TONES = {"applied": Tone.GOOD, "not applied": Tone.BAD}
 _LEVEL_TONES = {"quiet": Tone.GOOD, "disturbed": Tone.BAD}
@@ -87,6 +89,8 @@ def command(
     applied or unknown. The INTERFERENCE column shows whether other tasks used its exclusive CPUs during the last minute;
     -o wide adds the three measurements on which that column is based. The exit status is 1 if the agent is not ready.
 
+    On a terminal, the tables omit columns and shorten names to fit. With -o wide, or in a pipe, they are complete.
+
     \b
     Examples:
       pinfold status
@@ -103,7 +107,7 @@ def command(
         if (current := _strip_interference_percentages(status)) != shown:
             chosen = filter_status(status, names, namespace, exclusive=exclusive, refused=refused)
             if shown is not None:
-                click.echo()
+                print_line()
             whole = not (names or namespace or exclusive or refused)
             print_result(output, chosen, _format_status_lines(chosen, output, include_node_summary=whole))
             shown = current
@@ -158,19 +162,22 @@ def _resolve_pod_name(name: str, namespace: str | None, known_names: set[str]) -
         if each in known_names:
             return each
     raise NoSuchPodError(
-        f"pod {visible(candidates[-1])} not found on this node", hint=similar_pod(candidates[-1], known_names) or None
+        f"pod {candidates[-1]} not found on this node", hint=similar_pod(candidates[-1], known_names) or None
     )
 
 
-def format_node_status(status: Mapping[str, Any], now: float | None = None, *, wide: bool = False) -> Iterator[str]:
+def format_node_status(
+    status: Mapping[str, Any], now: float | None = None, *, wide: bool = False, width: int | None = None
+) -> Iterator[str]:
     """Format the full status as lines of text.
 
     now: the current Unix time, used to compute ages; None omits them.
+    width: the columns that the tables must fit in.
     """
     ready = toned("ready", Tone.GOOD) if status["ready"] else toned("NOT READY", Tone.BAD)
     policy = status["policy"]
-    yield (
-        f"{ready}  CPU policy {policy['cpuManagerPolicy']}, memory policy {policy['memoryManagerPolicy']}, "
+    yield ready + (
+        f"  CPU policy {policy['cpuManagerPolicy']}, memory policy {policy['memoryManagerPolicy']}, "
         f"topology policy {policy['topologyManagerPolicy']}, generation {status['generation']}"
     )
     if now is not None and "agent" in status:  # older agents do not send this field
@@ -184,7 +191,7 @@ def format_node_status(status: Mapping[str, Any], now: float | None = None, *, w
     elif cpus["online"] == cpus["reserved"]:
         yield toned("no container gets exclusive CPUs", Tone.WARNING) + ": all CPUs are reserved"
     if status.get("notEnforced"):
-        yield f"{toned('not enforced', Tone.WARNING)}: {visible(status['notEnforced'])}"
+        yield toned("not enforced", Tone.WARNING) + f": {status['notEnforced']}"
     elif status["paused"]:  # older agents do not send notEnforced
         yield (
             toned("paused", Tone.WARNING)
@@ -192,31 +199,32 @@ def format_node_status(status: Mapping[str, Any], now: float | None = None, *, w
         )
     if count := status.get("enforcement", {}).get("not applied"):
         containers = format_count(count, "running container")
-        yield f"{toned('not applied', Tone.BAD)}: the kernel does not enforce the allocation of {containers}"
+        yield toned("not applied", Tone.BAD) + f": the kernel does not enforce the allocation of {containers}"
     if isolation := status.get("hostIsolation"):
         yield _format_host_isolation(isolation)
     for problem in status["problems"]:
-        yield f"{toned('problem', Tone.WARNING)}  {visible(problem)}"
+        yield toned("problem", Tone.WARNING) + f"  {problem}"
     yield ""
-    yield from format_numa_table(status["numa"], wide=wide)
+    yield from format_numa_table(status["numa"], wide=wide, width=width)
     listed = set(map(_format_namespaced_name, status["pods"]))
     for held in (held for node in status["numa"] for held in node["held"] if held["pod"] not in listed):
         yield (
-            f"{visible(held['pod'])} is allocated {format_cpus(CPUSet.parse(held['cpus']))}; "
+            f"{held['pod']} is allocated {format_cpus(CPUSet.parse(held['cpus']))}; "
             "no pod source has reported this pod yet"
         )
     if status["pods"] or status["refused"]:
         yield ""
-        yield from format_pod_table(status, now, wide=wide)
+        yield from format_pod_table(status, now, wide=wide, width=width)
 
 
 def _format_status_lines(status: Mapping[str, Any], output: str, *, include_node_summary: bool) -> Iterator[str]:
+    wide, width = output == "wide", terminal_width(output)
     if output == "name":
         yield from (_format_namespaced_name(pod) for pod in (*status["pods"], *status["refused"]))
     elif include_node_summary:
-        yield from format_node_status(status, time.time(), wide=output == "wide")
+        yield from format_node_status(status, time.time(), wide=wide, width=width)
     elif status["pods"] or status["refused"]:
-        yield from format_pod_table(status, time.time(), wide=output == "wide", all_reasons=True)
+        yield from format_pod_table(status, time.time(), wide=wide, width=width, all_reasons=True)
     else:
         yield "no matching pods"
 
@@ -227,26 +235,27 @@ def _format_agent_summary(agent: Mapping[str, Any], now: float) -> str:
 
 
 def _format_first_names(names: Sequence[str]) -> str:
-    return visible(", ".join(names[:2])) + (f" and {len(names) - 2} more" if names[2:] else "")
+    return ", ".join(names[:2]) + (f" and {len(names) - 2} more" if names[2:] else "")
 
 
 def _format_host_isolation(isolation: Mapping[str, Any]) -> str:
-    parts = []
-    for name, part in isolation["parts"].items():
+    cpus = format_cpus(CPUSet.parse(isolation["cpus"])) if isolation["cpus"] else "no exclusive CPUs"
+    line = f"host isolation ({cpus}): "
+    for index, (name, part) in enumerate(isolation["parts"].items()):
         state = toned(part["state"], Tone.GOOD if part["state"] == "isolated" else Tone.WARNING)
         pending = f" [waiting for {_format_first_names(names)}]" if (names := part.get("pending")) else ""
         exempt = f" except {_format_first_names(part['exempt'])}" if part["exempt"] else ""
-        parts.append(f"{name} {state}{pending}{exempt}")
-    cpus = format_cpus(CPUSet.parse(isolation["cpus"])) if isolation["cpus"] else "no exclusive CPUs"
-    return f"host isolation ({cpus}): {'; '.join(parts)}"
+        line += f"{'; ' if index else ''}{name} " + state + pending + exempt
+    return line
 
 
-def format_numa_table(nodes: Sequence[Mapping[str, Any]], *, wide: bool) -> Iterator[str]:
+def format_numa_table(nodes: Sequence[Mapping[str, Any]], *, wide: bool, width: int | None = None) -> Iterator[str]:
     """Yield a table of the free resources on each NUMA node.
 
     Memory is shown if the memory manager allocates it.
 
     wide: also show hugepages.
+    width: the columns that the table must fit in. Long CPU lists are then replaced by their sizes.
     """
     kinds = dict.fromkeys(table["type"] for node in nodes for table in node["memory"] if table["allocatable"])
     kinds = {kind: None for kind in kinds if wide or kind == "memory"}
@@ -258,17 +267,20 @@ def format_numa_table(nodes: Sequence[Mapping[str, Any]], *, wide: bool) -> Iter
         rows.append(
             (
                 str(node["node"]),
-                node["cpus"],
-                node["reserved"],
+                _format_cpu_list(node["cpus"]),
+                _format_cpu_list(node["reserved"]),
                 format_count(held, "CPU"),
-                node["shared"],
-                *(node["freeIsolated"] for _ in isolated),
+                _format_cpu_list(node["shared"]),
+                *(_format_cpu_list(node["freeIsolated"]) for _ in isolated),
                 *(free.get(kind, "") for kind in kinds),
             )
         )
-    yield from table_lines(
-        ("NUMA", "CPUS", "RESERVED", "ALLOCATED", "FREE", *isolated, *(f"FREE {k.upper()}" for k in kinds)), rows
-    )
+    heads = ("NUMA", "CPUS", "RESERVED", "ALLOCATED", "FREE", *isolated, *(f"FREE {k.upper()}" for k in kinds))
+    yield from table_lines(heads, rows, width=width)
+
+
+def _format_cpu_list(cpus: str) -> Cell:
+    return Cell(cpus, brief=format_count(len(CPUSet.parse(cpus)), "CPU"))
 
 
 def _format_free_memory(memory_state: Mapping[str, Any]) -> str:
@@ -276,11 +288,17 @@ def _format_free_memory(memory_state: Mapping[str, Any]) -> str:
 
 
 def format_pod_table(
-    status: Mapping[str, Any], now: float | None = None, *, wide: bool = False, all_reasons: bool = False
+    status: Mapping[str, Any],
+    now: float | None = None,
+    *,
+    wide: bool = False,
+    all_reasons: bool = False,
+    width: int | None = None,
 ) -> Iterator[str]:
     """Yield a table row for each container, followed by notes about the pods.
 
     all_reasons: show why each container in the shared pool has no exclusive CPUs. `wide` implies this.
+    width: the columns that the table must fit in.
     """
     status = attach_measurements_to_pods(status)
     nodes = {node["node"]: CPUSet.parse(node["cpus"]) for node in status["numa"]}
@@ -298,23 +316,41 @@ def format_pod_table(
     ]
     heads = [head for head in _COLUMNS if any(row.get(head) for row in rows) or head not in _OPTIONAL_COLUMNS]
     heads = [head for head in heads if wide or head not in _WIDE_COLUMNS]
-    yield from table_lines(heads, [[row.get(head, "") for head in heads] for row in rows])
+    layout = TableLayout(_rank_dispensable_columns(rows), _NAME_COLUMNS)
+    yield from table_lines(heads, [[row.get(head, "") for head in heads] for row in rows], width=width, layout=layout)
+    yield from _format_pod_notes(status, all_reasons=wide or all_reasons)
+
+
+def _rank_dispensable_columns(rows: Sequence[Mapping[str, str | Cell]]) -> list[str]:
+    """Return the columns that can be omitted, least important first. The first are those that say nothing.
+
+    A column that shows a problem is never omitted.
+    """
+    cells = {head: {row.get(head, "") for row in rows} - {""} for head in _DISPENSABLE_COLUMNS}
+    silent = {Cell("unknown", Tone.WARNING), "admitted", "running"}
+
+    def shows_problem(head: str) -> bool:
+        return any(isinstance(each, Cell) and each.tone in (Tone.WARNING, Tone.BAD) for each in cells[head] - silent)
+
+    return sorted((head for head in cells if not shows_problem(head)), key=lambda head: not cells[head] <= silent)
+
+
+def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterator[str]:
     for pod in status["pods"]:
+        name = _format_namespaced_name(pod)
         for mark, word in {**POD_MARKS, "resizeMessage": f"resize {pod['resize']}"}.items():
             if pod.get(mark):
-                yield f"{_format_namespaced_name(pod)} {toned(word, Tone.WARNING)}: {visible(pod[mark])}"
+                yield f"{name} " + toned(word, Tone.WARNING) + f": {pod[mark]}"
         if pod.get("resizeHint"):
-            yield f"  hint: {visible(pod['resizeHint'])}"
-        for reason in _list_shared_pool_reasons(pod, per_container=wide or all_reasons):
-            yield f"{_format_namespaced_name(pod)} shares CPUs: {visible(reason)}"
+            yield f"  hint: {pod['resizeHint']}"
+        for reason in _list_shared_pool_reasons(pod, per_container=all_reasons):
+            yield f"{name} shares CPUs: {reason}"
         if has_interference(pod):
-            name = visible(_format_namespaced_name(pod))
-            yield f"{name} {toned('disturbed', Tone.WARNING)}: `pinfold explain {name}` shows the cause"
+            yield f"{name} " + toned("disturbed", Tone.WARNING) + f": `pinfold explain {name}` shows the cause"
     for pod in status["refused"]:
-        name = visible(_format_namespaced_name(pod))
-        yield f"{name} {toned('rejected', Tone.BAD)}: {visible(pod['reason'])}: {visible(pod['message'])}"
+        yield f"{_format_namespaced_name(pod)} " + toned("rejected", Tone.BAD) + f": {pod['reason']}: {pod['message']}"
         if pod["hint"]:
-            yield f"  hint: {visible(pod['hint'])}"
+            yield f"  hint: {pod['hint']}"
     if status["refused"]:
         yield "rejected pods are retried automatically when resources are released"
 
@@ -349,15 +385,16 @@ def _build_pod_table_rows(
     for part in _list_pod_and_container_allocations(pod):
         cpus, outcome = CPUSet.parse(part["cpus"]), part.get("enforcement")
         kind = Isolation(part["isolation"]).words if part["isolation"] else "pod-level"
-        nodes = [str(node) for node, own in cpus_by_numa_node.items() if own & cpus]
+        nodes = [node for node, own in cpus_by_numa_node.items() if own & cpus]
+        is_shared = part["isolation"] == Isolation.HOST
         yield {
             "POD": _format_namespaced_name(pod),
             "CONTAINER": part["name"] or "(pod)",
             "QOS": pod["qos"],
-            "CPUS": part["cpus"],
+            "CPUS": Cell(part["cpus"], brief="shared" if is_shared else None),
             "KIND": (kind if nodes else Cell("offline", Tone.WARNING)) if cpus else "",
             "CORES": format_core_types(part.get("coreTypes", {})),
-            "NUMA": ",".join(nodes),
+            "NUMA": Cell(",".join(map(str, nodes)), brief=str(CPUSet.of(nodes))),
             "MEMORY": ", ".join(format_memory_block(block) for block in part["memory"]),
             "KERNEL": Cell(outcome, _OUTCOME_TONES.get(outcome, Tone.WARNING)) if outcome else "",
             "STATUS": Cell(marked, Tone.WARNING) if marked else pod["phase"],

@@ -63,7 +63,7 @@ class ControlQueries:
 
             return {"version": __version__, "snapshot": encode_snapshot(self._take_snapshot(view))}
         found = self._explain_manifest(view, params, caller) if is_new_pod else [_explain_pod(view, params)]
-        return {"pods": [{"text": each.text, "json": each.encoded} for each in found]}
+        return {"pods": [each.encode_all_forms() for each in found]}
 
     def _refresh(self, max_unit_age_seconds: float, caller: Caller, *, checks_pins: bool) -> None:
         """Let the loop publish what changes without notice: the host's units, and the processes of pinned services."""

@@ -10,31 +10,28 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+from agent.formats.explanation_text import render_explanation
 from agent.formats.pod_templates import PodTemplate
 from agent.formats.safe_text import visible
-from agent.formats.table import format_core_types
-from agent.formats.topology_text import format_bytes
-from agent.model.cpuset import CPUSet, node_ids, union_of
+from agent.model.cpuset import CPUSet, node_ids
 from agent.model.derived import without_key
 from agent.model.isolation import Isolation
 from agent.model.machine import Machine
-from agent.model.plurals import format_count, format_cpus
 from agent.model.pod import Pod
 from agent.model.podresources import CPU_TOKENS, NO_DEVICES, NodeDevices, PodDevices
 from agent.model.quantity import Quantity
 from agent.model.state import Blocks, Grants, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
 from agent.policy.admission.eligibility import exclusive_requests
-from agent.policy.admission.explain import Derivation, NUMAReport, aligned_nodes, derive
+from agent.policy.admission.explain import Derivation, NUMAReport, derive
 from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, LintSeverity, lint_pod
-from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, in_words
+from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
 from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.result import AdmissionResult
-from agent.policy.admission.sharing import SharedPoolCause, SharingReason, find_sharing_reasons
+from agent.policy.admission.sharing import SharingReason, find_sharing_reasons
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.feature_gates import FeatureGates
-from agent.policy.go_text import print_bytes
 from agent.policy.grants import holds, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, missing_hugepages
@@ -49,10 +46,7 @@ from agent.policy.reconcile.preview import ResizeOutcome, hint_for_infeasible_re
 from agent.policy.resize.state import same_sizes
 from agent.policy.topologymanager.hints import CapacityHints, Hint, ResourceHints
 from agent.policy.topologymanager.options import TopologyScope
-from agent.policy.topologymanager.providers import enumerate_hints
 
-_LISTED_NODES = 4  # with more NUMA nodes, hints are summarized instead of listed
-_LISTED_HINTS = 6
 _UNLIMITED = Quantity.of(2**62)
 _SEVERITY_PREFIXES = tuple(f"{severity}: " for severity in LintSeverity)  # a lint finding has its own prefix
 
@@ -67,6 +61,11 @@ class Explanation:
     encoded: Mapping[str, Any]  # the output of `-o json`
     record: PodRecord | None = None  # the pod's new record; None keeps its current one
     inventory: DeviceInventory | None = None  # the node's devices after the admission; None if they are unchanged
+    brief: str = ""  # `text` without the pods that hold a resource that is not lacking
+
+    def encode_all_forms(self) -> dict[str, Any]:
+        """Return the explanation as the control socket sends it."""
+        return {"text": self.text, "brief": self.brief, "json": self.encoded}
 
     def after(self, state: State) -> State:
         """Return the node state that would result from this admission decision. It is used to check the next pod."""
@@ -389,92 +388,24 @@ def _build_explanation(
     outcome = "" if resize is None else f"resize {resize}"
     if unbalanced := describe_missing_load_balancing(managers.cpu, grants.cpu, derivation.pod):
         notes = [*notes, unbalanced]
-    lines = [
-        *_render_explanation_lines(derivation, grants, managers.gates, kind, outcome, machine=managers.machine),
-        *(f"  {note}" if note.startswith(_SEVERITY_PREFIXES) else f"  note: {note}" for note in notes),
-    ]
     template_path = "" if template is None else template.manifest.prefix
-    encoded = {
+    encoded: dict[str, Any] = {
         **_encode_explanation(derivation, grants, managers.gates, template_path, machine=managers.machine),
         "kind": kind,
         "replicas": 1 if template is None else template.replicas,
         "resize": resize and str(resize),
         "notes": notes,
     }
-    return Explanation(derivation.pod, admission_result, "\n".join(map(visible, lines)), encoded)
+    core_types = {each["name"]: each.get("coreTypes", {}) for each in encoded["containers"]}
 
+    def render(*, brief: bool) -> str:
+        lines = [
+            *render_explanation(derivation, grants, managers.gates, kind, outcome, core_types, brief=brief),
+            *(f"  {note}" if note.startswith(_SEVERITY_PREFIXES) else f"  note: {note}" for note in notes),
+        ]
+        return "\n".join(map(visible, lines))
 
-def _render_explanation_lines(
-    derivation: Derivation,
-    grants: Grants,
-    gates: FeatureGates,
-    kind: str = "Pod",
-    outcome: str = "",
-    *,
-    machine: Machine | None = None,
-) -> Iterator[str]:
-    """Yield the lines of the text output of `pinfold explain`.
-
-    grants: the node's allocations after the admission decision.
-    outcome: the text to show in the heading instead of "admitted" or "rejected".
-    """
-    pod, outcome = derivation.pod, outcome or ("admitted" if derivation.admitted else "rejected")
-    yield f"{kind.lower()} {pod.namespaced_name}  {derivation.exclusive_requests.qos}, {outcome}"
-    if derivation.admitted:
-        for placed in placements(grants, pod, gates):
-            memory = "".join(
-                f"  {block.type} {_format_amount(block.type, block.size)} on {aligned_nodes(block.nodes)}"
-                for block in placed.memory
-            )
-            types = encode_core_types(machine, placed.cpus, placed.isolation).get("coreTypes")
-            cores = f"  cores: {format_core_types(types)}" if types else ""
-            yield f"  {placed.container}  {format_cpus(placed.cpus)} ({placed.isolation.words}){cores}{memory}"
-        if derivation.reason:
-            yield f"  unplaced: {derivation.reason}: {derivation.message}"
-        yield from _render_shared_pool_reasons(derivation.shared)
-    else:
-        yield f"  {derivation.reason}: {derivation.message}"
-    yield f"  rule: {derivation.rule}"
-    for report in derivation.resources:
-        yield f"  {report.resource}: {_describe_request(report.resource, report.asked)}"
-        for node in [each for each in report.nodes if each.capacity or each.held] or report.nodes:
-            yield f"    NUMA {node.node}: {_describe_numa_node(report.resource, node)}"
-    for step in derivation.merges:
-        best, there = step.merged.best, derivation.cpu_nodes.get(step.container, 0)
-        elsewhere = best.affinity is not None and there & ~best.affinity
-        note = f"; its CPUs are on {aligned_nodes(there)}" if elsewhere else ""
-        yield f"  alignment of {step.container or 'the pod'}: {_describe_hint(best)}{note}"
-        for considered in step.merged.considered:
-            if considered.resource:
-                yield f"    {considered.resource} hints: {_describe_hints(considered.hints)}"
-    if not derivation.exact:
-        yield "  the hint search reached its work limit: the result is valid, but may not be optimal"
-    if derivation.hint:
-        yield f"  hint: {derivation.hint}"
-    if derivation.nearest is not None:
-        near = derivation.nearest
-        who = f"container {near.container}" if near.container else "the pod"
-        fits, asked = (
-            _format_manifest_quantity(near.resource, near.fits),
-            _format_manifest_quantity(near.resource, near.asked),
-        )
-        yield f"  would fit: {near.resource} {fits} instead of {asked} for {who}"
-    if derivation.pods_in_the_way:
-        yield f"  would fit after deleting any one of: {', '.join(derivation.pods_in_the_way)}"
-    if derivation.all_in_the_way:
-        yield f"  would fit after deleting all of: {', '.join(derivation.all_in_the_way)}"
-
-
-def _render_shared_pool_reasons(reasons_by_container: Mapping[str, SharingReason]) -> Iterator[str]:
-    """Yield the reasons why containers have no exclusive CPUs, grouping the containers that have the same reason."""
-    containers: dict[tuple[str, str], list[str]] = {}
-    for name, reason in reasons_by_container.items():
-        if reason.cause is not SharedPoolCause.NO_ROOM:  # shown as `unplaced`
-            containers.setdefault((reason.message, reason.advice), []).append(name)
-    for (message, advice), names in containers.items():
-        yield f"  no exclusive CPUs for {', '.join(names)}: {message}"
-        if advice:
-            yield f"    to fix: {advice}"
+    return Explanation(derivation.pod, admission_result, render(brief=False), encoded, brief=render(brief=True))
 
 
 def _encode_shared_pool_reason(reason: SharingReason, template_path: str) -> dict[str, Any]:
@@ -550,72 +481,6 @@ def _encode_explanation(
 def _encode_numa_node(node: NUMAReport) -> dict[str, Any]:
     group = {"group": list(node_ids(node.group)), "freeInGroup": node.free_in_group} if node.group else {}
     return {"numa": node.node, "capacity": node.capacity, "free": node.free, "held": dict(node.held), **group}
-
-
-def _format_amount(resource: str, amount: int) -> str:
-    return in_words("cpu", amount) if resource == "cpu" else format_bytes(amount)
-
-
-def _format_manifest_quantity(resource: str, amount: int) -> str:
-    """Format an amount as it would be written in a manifest."""
-    return str(amount) if resource == "cpu" else print_bytes(amount)
-
-
-def _describe_request(resource: str, amount: int) -> str:
-    if not amount:
-        return "no exclusive allocation requested"
-    if resource == "cpu":
-        return f"requests {format_count(amount, 'exclusive CPU')}"
-    return f"requests {format_bytes(amount)}"
-
-
-def _describe_numa_node(resource: str, node: NUMAReport) -> str:
-    """Describe the free and allocated amounts of one resource on a NUMA node. Reserved amounts are not counted."""
-    free = node.free_in_group or node.free
-    if resource == "cpu":
-        text = f"{free} of {format_count(node.capacity, 'assignable CPU')} free"
-    else:
-        text = f"{format_bytes(free)} of {format_bytes(node.capacity)} free"
-    if node.group:
-        text += f", usable only by allocations that span {aligned_nodes(node.group)}"
-    owners = ", ".join(f"{owner} ({_format_amount(resource, amount)})" for owner, amount in sorted(node.held.items()))
-    return f"{text}; allocated to {owners}" if owners else text
-
-
-def _describe_hint(hint: Hint) -> str:
-    return f"{aligned_nodes(hint.affinity)}{'' if hint.preferred else ', not preferred'}"
-
-
-def _describe_hints(hints: ResourceHints) -> str:
-    """Describe the topology hints of one resource, preferred hints first."""
-    if hints is None:
-        return "any NUMA node"
-    if isinstance(hints, CapacityHints):
-        if (hints.nodes | union_of(hints.others)).bit_count() > _LISTED_NODES:
-            return (
-                f"{_describe_capacity_hints(hints)}{_describe_extra_topology_hints(hints)}"
-                if hints.is_open() or hints.others
-                else "none"
-            )
-        hints = enumerate_hints(hints)
-    preferred = [f"{aligned_nodes(hint.affinity)} (preferred)" for hint in hints if hint.preferred]
-    others = [f"{aligned_nodes(hint.affinity)} (not preferred)" for hint in hints if not hint.preferred]
-    return ", ".join(map(_join_hints, filter(None, (preferred, others)))) or "none"
-
-
-def _describe_capacity_hints(hints: CapacityHints) -> str:
-    required = f" including {aligned_nodes(hints.required)}" if hints.required else ""
-    size = format_count(hints.preferred_size, "node")
-    return f"subsets of {aligned_nodes(hints.nodes)}{required} (preferred size: {size})"
-
-
-def _describe_extra_topology_hints(hints: CapacityHints) -> str:
-    return f", {_join_hints([aligned_nodes(mask) for mask in hints.others])}" if hints.others else ""
-
-
-def _join_hints(hints: Sequence[str]) -> str:
-    omitted = len(hints) - _LISTED_HINTS
-    return ", ".join(hints[:_LISTED_HINTS]) + (f" and {omitted} more" if omitted > 0 else "")
 
 
 def _encode_hint(hint: Hint) -> Mapping[str, Any]:

@@ -24,7 +24,7 @@ ATTACHMENTS = {
     "queues_v1.proto": "agent/proto/queues_v1.proto",
 }
 # The names of released pages, and the pages that have their content now.
-MERGED_PAGES: dict[str, str] = {}
+MERGED_PAGES = {"policies": "allocation"}
 
 
 def find_pages(directory: Path) -> dict[str, Path]:

@@ -9,17 +9,15 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = (
-    ROOT / "README.md",
-    *(
-        path
-        for path in (ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md", ROOT / "checkpoints/FORMATS.md")
-        if path.exists()
-    ),
+    *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md")),
+    *(ROOT / name for name in ("checkpoints/FORMATS.md", "examples/kubernetes/README.md")),
     *sorted((ROOT / "docs").rglob("*.md")),
 )
 _FENCED = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _INDENTED = re.compile(r"(?:\A|\n)\n((?:    .*\n)+)")
 _MARKED = re.compile(r"`([^`]+)`")
+_HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
+LINK = re.compile(r"\]\(([^)\s]+)\)")
 
 
 def name(page: Path) -> str:
@@ -36,6 +34,24 @@ def fenced(page: Path, *languages: str) -> list[str]:
 def marked(page: Path) -> list[str]:
     """Return the inline code spans outside fenced blocks."""
     return _MARKED.findall(_FENCED.sub("", page.read_text(encoding="utf-8")))
+
+
+def anchors(page: Path) -> set[str]:
+    """Return the anchors that GitHub generates for the page's headings."""
+    headings = _HEADING.findall(_FENCED.sub("", page.read_text(encoding="utf-8")))
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def dead_links(page: Path, within: Path = Path("/")) -> list[str]:
+    """Return the page's relative links whose file or heading is missing, or that leave the directory `within`."""
+    dead = []
+    for link in LINK.findall(page.read_text(encoding="utf-8")):
+        path, _, anchor = link.partition("#")
+        target = (page.parent / path).resolve() if path else page
+        found = target.exists() and target.is_relative_to(within) and (not anchor or anchor in anchors(target))
+        if not found and "://" not in link:
+            dead.append(link)
+    return dead
 
 
 def command_lines(page: Path) -> Iterator[str]:

@@ -9,11 +9,12 @@ import pytest
 import yaml
 
 from agent.cli import main
+from agent.model.state import ResizeState
 from agent.policy.cpumanager import options
 from tests.agents import TWO_SOCKETS
 from tests.docs.pages import ROOT, fenced
 
-ALLOCATION, POLICIES = ROOT / "docs/concepts/allocation.md", ROOT / "docs/concepts/policies.md"
+ALLOCATION = ROOT / "docs/concepts/allocation.md"
 QOS_ROWS = re.findall(r"^\| `(\{.*\})` \| (\w+) \| (.+) \| (.+) \|$", ALLOCATION.read_text(), re.MULTILINE)
 
 
@@ -29,7 +30,7 @@ def test_qos_table_covers_every_class():
 
 @pytest.mark.parametrize(("resources", "qos", "cpus", "memory"), QOS_ROWS)
 def test_qos_table_matches_explain_command_output(resources, qos, cpus, memory, capsys, tmp_path):
-    (config,) = [block for block in fenced(POLICIES, "yaml") if "Static" in block]
+    (config,) = [block for block in fenced(ALLOCATION, "yaml") if "Static" in block]
     container = {"name": "main", "image": "app", "resources": yaml.safe_load(resources)}
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}, "spec": {"containers": [container]}}
     (tmp_path / "config.yaml").write_text(config)
@@ -41,6 +42,11 @@ def test_qos_table_matches_explain_command_output(resources, qos, cpus, memory, 
     assert ("1 GiB on NUMA" in line) == (memory == "pinned")
 
 
-def test_policies_page_describes_every_cpu_manager_option():
-    rows = set(re.findall(r"^\| `([a-z-]+)` \|", POLICIES.read_text(), re.MULTILINE))
+def test_allocation_page_describes_every_cpu_manager_option():
+    rows = set(re.findall(r"^\| `([a-z-]+)` \|", ALLOCATION.read_text(), re.MULTILINE))
     assert set(options._FIELDS) <= rows
+
+
+def test_resizing_page_describes_every_resize_state():
+    rows = set(re.findall(r"^\| `([a-z-]+)` \|", (ROOT / "docs/concepts/resizing.md").read_text(), re.MULTILINE))
+    assert rows == set(ResizeState) - {ResizeState.NONE}

@@ -37,11 +37,11 @@ RUN_ELSEWHERE = {
 # The guides that this module runs, with the CPU request of each pod that exists before their first command.
 INITIAL_PODS: dict[str, dict[str, str]] = {
     "explain.md": {},
-    "install.md": {},
     "monitoring.md": {"web": "2"},
     "queues.md": {},
     "resize.md": {},
     "troubleshooting.md": {"web": "2"},
+    "try.md": {},
     "upgrade.md": {"web": "2"},
 }
 
@@ -178,8 +178,3 @@ def test_vm_test_scripts_run_every_selected_guide_section(tier: str, headings: d
 )
 def test_output_comparison_ignores_only_ellipses_and_ages(shown: str, printed: str, expected: bool) -> None:
     assert matches(shown, printed) is expected
-
-
-def test_kubernetes_guide_shows_the_example_pod() -> None:
-    (shown,) = sections(GUIDES / "kubernetes.md", "yaml")["4. Run a pinned pod"]
-    assert shown in (ROOT / "examples/kubernetes/pinned-pod.yaml").read_text(encoding="utf-8")

@@ -8,28 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import PAGES, ROOT, marked, name
+from tests.docs.pages import LINK, PAGES, ROOT, dead_links, marked, name
 
-_LINK = re.compile(r"\]\(([^)\s]+)\)")
-_HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 _FILE = re.compile(r"(?:agent|tests|docs|examples|systemd|checkpoints|fixtures|benchmarks|release)/[\w./-]+")
-
-
-def anchors(page: Path) -> set[str]:
-    """Return the anchors that GitHub generates for the page's headings."""
-    headings = _HEADING.findall(page.read_text(encoding="utf-8"))
-    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
 def test_links_resolve_to_pages_and_headings(page: Path) -> None:
-    for target in _LINK.findall(page.read_text(encoding="utf-8")):
-        if "://" in target:
-            continue
-        path, _, anchor = target.partition("#")
-        there = (page.parent / path).resolve() if path else page
-        assert there.exists(), target
-        assert not anchor or anchor in anchors(there), target
+    assert dead_links(page, within=ROOT) == []
+
+
+@pytest.mark.parametrize("page", PAGES, ids=name)
+def test_no_page_mentions_a_path_outside_the_repository(page: Path) -> None:
+    assert [text for text in marked(page) if text.startswith("../")] == []
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
@@ -41,7 +32,7 @@ def test_mentioned_files_exist(page: Path) -> None:
 
 def test_index_lists_every_page() -> None:
     index = ROOT / "docs/README.md"
-    listed = {index.parent / target for target in _LINK.findall(index.read_text(encoding="utf-8"))}
+    listed = {index.parent / target for target in LINK.findall(index.read_text(encoding="utf-8"))}
     assert set(index.parent.rglob("*.md")) - listed == {index}
 
 
@@ -52,7 +43,7 @@ def test_every_page_can_be_reached_from_the_readme() -> None:
         if page in known or page.suffix != ".md":
             continue
         known.add(page)
-        targets = [each.partition("#")[0] for each in _LINK.findall(page.read_text(encoding="utf-8"))]
+        targets = [each.partition("#")[0] for each in LINK.findall(page.read_text(encoding="utf-8"))]
         found += [(page.parent / each).resolve() for each in targets if each and "://" not in each]
     kept = subprocess.run(["git", "ls-files", "docs"], cwd=ROOT, capture_output=True, text=True, check=False).stdout
     pages = [ROOT / line for line in kept.splitlines() if line.endswith(".md")]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 from pathlib import Path
 
@@ -9,11 +10,16 @@ import pytest
 import yaml
 
 from agent.cli import main
+from agent.commands.run_directory import unpack_sample_machine
 from tests.agents import TWO_SOCKETS, running
 from tests.docs.pages import ROOT, fenced
 
 PAGE, EXAMPLES = ROOT / "docs/concepts/pod-level.md", ROOT / "examples/pod-level"
-SCOPES = dict(zip(("pod", "container"), zip(fenced(PAGE, "sh"), fenced(PAGE, "text")[1:], strict=True), strict=True))
+# The CPUs of each container of the example, by scope.
+SCOPES = {
+    "pod": {"metrics": "3,19", "server": "1-2,17-18", "backup": "3,19", "decoder": "4-5,20-21", "encoder": "4-5,20-21"},
+    "container": {**dict.fromkeys(("metrics", "backup", "decoder", "encoder"), "0,3-16,19-31"), "server": "1-2,17-18"},
+}
 
 
 def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[object, str]:
@@ -22,18 +28,34 @@ def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[object, str]:
     return ended.value.code, capsys.readouterr().out
 
 
-@pytest.mark.parametrize("scope", SCOPES)
-def test_commands_print_what_the_page_shows(
-    scope: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+def test_commands_print_what_the_page_shows_without_a_checkout(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.chdir(ROOT)
-    command, shown = SCOPES[scope]
-    status, out = run(capsys, *shlex.split(command)[1:])
+    monkeypatch.chdir(tmp_path)
+    unpack_sample_machine(Path("try"))
+    (commands,), (_, shown) = fenced(PAGE, "sh"), fenced(PAGE, "text")
+    (*save, _, file), explain = map(shlex.split, commands.replace("\\\n", "").splitlines())
+    Path(file).write_text(run(capsys, *save[1:])[1])
+    status, out = run(capsys, *explain[1:])
     assert status == 0
     assert [part for part in shown.split("...\n") if part not in out] == []
-    _, out = run(capsys, "config", "check", *shlex.split(command)[3:])
-    assert f"pod-level allocation: {'on' if scope == 'pod' else 'off'}" in out
-    assert "topologyManagerScope: pod" in out
+    assert "pod-level allocation: on" in run(capsys, "config", "check", *explain[3:])[1]
+    assert (
+        "pod-level allocation: off"
+        in run(capsys, "config", "check", *explain[3:], "--set", "topologyManagerPolicy=none")[1]
+    )
+
+
+@pytest.mark.parametrize(("index", "qos"), [(0, "Burstable"), (1, "Guaranteed")], ids=["one requests", "none requests"])
+def test_omitted_pod_requests_default_to_the_limits_only_if_no_container_has_requests(
+    index: int, qos: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    pod = list(yaml.safe_load_all((EXAMPLES / "pods.yaml").read_text()))[index]
+    del pod["spec"]["resources"]["requests"]
+    (tmp_path / "pod.yaml").write_text(yaml.safe_dump(pod))
+    node = ("--config", str(EXAMPLES / "scope-pod.yaml"), "--sysroot", str(TWO_SOCKETS))
+    _, out = run(capsys, "explain", str(tmp_path / "pod.yaml"), *node, "-o", "json")
+    assert [each["qos"] for each in json.loads(out)] == [qos]
 
 
 @pytest.mark.parametrize(
@@ -59,7 +81,6 @@ def test_agent_allocations_match_the_documented_example(
         agent.manifest("pods", (EXAMPLES / "pods.yaml").read_text())
         pods = agent.until_pod("pipeline")["pods"]
         _, out = run(capsys, "status", "--socket", str(tmp_path / "control.sock"))
-    for container in (each for pod in pods for each in pod["containers"]):
-        assert f"  {container['name']}  CPUs {container['cpus']} (" in SCOPES[scope][1]
+    assert {each["name"]: each["cpus"] for pod in pods for each in pod["containers"]} == SCOPES[scope]
     assert [pod["notPinned"] for pod in pods] == ["", ""]
     assert ("default/pipeline shares CPUs: " in out and "topologyManagerScope: pod" in out) == (scope == "container")

@@ -46,8 +46,11 @@ def relink(text: str, page: str, installed: Mapping[str, str]) -> str:
         if target in installed:
             path = posixpath.relpath(installed[target], posixpath.dirname(installed[page]) or ".")
             return f"{link['image']}[{link['text']}]({path}{link['anchor'] or ''})"
-        if link["text"].strip("`") in target:
-            return f"`{target}` in the repository"
+        if target.startswith("docs/"):  # a missing page stays a dead link, so that tests find it
+            return link[0]
+        label = link["text"].strip("`")
+        if label in target:
+            return f"`{label if target.startswith(label) else target}` in the repository"
         return f"{link['text']} (`{target}` in the repository)"
 
     return _RELATIVE_LINK.sub(replace, text)

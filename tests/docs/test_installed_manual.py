@@ -96,6 +96,8 @@ def test_files_that_the_image_copies_give_a_manual_without_dead_links(tmp_path: 
         ("[the log](../../CHANGELOG.md#030)", "[the log](../files/changelog.md#030)"),
         ("![map](../map.png)", "![map](../map.png)"),
         ("[below](#limits), [KEP](https://example.org/a#b)", "[below](#limits), [KEP](https://example.org/a#b)"),
+        ("[gone](gone.md)", "[gone](gone.md)"),
+        ("[`examples`](../../examples/README.md)", "`examples` in the repository"),
         ("[`a.yaml`](../../examples/a.yaml)", "`examples/a.yaml` in the repository"),
         ("[the sample\nroles](../../examples/a.yaml)", "the sample\nroles (`examples/a.yaml` in the repository)"),
     ],

@@ -107,6 +107,7 @@ def _simulate_replica_admissions(workload: Workload, node: ClusterNode, agent: F
         (scoped_requests.cpus or scoped_requests.pod_cpus) and why_nothing_is_pinned(managers)
     ):
         why = main_sharing_reason(template, find_sharing_reasons(template, managers))
+        why = why and replace(why, is_optional=False)  # the question is whether the pod would be pinned
         yield NodeFit(node.name, FitVerdict.NO, f"the pod would not be pinned: {why}", estimate)
         return
     for number in count():

@@ -20,35 +20,36 @@ from agent.policy.topologymanager.providers import enumerate_hints
 
 _LISTED_NODES = 4  # with more NUMA nodes, hints are summarized instead of listed
 _LISTED_HINTS = 6
+_LISTED_PODS = 3
 
 
 def render_explanation(
     derivation: Derivation,
     grants: Grants,
     gates: FeatureGates,
-    kind: str,
-    outcome: str,
-    core_types: Mapping[str, Mapping[str, str]],
+    kind: str = "Pod",
+    outcome: str = "",
+    core_types: Mapping[str, Mapping[str, str]] | None = None,
     *,
-    brief: bool,
+    brief: bool = False,
 ) -> Iterator[str]:
     """Yield the lines of the text output of `pinfold explain`.
 
     grants: the node's allocations after the admission decision.
     outcome: the text to show in the heading instead of "admitted" or "rejected".
     core_types: the CPUs of each core type, by container.
-    brief: list the pods that hold a resource only if it is lacking.
+    brief: list the pods that hold a resource only if it is lacking, and only a few of the pods that could make room.
     """
     pod, outcome = derivation.pod, outcome or ("admitted" if derivation.admitted else "rejected")
     yield f"{kind.lower()} {pod.namespaced_name}  {derivation.exclusive_requests.qos}, {outcome}"
-    yield from _render_what_would_fit(derivation)
+    yield from _render_what_would_fit(derivation, brief=brief)
     if derivation.admitted:
         for placed in placements(grants, pod, gates):
             memory = "".join(
                 f"  {block.type} {_format_amount(block.type, block.size)} on {aligned_nodes(block.nodes)}"
                 for block in placed.memory
             )
-            types = core_types.get(placed.container)
+            types = core_types and core_types.get(placed.container)
             cores = f"  cores: {format_core_types(types)}" if types else ""
             yield f"  {placed.container}  {format_cpus(placed.cpus)} ({placed.isolation.words}){cores}{memory}"
         if derivation.reason:
@@ -77,7 +78,7 @@ def render_explanation(
         yield "  the hint search reached its work limit: the result is valid, but may not be optimal"
 
 
-def _render_what_would_fit(derivation: Derivation) -> Iterator[str]:
+def _render_what_would_fit(derivation: Derivation, *, brief: bool) -> Iterator[str]:
     if derivation.nearest is not None:
         near = derivation.nearest
         who = f"container {near.container}" if near.container else "the pod"
@@ -86,8 +87,8 @@ def _render_what_would_fit(derivation: Derivation) -> Iterator[str]:
             _format_manifest_quantity(near.resource, near.asked),
         )
         yield f"  would fit: {near.resource} {fits} instead of {asked} for {who}"
-    if derivation.pods_in_the_way:
-        yield f"  would fit after deleting any one of: {', '.join(derivation.pods_in_the_way)}"
+    if pods := derivation.pods_in_the_way:
+        yield f"  would fit after deleting any one of: {_join_first(pods, _LISTED_PODS if brief else len(pods))}"
     if derivation.all_in_the_way:
         yield f"  would fit after deleting all of: {', '.join(derivation.all_in_the_way)}"
 
@@ -111,11 +112,12 @@ def _render_shared_pool_reasons(reasons_by_container: Mapping[str, SharingReason
     containers: dict[tuple[str, str], list[str]] = {}
     for name, reason in reasons_by_container.items():
         if reason.cause is not SharedPoolCause.NO_ROOM:  # shown as `unplaced`
-            containers.setdefault((reason.message, reason.advice), []).append(name)
+            label = "for exclusive CPUs" if reason.is_optional else "to fix"
+            containers.setdefault((reason.message, reason.advice and f"{label}: {reason.advice}"), []).append(name)
     for (message, advice), names in containers.items():
         yield f"  no exclusive CPUs for {', '.join(names)}: {message}"
         if advice:
-            yield f"    to fix: {advice}"
+            yield f"    {advice}"
 
 
 def _format_amount(resource: str, amount: int) -> str:
@@ -180,5 +182,9 @@ def _describe_extra_topology_hints(hints: CapacityHints) -> str:
 
 
 def _join_hints(hints: Sequence[str]) -> str:
-    omitted = len(hints) - _LISTED_HINTS
-    return ", ".join(hints[:_LISTED_HINTS]) + (f" and {omitted} more" if omitted > 0 else "")
+    return _join_first(hints, _LISTED_HINTS)
+
+
+def _join_first(items: Sequence[str], count: int) -> str:
+    omitted = len(items) - count
+    return ", ".join(items[:count]) + (f" and {omitted} more" if omitted > 0 else "")

@@ -84,10 +84,7 @@ def test_nodes_command_prints_a_table(user: User) -> None:
         ("--context team pods -o name", "pod/web"),
         (
             "pods -A -l tier=front --no-headers",
-            (
-                "team web n1 Shared <none> <none> <none> QoS class BestEffort: container app has no cpu or memory limit; "
-                "set cpu and memory limits, and set the requests equal to the limits"
-            ),
+            "team web n1 Shared <none> <none> <none> QoS class BestEffort: container app has no cpu or memory limit",
         ),
         ("pods -A --status pinned -o name", "pod/db"),
         ("pods -A --field-selector spec.nodeName=n2 -o name", "pod/pinfold-n2"),

@@ -3,6 +3,8 @@
 `explain`, `status` and the kubectl plugin all report the result of `find_sharing_reasons`. Only the first reason
 is reported for each container, so fixing it may reveal another. Admission, not this module, checks whether enough
 CPUs are free.
+
+Most containers are meant to run in a shared pool, so a fix is suggested only where the spec suggests otherwise.
 """
 
 from __future__ import annotations
@@ -70,11 +72,13 @@ class SharingReason:
 
     cause: SharedPoolCause
     message: str
-    advice: str = ""  # a description of `changes`; "" if nothing can be changed
+    advice: str = ""  # a description of `changes`; "" if nothing can or should be changed
     changes: tuple[SuggestedChange, ...] = ()
+    # Nothing in the pod's spec asks for exclusive CPUs. The advice is then an option, not a fix.
+    is_optional: bool = False
 
     def __str__(self) -> str:
-        return f"{self.message}; {self.advice}" if self.advice else self.message
+        return f"{self.message}; {self.advice}" if self.advice and not self.is_optional else self.message
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +102,8 @@ def find_sharing_reasons(
         the pod's actual allocation.
     """
     reasons = _reasons_for_new_pod(pod, managers)
+    if not any(map(appears_to_request_exclusive_cpus, _list_resources(pod))):
+        reasons = {name: replace(reason, is_optional=True) for name, reason in reasons.items()}
     return (
         reasons if running is None or managers is None else dict(_reasons_for_running_pod(reasons, managers, *running))
     )
@@ -120,6 +126,32 @@ def appears_to_request_exclusive_cpus(resources: ResourceRequirements) -> bool:
     return _cpu_request(resources).number >= 1 and _cpu_request(resources) == resources.limits.get(CPU)
 
 
+def _list_resources(pod: Pod) -> list[ResourceRequirements]:
+    return [*(each.resources for each in pod.containers), *([pod.resources] if pod.resources else [])]
+
+
+def _is_auxiliary(container: Container, pod: Pod, *, has_pod_pool: bool = False) -> bool:
+    """Return whether a container appears meant to share CPUs, in a pod whose exclusive CPUs are meant for something else.
+
+    That is the case beside another container that asks for exclusive CPUs, and in a pod shared pool. The exceptions are
+    a container that asks for whole CPUs itself, and one with a fractional request that is the largest in its pod.
+    """
+    requests = [
+        _cpu_request(each.resources).number
+        for each in pod.containers
+        if each is not container and appears_to_request_exclusive_cpus(each.resources)
+    ]
+    if not appears_to_request_exclusive_cpus(container.resources):
+        return has_pod_pool or bool(requests)
+    if exclusive_cpus(container):
+        return False
+    return has_pod_pool or any(each > _cpu_request(container.resources).number for each in requests)
+
+
+def _without_advice(reason: SharingReason) -> SharingReason:
+    return replace(reason, advice="", changes=())
+
+
 def _reasons_for_new_pod(pod: Pod, managers: Managers | None) -> dict[str, SharingReason]:
     gates = _PERMISSIVE_GATES if managers is None else managers.gates
     pod_level = pod_level_resources_set(pod)
@@ -132,11 +164,7 @@ def _reasons_for_new_pod(pod: Pod, managers: Managers | None) -> dict[str, Shari
     if (qos := pod_qos(pod, pod_level_resources=gates.pod_level_resources)) is not QOSClass.GUARANTEED:
         return _qos_class_reasons(pod, qos, gates)
     if not pod_level:
-        return {
-            each.name: _fractional_cpu_reason(holder)
-            for each, holder in _iter_container_resources(pod)
-            if not exclusive_cpus(each)
-        }
+        return dict(_container_level_reasons(pod))
     if not gates.pod_level_resource_managers:
         return _assign_reason_to_all_containers(pod, _disabled_gates_reason("PodLevelResourceManagers"))
     return dict(_pod_level_reasons(pod, managers))
@@ -210,6 +238,17 @@ def _qos_class_reasons(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str
     return {each.name: own.get(each.name) or next(iter(own.values())) for each in pod.containers}
 
 
+def _container_level_reasons(pod: Pod) -> Iterator[tuple[str, SharingReason]]:
+    """Yield (container name, reason) for each container without exclusive CPUs.
+
+    pod: a Guaranteed pod without pod-level resources.
+    """
+    for container, holder in _iter_container_resources(pod):
+        if not exclusive_cpus(container):
+            reason = _fractional_cpu_reason(holder)
+            yield container.name, _without_advice(reason) if _is_auxiliary(container, pod) else reason
+
+
 def _pod_level_reasons(pod: Pod, managers: Managers | None) -> Iterator[tuple[str, SharingReason]]:
     """Yield (container name, reason) for each container without exclusive CPUs.
 
@@ -226,13 +265,17 @@ def _pod_level_reasons(pod: Pod, managers: Managers | None) -> Iterator[tuple[st
     for container, holder in _iter_container_resources(pod):
         if container.name in asked.cpus:
             continue
+        is_auxiliary = _is_auxiliary(container, pod, has_pod_pool=pod_scope)
         if (
             managers is not None
             and not pod_scope
             and asked.pod_cpus
             and not appears_to_request_exclusive_cpus(container.resources)
         ):
-            yield container.name, _container_scope_reason(managers)
+            reason = _container_scope_reason(managers)
+            # a pod scope that is configured but has no effect is a mistake, whatever the pod intends
+            is_intended = is_auxiliary and managers.config.topology_scope != TopologyScope.POD
+            yield container.name, _without_advice(reason) if is_intended else reason
             continue
         is_equal = container_equivalent_guaranteed(container)
         reason = (
@@ -241,7 +284,7 @@ def _pod_level_reasons(pod: Pod, managers: Managers | None) -> Iterator[tuple[st
             else _unequal_request_and_limit_reason(SharedPoolCause.CONTAINER_RESOURCES, unequal, holder)
         )
         advice = f"{reason.advice}, and leave room for the other containers in spec.resources"
-        yield container.name, replace(reason, advice=advice)
+        yield container.name, _without_advice(reason) if is_auxiliary else replace(reason, advice=advice)
 
 
 def _container_scope_reason(managers: Managers) -> SharingReason:

@@ -133,7 +133,10 @@ def test_container_gets_exclusive_cpus_after_applying_suggested_changes(
         if name not in reasons:
             break
         reason = reasons[name]
-        assert reason.changes
+        if not reason.changes:  # an auxiliary container
+            assert not reason.advice
+            assert len(pod.containers) > 1 or pod.resources is not None
+            return
         assert reason.changes not in followed
         followed.append(reason.changes)
         assert all(each.value in reason.advice for each in reason.changes if each.value)
@@ -185,6 +188,45 @@ def test_recreation_is_advised_only_if_new_pod_would_get_exclusive_cpus(before: 
 )  # fmt: skip
 def test_reason_for_shared_cpus_names_responsible_field_or_setting(managers: Managers, pod: Pod, text: str) -> None:
     assert text in str(main_sharing_reason(pod, find_sharing_reasons(pod, managers)))
+
+
+TWO = "cpu=2 memory=2Gi"
+SMALL = "cpu=100m memory=64Mi"
+
+
+@pytest.mark.parametrize(
+    ("managers", "pod"),
+    [
+        pytest.param(POD_SCOPE, named("a", sidecar(name="log"), guaranteed("2"), resources=FOUR), id="pod scope, mixed"),
+        pytest.param(POD_SCOPE, named("a", app(), app(name="b"), resources=FOUR), id="pod scope, only a pool"),
+        pytest.param(POD_SCOPE, named("a", guaranteed("1500m"), resources=FOUR), id="a fraction of a pod's pool"),
+        pytest.param(STATIC, named("a", sidecar(TWO, TWO, name="nic"), app(), resources=FOUR), id="container scope, mixed"),
+        pytest.param(STATIC, named("a", guaranteed("2"), app(SMALL, SMALL, name="log")), id="a small container"),
+        pytest.param(STATIC, named("a", init(SMALL, SMALL), guaranteed("2")), id="a small init container"),
+        pytest.param(STATIC, named("a", app(TWO, TWO, name="db"), guaranteed("1500m")), id="a smaller fraction"),
+        pytest.param(STATIC, named("a", app()), id="BestEffort"),
+        pytest.param(STATIC, named("a", app(SMALL, TWO)), id="Burstable"),
+        pytest.param(STATIC, named("a", app(SMALL, SMALL)), id="Guaranteed, below one CPU"),
+    ],
+)  # fmt: skip
+def test_no_fix_is_suggested_for_container_that_is_meant_to_share(managers: Managers, pod: Pod) -> None:
+    for running in (None, (PodRecord(pod), admitted(managers, pod))):
+        reasons = find_sharing_reasons(pod, managers, running)
+        assert reasons
+        assert [str(each) for each in reasons.values()] == [each.message for each in reasons.values()]
+
+
+@pytest.mark.parametrize(
+    ("managers", "pod"),
+    [
+        pytest.param(STATIC, named("a", guaranteed("3500m"), app(SMALL, SMALL, name="log")), id="the main container"),
+        pytest.param(STATIC, named("a", guaranteed("3500m"), app(TWO, TWO, name="nic")), id="the largest container"),
+        pytest.param(POD_SCOPE, named("a", app("cpu=2", "cpu=2"), app(name="b"), resources=FOUR), id="no memory limit"),
+    ],
+)
+def test_fix_is_suggested_only_for_container_that_almost_qualifies(managers: Managers, pod: Pod) -> None:
+    reasons = find_sharing_reasons(pod, managers)
+    assert [name for name, each in reasons.items() if str(each) != each.message] == ["app"]
 
 
 def test_advises_recreating_pod_after_topology_scope_changes() -> None:

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from agent.errors import AgentError
-from agent.node.other_managers import find_conflicting_programs
+from agent.node.other_managers import find_agent_pids
 
 UNIT = "pinfold.service"
 UNIT_DIRECTORY = "/etc/systemd/system"
@@ -97,8 +97,8 @@ class Host:
     def list_agents(self) -> dict[int, bool]:
         """Return the PID of each running agent, and whether that agent runs in a Kubernetes pod."""
         proc = self.path("/proc")
-        found = find_conflicting_programs(proc) if self.is_booted else ()
-        cgroups = {each.pid: read_text(proc / f"{each.pid}/cgroup") for each in found if each.name == "pinfold"}
+        pids = find_agent_pids(proc) if self.is_booted else ()
+        cgroups = {pid: read_text(proc / f"{pid}/cgroup") for pid in pids}
         return {pid: "kubepods" in text and UNIT not in text for pid, text in cgroups.items()}
 
     def list_enablement_links(self) -> list[Path]:

@@ -6,8 +6,16 @@ The kubelet's own managers are handled in `agent.daemon.kubelet_policy`.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
+
+from agent.formats.documents import DocumentError, read_document
+
+_DEFAULT_CONFIG = "/etc/pinfold/config.yaml"
+_MAX_CONFIG_BYTES = 1 << 20
+_MAX_CONFIG_VALUES = 100_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,29 +61,76 @@ _SECOND_AGENT = (
 def find_conflicting_programs(proc: Path, agent_pids: Collection[int] = ()) -> Iterator[ConflictingProgram]:
     """Yield the running programs that conflict with pinfold.
 
-    Agents in other PID namespaces belong to other nodes, as with kind, and are ignored.
-
     agent_pids: the PIDs of this node's own agent.
     """
-    here = _read_pid_namespace(proc / "self")
-    for process in sorted(proc.glob("[0-9]*"), key=lambda path: int(path.name)):
+    for process in _list_processes(proc):
         name, pid = _read_text(process / "comm").strip(), int(process.name)
         if name in PINNING_PROGRAMS:
             yield ConflictingProgram(name, pid, *PINNING_PROGRAMS[name])
-        elif (
-            pid not in agent_pids
-            and _is_agent_command_line(_read_text(process / "cmdline").split("\0"))
-            and _read_pid_namespace(process) in ("", here)
-        ):
+        elif pid not in agent_pids and _is_agent(process) and _writes_node_cgroups(process):
             yield ConflictingProgram("pinfold", pid, *_SECOND_AGENT)
 
 
+def find_agent_pids(proc: Path) -> list[int]:
+    """Return the PIDs of this node's agents, except those that were started with `--set enforcement.backend=none`."""
+    return [
+        int(process.name)
+        for process in _list_processes(proc)
+        if _is_agent(process) and "enforcement.backend=none" not in _read_arguments(process)
+    ]
+
+
+def _list_processes(proc: Path) -> list[Path]:
+    return sorted(proc.glob("[0-9]*"), key=lambda path: int(path.name))
+
+
+def _read_arguments(process: Path) -> list[str]:
+    return _read_text(process / "cmdline").split("\0")
+
+
+def _is_agent(process: Path) -> bool:
+    """Return whether a process is an agent of this node. One in another PID namespace belongs to another node, as with kind."""
+    return _is_agent_command_line(_read_arguments(process)) and _read_pid_namespace(process) in (
+        "",
+        _read_pid_namespace(process.parent / "self"),
+    )
+
+
+def _writes_node_cgroups(agent_process: Path) -> bool:
+    """Return whether an agent writes this node's cgroups. If its configuration cannot be read, assume that it does."""
+    words = [
+        part for word in _read_arguments(agent_process) for part in (word.split("=", 1) if word[:2] == "--" else [word])
+    ]
+    options = dict(pairwise(words))
+    if "--directory" in options:  # a trial run manages only its own cgroup
+        return False
+    config = options.get("--config", _DEFAULT_CONFIG)
+    main = agent_process / ("root" if config.startswith("/") else "cwd") / config.lstrip("/")
+    backends: list[object] = []
+    with suppress(OSError):
+        backends += map(_read_backend, (main, *sorted((main.parent / "config.d").glob("*.yaml"))))
+    backends += (word.partition("=")[2] for word in words if word.startswith("enforcement.backend="))
+    return next(filter(None, reversed(backends)), None) != "none"
+
+
+def _read_backend(config_file: Path) -> object:
+    """Return `enforcement.backend` from one configuration file, or None if the file is unreadable or does not set it."""
+    with suppress(OSError, DocumentError):
+        if config_file.is_file():  # opening a pipe would block
+            with config_file.open("rb") as stream:
+                data = stream.read(_MAX_CONFIG_BYTES + 1)
+            match read_document(data, _MAX_CONFIG_BYTES, _MAX_CONFIG_VALUES).value:
+                case {"enforcement": {"backend": backend}}:
+                    return backend
+    return None
+
+
 def _is_agent_command_line(argv: Sequence[str]) -> bool:
-    """Return whether a command line is `pinfold run` or `python -m agent run`, with a backend that writes cgroups."""
+    """Return whether a command line is `pinfold run` or `python -m agent run`."""
     names = [word.rpartition("/")[2] for word in argv[:5]]
     if names[0].startswith("python"):
         names = [name for name in names[1:] if name not in ("-I", "-m")]  # the Debian package's command has -I
-    return names[:1] in (["pinfold"], ["agent"]) and names[1:2] == ["run"] and "enforcement.backend=none" not in argv
+    return names[:1] in (["pinfold"], ["agent"]) and names[1:2] == ["run"]
 
 
 def _read_pid_namespace(process_directory: Path) -> str:

@@ -1,12 +1,16 @@
-"""A client for the agent's gRPC API: `connect` opens a connection, and `watch` streams the node's allocations.
+"""A client for the agent's gRPC APIs.
 
-    from pinfold.client import connect, watch
-    from pinfold.proto import StatusRequest
+`connect` opens a connection to the node service. `watch` follows the node's allocations, and `watch_occupancy` its
+occupancy reports. `connect_pod_resources` opens a connection to the PodResources API.
+
+    from pinfold.client import connect, connect_pod_resources, watch_occupancy
+
+    with connect_pod_resources() as server:
+        print([pod.name for pod in server.list_pods()])
 
     with connect() as node:
-        print(node.stub.Status(StatusRequest()).state.node.shared_cpus)
-        for snapshot in watch(node):
-            print(snapshot.position.generation, sorted(pod.name for pod in snapshot.pods.values()))
+        for report in watch_occupancy(node):
+            print(report["generation"], report["totals"])
 
 This module re-exports `agent.client`, and also works if the program has its own module named `agent`.
 """

@@ -25,7 +25,7 @@ BELOW = {
     "kube": {"file_sizes", "model", "policy", "formats", "queues", "proto", "worker"},
     "serve": {"model", "policy", "formats", "queues", "proto", "worker", "own_pod"},
     "config": {"file_sizes", "model", "formats"},
-    "client": {"proto"},
+    "client": {"model", "proto"},
     "accountant": {
         "file_sizes",
         "model",

@@ -18,6 +18,7 @@ from agent.model.pod import Pod
 from agent.queues.accounting.resize_check import Unready
 from agent.queues.accounting.view import AccountantView, room_of
 from agent.queues.accounting.what_if import (
+    FindLocalPod,
     decode_reclaim_question,
     decode_resize_question,
     decode_simulation_question,
@@ -98,12 +99,19 @@ class QueueQueries:
     """The handlers of the accountant's queries.
 
     standby_reason: returns why this replica is not the leader, or "" if it is. It is called before each query.
+    find_local_pod: looks up a pod of the agent that hosts the accountant.
 
     Requests are decoded JSON documents in the format of `agent.queues.accounting.what_if`. Every method can raise
     StandbyError and NotInSyncError; methods that take a request can also raise QuestionError.
     """
 
-    def __init__(self, service: AccountantService, standby_reason: Standby = lambda: "") -> None:
+    def __init__(
+        self,
+        service: AccountantService,
+        standby_reason: Standby = lambda: "",
+        find_local_pod: FindLocalPod = lambda name: None,
+    ) -> None:
+        self._find_local_pod = find_local_pod
         self._service = service
         self._standby = standby_reason
         self._searching = threading.Lock()  # searches can be slow, so only one runs at a time
@@ -164,7 +172,10 @@ class QueueQueries:
         """Check whether a pod resize would be admitted, without reserving quota."""
         self.get_shard_view()
         old, new = decode_resize_question(request, self._find_pod)
-        verdict = self._service.review_resize(old, new, reserve=False)
+        if (local := self._find_local_pod(old.namespaced_name)) is not None and local.is_manifest:
+            verdict = self._service.review_manifest_resize(local.pod, new)
+        else:
+            verdict = self._service.review_resize(old, new, reserve=False)
         warning = str(verdict.why_unready) or None
 
         def format_lines() -> Iterator[str]:
@@ -176,7 +187,9 @@ class QueueQueries:
 
     def _find_pod(self, namespaced_name: str) -> Pod | None:
         namespace, _, pod = namespaced_name.rpartition("/")
-        return self._service.find_pod(namespace or "default", pod)
+        known = self._service.find_pod(namespace or "default", pod)
+        local = self._find_local_pod(f"{namespace or 'default'}/{pod}")
+        return local.pod if local is not None and (known is None or local.is_manifest) else known
 
     def find_reclaim_victims(self, request: object) -> QueryResult:
         """Return the pods that would be evicted to start a job. Raises UnknownNameError or BusyError."""

@@ -43,6 +43,7 @@ from agent.queues.accounting.ledger import LedgerOptions
 from agent.queues.accounting.ledger_file import encode_handover
 from agent.queues.accounting.node_report import MAX_BYTES as MAX_REPORT_BYTES
 from agent.queues.accounting.node_report import NodeReport, report_of_occupancy
+from agent.queues.accounting.what_if import FindLocalPod
 from agent.queues.rules.options import Profile, QueueOptions
 from agent.queues.rules.quantities import parse_total
 from agent.queues.rules.resize_admission import ResizeOptions
@@ -121,6 +122,7 @@ class QueueServer:
     on_tick: called every few seconds with the number of tracked pods.
     review_client: the access review client for `auth.kubernetes`.
     forwarder: the forwarding client for `lease.forward`.
+    find_local_pod: looks up a pod of the agent that hosts the accountant.
 
     Entering the context raises AgentError if a component cannot be started.
     """
@@ -136,6 +138,7 @@ class QueueServer:
         on_tick: Callable[[int], None] | None = None,
         review_client: AccessReviewClient | None = None,
         forwarder: Forwarder | None = None,
+        find_local_pod: FindLocalPod = lambda name: None,
     ) -> None:
         self.health_checks = HealthChecks()
         self.counters = Counters(QUEUE_SERIES)
@@ -150,6 +153,7 @@ class QueueServer:
         self._on_tick = on_tick
         self._reviews = review_client
         self._forwarder = forwarder
+        self._find_local_pod = find_local_pod
         self._authorizer = Authorizer(config.auth, review_client)
         self._stack = ExitStack()
         self._servers: list[HTTPServer | QueueGRPCServer] = []
@@ -225,7 +229,7 @@ class QueueServer:
 
     def _start_servers(self, forward: Forward | None) -> None:
         section, standby = self._section, self._replica.standby_reason
-        queries = QueueQueries(self.service, standby)
+        queries = QueueQueries(self.service, standby, self._find_local_pod)
         api = QueueAPI(queries, self.service, self.counters, forward)
         self._stack.callback(api.close)
         health = health_routes(self.health_checks)

@@ -23,9 +23,9 @@ from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
 from agent.queues.accounting.known_objects import PodChanges, compare, split_into_batches
-from agent.queues.accounting.ledger import Reservation
+from agent.queues.accounting.ledger import Ledger, Reservation
 from agent.queues.accounting.node_report import NodeReport
-from agent.queues.accounting.resize_check import Unready, decide, is_pod_known, refuse_growth
+from agent.queues.accounting.resize_check import Unready, decide, decide_manifest_resize, is_pod_known, refuse_growth
 from agent.queues.accounting.sources import Taken
 from agent.queues.accounting.view import AccountantView, capture, captured_jobs, jobs_of_capture, view_of
 from agent.queues.rules.resize_admission import ResizeAnswer
@@ -338,6 +338,12 @@ class AccountantService:
         """Check upsizes of pods from the manifest directory, and return the rejection messages by "namespace/name"."""
         with self._lock:
             return refuse_growth(self._accountant, resizes, self._clock())
+
+    def review_manifest_resize(self, old: Pod, new: Pod) -> ReviewResult:
+        """Predict the result of `find_upsize_rejections` for one resize."""
+        with self._lock:
+            answer, why, _ = decide_manifest_resize(self._accountant, old, new, self._clock(), Ledger())
+        return ReviewResult(answer, Unready.INVALID_INPUT if why else None, why)
 
     def get_shard_view(self, shard: str | None = "") -> AccountantView:
         """Return a snapshot of the cluster, limited to one SchedulingShard.

@@ -1,63 +1,51 @@
-"""A client for the agent's gRPC API: `connect` opens a connection, and `watch` streams the node's allocations.
+"""A client for the agent's gRPC APIs.
 
-    from pinfold.client import connect, watch
-    from pinfold.proto import StatusRequest
+`connect` opens a connection to the node service. `watch` follows the node's allocations, and `watch_occupancy` its
+occupancy reports. `connect_pod_resources` opens a connection to the PodResources API.
+
+    from pinfold.client import connect, connect_pod_resources, watch_occupancy
+
+    with connect_pod_resources() as server:
+        print([pod.name for pod in server.list_pods()])
 
     with connect() as node:
-        print(node.stub.Status(StatusRequest()).state.node.shared_cpus)
-        for snapshot in watch(node):
-            print(snapshot.position.generation, sorted(pod.name for pod in snapshot.pods.values()))
+        for report in watch_occupancy(node):
+            print(report["generation"], report["totals"])
 
 Import this module as `pinfold.client`, which also works if your program has its own module named `agent`.
-`pinfold docs grpc` describes the messages.
+`pinfold docs grpc` describes the messages, and `pinfold docs schemas` the occupancy report.
 """
 
 from __future__ import annotations
 
-import logging
+import json
 import os
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
-from types import TracebackType
-from typing import Self
-from urllib.parse import quote
+from decimal import Decimal, localcontext
+from math import inf
+from typing import Any
 
 import grpc
 
+from agent.client.channel import TIMEOUT_SECONDS, ChannelOwner, open_channel
+from agent.client.podresources import POD_RESOURCES_SOCKET, PodResourcesConnection, connect_pod_resources
+from agent.client.streams import follow_stream
 from agent.proto import node_v1_pb2 as v1
 from agent.proto.node_v1_pb2_grpc import NodeStub
 
 NODE_SOCKET = "/run/pinfold/node.sock"
-_log = logging.getLogger("pinfold.client")
-_RECEIVE_BYTES = 64 * 1024 * 1024
-_RETRY_SECONDS = (0.1, 0.5, 1.0, 2.0, 5.0)
-_QUIET_RETRIES = 2  # retries before a warning is logged; a closed stream usually resumes at once
-_RETRYABLE_CODES = (
-    grpc.StatusCode.UNAVAILABLE,
-    grpc.StatusCode.ABORTED,
-    grpc.StatusCode.RESOURCE_EXHAUSTED,
-    grpc.StatusCode.CANCELLED,
-)
 
 
-class Connection:
-    """A connection to one agent, for use as a context manager.
+class Connection(ChannelOwner):
+    """A connection to one agent's node service, for use as a context manager.
 
     stub: the gRPC stub with the service's methods.
     """
 
     def __init__(self, channel: grpc.Channel) -> None:
-        self._channel = channel
+        super().__init__(channel)
         self.stub = NodeStub(channel)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, exc_type: type[BaseException] | None, exc_value: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        self._channel.close()
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,40 +63,25 @@ def connect(socket: str | os.PathLike[str] = NODE_SOCKET) -> Connection:
 
     The connection is established on first use. Calls raise grpc.RpcError if they fail.
     """
-    options = [
-        ("grpc.max_receive_message_length", _RECEIVE_BYTES),
-        ("grpc.initial_reconnect_backoff_ms", 100),
-        ("grpc.min_reconnect_backoff_ms", 100),
-        ("grpc.max_reconnect_backoff_ms", 2000),
-    ]
-    return Connection(grpc.insecure_channel(f"unix:{quote(os.fspath(socket))}", options=options))
+    return Connection(open_channel(socket))
 
 
-def watch(node: Connection, *, patience_seconds: float = float("inf")) -> Iterator[NodeNow]:
+def watch(node: Connection, *, patience_seconds: float = inf) -> Iterator[NodeNow]:
     """Yield a snapshot of the node's allocations now and after every change.
 
-    If the stream breaks, for example when the agent restarts, reconnect and resume. Each outage is logged once as a warning.
+    If the agent restarts or stops responding, reconnect and resume. Each outage is logged once as a warning.
 
     patience_seconds: how long the agent may be unreachable before grpc.RpcError is raised.
     """
     now: NodeNow | None = None
-    failures, last_contact = 0, time.monotonic()
-    while True:
-        request = v1.WatchRequest(resume=now.position if now is not None else None)
-        try:
-            for event in node.stub.Watch(request):
-                failures, last_contact = 0, time.monotonic()
-                if event.kind != v1.WatchEvent.BEAT:
-                    now = _apply_event(now, event)
-                    yield now
-                last_contact = time.monotonic()  # time spent by the caller does not count toward the timeout
-        except grpc.RpcError as error:
-            if error.code() not in _RETRYABLE_CODES or time.monotonic() - last_contact > patience_seconds:
-                raise
-            if failures == (0 if now is None else _QUIET_RETRIES):
-                _log.warning("pinfold does not answer, still retrying: %s", error.details())
-        time.sleep(_RETRY_SECONDS[min(failures, len(_RETRY_SECONDS) - 1)])
-        failures += 1
+
+    def open_stream(beat_seconds: int) -> Iterator[v1.WatchEvent]:
+        return node.stub.Watch(v1.WatchRequest(resume=now.position if now else None, beat_seconds=beat_seconds))
+
+    for event in follow_stream(open_stream, patience_seconds):
+        if event.kind in (v1.WatchEvent.WHOLE, v1.WatchEvent.CHANGE):
+            now = _apply_event(now, event)
+            yield now
 
 
 def _apply_event(previous: NodeNow | None, event: v1.WatchEvent) -> NodeNow:
@@ -122,4 +95,67 @@ def _apply_event(previous: NodeNow | None, event: v1.WatchEvent) -> NodeNow:
     return NodeNow(state.position, state.node, pods, event.lost_changes)
 
 
-__all__ = ["NODE_SOCKET", "Connection", "NodeNow", "connect", "watch"]
+def get_occupancy(node: Connection, *, timeout_seconds: float = TIMEOUT_SECONDS) -> dict[str, Any]:
+    """Return the node's current occupancy report, decoded from JSON. Raises grpc.RpcError."""
+    response = node.stub.GetOccupancy(v1.GetOccupancyRequest(), timeout=timeout_seconds)
+    report: dict[str, Any] = json.loads(response.report_json)
+    return report
+
+
+def watch_occupancy(node: Connection, *, patience_seconds: float = inf) -> Iterator[dict[str, Any]]:
+    """Yield the node's full occupancy report, decoded from JSON, now and after every change.
+
+    Each report is a new object, which the caller may keep or modify. A slow caller skips intermediate reports. If the agent
+    restarts or stops responding, reconnect and resume. Each outage is logged once as a warning.
+
+    patience_seconds: how long the agent may be unreachable before grpc.RpcError is raised.
+    """
+    position: v1.Position | None = None
+    report: dict[str, Any] = {}
+
+    def open_stream(beat_seconds: int) -> Iterator[v1.OccupancyEvent]:
+        return node.stub.WatchOccupancy(v1.WatchOccupancyRequest(resume=position, beat_seconds=beat_seconds))
+
+    for event in follow_stream(open_stream, patience_seconds):
+        if event.kind in (v1.OccupancyEvent.WHOLE, v1.OccupancyEvent.CHANGE):
+            received = json.loads(event.report_json)
+            report = received if event.kind == v1.OccupancyEvent.WHOLE else _apply_delta(report, received)
+            position = event.position
+            yield json.loads(json.dumps(report))  # a copy, made faster than by copy.deepcopy
+
+
+def _apply_delta(report: dict[str, Any], delta: dict[str, Any]) -> dict[str, Any]:
+    """Return the full report that results from a delta. A delta repeats all node-level fields."""
+    gone = set(delta["gone"])
+    pods = {uid: pod for uid, pod in report["pods"].items() if uid not in gone} | delta["pods"]
+    return {key: value for key, value in delta.items() if key != "base"} | {"pods": pods, "gone": []}
+
+
+def parse_quantity(text: str) -> Decimal:
+    """Convert a Kubernetes quantity from a report, such as "500m" or "4Gi", to an exact number of CPUs or bytes.
+
+    Raises ValueError if the text is not a quantity.
+    """
+    from agent.model.quantity import MAX_TEXT, Quantity, QuantityError
+
+    try:
+        number = Quantity.parse(text).number
+    except QuantityError as error:
+        raise ValueError(str(error)) from error
+    with localcontext(prec=MAX_TEXT):
+        return Decimal(number.numerator) / number.denominator
+
+
+__all__ = [
+    "NODE_SOCKET",
+    "POD_RESOURCES_SOCKET",
+    "Connection",
+    "NodeNow",
+    "PodResourcesConnection",
+    "connect",
+    "connect_pod_resources",
+    "get_occupancy",
+    "parse_quantity",
+    "watch",
+    "watch_occupancy",
+]

@@ -15,6 +15,7 @@ SOCKET_VARIABLE = "PINFOLD_SOCKET"
 PODRESOURCES_SOCKET = Path("/run/pinfold/pod-resources/kubelet.sock")
 CONTROL_NAME = "control.sock"  # relative to the directory of `pinfold run --directory`
 PODRESOURCES_NAME = "pod-resources/kubelet.sock"
+NODE_NAME = "node.sock"
 CONFIG_NAME = "config.yaml"
 
 
@@ -30,6 +31,21 @@ def find_podresources_socket() -> Path:
     """Return the PodResources socket of the running agent."""
     directory = None if _socket_may_exist(PODRESOURCES_SOCKET) else find_agent_directory()
     return PODRESOURCES_SOCKET if directory is None else directory / PODRESOURCES_NAME
+
+
+def find_node_socket() -> Path:
+    """Return the node service's socket of the agent that the other commands connect to."""
+    chosen = os.environ.get(SOCKET_VARIABLE)
+    beside_control = (Path(chosen) if chosen else find_control_socket()).parent / NODE_NAME
+    if _socket_may_exist(beside_control):
+        return beside_control
+    from agent.config.load import load
+
+    with contextlib.suppress(AgentError, OSError):
+        config = load(find_config(None)).config
+        if config.nodeService.socket and chosen in (None, "", config.control.socket):
+            return Path(config.nodeService.socket)
+    return beside_control
 
 
 def _socket_may_exist(socket: Path) -> bool:

@@ -1,36 +1,41 @@
-"""`pinfold demo`: runs the agent in a temporary directory, first on this machine and then on a saved sysfs capture."""
+"""`pinfold demo`: runs the agent in a temporary directory, first on this machine and then on the sample machine."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import subprocess
 import sys
 import tempfile
-import textwrap
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from importlib.resources import as_file, files
+from importlib.resources import files
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 import click
+import grpc
 import yaml
 
-from agent.commands.run_directory import find_writable_cgroup_hierarchy
-from agent.commands.status import format_numa_table, format_pod_table
+from agent.accountant.client import QueueClient, ServerAddress
+from agent.client import connect, connect_pod_resources, get_occupancy
+from agent.commands.demo_agent import WAIT_SECONDS, DemoAgent, DemoError, run_demo_agent
+from agent.commands.output import print_lines, terminal_width
+from agent.commands.run_directory import find_writable_cgroup_hierarchy, unpack_sample_machine
+from agent.commands.status import format_pod_table
 from agent.errors import AgentError
+from agent.formats.occupancy_text import format_pod_sizes
+from agent.formats.terminal_text import labelled, wrap_line
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count, format_cpus
-from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
 from agent.serve.control_client import ControlClient
-from agent.serve.podresources_client import parse_cpu_ids, query
 
-WAIT_SECONDS = 120.0  # timeout of one step; on an idle machine the whole demo takes a few seconds
-PROGRESS_SECONDS = 5.0  # interval of progress messages during a slow step
+_MAX_WIDTH = 80
+_INDENT = "    "
 EXCLUSIVE_POD = """\
 apiVersion: v1
 kind: Pod
@@ -62,23 +67,44 @@ spec:
       image: example
       resources: {limits: {cpu: "18", memory: 1Gi}}
 """
+BATCH_POD = """\
+apiVersion: v1
+kind: Pod
+metadata: {name: batch, labels: {kai.scheduler/queue: research}}
+spec:
+  containers:
+    - name: main
+      image: example
+      resources: {limits: {cpu: "14", memory: 1Gi}}
+"""
+PENDING_JOB = """\
+apiVersion: scheduling.run.ai/v2alpha2
+kind: PodGroup
+metadata: {name: urgent, namespace: default}
+spec: {queue: prod, minMember: 1}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: urgent, namespace: default, annotations: {pod-group-name: urgent}}
+spec:
+  schedulerName: kai-scheduler
+  containers: [{name: main, resources: {requests: {cpu: "6"}}}]
+status: {phase: Pending}
+"""
 NEXT_STEPS = """\
 What to try next:
-  pinfold run --directory ./try   # run your own agent; it prints how to add pods
-  pinfold topology                # show this machine's NUMA nodes, caches and cores
-  pinfold docs                    # read the manual, including how to install on Kubernetes"""
-
-
-class DemoError(AgentError):
-    """The demo failed."""
+  pinfold run --directory ./try --sample  # run your own agent, without root
+  pinfold docs occupancy                  # follow a resize to its queue
+  pinfold docs                            # list the manual's pages"""
 
 
 @click.command()
 def command() -> int:
-    """Run a short demo of CPU pinning, first on this machine and then on a sysfs capture of a two-socket machine.
+    """Run a short demo of pinning, a restart, PodResources, resizes and queues.
 
-    The demo does not require root, and keeps its files in a temporary directory. If you have permission to write cgroups, it
-    also starts two processes and shows how their CPU affinity changes.
+    The demo starts the real agent, first on this machine and then on a sample machine with two sockets. It does not require
+    root, and keeps its files in a temporary directory. If you have permission to write cgroups, it also starts two processes
+    and shows how their CPU affinity changes.
 
     \b
     Example:
@@ -86,78 +112,72 @@ def command() -> int:
     """
     with tempfile.TemporaryDirectory(prefix="pinfold-demo-") as directory:
         _run_demo_on_local_machine(Path(directory) / "here")
-        with as_file(files("agent.examples") / "two-socket-smt.tar.gz") as archive, open_sysroot(archive) as root:
-            _run_demo_on_sysfs_capture(Path(directory) / "captured", root)
-    click.echo(f"\n{NEXT_STEPS}")
+        try:
+            _run_demo_on_sample_machine(Path(directory) / "sample")
+        except grpc.RpcError as error:
+            raise DemoError(f"a call to the agent failed: {error.details()}") from error
+    _print(["", *NEXT_STEPS.splitlines()])
     return 0
 
 
+def _find_width() -> int:
+    return min(terminal_width() or _MAX_WIDTH, _MAX_WIDTH)
+
+
+def _print(lines: Iterable[str]) -> None:
+    print_lines(part for line in lines for part in wrap_line(line, _find_width()))
+
+
 def _print_step(number: int, text: str) -> None:
-    click.echo(f"\n{number}. {text}")
+    _print(["", labelled(f"{number}.".ljust(len(_INDENT)), text)])
 
 
 def _print_result(lines: Iterable[str]) -> None:
-    for line in lines:
-        click.echo(f"   {line}".rstrip())
+    """Print indented lines, except a table's reference to `-o wide`, which the demo does not have."""
+    _print(_INDENT + line for line in lines if not line.startswith("(-o wide"))
 
 
 def _run_demo_on_local_machine(directory: Path) -> None:
-    machine = policy_machine(read_topology(Path("/")))
-    cpus = machine.topology.all
+    cpus = policy_machine(read_topology(Path("/"))).topology.all
     reserved = CPUSet.of([next(iter(cpus))])
     hierarchy = find_writable_cgroup_hierarchy(f"pinfold-demo-probe-{os.getpid()}")
     parent = PurePosixPath(f"pinfold-demo-{os.getpid()}")
-    click.echo(f"This machine: {format_count(len(cpus), 'CPU')}, with {format_cpus(reserved)} reserved for the system")
+    _print([f"This machine: {format_count(len(cpus), 'CPU')}, with {format_cpus(reserved)} reserved for the system"])
     if hierarchy is None:
-        click.echo(
-            "You cannot write cgroups here, so CPUs are allocated but no process is pinned. Pinning requires root."
-        )
-    config = {
-        **_build_base_config(directory, reserved),
-        "enforcement": {
-            "backend": "none" if hierarchy is None else "cgroup",
-            "parent": str(parent),
-            "periodSeconds": 0.5,
-        },
-    }
+        _print(["You cannot write cgroups here, so no process is pinned. Pinning requires root."])
+    enforcement = {"backend": "none" if hierarchy is None else "cgroup", "parent": str(parent), "periodSeconds": 0.5}
     try:
-        with _run_agent_subprocess(directory, config) as client:
+        with run_demo_agent(directory, {"reservedSystemCPUs": str(reserved), "enforcement": enforcement}) as agent:
             _print_step(1, "Two pods without CPU limits run in the shared pool.")
-            _add_manifest(directory, "shared.yaml", SHARED_PODS)
-            _wait_for_status(client, lambda status: len(status["pods"]) == 2)
+            agent.write_manifest("shared.yaml", SHARED_PODS)
+            agent.wait_for_status(lambda status: len(status["pods"]) == 2)
             with contextlib.nullcontext(()) if hierarchy is None else _run_shared_pool_processes(directory) as pids:
-                _demonstrate_exclusive_cpus(directory, client, pids, has_spare_cpu=len(cpus) > 1)
+                _demonstrate_exclusive_cpus(agent, pids, has_spare_cpu=len(cpus) > 1)
     finally:
         if hierarchy is not None:
             with contextlib.suppress(AgentError):  # do not mask an earlier error
                 hierarchy.remove(parent)
 
 
-def _demonstrate_exclusive_cpus(
-    directory: Path, client: ControlClient, pids: Sequence[int], *, has_spare_cpu: bool
-) -> None:
+def _demonstrate_exclusive_cpus(agent: DemoAgent, pids: Sequence[int], *, has_spare_cpu: bool) -> None:
     """Create and delete a Guaranteed pod, and print the shared pool after each step.
 
     pids: the IDs of the processes in the shared pool. The list is empty if allocations are not enforced.
     """
-    _print_result([_describe_shared_pool(client, "is", pids)])
-    if has_spare_cpu:
-        _print_step(
-            2, "A Guaranteed pod requests 1 CPU. It gets an exclusive CPU, which is removed from the shared pool."
-        )
-    else:
-        _print_step(2, "A Guaranteed pod requests 1 CPU. It is rejected, because this machine's only CPU is reserved.")
-    manifest = _add_manifest(directory, "pinned.yaml", EXCLUSIVE_POD)
-    status = _wait_for_status(client, lambda status: len(status["pods"]) + len(status["refused"]) == 3)
+    _print_result([_describe_shared_pool(agent.control, "is", pids)])
+    outcome = "It gets an exclusive CPU" if has_spare_cpu else "The only CPU is reserved, so it is rejected"
+    _print_step(2, f"A Guaranteed pod requests 1 CPU. {outcome}.")
+    manifest = agent.write_manifest("pinned.yaml", EXCLUSIVE_POD)
+    status = agent.wait_for_status(lambda status: len(status["pods"]) + len(status["refused"]) == 3)
     for pod in status["pods"]:
         if pod["name"] == "pinned":
             _print_result([f"pod default/pinned: exclusive {format_cpus(CPUSet.parse(pod['containers'][0]['cpus']))}"])
     _print_result(f"pod default/pinned: {pod['reason']}: {pod['message']}" for pod in status["refused"])
-    _print_result([_describe_shared_pool(client, "is still" if status["refused"] else "shrinks to", pids)])
+    _print_result([_describe_shared_pool(agent.control, "is still" if status["refused"] else "shrinks to", pids)])
     _print_step(3, "The pod is deleted" + ("." if status["refused"] else ", and its CPU returns to the shared pool."))
     manifest.unlink()
-    _wait_for_status(client, lambda status: len(status["pods"]) == 2 and not status["refused"])
-    _print_result([_describe_shared_pool(client, "remains" if status["refused"] else "grows back to", pids)])
+    agent.wait_for_status(lambda status: len(status["pods"]) == 2 and not status["refused"])
+    _print_result([_describe_shared_pool(agent.control, "remains" if status["refused"] else "grows back to", pids)])
 
 
 def _describe_shared_pool(client: ControlClient, verb: str, pids: Sequence[int]) -> str:
@@ -166,7 +186,7 @@ def _describe_shared_pool(client: ControlClient, verb: str, pids: Sequence[int])
     pool = CPUSet.parse(client.call("status", {})["cpus"]["shared"])
     text = f"the shared pool {verb} {format_cpus(pool)}"
     affinity = CPUSet.of(cpu for pid in pids for cpu in os.sched_getaffinity(pid))
-    return f"{text}; the {len(pids)} processes in the pool run on {format_cpus(affinity)}" if pids else text
+    return f"{text}; its {len(pids)} processes run on {format_cpus(affinity)}" if pids else text
 
 
 @contextmanager
@@ -196,12 +216,13 @@ def _wait_for_pid(pid_file: Path) -> int:
     raise DemoError("the example process did not start", hint="see the output of `pinfold exec` above for the cause")
 
 
-def _run_demo_on_sysfs_capture(directory: Path, root: Path) -> None:
-    click.echo("\nA captured machine: 2 sockets, 2 NUMA nodes, 32 CPUs with SMT")
-    click.echo("The agent reads a saved copy of another machine's sysfs, so no process is pinned.")
-    config = {
-        **_build_base_config(directory, CPUSet.parse("0,16")),
-        "node": {"root": str(root)},
+def _run_demo_on_sample_machine(directory: Path) -> None:
+    _print(["", "The sample machine (simulated): 2 sockets, 2 NUMA nodes, 32 CPUs with SMT"])
+    root = unpack_sample_machine(directory)["node.root"]
+    _write_queue_objects(directory, _read_example("queues.yaml"))
+    settings = {
+        "node": {"root": root, "name": "sample"},
+        "reservedSystemCPUs": "0,16",
         "memoryManagerPolicy": "Static",
         "evictionHard": {},
         "systemReserved": {"memory": "1Gi"},
@@ -209,113 +230,139 @@ def _run_demo_on_sysfs_capture(directory: Path, root: Path) -> None:
         "topologyManagerPolicy": "single-numa-node",
         "topologyManagerScope": "pod",
         "enforcement": {"backend": "none"},
+        "resize": {"exclusive": True},
+        "queues": {
+            "enabled": True,
+            "objects": [str(directory / "queues.yaml")],
+            "objectsPeriodSeconds": 0.1,
+            "socket": str(directory / "queues.sock"),
+            "api": {"port": 0},
+            "settleSeconds": 0,
+            "queuePriorityInQuotaReclaim": True,
+        },
     }
-    with _run_agent_subprocess(directory, config) as client:
-        _print_step(
-            4,
-            "Each Guaranteed pod gets exclusive CPUs and memory from one NUMA node. Other pods share the remaining CPUs.",
-        )
-        _add_manifest(directory, "pods.yaml", (files("agent.examples") / "pods.yaml").read_text(encoding="utf-8"))
-        status = _wait_for_status(client, lambda status: len(status["pods"]) + len(status["refused"]) == 3)
-        _print_result(
-            [*format_pod_table(_strip_enforcement_status(status)), "", *format_numa_table(status["numa"], wide=False)]
-        )
-        _print_step(5, "Monitoring agents read the same allocations from the standard PodResources API.")
-        _print_result(_format_podresources_list(directory))
-        _print_step(
-            6, "A pod requests 18 CPUs, more than any one NUMA node has. `pinfold explain` shows what would fit."
-        )
-        (result,) = client.call("explain", {"manifest": OVERSIZED_POD})["pods"]
-        _print_result(_summarize_explanation(result["text"]))
+    with run_demo_agent(directory, settings) as agent:
+        _demonstrate_allocations(agent)
+        _demonstrate_resizes(agent)
+        _demonstrate_reclaim(agent)
 
 
-def _summarize_explanation(text: str) -> Iterator[str]:
-    """Yield the lines of `pinfold explain` output that the demo shows: the verdict, reason, rule and suggestion."""
-    lines = text.splitlines()
-    for line in (*lines[:3], lines[-1]):
-        yield from textwrap.wrap(line, 100, subsequent_indent="    ", break_on_hyphens=False)
+def _demonstrate_allocations(agent: DemoAgent) -> None:
+    _print_step(4, "Guaranteed pods get one NUMA node. `training` has a pod-level allocation.")
+    agent.write_manifest("pods.yaml", _read_example("pods.yaml"))
+    before = agent.wait_for_status(lambda status: len(status["pods"]) + len(status["refused"]) == 3)
+    _print_result(_format_allocations(before))
+    _print_step(5, "The agent is killed with SIGKILL. A new agent reads the checkpoint.")
+    agent.stop(crash=True)
+    agent.start()
+    old, new = map(_list_placements, (before, agent.wait_for_status(lambda status: status["ready"])))
+    kept = sum(new.get(container) == placement for container, placement in old.items())
+    _print_result([f"{kept} of {len(old)} containers have the same CPUs and memory as before"])
+    _print_step(6, "Monitoring agents read the allocations from the PodResources API.")
+    _print_result(_format_pod_resources(agent))
+    _print_step(7, "No NUMA node has room for 18 CPUs. `pinfold explain` shows what would fit.")
+    (result,) = agent.control.call("explain", {"manifest": OVERSIZED_POD})["pods"]
+    _print_result(result["text"].splitlines()[:3])
 
 
-def _strip_enforcement_status(status: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the status without its enforcement and interference fields, which do not apply to a captured machine."""
+def _demonstrate_resizes(agent: DemoAgent) -> None:
+    _print_step(8, "`database` asks for 4 more CPUs. It must wait, but its target is charged.")
+    before = _read_queue(agent, "prod")
+    report = _resize_database(agent, server_cpus=8, until="deferred")
+    _print_result(_format_cpu_sizes(report, "database"))
+    _print_result([_describe_queue(_read_queue_after_change(agent, before))])
+    _print_step(9, "`database` asks for 4 more again. Its queue's limit rejects that resize.")
+    report = _resize_database(agent, server_cpus=12, until="infeasible")
+    _print_result([_find_pod(report, "database")["resize"]["message"]])
+
+
+def _demonstrate_reclaim(agent: DemoAgent) -> None:
+    _print_step(10, "The node fills up. A higher-priority queue reclaims from one within quota.")
+    before = _read_queue(agent, "research")
+    agent.write_manifest("batch.yaml", BATCH_POD)
+    research = _read_queue_after_change(agent, before)
+    _print_result(map(_describe_queue, (_read_queue(agent, "prod"), research)))
+    _write_queue_objects(agent.directory, _read_example("queues.yaml"), PENDING_JOB)
+    request = {"job": "default/urgent"}
+    answer = agent.wait_for(lambda: json.loads(_connect_queues(agent).post("/v1/reclaim", request)), bool)
+    victims = ", ".join(each["job"] for each in answer["victims"])
+    result = f"its scheduler would evict {victims}" if victims else answer["reason"] or "no eviction is needed"
+    _print_result([f"a job in {answer['queue']} needs {answer['request']['cpu'] / 1000:g} CPUs: {result}"])
+
+
+def _write_queue_objects(directory: Path, *documents: str) -> None:
+    (directory / "queues.new").write_text("---\n".join(documents), encoding="utf-8")
+    (directory / "queues.new").rename(directory / "queues.yaml")
+
+
+def _read_example(name: str) -> str:
+    return (files("agent.examples") / name).read_text(encoding="utf-8")
+
+
+def _format_allocations(status: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the pod table of `pinfold status` without enforcement and interference, which need a real machine."""
     pods = [
         {**pod, "unverified": "", "containers": [{**each, "enforcement": ""} for each in pod["containers"]]}
         for pod in status["pods"]
     ]
-    return {**status, "pods": pods, "interference": []}
+    return format_pod_table({**status, "pods": pods, "interference": []}, width=_find_width() - len(_INDENT))
 
 
-def _add_manifest(directory: Path, name: str, text: str) -> Path:
-    """Create a manifest atomically, so that the agent never reads a partial file, and return its path."""
-    (directory / name).write_text(text, encoding="utf-8")
-    return (directory / name).rename(directory / "manifests" / name)
-
-
-def _build_base_config(directory: Path, reserved: CPUSet) -> dict[str, Any]:
+def _list_placements(status: Mapping[str, Any]) -> dict[tuple[str, str], object]:
     return {
-        "cpuManagerPolicy": "static",
-        "reservedSystemCPUs": str(reserved),
-        "kubeletVersion": "1.37",
-        "sources": {"manifests": {"path": str(directory / "manifests"), "periodSeconds": 0.1}},
-        "state": {"directory": str(directory / "state")},
-        "podResources": {"socket": str(directory / "pod-resources" / "kubelet.sock")},
-        "nodeService": {"socket": str(directory / "node.sock")},
-        "control": {"socket": str(directory / "control.sock")},
-        "http": {"port": 0},
+        (pod["name"], each["name"]): (each["cpus"], each["memory"])
+        for pod in status["pods"]
+        for each in pod["containers"]
     }
 
 
-@contextmanager
-def _run_agent_subprocess(directory: Path, config: dict[str, Any]) -> Iterator[ControlClient]:
-    """Run the agent in a subprocess, and stop it with SIGTERM when the context exits."""
-    (directory / "manifests").mkdir(parents=True)
-    path = directory / "config.yaml"
-    path.write_text(yaml.safe_dump(config))
-    log = directory / "log"
-    with log.open("wb") as stream:
-        process = subprocess.Popen(
-            [sys.executable, "-m", "agent", "run", "--config", str(path)],
-            stdin=subprocess.DEVNULL,
-            stdout=stream,
-            stderr=stream,
-        )
-    client = ControlClient(directory / "control.sock")
-    try:
-        _wait_for_status(client, lambda status: True, process, log)
-        yield client
-    finally:
-        process.terminate()
-        process.wait(WAIT_SECONDS)
-
-
-def _wait_for_status(
-    client: ControlClient,
-    condition: Callable[[Mapping[str, Any]], bool],
-    process: subprocess.Popen[bytes] | None = None,
-    log: Path | None = None,
-) -> dict[str, Any]:
-    """Poll the agent until `condition(status)` is true, and return that status. Raises DemoError on timeout."""
-    begin = reported = time.monotonic()
-    while (now := time.monotonic()) < begin + WAIT_SECONDS:
-        if now > reported + PROGRESS_SECONDS:
-            reported = now
-            click.echo(f"  ... waiting for the agent, {now - begin:.0f} s: this machine is busy", err=True)
-        if process is not None and process.poll() is not None:
-            text = log.read_text(errors="replace") if log is not None else ""
-            raise DemoError(f"the agent exited with status {process.returncode}: {text.strip()}")
-        with contextlib.suppress(AgentError):  # the agent is still starting
-            status = dict(client.call("status", {}))
-            if condition(status):
-                return status
-        time.sleep(0.05)
-    raise DemoError(f"timed out after {WAIT_SECONDS:.0f} s waiting for the agent")
-
-
-def _format_podresources_list(directory: Path) -> Iterator[str]:
-    """Call List on the PodResources API, and yield a line with the exclusive CPUs of each pod."""
-    for pod in query(directory / "pod-resources" / "kubelet.sock", None, WAIT_SECONDS).found:
-        parts = [f"pod-level {format_cpus(parse_cpu_ids(pod.cpu_ids))}"] if pod.cpu_ids else []
-        parts += [
-            f"{each.name} on {format_cpus(parse_cpu_ids(each.cpu_ids))}" for each in pod.containers if each.cpu_ids
-        ]
+def _format_pod_resources(agent: DemoAgent) -> Iterator[str]:
+    with connect_pod_resources(agent.directory / "pod-resources/kubelet.sock") as server:
+        pods = server.list_pods(timeout_seconds=WAIT_SECONDS)
+    for pod in pods:
+        parts = [f"pod-level {format_cpus(CPUSet.of(pod.cpu_ids))}"] if pod.cpu_ids else []
+        parts += [f"{each.name} on {CPUSet.of(each.cpu_ids)}" for each in pod.containers if each.cpu_ids]
         yield f"{pod.namespace}/{pod.name}: {'; '.join(parts) or 'no exclusive CPUs'}"
+
+
+def _resize_database(agent: DemoAgent, server_cpus: int, until: str) -> Mapping[str, Any]:
+    """Edit the database's manifest, and return the first occupancy report in which its resize has the state `until`."""
+    database, *others = yaml.safe_load_all(_read_example("pods.yaml"))
+    database["spec"]["containers"][0]["resources"]["limits"]["cpu"] = str(server_cpus)
+    agent.write_manifest("pods.yaml", yaml.safe_dump_all([database, *others]))
+    with connect(agent.directory / "node.sock") as node:
+        return agent.wait_for(
+            lambda: get_occupancy(node, timeout_seconds=WAIT_SECONDS),
+            lambda report: _find_pod(report, "database")["resize"]["state"] == until,
+        )
+
+
+def _find_pod(report: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+    return next(pod for pod in report["pods"].values() if pod["name"] == name)
+
+
+def _format_cpu_sizes(report: Mapping[str, Any], name: str) -> Iterator[str]:
+    pod = _find_pod(report, name)
+    sizes = {key: {"cpu": pod[key]["cpu"]} for key in ("requested", "allocated", "actual", "effective")}
+    return format_pod_sizes({"pods": {name: {**pod, **sizes}}}, width=_find_width() - len(_INDENT))
+
+
+def _connect_queues(agent: DemoAgent) -> QueueClient:
+    return QueueClient(ServerAddress(str(agent.directory / "queues.sock")))
+
+
+def _read_queue(agent: DemoAgent, name: str) -> Mapping[str, Any]:
+    queue: Mapping[str, Any] = json.loads(_connect_queues(agent).get("/v1/queue", name=name))["queue"]
+    return queue
+
+
+def _read_queue_after_change(agent: DemoAgent, before: Mapping[str, Any]) -> Mapping[str, Any]:
+    return agent.wait_for(
+        lambda: _read_queue(agent, before["name"]), lambda queue: queue["allocated"] != before["allocated"]
+    )
+
+
+def _describe_queue(queue: Mapping[str, Any]) -> str:
+    millicores = {"charged": queue["allocated"]["cpu"], "quota": queue["quota"]["cpu"], "limit": queue["limit"]["cpu"]}
+    amounts = ", ".join(f"{name} {amount / 1000:g}" for name, amount in millicores.items() if amount >= 0)
+    return f"queue {queue['name']} (priority {queue['priority']}), in CPUs: {amounts}"

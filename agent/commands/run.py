@@ -23,6 +23,11 @@ from agent.log import configure_logging, log_event
     help="Directory for the configuration, manifests, state and sockets of a trial run. Created if it does not exist.",
 )
 @click.option(
+    "--sample",
+    is_flag=True,
+    help="With --directory, simulate a sample machine with 32 CPUs in two NUMA nodes. No process is pinned.",
+)
+@click.option(
     "--initial-config",
     "initial",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -40,6 +45,7 @@ def command(
     config: Path | None,
     flags: tuple[str, ...],
     directory: Path | None,
+    sample: bool,
     initial: Path | None,
     fallback: Path | None,
     verbose: bool,
@@ -55,10 +61,12 @@ def command(
     Examples:
       pinfold run
       pinfold run --config ./config.yaml --set state.directory=/tmp/pinfold
-      pinfold run --directory ./try
+      pinfold run --directory ./try --sample
     """
     if directory is not None and initial is not None:
         raise click.UsageError("--initial-config cannot be combined with --directory; use --config")
+    if sample and directory is None:
+        raise click.UsageError("--sample requires --directory, as in `pinfold run --directory ./try --sample`")
     configure_logging(verbose=verbose)
     values = parse_config_overrides(flags)
     click.get_current_context().with_resource(disable_string_interning())
@@ -73,7 +81,7 @@ def command(
     else:
         from agent.commands.run_directory import run_agent_in_directory
 
-        run_agent_in_directory(directory.resolve(), config, values)
+        run_agent_in_directory(directory.resolve(), config, values, sample=sample)
     gc.freeze()  # skip the interpreter's full collection at exit
     return 0
 

@@ -3,35 +3,42 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import os
 import shlex
+import shutil
 import socket
 from collections.abc import Iterator, Mapping
+from importlib.resources import as_file, files
 from pathlib import Path, PurePosixPath
 from typing import Any
 from zlib import crc32
 
-import click
 import yaml
 
 from agent.commands.agent_discovery import (
     CONFIG_NAME,
     CONTROL_NAME,
+    NODE_NAME,
     PODRESOURCES_NAME,
     SOCKET_VARIABLE,
     find_control_socket,
     register_agent_directory,
 )
+from agent.commands.output import print_lines
 from agent.config.load import load
 from agent.config.schema import HTTPSection
 from agent.daemon.run import run
 from agent.daemon.server_settings import status_page_url
 from agent.errors import AgentError, BadInputError
+from agent.formats.terminal_text import unwrapped
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
+from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
+SAMPLE_NAME = "sample-machine"  # the subdirectory that contains the sample machine's sys/ and proc/
 _MAX_SOCKET_PATH_BYTES = 107  # the size of sun_path in unix(7), without the terminating NUL
 CONFIG = """\
 # Configuration of the agent in this directory. After editing it, run `pinfold config reload`.
@@ -64,7 +71,7 @@ def build_directory_settings(directory: Path) -> dict[str, Any]:
         "sources.manifests.path": str(directory / "manifests"),
         "state.directory": str(directory / "state"),
         "podResources.socket": str(directory / PODRESOURCES_NAME),
-        "nodeService.socket": str(directory / "node.sock"),
+        "nodeService.socket": str(directory / NODE_NAME),
         "control.socket": str(directory / CONTROL_NAME),
     }
 
@@ -78,18 +85,32 @@ def prepare_directory(directory: Path, online_cpus: CPUSet) -> Path:
         raise BadInputError(
             f"{directory}: the path is too long for a Unix socket", hint="choose a directory with a shorter path"
         )
-    files = {
+    contents = {
         CONFIG_NAME: CONFIG.format(reserved=next(iter(online_cpus))),
         "example.yaml": EXAMPLE,
     }
     try:
         (directory / "manifests").mkdir(parents=True, exist_ok=True)
-        for name, text in files.items():
+        for name, text in contents.items():
             with contextlib.suppress(FileExistsError), (directory / name).open("x", encoding="utf-8") as stream:
                 stream.write(text)
     except OSError as error:
         raise BadInputError(f"{error.filename}: {error.strerror}", hint="choose a writable directory") from error
     return directory / CONFIG_NAME
+
+
+def unpack_sample_machine(directory: Path) -> dict[str, Any]:
+    """Unpack the sample machine into an agent's directory, and return the settings (by dotted key) that simulate it.
+
+    Raises BadInputError if the directory is not writable.
+    """
+    root = directory / SAMPLE_NAME
+    try:
+        with as_file(files("agent.examples") / "two-socket-smt.tar.gz") as archive, open_sysroot(archive) as unpacked:
+            shutil.copytree(unpacked, root, dirs_exist_ok=True)
+    except OSError as error:
+        raise BadInputError(f"{root}: {error.strerror or error}", hint="choose a writable directory") from error
+    return {"node.root": str(root), "node.name": "sample", "enforcement.backend": "none"}
 
 
 def find_free_port() -> int:
@@ -126,10 +147,10 @@ def format_startup_message(directory: Path, status_page: str, *, is_enforcing: b
     yield f"The agent is running in {directory}. Press Ctrl-C to stop it. In another terminal, try:"
     yield ""
     if find_control_socket() != directory / CONTROL_NAME:  # commands would otherwise connect to another agent
-        yield f"  export {SOCKET_VARIABLE}={shlex.quote(str(directory / CONTROL_NAME))}"
+        yield unwrapped(f"  export {SOCKET_VARIABLE}={shlex.quote(str(directory / CONTROL_NAME))}")
     yield "  pinfold status"
-    yield f"  pinfold explain {example}"
-    yield f"  cp {example} {shlex.quote(str(directory / 'manifests'))}"
+    yield unwrapped(f"  pinfold explain {example}")
+    yield unwrapped(f"  cp {example} {shlex.quote(str(directory / 'manifests'))}")
     yield ""
     if status_page:
         yield f"Status page: {status_page}"
@@ -138,22 +159,25 @@ def format_startup_message(directory: Path, status_page: str, *, is_enforcing: b
     yield ""
 
 
-def write_settings(directory: Path, settings: Mapping[str, Any]) -> None:
+def write_settings(directory: Path, settings: Mapping[str, Any], overrides: Mapping[str, Any] | None = None) -> None:
     """Write settings to config.d/directory.yaml, so that every command can read them.
 
     settings: values by dotted key. Keys that config.yaml sets are skipped.
+    overrides: the values of `--set`, which also override config.yaml.
     """
     own: object = None
     with contextlib.suppress(yaml.YAMLError, ValueError):  # the agent reports the error when it loads the file
         own = yaml.safe_load((directory / CONFIG_NAME).read_bytes())
     nested: dict[str, Any] = {}
-    for key, value in settings.items():
-        if not _has_dotted_key(own, key):
-            *sections, name = key.split(".")
-            place = nested
-            for section in sections:
-                place = place.setdefault(section, {})
-            place[name] = value
+    defaults = [(key, value) for key, value in settings.items() if not _has_dotted_key(own, key)]
+    for key, value in (*defaults, *copy.deepcopy(dict(overrides or {})).items()):
+        *sections, name = key.split(".")
+        place = nested
+        for section in sections:
+            if not isinstance(place.get(section), dict):
+                place[section] = {}
+            place = place[section]
+        place[name] = value
     try:
         (directory / "config.d").mkdir(exist_ok=True)
         text = SETTINGS + yaml.safe_dump(nested, sort_keys=False)
@@ -171,28 +195,43 @@ def _has_dotted_key(document: object, key: str) -> bool:
     return True
 
 
-def run_agent_in_directory(directory: Path, config: Path | None, overrides: dict[str, Any]) -> None:
-    """Run an agent in this directory. On exit, remove the agent's cgroup if it has no running processes."""
-    own = prepare_directory(directory, read_topology(Path("/")).lists.online)
+def run_agent_in_directory(
+    directory: Path, config: Path | None, overrides: dict[str, Any], *, sample: bool = False
+) -> None:
+    """Run an agent in this directory. On exit, remove the agent's cgroup if it has no running processes.
+
+    sample: simulate the sample machine. A directory that has done so once keeps doing so, because its state requires it.
+
+    Raises BadInputError if `sample` is set and the directory has the state of another machine.
+    """
+    has_sample = (directory / SAMPLE_NAME).is_dir()
+    if sample and not has_sample and (directory / "state").exists():
+        raise BadInputError(
+            f"{directory}: an agent has already run here without --sample",
+            hint="delete the directory, or choose another one",
+        )
+    machine = unpack_sample_machine(directory) if sample or has_sample else {}
+    own = prepare_directory(directory, read_topology(Path(machine.get("node.root", "/"))).lists.online)
     # the cgroup name must be stable across restarts, because processes may still be running in that cgroup
     parent = f"pinfold-{crc32(os.fsencode(directory)):08x}"
-    hierarchy = find_writable_cgroup_hierarchy(f"{parent}-probe")
+    hierarchy = None if machine else find_writable_cgroup_hierarchy(f"{parent}-probe")
     settings = {
         **build_directory_settings(directory),
         "http.port": find_free_port(),
         "enforcement.backend": "none" if hierarchy is None else "cgroup",
         "enforcement.parent": parent,
+        **machine,
     }
     path = config or own
     if config is None:
-        write_settings(directory, settings)
+        write_settings(directory, settings, overrides)
     else:
         overrides = {**settings, **overrides}
     loaded = load(path, overrides)
     enforces = loaded.config.enforcement.backend_traits.enforces_allocations
 
     def show_next_steps() -> None:
-        click.echo("\n".join(format_startup_message(directory, status_page_url(loaded.config), is_enforcing=enforces)))
+        print_lines(format_startup_message(directory, status_page_url(loaded.config), is_enforcing=enforces))
 
     try:
         with register_agent_directory(directory):

@@ -475,7 +475,8 @@ class NodeSection(Section):
     """The identity and capacity of this node."""
 
     root: PathText = "/"
-    """The directory that contains `sys/` and `proc/`. To simulate another machine, set it to a copy of that machine's files."""
+    """The directory that contains `sys/` and `proc/`. To simulate another machine, set it to a copy of that machine's files,
+    or to a tar archive of them."""
     name: str = ""
     """The name of the Node object. Empty means the environment variable `NODE_NAME`, or else the host name."""
     kubeletRoot: str = "/var/lib/kubelet"

@@ -30,6 +30,7 @@ from agent.policy.reconcile.edits import keep_running
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.reconcile.steady import UnchangedPodTracker
 from agent.policy.repair.replacement import awaits_replacement
+from agent.policy.resize.queue_check import with_deferred_sizes
 from agent.policy.resize.state import same_sizes
 from agent.serve.health import HealthCheckResult, HealthChecks, SourceHealth
 
@@ -321,7 +322,7 @@ class InputCollector:
         )
 
     def _find_requested_resizes(self, state: State, desired_pods: Sequence[DesiredPod]) -> Sequence[tuple[Pod, Pod]]:
-        """Return the allocated and the desired pod spec for each requested resize.
+        """Return the current and the desired pod spec for each requested resize.
 
         Resizes that are already deferred are skipped, as are pods whose admission is handled by the kubelet.
         """
@@ -336,7 +337,7 @@ class InputCollector:
                 record.resize.state is ResizeState.DEFERRED and desired is not None and same_sizes(desired, each.pod)
             )
             if not waits:
-                found.append((record.pod, each.pod))
+                found.append((with_deferred_sizes(record), each.pod))
         return found
 
     def refresh_sources(self) -> None:

@@ -116,7 +116,7 @@ def _read_online_cpus_and_numa_nodes(config: Config) -> list[bytes]:
 
 
 def read_machine(config: Config) -> Machine:
-    """Read the machine topology under `node.root`, the directory that contains sys/ and proc/."""
+    """Read the machine topology under `node.root`, the directory or archive that contains sys/ and proc/."""
     return policy_machine(read_topology(Path(config.node.root)))
 
 

@@ -133,7 +133,7 @@ def run(
             else None
         )
         serving = AgentServers(config, loop, get_snapshot, counters, health_checks, inbox, gate, lambda: watch.kubelet)
-        queues = _start_queue_server(config, loop, stack)
+        queues = _start_queue_server(config, loop, get_snapshot, stack)
         announce = start_event_writer(config, stack)
         evictions = None
         if enforces and config.enforcement.eviction is not None:
@@ -238,13 +238,18 @@ def _build_host_isolation(
     return host, ConfinedUnits(isolator, find_workload_cgroups, host.confinements)
 
 
-def _start_queue_server(config: Config, loop: ServingLoop, stack: ExitStack) -> QueueServer | None:
+def _start_queue_server(
+    config: Config, loop: ServingLoop, get_snapshot: Callable[[], Snapshot], stack: ExitStack
+) -> QueueServer | None:
     """Start the accountant inside the agent's process, if `queues.enabled` is set."""
     if not config.queues.enabled:
         return None
     from agent.accountant.server import QueueServer
+    from agent.policy.resize.queue_check import find_local_pod
 
-    return stack.enter_context(QueueServer(config.queues, loop))
+    return stack.enter_context(
+        QueueServer(config.queues, loop, find_local_pod=lambda name: find_local_pod(get_snapshot().state, name))
+    )
 
 
 def _connect_event_sources_to_inbox(inbox: Inbox, sources: PodSources, stack: ExitStack) -> None:

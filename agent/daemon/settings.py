@@ -157,15 +157,15 @@ def _supported_policy_options(options: Mapping[str, str], config: Config) -> Map
 def read_free_hugepages(config: Config, root: Path | None = None) -> FreeHugepages | None:
     """Read the free hugepage counts, and return them with the `node.freeHugepages` setting.
 
-    Return None if that setting is `ignore`, or if sysfs is unreadable.
+    Return None if that setting is `ignore`, if sysfs is unreadable, or if the root is an archive.
 
     root: overrides `node.root`.
     """
-    rule = FreeHugepagesRule(config.node.freeHugepages)
-    if rule is FreeHugepagesRule.IGNORE:
+    rule, root = FreeHugepagesRule(config.node.freeHugepages), root or Path(config.node.root)
+    if rule is FreeHugepagesRule.IGNORE or root.is_file():
         return None
     try:
-        return FreeHugepages(rule, free_hugepages(read_hugepages(Sysfs(root or Path(config.node.root)))))
+        return FreeHugepages(rule, free_hugepages(read_hugepages(Sysfs(root))))
     except SysfsError as error:  # treat the counts as unknown, so that other pods can still be admitted
         _warn_hugepages_unknown(str(error))
         return None

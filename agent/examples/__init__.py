@@ -1,1 +1,1 @@
-"""The captured machine and the pod manifests that `pinfold demo` uses. They are included in the wheel."""
+"""The sample machine, and the pods and queues of `pinfold demo`. They are included in the wheel."""

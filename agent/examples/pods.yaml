@@ -3,6 +3,7 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: database
+  labels: {kai.scheduler/queue: prod}
 spec:
   containers:
     - name: server
@@ -19,6 +20,7 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: training
+  labels: {kai.scheduler/queue: research}
 spec:
   resources:
     requests: {cpu: "6", memory: 8Gi}

@@ -77,9 +77,11 @@ def inside(script: str, bundle: Path) -> subprocess.CompletedProcess[str]:
 def test_documented_trial_steps_run_a_command_on_an_exclusive_cpu(clone: Path) -> None:
     if len(os.sched_getaffinity(0)) < 2:
         pytest.skip("needs two CPUs")
-    start, run_pinned = bash_blocks("install.md", "Try pinfold without installing")
-    (add_pod,) = sections(GUIDES / "install.md")["Try pinfold without installing"]
+    (on_sample,) = bash_blocks("try.md", "1. Start an agent")
+    (add_pod,) = sections(GUIDES / "try.md")["2. Add a pod"]
+    (run_pinned,) = bash_blocks("try.md", "Pin a real process")
     log, activate = clone.with_name("agent.log"), ". .venv/bin/activate"
+    start = f"python3 -m venv .venv && {activate} && pip install -q .\n{on_sample.removesuffix(' --sample')}"
     with log.open("w") as stream:
         agent = subprocess.Popen(shell(start), cwd=clone, stdout=stream, stderr=stream, start_new_session=True)
     try:

@@ -30,13 +30,18 @@ HOTPLUG_RETRIES = 5
 
 
 def read_topology(root: Path) -> Topology:
-    """Read the topology of the machine under `root`, which contains sys/ and proc/.
+    """Read the topology of the machine under `root`, a directory or tar archive that contains sys/ and proc/.
 
     The read is repeated if CPUs or NUMA nodes go online or offline during it.
 
     Raises SysfsError if the tree has no CPU, a file exists but is unreadable, or the topology keeps changing. Other
     anomalies are worked around and listed in `notes`.
     """
+    if root.is_file():
+        from agent.node.machine.capture import open_sysroot  # an agent on a real machine does not load tarfile for this
+
+        with open_sysroot(root) as directory:
+            return read_topology(directory)
     notes: tuple[str, ...] = ()
     for _ in range(HOTPLUG_RETRIES):
         before = _read_online_files(root)

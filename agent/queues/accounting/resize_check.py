@@ -138,34 +138,50 @@ def refuse_growth(accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], no
 
     resizes: an (old pod, new pod) pair for each resize.
     """
-    refused, ledger, options = dict[str, str](), Ledger(), accountant.options
-    for before, after in resizes:
-        group = pod_group_of(before, accountant.directory)
-        queue = queue_of(before, group, options.queue_label, before.scheduler_name)
-        if queue not in accountant.directory.queues and queue not in accountant.unknown.queues:
-            continue
-        if group is None:
-            kind = Preemptibility.NON_PREEMPTIBLE if pod_preemptibility(before) is False else Preemptibility.PREEMPTIBLE
-            group = PodGroup(before.namespace, before.name, queue, preemptibility=kind)
-        groups = {**accountant.directory.pod_groups, (group.namespace, group.name): group}
-        directory = replace(accountant.directory, pod_groups=groups)
-        old, new = (
-            replace(
-                pod,
-                annotations={**pod.annotations, POD_GROUP_ANNOTATION: group.name},
-                scheduler_name=options.resize.scheduler_name,
-                status=PodStatus("Running"),
-            )
-            for pod in (before, after)
-        )
-        path = [each.name for each in accountant.accounting.totals.tree.path(queue)]
-        charges, limits = _compute_queue_charges(accountant, path, now), LedgerOptions()
-        answer, ledger = admit(ledger, old, new, directory, options.resize, limits, charges, occupies(old), now)
+    rejected, ledger = dict[str, str](), Ledger()
+    for old, new in resizes:
+        answer, _, ledger = decide_manifest_resize(accountant, old, new, now, ledger)
         if not answer.allowed:
-            refused[before.namespaced_name] = answer.message
-        elif not options.fail_open and (why := accountant.unknown.affecting(old, answer)):
-            refused[before.namespaced_name] = f"resize rejected: pod {before.namespaced_name}: cannot be checked: {why}"
-    return refused
+            rejected[old.namespaced_name] = answer.message
+    return rejected
+
+
+def decide_manifest_resize(
+    accountant: Accountant, before: Pod, after: Pod, now: float, ledger: Ledger
+) -> tuple[ResizeAnswer, str, Ledger]:
+    """Decide whether to admit the resize of one manifest pod; see `refuse_growth`.
+
+    ledger: the resizes that were admitted since the node's last report.
+
+    Returns the decision, the reason why the resize cannot be checked or "", and the ledger with this resize.
+    """
+    options, group = accountant.options, pod_group_of(before, accountant.directory)
+    queue = queue_of(before, group, options.queue_label, before.scheduler_name)
+    if queue not in accountant.directory.queues and queue not in accountant.unknown.queues:
+        message = f"the pod's queue {queue} does not exist" if queue else "the pod is not in a queue"
+        return ResizeAnswer(True, ResizeReason.NO_POD_GROUP, message, {}, pod_allocated=True), "", ledger
+    if group is None:
+        kind = Preemptibility.NON_PREEMPTIBLE if pod_preemptibility(before) is False else Preemptibility.PREEMPTIBLE
+        group = PodGroup(before.namespace, before.name, queue, preemptibility=kind)
+    groups = {**accountant.directory.pod_groups, (group.namespace, group.name): group}
+    directory = replace(accountant.directory, pod_groups=groups)
+    old, new = (
+        replace(
+            pod,
+            annotations={**pod.annotations, POD_GROUP_ANNOTATION: group.name},
+            scheduler_name=options.resize.scheduler_name,
+            status=PodStatus("Running"),
+        )
+        for pod in (before, after)
+    )
+    path = [each.name for each in accountant.accounting.totals.tree.path(queue)]
+    charges = _compute_queue_charges(accountant, path, now, _resources_freed_by_downsize(accountant, old))
+    answer, ledger = admit(ledger, old, new, directory, options.resize, LedgerOptions(), charges, occupies(old), now)
+    why = accountant.unknown.affecting(old, answer) if answer.allowed else ""
+    if why and not options.fail_open:
+        message = f"resize rejected: pod {before.namespaced_name}: cannot be checked: {why}"
+        return replace(answer, allowed=False, reason=ResizeReason.REJECTED, message=message), why, ledger
+    return answer, why, ledger
 
 
 def _resources_freed_by_downsize(accountant: Accountant, pod: Pod) -> PodCharge | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from agent.errors import AgentError, BadInputError
 from agent.formats.fields import Field, FieldError
@@ -18,14 +19,22 @@ from agent.model.queue import MAX_AMOUNT, RESOURCES, ResourceQuantities
 from agent.queues.rules.options import QueueOptions
 from agent.queues.scheduler.jobs import Job
 
+if TYPE_CHECKING:  # only an agent needs the resize policy
+    from agent.policy.resize.queue_check import LocalPod
+
 MAX_BYTES = 4 * 1024 * 1024
 MAX_ROUNDS = 1000
 DEFAULT_ROUNDS = 100
 
 _MAX_NAME = 600
 _MAX_SIZES = 1000
+_POD_NOT_FOUND_HINT = (
+    "check the namespace and name. If the accountant knows the pod only from node reports, pass the Pod object: "
+    "as FILE to `pinfold queues check-resize`, or as oldPod and newPod in a request"
+)
 
 FindPod = Callable[[str], Pod | None]  # by "namespace/name"
+FindLocalPod = Callable[[str], "LocalPod | None"]
 
 
 class QuestionError(BadInputError):
@@ -64,8 +73,10 @@ def decode_resize_question(document: object, find: FindPod) -> tuple[Pod, Pod]:
         if root.get("oldPod").present:
             return _decode_pod_field(root.get("oldPod")), _decode_pod_field(root.get("newPod"))
         named = root.get("pod")
-        if (old := find(named.text(_MAX_NAME))) is None:
-            raise named.error("pod not found; send oldPod and newPod instead")
+        if not (name := named.text(_MAX_NAME)):
+            raise named.error("is required unless oldPod and newPod are set")
+        if (old := find(name)) is None:
+            raise QuestionError(f"{name}: pod not found", hint=_POD_NOT_FOUND_HINT)
         sizes = {target: amount.text(_MAX_NAME) for target, amount in root.get("set").entries(_MAX_SIZES)}
         return old, resized(old, sizes)
     except FieldError as error:

@@ -36,8 +36,14 @@ class Clients:
     port: int
     seed: int = 1
     done: Counter[str] = field(default_factory=Counter)
+    _held: list[RawClient] = field(default_factory=list)
     _stopping: threading.Event = field(default_factory=threading.Event)
     _threads: list[threading.Thread] = field(default_factory=list)
+
+    @property
+    def stalled(self) -> int:
+        """The number of connections that are kept open on purpose. It rises and falls in a cycle of 12 s."""
+        return len(self._held)
 
     def start(self, askers: int) -> None:
         rng = random.Random(self.seed)
@@ -77,11 +83,10 @@ class Clients:
 
     def _hang(self, rng: random.Random) -> None:
         """Open connections that send a partial call or never read the response, and leave them open for a while."""
-        held: list[RawClient] = []
         try:
             for _ in range(_HANGING):
                 each = RawClient(self.resources, window=rng.choice([0, 10]))
-                held.append(each)
+                self._held.append(each)
                 if rng.random() < 0.5:
                     each.open_call(_LIST)
                 else:
@@ -90,8 +95,8 @@ class Clients:
                     return
             self._stopping.wait(5)
         finally:
-            for each in held:
-                each.close()
+            while self._held:
+                self._held.pop().close()
 
     def _watch(self, rng: random.Random) -> None:
         """Watch the node for a few seconds."""

@@ -259,7 +259,7 @@ class _Run:
                     found.blocks, found.room = self._agent.directory / "blocks", _WARM_UP_MIB
                 series.append(found)
             with contextlib.suppress(OSError, WrongResultError):  # the process has just exited
-                found.sample(now)
+                found.sample(now, self._clients.stalled if name == "agent" else 0)
 
 
 def _crashes(agent: Agent, folder: Path) -> Iterator[str]:

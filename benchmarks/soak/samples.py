@@ -35,13 +35,16 @@ class Series:
     room: float | None = None
     values: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
 
-    def sample(self, now: float) -> None:
-        """Take one sample. Raises OSError or WrongResultError if the process has exited."""
+    def sample(self, now: float, connections: int = 0) -> None:
+        """Take one sample. Raises OSError or WrongResultError if the process has exited.
+
+        connections: those that clients keep open. They are not counted, because a periodic sample of a cycle can look like a trend.
+        """
         names = [name.rpartition(" ")[0] for name in _threads(self.pid)]
         pool = names.count("event_engine")
         seen = {
             _MEMORY: resident_mib(self.pid),
-            "file descriptors": float(entries(f"/proc/{self.pid}/fd")),
+            "file descriptors": float(entries(f"/proc/{self.pid}/fd") - connections),
             "threads": float(len(names) - pool),
             _POOL: float(pool),
         }

@@ -22,6 +22,7 @@ from agent.log import log_event
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
+from agent.queues.accounting.activity import Activity, capture_activity, find_activity
 from agent.queues.accounting.known_objects import PodChanges, compare, split_into_batches
 from agent.queues.accounting.ledger import Ledger, Reservation
 from agent.queues.accounting.node_report import NodeReport
@@ -374,6 +375,12 @@ class AccountantService:
         with self._lock:
             taken = captured_jobs(self._accountant, queue)
         return jobs_of_capture(taken, shard)
+
+    def get_activity(self, shard: Part | None = None) -> Activity:
+        """Return the pending jobs of one shard, and the pods that are being resized."""
+        with self._lock:
+            taken = capture_activity(self._accountant)
+        return find_activity(taken, shard)
 
     def find_pod(self, namespace: str, name: str) -> Pod | None:
         """Return a pod from the files or the API server, or None if it is unknown or appears only in node reports."""

@@ -8,13 +8,17 @@ from dataclasses import replace
 import pytest
 
 from agent.formats.queue_objects import decode_objects
+from agent.model.pod import PodCondition, PodStatus
 from agent.model.queue import Queue
+from agent.model.state import ResizeState
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
+from agent.queues.accounting.activity import capture_activity, find_activity
+from agent.queues.accounting.node_report import decode_report, encode_report
 from agent.queues.accounting.view import AccountantView
 from agent.queues.output.page import render_page
 from tests.html_outline import Outline
 from tests.queues.build import amounts, queue, share
-from tests.queues.test_accountant import accountant, objects, report_all_nodes, resize, view
+from tests.queues.test_accountant import accountant, delta, objects, pod, report_all_nodes, reported, resize, view
 
 GIB = 1 << 30
 
@@ -233,6 +237,54 @@ def test_queue_without_allocation_or_bounds_has_empty_bar() -> None:
     empty = with_queues(queue("q", cpu=(0, -1)))
     page = Outline(render_page(replace(empty, shares={"q": share(empty.shares["q"].queue)}, total=amounts())))
     assert [a["class"] for _, a in page.elements if a.get("class", "").startswith("bar")] == ["bar none"]
+
+
+# --- pending jobs and resizes ---
+
+
+def activity_text(found: Accountant) -> str:
+    page = Outline(render_page(view(found), find_activity(capture_activity(found))))
+    assert not page.wrong
+    return page.text
+
+
+def test_pending_jobs_are_listed_with_their_queue_and_request() -> None:
+    found = accountant()
+    running = replace(pod({"cpu": "2"}), uid="r", name="r", node_name="n0")
+    waiting = replace(pod({"cpu": "3"}), uid="w", name="w", node_name="", status=PodStatus(phase="Pending"))
+    found.take_objects(objects(), 1, {"r": running})
+    assert "Pending jobs (0)" in activity_text(found)
+    found.take_objects(objects(), 1, {"r": running, "w": waiting})
+    text = activity_text(found)
+    assert "Pending jobs (1)" in text
+    assert "prod/pg leaf 1 of 2 3 cores" in text
+
+
+def test_resize_that_a_node_reports_is_listed_until_it_completes() -> None:
+    found = report_all_nodes(accountant())
+    deferred = delta("n0", 1, 2, u0=reported(5, "<b>db")._replace(resize=ResizeState.DEFERRED))
+    found.take_report(decode_report(encode_report(deferred)), 1)
+    assert "prod/<b>db leaf n0 deferred 5 cores" in activity_text(found)
+    found.take_report(delta("n0", 2, 3, u0=reported(5, "<b>db")), 1)
+    assert "Resizes in progress (0)" in activity_text(found)
+
+
+@pytest.mark.parametrize(
+    ("kind", "reason", "state"),
+    [
+        ("PodResizePending", "Deferred", "deferred"),
+        ("PodResizePending", "Infeasible", "infeasible"),
+        ("PodResizeInProgress", "", "in-progress"),
+        ("PodResizeInProgress", "Error", "error"),
+    ],
+)
+def test_resize_on_node_without_agent_is_listed_from_pod_conditions(kind: str, reason: str, state: str) -> None:
+    found = accountant()
+    status = PodStatus(phase="Running", conditions=(PodCondition(type=kind, status="True", reason=reason),))
+    found.take_objects(
+        objects(), 1, {"r": replace(pod({"cpu": "2"}), uid="r", name="r", node_name="n0", status=status)}
+    )
+    assert f"prod/r leaf n0 {state}" in activity_text(found)
 
 
 # --- reservations ---

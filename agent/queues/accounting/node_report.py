@@ -32,7 +32,7 @@ from agent.formats.resource_lists import decode_resources
 from agent.model.occupancy import GPUMemory, Occupancy, PodOccupancy
 from agent.model.pod import ResourceList
 from agent.model.quantity import Quantity
-from agent.model.state import Epoch, EpochError, PodPhase
+from agent.model.state import Epoch, EpochError, PodPhase, ResizeState
 from agent.policy.pods.kai import resource_gpus, whole
 from agent.queues.accounting.sources import Stamp
 from agent.queues.rules.charge import GPU_HUNDREDTH, NANO, NO_AMOUNTS, PodCharge, QueueAmounts
@@ -46,6 +46,8 @@ _MAX_COUNT = 10**18  # a pod annotation can specify a count this large, which mu
 _MAX_NAME = 253
 _UID = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,126}[A-Za-z0-9])?")
 _NODE = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
+
+_RESIZE_STATES = {str(state): state for state in ResizeState}
 
 
 class ReportedPod(NamedTuple):
@@ -61,6 +63,7 @@ class ReportedPod(NamedTuple):
     # GPUs requested by memory size. They are excluded from the amounts above, because converting them to a fraction of
     # a device needs the Node object.
     gpu_memory: GPUMemory | None = None
+    resize: ResizeState = ResizeState.NONE  # only displayed; it is already reflected in `allocated`
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +124,7 @@ def _to_reported_pod(pod: PodOccupancy) -> ReportedPod:
         QueueAmounts.of(pod.terms.effective, pod.gpu_hundredths),
         QueueAmounts.of(pod.terms.desired, pod.requested_gpu_hundredths),
         pod.gpu_memory,
+        pod.resize.state,
     )
 
 
@@ -199,7 +203,14 @@ def _decode_pod(pod: Field) -> ReportedPod:
         allocated,
         allocated if requested == allocated else requested,
         _decode_gpu_memory(pod.get("gpuMemory")),
+        _decode_resize_state(pod.get("resize").value),
     )
+
+
+def _decode_resize_state(resize: object) -> ResizeState:
+    """Decode the state of a pod's resize. An unknown value is ignored, because it does not affect the pod's charge."""
+    state = resize.get("state") if isinstance(resize, dict) else None
+    return _RESIZE_STATES.get(state, ResizeState.NONE) if isinstance(state, str) else ResizeState.NONE
 
 
 def _decode_pod_resources(field: Field) -> ResourceList:
@@ -271,6 +282,8 @@ def _encode_pod(pod: ReportedPod) -> Mapping[str, object]:
     }
     if pod.preemptible is not None:
         document["preemptible"] = pod.preemptible
+    if pod.resize is not ResizeState.NONE:
+        document["resize"] = {"state": str(pod.resize)}
     if pod.gpu_memory is not None:
         document["gpuMemory"] = pod.gpu_memory._asdict()
     for name, gpu in (("gpus", pod.allocated.gpu), ("requestedGpus", pod.requested.gpu)):

@@ -1,4 +1,4 @@
-"""The queue tree as an HTML page.
+"""The queue tree, the pending jobs and the resizes in progress as an HTML page.
 
 For each queue and resource, a bar shows the allocated and reserved amounts, the quota, the fair share and the limit.
 The page is rendered on the server, has no scripts and loads no external resources. Text from objects is escaped.
@@ -8,12 +8,15 @@ The light or dark theme follows the browser's preference.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from agent.formats.html_text import safe
 from agent.model.plurals import format_count
-from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, ResourceName
+from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, ResourceName, ResourceQuantities
+from agent.model.state import ResizeState
+from agent.queues.accounting.activity import Activity
 from agent.queues.accounting.view import AccountantView
 from agent.queues.output.text import remark_lines, time_of_day
 from agent.queues.rules.quantities import format_amount
@@ -31,7 +34,7 @@ body{margin:0;background:var(--paper);color:var(--ink);font:15px/1.45 system-ui,
 sans-serif;-webkit-text-size-adjust:100%}
 header,main,footer{max-width:1400px;margin:0 auto;padding:0 16px}
 header{display:flex;flex-wrap:wrap;gap:4px 14px;align-items:baseline;padding-top:14px}
-h1{font-size:20px;margin:0}h1 span{color:var(--soft);font-weight:400}h2{font-size:16px;margin:0 0 10px}
+h1{font-size:20px;margin:0}h1 span{color:var(--soft);font-weight:400}h2{font-size:16px;margin:0 0 10px}h2:last-child{margin:0}
 section{background:var(--card);border:1px solid var(--line);border-radius:10px;padding:14px 16px;margin:12px 0}
 a{color:var(--accent)}.soft{color:var(--soft);font-weight:400}footer{padding-bottom:26px;font-size:13px;color:var(--soft)}
 .pill{display:inline-block;border-radius:99px;padding:1px 10px;font-size:13px;font-weight:600;background:var(--line)}
@@ -64,6 +67,11 @@ summary .name{font-weight:600}summary:focus-visible{outline:2px solid var(--acce
 table{border-collapse:collapse;width:100%;font-size:14px}
 th,td{text-align:left;padding:4px 12px 4px 0;border-top:1px solid var(--line)}
 th{border-top:0;font-size:12px;color:var(--soft)}td{overflow-wrap:anywhere}
+.note{margin:-6px 0 6px;font-size:13px;color:var(--soft)}
+@media (max-width:760px){thead{display:none}tr{display:block;padding:6px 0;border-top:1px solid var(--line)}
+td{display:inline-block;border:0;padding:0 12px 0 0;font-size:13px}td:empty{display:none}
+td:first-child{display:block;font-size:14px;font-weight:600}td+td::before{content:attr(data-name) " ";color:var(--soft)}
+header,main,footer{padding-left:10px;padding-right:10px}section{padding:12px}}
 @media (max-width:760px){.row{grid-template-columns:1fr}.head{display:none}.cell{padding-left:16px}.says b{display:inline}}
 """.strip().replace("\n", "")
 
@@ -78,13 +86,28 @@ REFRESH_SECONDS = 15
 _OPEN_DEPTH = 2  # levels that are expanded initially
 _MAX_LISTED = 50
 _UNITS = (", cores", "", ", devices")  # shown in the column header instead of in every cell
+_RESIZE_NOTE = (
+    "A pod is charged at the larger of its old and new size until its resize completes. "
+    "An infeasible resize is charged at the old size."
+)
+_FAILED_RESIZES = (ResizeState.INFEASIBLE, ResizeState.ERROR)
+_NO_ACTIVITY = Activity()
 _UNIT_WORDS = re.compile(r" (cores?|GPUs?)$")
 
 
-def render_page(view: AccountantView) -> str:
+def render_page(view: AccountantView, activity: Activity = _NO_ACTIVITY) -> str:
     """Render the complete HTML document."""
     shard = f"?shard={safe(view.part.name)}" if view.part.others else ""
-    parts = [_render_summary(view), _render_problems(view), _render_queues(view), _render_reservations(view)]
+    if view.part.others:
+        activity = replace(activity, resizes=tuple(each for each in activity.resizes if each.queue in view.shares))
+    parts = [
+        _render_summary(view, activity),
+        _render_problems(view),
+        _render_queues(view),
+        _render_pending_jobs(activity),
+        _render_resizes(activity),
+        _render_reservations(view),
+    ]
     moment = datetime.fromtimestamp(view.capture.taken, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
@@ -97,7 +120,7 @@ def render_page(view: AccountantView) -> str:
     )
 
 
-def _render_summary(view: AccountantView) -> str:
+def _render_summary(view: AccountantView, activity: Activity) -> str:
     taken = view.capture
     stale = len(taken.stale_since)
     pills = []
@@ -128,6 +151,8 @@ def _render_summary(view: AccountantView) -> str:
         f"Queues: <b>{len(view.shares)}</b>",
         f"Nodes: <b>{len(taken.nodes)}</b>",
         f"Reservations: <b>{len(taken.ledger.coming())}</b>",
+        f'<a href="#pending">Pending jobs</a>: <b>{len(activity.pending_jobs)}</b>',
+        f'<a href="#resizes">Resizes in progress</a>: <b>{len(activity.resizes)}</b>',
     ]
     if view.part.shard is not None:
         others = ", ".join(f'<a href="?shard={safe(name)}">{safe(name)}</a>' for name in view.part.others)
@@ -258,17 +283,71 @@ def _format_bar_caption(resource: ResourceName, allocated: float, quota: float, 
     return f"{allocated_text} · quota {quota_text} · fair share {fair_share_text} · limit {limit_text}"
 
 
+def _render_pending_jobs(activity: Activity) -> str:
+    jobs = activity.pending_jobs
+    rows = [
+        (
+            safe(job.name),
+            safe(job.queue),
+            f"{len(job.pods) - len(job.held)} of {len(job.pods)}",
+            _format_amounts(job.pending),
+            f"{job.priority}, {'preemptible' if job.preemptible else 'non-preemptible'}",
+            safe(job.hindrance),
+        )
+        for job in jobs[:_MAX_LISTED]
+    ]
+    note = "Oldest first. <code>pinfold queues reclaim</code> shows why a job waits."
+    table = _render_table(("job", "queue", "pending pods", "requests", "priority", ""), rows, len(jobs), note)
+    return f'<section id="pending"><h2>Pending jobs ({len(jobs)})</h2>{table}</section>'
+
+
+def _render_resizes(activity: Activity) -> str:
+    resizes = activity.resizes
+    rows = [
+        (
+            safe(each.pod),
+            safe(each.queue),
+            safe(each.node),
+            f'<span class="pill {"bad" if each.state in _FAILED_RESIZES else "warn"}">{each.state}</span>',
+            _format_amounts(each.charged),
+        )
+        for each in resizes[:_MAX_LISTED]
+    ]
+    table = _render_table(("pod", "queue", "node", "state", "charged"), rows, len(resizes), _RESIZE_NOTE)
+    return f'<section id="resizes"><h2>Resizes in progress ({len(resizes)})</h2>{table}</section>'
+
+
 def _render_reservations(view: AccountantView) -> str:
     reservations = view.capture.ledger.coming()
     if not reservations:
         return ""
-    rows = "".join(
-        f"<tr><td>{safe(each.pod)}</td><td>{safe(each.queue)}</td>"
-        f"<td>{safe(format_amount(ResourceName.CPU, each.held.cpu_millis))}</td>"
-        f"<td>{safe(format_amount(ResourceName.MEMORY, each.held.memory_bytes))}</td><td>{time_of_day(each.expires)}</td></tr>"
+    rows = [
+        (
+            safe(each.pod),
+            safe(each.queue),
+            safe(format_amount(ResourceName.CPU, each.held.cpu_millis)),
+            safe(format_amount(ResourceName.MEMORY, each.held.memory_bytes)),
+            time_of_day(each.expires),
+        )
         for each in sorted(reservations.values(), key=lambda each: each.expires)[:_MAX_LISTED]
+    ]
+    note = "Growth that the webhook has admitted, and that no node has reported yet."
+    table = _render_table(("pod", "queue", "cpu", "memory", "expires at"), rows, len(reservations), note)
+    return f"<section><h2>Pending resize reservations ({len(reservations)})</h2>{table}</section>"
+
+
+def _format_amounts(amounts: ResourceQuantities) -> str:
+    return safe(", ".join(format_amount(*each) for each in zip(RESOURCES, amounts, strict=True) if each[1]))
+
+
+def _render_table(columns: Sequence[str], rows: Sequence[Sequence[str]], total: int, note: str) -> str:
+    """Render the first rows of a list of `total` items, or "" if there are none. The cells and the note are HTML."""
+    if not rows:
+        return ""
+    head = "".join(f"<th>{name}</th>" for name in columns)
+    cells = (
+        "".join(f'<td data-name="{name}">{cell}</td>' for name, cell in zip(columns, row, strict=True)) for row in rows
     )
-    return (
-        f"<section><h2>Pending resize reservations ({len(reservations)})</h2><table><thead><tr><th>pod</th><th>queue</th>"
-        f"<th>cpu</th><th>memory</th><th>expires at</th></tr></thead><tbody>{rows}</tbody></table></section>"
-    )
+    body = "".join(f"<tr>{each}</tr>" for each in cells)
+    more = f'<p class="soft">and {total - len(rows)} more</p>' if total > len(rows) else ""
+    return f'<p class="note">{note}</p><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>{more}'

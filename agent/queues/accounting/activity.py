@@ -1,0 +1,86 @@
+"""The cluster's unfinished work: jobs with pending pods, and pods that are being resized.
+
+As in `agent.queues.accounting.view`, the state is first copied under the accountant's lock and then evaluated without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from agent.model.pod import Pod
+from agent.model.queue import ResourceQuantities
+from agent.model.state import ResizeState
+from agent.policy.pods.requests import resize_deferred, resize_infeasible
+from agent.queues.accounting.accountant import Accountant
+from agent.queues.accounting.node_report import ReportedPod
+from agent.queues.accounting.view import CapturedJobs, captured_jobs, jobs_of_capture
+from agent.queues.scheduler.jobs import Job
+from agent.queues.scheduler.shards import Part
+
+
+class ActiveResize(NamedTuple):
+    """A pod whose resize has not completed."""
+
+    pod: str  # "namespace/name"
+    queue: str
+    node: str
+    state: ResizeState
+    charged: ResourceQuantities  # what the pod counts against its queue in the meantime
+
+
+@dataclass(frozen=True, slots=True)
+class Activity:
+    """The pending jobs, oldest first, and the active resizes, by pod name."""
+
+    pending_jobs: tuple[Job, ...] = ()
+    resizes: tuple[ActiveResize, ...] = ()
+
+
+class CapturedActivity(NamedTuple):
+    """A copy of the accountant's pods, as the API server and the nodes report them."""
+
+    jobs: CapturedJobs
+    reported: Mapping[str, Mapping[str, ReportedPod]]  # by node and pod UID
+
+
+def capture_activity(accountant: Accountant) -> CapturedActivity:
+    """Copy the accountant's pods. The accountant must not change during the call."""
+    reports = (accountant.reports.get(node) for node in accountant.accounting.nodes())
+    return CapturedActivity(captured_jobs(accountant), {each.node: dict(each.pods) for each in reports if each})
+
+
+def find_activity(taken: CapturedActivity, part: Part | None = None) -> Activity:
+    """Return the pending jobs and the active resizes.
+
+    part: the shard whose jobs to return, or None for all jobs. Resizes are those of all shards.
+    """
+    counted, groups = taken.jobs.counted, taken.jobs.groups
+    # building every job of a large cluster is slow, and few jobs wait
+    waiting = {groups.get(uid, charge.pod) for uid, (node, charge) in counted.items() if not node}
+    members = {uid: each for uid, each in counted.items() if groups.get(uid, each[1].pod) in waiting}
+    jobs = jobs_of_capture(replace(taken.jobs, counted=members), part)
+    pending = sorted((job for job in jobs if job.queue), key=lambda job: (job.created, job.name))
+    return Activity(tuple(pending), tuple(sorted(_find_resizes(taken))))
+
+
+def _find_resizes(taken: CapturedActivity) -> Iterator[ActiveResize]:
+    for uid, (node, charge) in taken.jobs.counted.items():
+        reported, pod = taken.reported.get(node, {}).get(uid), taken.jobs.pods.get(uid)
+        state = reported.resize if reported is not None else ResizeState.NONE
+        if state is ResizeState.NONE and pod is not None and pod.status.conditions:
+            state = _get_resize_state(pod)
+        if state is not ResizeState.NONE and charge.queue:
+            yield ActiveResize(charge.pod, charge.queue, node, state, charge.allocated.quantities())
+
+
+def _get_resize_state(pod: Pod) -> ResizeState:
+    if resize_infeasible(pod):
+        return ResizeState.INFEASIBLE
+    if resize_deferred(pod):
+        return ResizeState.DEFERRED
+    for condition in pod.status.conditions:
+        if condition.type == "PodResizeInProgress":
+            return ResizeState.ERROR if condition.reason == "Error" else ResizeState.IN_PROGRESS
+    return ResizeState.NONE

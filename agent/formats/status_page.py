@@ -1,6 +1,6 @@
 """Renders the node's web status page from the output of `pinfold status -o json`.
 
-Sections are ordered by urgency: problems, rejected pods, CPU topology, allocations by NUMA node, and all pods. A
+Sections are ordered by urgency: problems, rejected pods, CPU topology, pods, and allocations by NUMA node. A
 script replaces the content when it changes. Without JavaScript, the page reloads every ten seconds. Elements list
 their CPUs in `data-cpus`, which the script uses for highlighting.
 """
@@ -14,22 +14,30 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from agent.formats.cpu_owners import RESERVED, SHARED
-from agent.formats.html_text import query_value, safe
+from agent.formats.html_text import safe
 from agent.formats.interference import (
     attach_measurements_to_pods,
     describe_measured_container,
     describe_measurement,
     has_interference,
-    summarize_measurement,
 )
+from agent.formats.status_page_parts import (
+    format_pod_name,
+    get_exclusive_cpus,
+    render_colour_swatch,
+    render_explain_link,
+    render_highlight_attributes,
+    render_search_attributes,
+)
+from agent.formats.status_page_pods import render_pods
 from agent.formats.status_page_style import SCRIPT, STYLE
 from agent.formats.table import POD_MARKS
-from agent.formats.topology_svg import OWNER_LOOKS, CPUOwner, render_svg
+from agent.formats.topology_map import render_map
+from agent.formats.topology_svg import OWNER_LOOKS, CPUOwner
 from agent.formats.topology_text import format_bytes
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
 from agent.model.topology import Topology
-from agent.policy.cgroups.interference import WHOLE_POD
 
 _ICON_SVG = (
     '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 16 16"><rect width="16" height="16" rx="3" fill="#0b61c4"/>'
@@ -61,7 +69,7 @@ class PageContent:
 
 # The search box is outside the replaced content. It stays hidden until the script runs, because it needs JavaScript.
 _SEARCH_BOX = (
-    '<search id="find" hidden><input type="search" placeholder="Find a pod" aria-label="Filter pods by name or status" '
+    '<search id="find" hidden><input type="search" placeholder="Filter pods" aria-label="Filter pods by name or status" '
     'autocomplete="off" spellcheck="false"> <output></output></search>'
 )
 
@@ -117,10 +125,11 @@ def render_body(content: PageContent) -> str:
         _render_unapplied_allocations(status["pods"]),
         _render_interference(status["pods"]),
         _render_rejections(status),
+        _render_warnings(status["pods"]),
         _render_resizes(status["pods"]),
         _render_topology(content),
-        _render_numa_cards(content),
         _render_pod_table(content),
+        _render_numa_cards(content),
         _render_repaired_drift(status.get("drift", ())),
     ]
     return "".join(parts)
@@ -161,7 +170,7 @@ def _render_problems(problems: Sequence[str]) -> str:
 
 def _render_unapplied_allocations(pods: Sequence[Mapping[str, Any]]) -> str:
     items = "".join(
-        f'<div class="refusal" {_render_search_attributes(pod)}><h3 class="wrap">{safe(_format_pod_name(pod))}</h3>'
+        f'<div class="refusal" {render_search_attributes(pod)}><h3 class="wrap">{safe(format_pod_name(pod))}</h3>'
         f'<p class="wrap">{safe(pod["notApplied"])}</p></div>'
         for pod in pods
         if pod["notApplied"]
@@ -178,11 +187,27 @@ def _render_interference(pods: Sequence[Mapping[str, Any]]) -> str:
             if reading["excess"]
         )
         command = (
-            f"<p>To find the cause, run <code>pinfold explain {safe(_format_pod_name(pod))}</code> on the node.</p>"
+            f"<p>To find the cause, run <code>pinfold explain {safe(format_pod_name(pod))}</code> on the node.</p>"
         )
-        heading = f'<h3 class="wrap">{safe(_format_pod_name(pod))}</h3>'
-        items += f'<div class="refusal" {_render_search_attributes(pod)}>{heading}{lines}{command}</div>'
+        heading = f'<h3 class="wrap">{safe(format_pod_name(pod))}</h3>'
+        items += f'<div class="refusal" {render_search_attributes(pod)}>{heading}{lines}{command}</div>'
     return items and f'<section class="trouble"><h2>Interference on exclusive CPUs</h2>{items}</section>'
+
+
+def _render_warnings(pods: Sequence[Mapping[str, Any]]) -> str:
+    """Render the reason for each amber badge, and for each pod that asks for exclusive CPUs in vain."""
+    words = {mark: word for mark, word in POD_MARKS.items() if mark != "notApplied"} | {"whyShared": "shared"}
+    affected: dict[tuple[str, str], list[str]] = {}  # a failure of the node affects many pods in the same way
+    for pod in pods:
+        for mark, word in words.items():
+            if pod.get(mark):
+                link = render_explain_link(pod, safe(format_pod_name(pod)))
+                affected.setdefault((word, pod[mark]), []).append(link)
+    items = "".join(
+        f'<p class="refusal wrap"><span class="pill warn">{word}</span> {", ".join(links)}: {safe(_truncate(message))}</p>'
+        for (word, message), links in affected.items()
+    )
+    return items and f"<section><h2>Warnings</h2>{items}</section>"
 
 
 def _render_rejections(status: Mapping[str, Any]) -> str:
@@ -199,10 +224,10 @@ def _render_rejection(rejection: Mapping[str, Any], numa_nodes: Sequence[Mapping
     hint = f'<p class="wrap"><b>Hint:</b> {safe(_truncate(rejection["hint"]))}</p>' if rejection["hint"] else ""
     paragraphs = "".join(f'<p class="wrap">{safe(_truncate(line))}</p>' for line in lines)
     return (
-        f'<div class="refusal" {_render_search_attributes(rejection, "rejected")}>'
-        f'<h3 class="wrap">{safe(_format_pod_name(rejection))} '
+        f'<div class="refusal" {render_search_attributes(rejection, "rejected")}>'
+        f'<h3 class="wrap">{safe(format_pod_name(rejection))} '
         f'<span class="pill bad">{safe(rejection["reason"])}</span></h3>'
-        f"{paragraphs}{hint}<p>{_render_explain_link(rejection, 'Show the full explanation')}</p></div>"
+        f"{paragraphs}{hint}<p>{render_explain_link(rejection, 'Show the full explanation')}</p></div>"
     )
 
 
@@ -247,7 +272,7 @@ def _render_resizes(pods: Sequence[Mapping[str, Any]]) -> str:
     if not waiting:
         return ""
     items = "".join(
-        f'<div class="refusal" {_render_search_attributes(pod)}><h3 class="wrap">{safe(_format_pod_name(pod))} '
+        f'<div class="refusal" {render_search_attributes(pod)}><h3 class="wrap">{safe(format_pod_name(pod))} '
         f'<span class="pill warn">{safe(pod["resize"])}</span></h3>'
         f'<p class="wrap">{safe(pod["resizeMessage"])}</p></div>'
         for pod in waiting
@@ -262,9 +287,10 @@ def _render_repaired_drift(messages: Sequence[str]) -> str:
     return f"<section><h2>Repaired drift, newest first</h2><ul>{items}</ul></section>"
 
 
-_LEGEND_PODS = 24  # the remaining pods are listed only in the table
+_LEGEND_PODS = 12  # with more pods, the pod table is their legend
+_EXPANDED_NUMA_ITEMS = 16  # with more NUMA nodes and allocations than this in all, their lists are collapsed
 _LEVEL_MARKS: Mapping[str, Literal["alarm", "doubt"]] = {"disturbed": "alarm", "unknown": "doubt"}
-_MARK_LEGEND = {"alarm": "red corner: interference detected", "doubt": "grey corner: interference unknown"}
+_MARK_LEGEND = {"alarm": "red corner: interference detected", "doubt": "grey corner: interference not measured"}
 
 
 def _render_topology(content: PageContent) -> str:
@@ -272,11 +298,13 @@ def _render_topology(content: PageContent) -> str:
     if content.topology is None:
         return ""
     owners = _add_interference_to_cpu_owners(content)
-    picture = render_svg(content.topology, owners, legend=False)
+    readings = content.status.get("interference", ())
+    unknown = sorted({each["reason"] for each in readings if each["level"] == "unknown" and each["reason"]})
+    note = f'<p class="soft wrap">Interference is not measured: {safe(_truncate("; ".join(unknown)))}.</p>'
     return (
-        f'<section><h2>CPU topology</h2>{_render_legend(content, owners)}<div class="machine" tabindex="0" role="group" '
-        f'aria-label="CPUs by owner; scrolls horizontally">{picture}</div>'
-        '<p class="soft">Hover over a pod, container or CPU to highlight its allocation. Click to select it; press Esc to clear.'
+        f'<section><h2>CPU topology</h2>{_render_legend(content, owners)}<div class="machine" role="group" '
+        f'aria-label="CPUs by owner">{render_map(content.topology, owners)}</div>{note if unknown else ""}'
+        '<p class="soft help">Hover over a pod, container or CPU to highlight its allocation. Click to keep it; Esc clears.'
         "</p></section>"
     )
 
@@ -284,10 +312,11 @@ def _render_topology(content: PageContent) -> str:
 def _add_interference_to_cpu_owners(content: PageContent) -> Mapping[int, CPUOwner]:
     """Return each CPU's owner, annotated with the interference measured on that CPU.
 
-    A container-level measurement overrides a pod-level one.
+    A container-level measurement overrides a pod-level one. Without enforcement nothing is measured, so no CPU is marked.
     """
-    owners = dict(content.owners)
-    for reading in content.status.get("interference", ()):
+    owners, readings = dict(content.owners), content.status.get("interference", ())
+    is_unmeasured = all(each["level"] == "unknown" for each in readings)
+    for reading in () if is_unmeasured and content.status["notEnforced"] else readings:
         for cpu in CPUSet.parse(reading["cpus"]):
             if cpu in owners:
                 note = f"interference: {describe_measurement(reading) if reading['excess'] else reading['level']}"
@@ -306,70 +335,64 @@ def _render_legend(content: PageContent, owners_with_interference: Mapping[int, 
     ]
     holders = [pod for pod in content.status["pods"] if pod["uid"] in content.colours]
     items += [
-        _render_legend_item(content.colours[pod["uid"]], _format_pod_name(pod), _get_exclusive_cpus(pod))
-        for pod in holders[:_LEGEND_PODS]
+        _render_legend_item(content.colours[pod["uid"]], format_pod_name(pod), get_exclusive_cpus(pod))
+        for pod in (holders if len(holders) <= _LEGEND_PODS else ())
     ]
     if len(holders) > _LEGEND_PODS:
         repeat = "; colours repeat" if len(holders) > OWNER_LOOKS else ""
-        items.append(f'<li class="soft">and {len(holders) - _LEGEND_PODS} more in the table below{repeat}</li>')
+        items.append(f'<li class="soft">other colours: the pinned pods below{repeat}</li>')
     if any(owner.pooled for owner in cpus):
-        items.append(f"<li>{_render_colour_swatch('owner-0 pooled')}pale with a dashed border: pod shared pool</li>")
+        items.append(f"<li>{render_colour_swatch('owner-0 pooled')}pale with a dashed border: pod shared pool</li>")
     marks = {owner.mark for owner in owners_with_interference.values()}
-    items += [f"<li>{_render_colour_swatch(mark)}{text}</li>" for mark, text in _MARK_LEGEND.items() if mark in marks]
+    items += [f"<li>{render_colour_swatch(mark)}{text}</li>" for mark, text in _MARK_LEGEND.items() if mark in marks]
     return f'<ul class="legend" aria-label="Colours">{"".join(items)}</ul>'
 
 
 def _render_legend_item(css_classes: str, label: str, cpus: CPUSet) -> str:
-    attributes = _render_highlight_attributes(f"legend {label}", cpus)
-    return f"<li {attributes}>{_render_colour_swatch(css_classes)}<span>{safe(label)} ({len(cpus)})</span></li>"
+    attributes = render_highlight_attributes(f"legend {label}", cpus)
+    return f"<li {attributes}>{render_colour_swatch(css_classes)}<span>{safe(label)} ({len(cpus)})</span></li>"
 
 
 def _render_numa_cards(content: PageContent) -> str:
     """Render one card per NUMA node, with its CPU and memory allocations by pod."""
-    colours = {_format_pod_name(pod): content.colours.get(pod["uid"], "") for pod in content.status["pods"]}
-    cards = "".join(_render_numa_card(node, colours) for node in content.status["numa"])
+    colours = {format_pod_name(pod): content.colours.get(pod["uid"], "") for pod in content.status["pods"]}
+    nodes = content.status["numa"]
+    items = len(nodes) + sum(len(each["held"]) for node in nodes for each in (node, *node["memory"]))
+    cards = "".join(_render_numa_card(node, colours, is_open=items <= _EXPANDED_NUMA_ITEMS) for node in nodes)
     return f'<section><h2>Allocations by NUMA node</h2><div class="nodes">{cards}</div></section>'
 
 
-def _render_numa_card(numa_node: Mapping[str, Any], colours: Mapping[str, str]) -> str:
+def _render_numa_card(numa_node: Mapping[str, Any], colours: Mapping[str, str], *, is_open: bool) -> str:
+    """Render a bar for each resource of a NUMA node. A bar expands to the list of its owners."""
     every, reserved, shared = (CPUSet.parse(numa_node[key]) for key in ("cpus", "reserved", "shared"))
-    held = [(each["pod"], CPUSet.parse(each["cpus"])) for each in numa_node["held"]]
     number = numa_node["node"]
-    parts = [f'<div class="node-card"><h3>NUMA node {number}</h3>']
-    if every:
-        bars = [(colours.get(pod, ""), len(cpus)) for pod, cpus in held]
-        bars += [("shared", len(shared)), ("reserved", len(reserved))]
-        parts.append(
-            f'<div class="soft">{format_count(len(every), "CPU")} '
-            f'<span class="cpus">{_format_wrappable_cpu_list(every)}</span></div>'
-            f"{_render_stacked_bar(bars)}<ul>"
-        )
-        for pod, cpus in held:
-            parts.append(
-                _render_cpu_item(
-                    f"node {number} {pod}", _render_colour_swatch(colours.get(pod, "")) + " " + safe(pod), cpus
-                )
-            )
-        parts.append(
-            _render_cpu_item(f"node {number} shared", f"{_render_colour_swatch('shared')} shared pool (free)", shared)
-        )
-        parts.append(
-            _render_cpu_item(f"node {number} reserved", f"{_render_colour_swatch('reserved')} reserved", reserved)
-            if reserved
-            else ""
-        )
-        parts.append("</ul>")
-    else:
-        parts.append('<div class="soft">no CPUs</div>')
-    parts += [_render_memory(table) for table in numa_node["memory"] if table["allocatable"]]
-    return "".join([*parts, "</div>"])
+    owners = [(each["pod"], colours.get(each["pod"], ""), CPUSet.parse(each["cpus"])) for each in numa_node["held"]]
+    owners += [("shared pool (free)", "shared", shared), *([("reserved", "reserved", reserved)] if reserved else [])]
+    cpu_items = "".join(
+        _render_cpu_item(f"node {number} {name}", f"{render_colour_swatch(colour)} {safe(name)}", cpus)
+        for name, colour, cpus in owners
+    )
+    free = _get_free_amount(numa_node, "cpu")
+    bar = _render_stacked_bar([(colour, len(cpus)) for _, colour, cpus in owners])
+    resources = {"cpu": (f"CPUs: {free} of {len(every)} free{bar}", cpu_items)} if every else {}
+    for table in sorted(numa_node["memory"], key=lambda table: table["type"] != "memory"):
+        if table["allocatable"]:
+            resources[table["type"]] = _render_memory(table)
+    parts = "".join(
+        f'<details id="numa-{number}-{safe(name)}"{" open" if is_open else ""}><summary>{summary}</summary>'
+        f"<ul>{items}</ul></details>"
+        if items
+        else f'<div class="unused">{summary}</div>'
+        for name, (summary, items) in resources.items()
+    )
+    return f'<div class="node-card"><h3>NUMA node {number}{"" if every else " (no CPUs)"}</h3>{parts}</div>'
 
 
 def _render_cpu_item(highlight_key: str, label_html: str, cpus: CPUSet) -> str:
     shown = (
         f'<span class="cpus">{_format_wrappable_cpu_list(cpus)}</span>' if cpus else '<span class="soft">none</span>'
     )
-    attributes = _render_highlight_attributes(highlight_key, cpus)
+    attributes = render_highlight_attributes(highlight_key, cpus)
     return f'<li {attributes}><span class="wrap">{label_html}</span><span>{shown}</span></li>'
 
 
@@ -384,148 +407,26 @@ def _render_stacked_bar(segments: Sequence[tuple[str, int]]) -> str:
     return f'<svg class="bar" viewBox="0 0 100 12" preserveAspectRatio="none" aria-hidden="true">{"".join(rects)}</svg>'
 
 
-def _render_memory(numa_memory: Mapping[str, Any]) -> str:
-    taken = numa_memory["allocatable"] - numa_memory["free"]
-    lines = "".join(
+def _render_memory(numa_memory: Mapping[str, Any]) -> tuple[str, str]:
+    """Render the caption and bar of one type of memory on a NUMA node, and the list items of its owners."""
+    free, total = numa_memory["free"], numa_memory["allocatable"]
+    items = "".join(
         f'<li><span class="wrap">{safe(each["pod"])}</span>'
         f"<span>{format_bytes(each['size'])}{_describe_numa_span(each['numa'])}</span></li>"
         for each in numa_memory["held"]
     )
-    return (
-        f'<div class="soft">{safe(numa_memory["type"])}: {format_bytes(numa_memory["free"])} '
-        f"of {format_bytes(numa_memory['allocatable'])} free"
-        f"</div>{_render_stacked_bar([('taken', taken), ('rest', numa_memory['free'])])}<ul>{lines}</ul>"
-    )
+    bar = _render_stacked_bar([("taken", total - free), ("rest", free)]) if items else ""
+    return f"{safe(numa_memory['type'])}: {format_bytes(free)} of {format_bytes(total)} free{bar}", items
 
 
 def _describe_numa_span(numa_ids: Sequence[int]) -> str:
     return f" across NUMA {','.join(map(str, numa_ids))}" if len(numa_ids) > 1 else ""
 
 
-_OUTCOME_CLASSES = {"applied": "good", "not applied": "bad", "quiet": "good", "disturbed": "bad"}
-_ISOLATION = {"host": "shared pool", "pod": "pod shared pool", "container": "exclusive"}
-
-
 def _render_pod_table(content: PageContent) -> str:
-    """Render the pod table, with one row per container."""
-    pods = content.status["pods"]
-    if not pods:
-        return '<section><h2>Pods</h2><p class="soft">No pods are admitted.</p></section>'
-    rows = "".join(row for pod in pods for row in _render_pod_rows(pod, content.colours.get(pod["uid"], "")))
-    heads = "".join(f'<th scope="col">{name}</th>' for name in ("Pod", "Container", "CPUs", "Allocation", "Memory"))
-    return (
-        f'<section><h2>Pods ({len(pods)})</h2><div class="scroll"><table class="pods"><caption>In order of '
-        f"admission.</caption><thead><tr>{heads}</tr></thead><tbody>{rows}</tbody></table></div></section>"
-    )
-
-
-def _render_search_attributes(pod: Mapping[str, Any], *extra_keywords: str) -> str:
-    """Return the HTML attributes that the page's search box uses to filter pods: the pod's name and keywords."""
-    containers = [container["name"] for container in pod.get("containers", ())]
-    marks = [word for mark, word in POD_MARKS.items() if pod.get(mark)]
-    marks += ["disturbed"] if has_interference(pod) else []
-    text = " ".join([_format_pod_name(pod), *containers, pod["qos"], pod.get("phase", ""), *marks, *extra_keywords])
-    return f'data-pod="{safe(_format_pod_name(pod))}" data-words="{safe(text.lower())}"'
-
-
-def _render_pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
-    name, found_by = _format_pod_name(pod), _render_search_attributes(pod)
-    mark_of_colour = f"{_render_colour_swatch(colour)} " if colour else ""
-    head = f'<th scope="row">{mark_of_colour}{safe(name)}<br><span class="soft">{safe(pod["qos"])}, {safe(pod["phase"])}</span>'
-    for mark, word in POD_MARKS.items():
-        if pod[mark] and mark != "notApplied":  # shown in its own section
-            head += f'<br><span class="pill warn">{word}</span> <span class="wrap">{safe(pod[mark])}</span>'
-    head += f"<br>{_render_explain_link(pod, 'Explain')}</th>"
-    if pod["cpus"] or pod["memory"]:
-        pod_cpus = CPUSet.parse(pod["cpus"] or "")
-        yield _render_table_row(
-            found_by,
-            head,
-            f"{name} pod",
-            "the whole pod",
-            pod_cpus,
-            "pod-level" + _render_interference_badge(pod, WHOLE_POD) if pod_cpus else "",
-            pod["memory"],
-        )
-        head = "<td></td>"
-    for container in pod["containers"]:
-        cpus = CPUSet.parse(container["cpus"])
-        how = safe(_ISOLATION.get(container["isolation"], ""))
-        if outcome := container["enforcement"]:
-            how += f' <span class="pill {_OUTCOME_CLASSES.get(outcome, "warn")}">{safe(outcome)}</span>'
-        how += _render_interference_badge(pod, container["name"])
-        more = "" if head.startswith("<th") else ' class="more"'
-        yield _render_table_row(
-            found_by + more, head, f"{name} {container['name']}", container["name"], cpus, how, container["memory"]
-        )
-        head = "<td></td>"
-
-
-def _render_interference_badge(pod: Mapping[str, Any], container_name: str) -> str:
-    if not (reading := pod["readings"].get(container_name)):
-        return ""
-    level = reading["level"]
-    text = "interference unknown" if level == "unknown" else summarize_measurement(reading)
-    title = f' title="{safe(reading["reason"])}"' if reading["reason"] else ""
-    return f' <span class="pill {_OUTCOME_CLASSES.get(level, "warn")}"{title}>{safe(text)}</span>'
-
-
-def _render_table_row(
-    attributes: str,
-    pod_cell: str,
-    highlight_key: str,
-    container_label: str,
-    cpus: CPUSet,
-    allocation_cell: str,
-    memory: Sequence[Mapping[str, Any]],
-) -> str:
-    """Render one row of the pod table. `attributes`, `pod_cell` and `allocation_cell` must be escaped HTML."""
-    blocks = "<br>".join(
-        f"{safe(block['type'])} {format_bytes(block['size'])} on NUMA {','.join(map(str, block['numa']))}"
-        for block in memory
-    )
-    return (
-        f"<tr {attributes} {_render_highlight_attributes(f'row {highlight_key}', cpus)}>{pod_cell}"
-        f'<td data-name="Container">{safe(container_label)}</td>'
-        f'<td data-name="CPUs" class="cpus">{_format_wrappable_cpu_list(cpus) or "-"}</td>'
-        f'<td data-name="Allocation">{allocation_cell}</td>'
-        f'<td data-name="Memory">{blocks}</td></tr>'
-    )
-
-
-def _render_colour_swatch(classes: str) -> str:
-    """Render a small square in the colours of these CSS classes."""
-    return (
-        '<svg class="swatch" viewBox="0 0 13 13" aria-hidden="true">'
-        f'<rect class="{safe(classes)}" x=".5" y=".5" width="12" height="12" rx="2"/></svg>'
-    )
-
-
-def _render_highlight_attributes(key: str, cpus: CPUSet) -> str:
-    """Return the HTML attributes that let the page's script highlight these CPUs on hover or keyboard focus."""
-    return f'data-cpus="{cpus}" data-key="{safe(key)}" tabindex="0"' if cpus else ""
+    return render_pods(content.status, content.colours)
 
 
 def _format_wrappable_cpu_list(cpus: CPUSet) -> str:
     """Format a CPU list as HTML that wraps only between ranges."""
     return str(cpus).replace(",", ",<wbr>")
-
-
-def _format_pod_name(pod: Mapping[str, Any]) -> str:
-    """Return the pod's "namespace/name"."""
-    return f"{pod['namespace']}/{pod['name']}"
-
-
-def _render_explain_link(pod: Mapping[str, Any], text: str) -> str:
-    """Render a link to the pod's explanation page."""
-    return f'<a href="explain?{safe("pod=" + query_value(_format_pod_name(pod)))}">{text}</a>'
-
-
-def _get_exclusive_cpus(pod: Mapping[str, Any]) -> CPUSet:
-    """Return the CPUs that are allocated exclusively to a pod or its containers."""
-    if pod["cpus"]:
-        return CPUSet.parse(pod["cpus"])
-    mask = 0
-    for container in pod["containers"]:
-        mask |= CPUSet.parse(container["cpus"]).mask if container["isolation"] != "host" else 0
-    return CPUSet(mask)

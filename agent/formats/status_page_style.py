@@ -5,6 +5,7 @@ CPU colours come from the topology diagram (`agent.formats.topology_svg`), so th
 
 from __future__ import annotations
 
+from agent.formats import topology_map
 from agent.formats.topology_svg import owner_fills
 
 _LAYOUT = """
@@ -17,7 +18,8 @@ body{margin:0;background:var(--paper);color:var(--ink);font:15px/1.45 system-ui,
 sans-serif;-webkit-text-size-adjust:100%}
 .skip{position:absolute;left:-999px}.skip:focus{left:8px;top:8px;background:var(--card);padding:8px;z-index:2}
 header,main,footer{max-width:1280px;margin:0 auto;padding:0 16px}
-header{display:flex;flex-wrap:wrap;gap:4px 14px;align-items:baseline;padding-top:14px}
+header{display:flex;flex-wrap:wrap;gap:4px 14px;align-items:baseline;padding-top:10px;padding-bottom:8px;
+position:sticky;top:0;z-index:1;background:var(--paper)}html{scroll-padding-top:56px}main>:first-child{margin-top:0}
 h1{font-size:20px;margin:0}h1 span{color:var(--soft);font-weight:400}
 h2{font-size:16px;margin:0 0 10px}h3{font-size:14px;margin:0 0 6px}
 section{background:var(--card);border:1px solid var(--line);border-radius:10px;padding:14px 16px;margin:12px 0}
@@ -36,42 +38,43 @@ background:var(--card);color:var(--ink)}#find output{font-size:13px;color:var(--
 .trouble{border-color:var(--bad);border-left-width:5px}.trouble ul{margin:0;padding-left:20px}
 .refusal{border-top:1px solid var(--line);padding:9px 0 8px}.refusal:first-of-type{border-top:0;padding-top:0}
 .refusal:last-child{padding-bottom:0}
-.machine{overflow-x:auto;padding-bottom:4px}
+.machine{padding-bottom:4px}.machine~p{font-size:13px}p.refusal{margin:0;font-size:14px}
 .legend{display:flex;flex-wrap:wrap;gap:4px 16px;list-style:none;padding:0;margin:0 0 10px;font-size:13px}
 .legend li,.who{cursor:default;border-radius:4px}.legend li{display:flex;gap:6px;align-items:center}
 .swatch{width:13px;height:13px;flex:none;display:inline-block;vertical-align:-2px}
 .swatch rect{stroke:var(--soft);stroke-width:1}
-.nodes{display:grid;grid-template-columns:repeat(auto-fill,minmax(290px,1fr));gap:12px}
-.node-card{border:1px solid var(--line);border-radius:8px;padding:10px 12px;min-width:0}
+.nodes{display:grid;grid-template-columns:repeat(auto-fit,minmax(min(100%,280px),1fr));gap:8px}
+.node-card{border:1px solid var(--line);border-radius:8px;padding:6px 10px;min-width:0;font-size:13px}
+.node-card h3{margin:0 0 2px}.unused{color:var(--soft)}
 .node-card ul{list-style:none;margin:4px 0 8px;padding:0;font-size:13px}
 .node-card li{display:flex;gap:8px;justify-content:space-between}.node-card li span:last-child{text-align:right}
-.bar{display:block;width:100%;height:12px;margin:4px 0 6px;border-radius:3px}
-.bar .taken{fill:var(--accent)}.bar .rest{fill:var(--line)}
-.scroll{overflow-x:auto}table{border-collapse:collapse;width:100%;font-size:14px}
-caption{text-align:left;color:var(--soft);font-size:13px;padding-bottom:6px}
-th,td{text-align:left;vertical-align:top;padding:5px 12px 5px 0;border-top:1px solid var(--line)}
-thead th{border-top:0;font-size:12px;color:var(--soft);font-weight:600;white-space:nowrap}
-tbody th{font-weight:600;overflow-wrap:anywhere;max-width:22em}tbody th .soft,tbody th a,tbody th .wrap
-{font-weight:400;font-size:13px}
-tr.more td{border-top:0}
+.bar{display:block;width:100%;height:8px;margin:1px 0 4px;border-radius:3px}
+.bar rect[class]{stroke:none}.bar .taken{fill:var(--accent)}.bar .rest{fill:var(--line)}
+summary{cursor:pointer}summary h2{display:inline}#more-pods summary{padding-top:6px;font-size:14px;color:var(--accent)}
+.pods{border-collapse:collapse;table-layout:fixed;width:100%;font-size:14px;line-height:20px}
+.pods th,.pods td{text-align:left;padding:2px 12px 2px 0;border-top:1px solid var(--line);white-space:nowrap;overflow:hidden;
+text-overflow:ellipsis}.pods thead th{border-top:0;font-size:12px;color:var(--soft);font-weight:600}
+.pods tbody th{font-weight:400}.pods a{text-decoration:none}.pods a:hover{text-decoration:underline}
+.pods .pill{font-size:12px;line-height:17px;padding:0 8px}
+.pod-column{width:24%}.cpus-column{width:15%}.numa-column{width:6%}.memory-column{width:11%}.state-column{width:14%}
+.qos-column{width:10%}td.cpus-column{font-family:ui-monospace,Menlo,'DejaVu Sans Mono',monospace;font-size:13px}
 [data-cpus]{transition:background .1s}[data-cpus].on{background:color-mix(in srgb,var(--lit) 16%,transparent)}
-.machine .pinfold-machine .paper{fill:none}.pinfold-machine rect.cpu{transition:opacity .12s}
-.focused .pinfold-machine rect.cpu:not(.lit){opacity:.22}
-.pinfold-machine rect.lit{stroke:var(--lit);stroke-width:2;stroke-dasharray:none}
+.map rect.cpu{transition:opacity .12s}
+.focused .map rect.cpu:not(.lit){opacity:.22}
+.map rect.lit{stroke:var(--lit);stroke-width:3;stroke-dasharray:none}
 pre{white-space:pre-wrap;overflow-wrap:anywhere;font:13px/1.5 ui-monospace,Menlo,'DejaVu Sans Mono',monospace;margin:0}
 footer{padding-bottom:26px;font-size:13px;color:var(--soft)}
 @media (max-width:640px){header,main,footer{padding-left:10px;padding-right:10px}section{padding:12px}
-.machine .pinfold-machine{max-width:none}#link{margin-left:0}
-.pods thead{display:none}.pods,.pods caption,.pods tbody,.pods tr,.pods td,.pods th{display:block;max-width:none}
-.pods td,.pods tbody th{border:0;padding:1px 0}.pods tr{border-top:1px solid var(--line);padding:8px 0}
-.pods tr.more{border-top:0;padding-top:0}.pods td[data-name]::before{content:attr(data-name) ": ";color:var(--soft)}
-.pods td:empty{display:none}}
+header{position:static}#find{order:1;width:100%}#find input{width:100%}.help{display:none}
+.nodes:has(>:nth-child(3)){grid-template-columns:none;grid-auto-flow:column;grid-auto-columns:80%;overflow-x:auto}
+.numa-column,.containers-column,.memory-column,.reason-column{display:none}
+.pod-column{width:48%}.cpus-column,.qos-column{width:33%}.state-column{width:19%}
+.pods,td.cpus-column{font-size:12px}.pods th,.pods td{padding-right:4px}.pods .pill{padding:0 5px;font-size:11px}}
 @media (prefers-reduced-motion:reduce){*{transition:none!important}}
 @media print{#link,.skip{display:none}section{break-inside:avoid}}
 """
 
-# `.machine .paper` is more specific than the diagram's own rule, which comes later in the page
-STYLE = _LAYOUT.strip().replace("\n", "") + owner_fills(".swatch", ".bar")
+STYLE = _LAYOUT.strip().replace("\n", "") + topology_map.STYLE + owner_fills(".swatch", ".bar")
 
 SCRIPT = """
 'use strict';
@@ -128,12 +131,18 @@ SCRIPT = """
     rest();
   });
   const find = document.getElementById('find'), input = find.querySelector('input'), count = find.querySelector('output');
+  const expanded = new Set();
   const filter = () => {
     const words = input.value.toLowerCase().split(/\\s+/).filter(word => word), all = new Set(), left = new Set();
     for (const part of main.querySelectorAll('[data-pod]')) {
       part.hidden = !words.every(word => part.dataset.words.includes(word));
       all.add(part.dataset.pod);
       if (!part.hidden) left.add(part.dataset.pod);
+    }
+    for (const fold of main.querySelectorAll('details:has([data-pod])')) {  // expand a list for as long as it has a match
+      const matches = words.length > 0 && fold.querySelector('[data-pod]:not([hidden])') !== null;
+      if (matches && !fold.open) { fold.open = true; expanded.add(fold.id); }
+      if (!matches && expanded.delete(fold.id)) fold.open = false;
     }
     count.textContent = words.length ? `${left.size} of ${all.size} pods` : '';
     find.hidden = all.size === 0 && !words.length;
@@ -151,11 +160,12 @@ SCRIPT = """
   });
   const put = (text, fresh) => {
     const focus = main.contains(document.activeElement) ? document.activeElement.dataset.key : undefined;
-    const across = main.querySelector('.machine')?.scrollLeft ?? 0;
+    const folds = new Map([...main.querySelectorAll('details')].map(fold => [fold.id, fold.open]));
+    const strips = () => [...main.querySelectorAll('.map > .boxes, .nodes')], across = strips().map(strip => strip.scrollLeft);
     main.innerHTML = text;
+    strips().forEach((strip, index) => { strip.scrollLeft = across[index] ?? 0; });
     tag = fresh;
-    const picture = main.querySelector('.machine');
-    if (picture) picture.scrollLeft = across;
+    for (const fold of main.querySelectorAll('details')) fold.open = folds.get(fold.id) ?? fold.open;
     filter();
     rest();
     if (focus !== undefined) keyed(focus)?.focus({preventScroll: true});

@@ -1,6 +1,6 @@
 """Renders the CPU topology as an SVG diagram: sockets, NUMA nodes, caches, cores, and CPUs coloured by owner.
 
-`pinfold topology -o svg` and the status page use it. It has no script or external asset, and all text is escaped.
+`pinfold topology -o svg` prints it. It has no script or external asset, and all text is escaped.
 Colours follow the viewer's light or dark theme. Each CPU square has `data-cpu`, its CSS classes and a tooltip.
 """
 
@@ -18,7 +18,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
 from agent.model.topology import CPU, NUMANode, Topology
 
-MAX_WIDTH = 1180  # pixels; fits on the status page next to a scroll bar
+MAX_WIDTH = 1180  # pixels; fits in a browser window next to a scroll bar
 GAP = 6
 PADDING = 8
 HEADER = 18
@@ -91,7 +91,10 @@ def render_svg(topology: Topology, owners: Mapping[int, CPUOwner] | None = None,
     """
     owners = owners or {}
     placed, width, height = place(topology_blocks(topology), cell_size(len(topology.cpus)))
-    footer = [*_build_footer_lines(topology), *(_build_legend_lines(owners) if legend else ())]
+    footer = [
+        *(("", line) for line in describe_hidden_parts(topology)),
+        *(_build_legend_lines(owners) if legend else ()),
+    ]
     width = max(width, *(_estimate_footer_width(line) for line in footer), 260)
     total_height = height + 2 * _MARGIN + (GAP + len(footer) * _LINE if footer else 0)
     cpus = {cpu.id: cpu for cpu in topology.cpus}
@@ -184,11 +187,11 @@ def _render_css_colour_rules(colour_scheme: int) -> str:
 
 def _render_block(placed_block: PlacedBlock, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> Iterator[str]:
     block = placed_block.block
-    name, fact = _format_block_heading(block)
+    name, fact = format_block_heading(block)
     yield f'<g transform="translate({placed_block.x:.1f} {placed_block.y:.1f})">'
     yield (
         f'<rect class="{block.level.value}" width="{placed_block.width:.1f}" height="{placed_block.height:.1f}" rx="5">'
-        f"<title>{escape(_format_block_tooltip(block))}</title></rect>"
+        f"<title>{escape(format_block_tooltip(block))}</title></rect>"
         f'<text class="ink" x="8" y="13"><tspan class="name">{escape(name)}</tspan> '
         f'<tspan class="fact">{escape(fact)}</tspan></text>'
     )
@@ -199,7 +202,7 @@ def _render_block(placed_block: PlacedBlock, cpus: Mapping[int, CPU], owners: Ma
     yield "</g>"
 
 
-def _format_block_tooltip(block: Block) -> str:
+def format_block_tooltip(block: Block) -> str:
     return "\n".join(
         [
             block.name,
@@ -222,7 +225,7 @@ def _render_core(core: PlacedCore, cpus: Mapping[int, CPU], owners: Mapping[int,
         classes = f"cpu {owner.classes}" if owner else "cpu"
         yield (
             f'<rect class="{classes}" data-cpu="{cpu}" x="{x + 0.5}" y="{y + 0.5}" width="{core.cell - 1}" '
-            f'height="{core.cell - 1}" rx="2"><title>{escape(_format_cpu_tooltip(cpus[cpu], owner))}</title></rect>'
+            f'height="{core.cell - 1}" rx="2"><title>{escape(format_cpu_tooltip(cpus[cpu], owner))}</title></rect>'
             f'<text class="ink number" x="{x + core.cell / 2}" y="{y + core.cell / 2}" dy=".35em">{cpu}</text>'
         )
         if owner and owner.mark:
@@ -232,7 +235,7 @@ def _render_core(core: PlacedCore, cpus: Mapping[int, CPU], owners: Mapping[int,
     yield "</g>"
 
 
-def _format_cpu_tooltip(cpu: CPU, owner: CPUOwner | None) -> str:
+def format_cpu_tooltip(cpu: CPU, owner: CPUOwner | None) -> str:
     node = "no NUMA node" if cpu.node is None else f"NUMA node {cpu.node}"
     lines = [f"CPU {cpu.id}", f"core of CPU {cpu.core}, {node}"]
     if cpu.capacity is not None:
@@ -242,11 +245,11 @@ def _format_cpu_tooltip(cpu: CPU, owner: CPUOwner | None) -> str:
     return "\n".join(lines)
 
 
-def _build_footer_lines(topology: Topology) -> list[tuple[str, str]]:
-    """Return the footer lines for NUMA nodes without CPUs and for offline CPUs, as (CSS class, text) pairs."""
-    lines = [("", _describe_cpuless_node(node)) for node in topology.numa if not node.cpus]
+def describe_hidden_parts(topology: Topology) -> list[str]:
+    """Return a line for each part of the machine that is not drawn: NUMA nodes without CPUs, and offline CPUs."""
+    lines = [_describe_cpuless_node(node) for node in topology.numa if not node.cpus]
     if topology.lists.offline:
-        lines.append(("", f"CPUs {topology.lists.offline}: offline"))
+        lines.append(f"CPUs {topology.lists.offline}: offline")
     return lines
 
 
@@ -321,7 +324,7 @@ def place(blocks: Sequence[Block], cell: int) -> tuple[tuple[PlacedBlock, ...], 
     return _layout_grid([_layout_block(block, cell, MAX_WIDTH - 2 * PADDING) for block in blocks], MAX_WIDTH)
 
 
-def _format_block_heading(block: Block) -> tuple[str, str]:
+def format_block_heading(block: Block) -> tuple[str, str]:
     """Return the heading of a socket, die, NUMA node or cache: its name and its first detail, such as its size."""
     fact = block.facts[0] if block.facts else ""
     return block.name, fact if block.whole else f"{fact} (partial)".strip()
@@ -335,7 +338,7 @@ def _layout_block(block: Block, cell_pixels: int, max_width: float) -> PlacedBlo
         inner, width, height = _layout_grid(children, max_width - 2 * PADDING)
     else:
         cores, width, height = _layout_cores(block.cores, cell_pixels)
-    heading = len(" ".join(_format_block_heading(block))) * CHARACTER
+    heading = len(" ".join(format_block_heading(block))) * CHARACTER
     return PlacedBlock(
         x=0,
         y=0,

@@ -9,12 +9,14 @@ from hypothesis import strategies as st
 
 from agent.formats.cpu_owners import cpu_owners, pod_colours
 from agent.formats.html_text import query_value, safe
+from agent.formats.status import encode_status
 from agent.formats.status_page import HEADERS, PageContent, render_body, render_explanation, render_page
 from agent.formats.status_page_style import STYLE
 from agent.formats.topology_svg import HUES, OWNER_LOOKS, owner_fills
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod
 from agent.node.machine.topology import read_topology
+from agent.policy.cgroups.verification import NodeVerification
 from agent.policy.discovery import policy_machine
 from agent.policy.managers import ManagerConfig, start
 from agent.serve.node_view import NodeView
@@ -110,6 +112,40 @@ def test_rejection_shows_requested_free_and_allocated_resources() -> None:
     assert "Requests 9 exclusive CPUs; free now: NUMA 0: 1, NUMA 1: 4." in text
     second = text[text.index("NUMA node 1") :]
     assert "default/b" in second[: second.index("shared pool (free)")]
+
+
+def pod_rows(html: str) -> list[str]:
+    return [a["data-pod"] for tag, a in Outline(html).elements if tag == "tr" and "data-pod" in a]
+
+
+def test_pinned_pods_come_first_with_one_row_each_and_shared_pods_are_collapsed() -> None:
+    html = body(with_pods(two_sockets(), shared("a-web"), pod_level("ml"), exclusive("db", 2)))
+    pinned, _, collapsed = html.partition('<details id="shared-pods">')
+    assert pod_rows(pinned) == ["default/db", "default/ml"]
+    assert pod_rows(collapsed) == ["default/a-web"]
+    assert "Warnings" not in html
+    assert "recreate" not in html
+
+
+def test_node_without_enforcement_says_so_once_and_has_no_unknown_badge() -> None:
+    view = with_pods(two_sockets(), exclusive("db", 2), shared("web"))
+    status = encode_status(
+        view.state, view.managers, {}, [], ready=True, verification=NodeVerification(disabled="the backend is none")
+    )
+    html = render_body(PageContent(status, MACHINE, cpu_owners(view.state, view.managers), pod_colours(view.state)))
+    assert "Not enforced: the backend is none" in Outline(html).text
+    assert "unknown" not in html
+    assert 'class="doubt"' not in html
+
+
+def test_every_warning_badge_has_its_reason_and_pods_with_one_reason_share_a_line() -> None:
+    view = with_pods(two_sockets(), exclusive("a", 2), exclusive("b", 2), exclusive("c", 2))
+    status = view.status()
+    for pod in status["pods"][1:]:
+        pod["unverified"] = "the runtime does not respond"
+    html = render_body(PageContent(status, None, {}, {}))
+    assert "unverified default/b , default/c : the runtime does not respond" in Outline(html).text
+    assert pod_rows(html) == ["default/b", "default/c", "default/a"]
 
 
 def test_page_is_well_formed_and_works_without_javascript() -> None:

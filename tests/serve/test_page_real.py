@@ -9,6 +9,7 @@ import pytest
 
 from agent.model.cpuset import CPUSet
 from tests.agents import Agent, pod_text, running
+from tests.node.machine.sysfs_tree import regular, write_tree
 from tests.ports import reserve_port
 from tests.serve.browser import Browser, browsing, missing
 
@@ -136,7 +137,7 @@ def test_filter_finds_pod_and_highlights_its_cpus(agent: Agent, browser: Browser
     browser.open(address(agent))
     shown = (
         "return [...document.querySelectorAll('table.pods tbody tr')].filter(row => !row.hidden)"
-        ".map(row => row.querySelector('th').innerText.trim().split('\\n')[0])"
+        ".map(row => row.querySelector('th').textContent.trim())"
     )
     browser.until("return !document.querySelector('#find').hidden")
     assert len(browser.run(shown)) == 105
@@ -148,3 +149,38 @@ def test_filter_finds_pod_and_highlights_its_cpus(agent: Agent, browser: Browser
     browser.until("return document.querySelector('#find output').textContent === '2 of 106 pods'")
     assert browser.run(shown) == ["default/db-3", "default/db-30"]
     assert browser.complaints() == []
+
+
+def test_shared_pods_expand_for_filter_and_stay_expanded_after_update(agent: Agent, browser: Browser) -> None:
+    agent.manifest("web", pod_text("web"))
+    agent.until_pod("web")
+    browser.open(address(agent))
+    is_open = "return document.getElementById('shared-pods').open"
+    assert not browser.run(is_open)
+    browser.type("#find input", "web")
+    assert browser.run(is_open)
+    browser.type("#find input", "\ue00c")  # Escape
+    assert not browser.run(is_open)
+    browser.run("document.querySelector('#shared-pods summary').click()")
+    agent.manifest("late", pod_text("late"))
+    browser.until(f"{_TEXT}.includes('default/late')")
+    assert browser.complaints() == []
+
+
+@pytest.mark.parametrize(("numa_nodes", "pinned"), [(4, 20), (1, 70)])
+def test_large_node_fits_three_screens_with_legible_map(tmp_path: Path, numa_nodes: int, pinned: int) -> None:
+    if why := missing():
+        pytest.skip(why)
+    root = write_tree(tmp_path / "machine", regular(2, numa_nodes, 8 // numa_nodes, 8, 2))
+    node = {"root": str(root), "kubeletRoot": str(tmp_path / "kubelet")}
+    with running(tmp_path, node=node, http={"port": reserve_port()}) as agent, browsing(tmp_path) as browser:
+        agent.manifest("all", "---\n".join(pod_text(f"pod-{n}", "2" if n < pinned else "") for n in range(70)))
+        agent.until(lambda status: len(status["pods"]) == 70)
+        browser.open(address(agent))
+        assert browser.run("return document.documentElement.scrollHeight") <= 3 * 800
+        labels = browser.run(
+            "return [...document.querySelectorAll('rect.cpu')].map(cpu => [cpu.getBoundingClientRect(), "
+            "cpu.nextSibling.getBoundingClientRect()]).map(([cpu, label]) => [cpu.width - label.width, label.height])"
+        )
+        assert len(labels) == 256
+        assert all(spare >= 2 and height >= 12 for spare, height in labels)

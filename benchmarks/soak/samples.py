@@ -38,7 +38,7 @@ class Series:
     def sample(self, now: float, connections: int = 0) -> None:
         """Take one sample. Raises OSError or WrongResultError if the process has exited.
 
-        connections: those that clients keep open. They are not counted, because a periodic sample of a cycle can look like a trend.
+        connections: those that clients keep open. They are not counted: samples of a cycle can look like a trend.
         """
         names = [name.rpartition(" ")[0] for name in _threads(self.pid)]
         pool = names.count("event_engine")

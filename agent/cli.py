@@ -11,39 +11,62 @@ from collections.abc import Mapping
 
 import click
 
+from agent.commands.group import CommandGroup
+from agent.commands.output import format_hint, print_line, print_lines
 from agent.errors import AgentError
+from agent.formats.terminal_text import labelled
 
-# Command name -> (module[:attribute], summary). The summaries are kept here so that --help imports no command.
-COMMANDS: Mapping[str, tuple[str, str]] = {
-    "run": ("agent.commands.run", "Run the agent in the foreground."),
-    "demo": ("agent.commands.demo", "Run a short demo of CPU pinning; no root required."),
-    "status": ("agent.commands.status", "Show the CPUs and memory allocated to each pod."),
-    "explain": ("agent.commands.explain", "Show what a pod would be allocated, or why it is rejected."),
-    "pin": ("agent.commands.pin:pin", "Pin a systemd service or a container to exclusive CPUs."),
-    "unpin": ("agent.commands.pin:unpin", "Undo `pinfold pin`."),
-    "exec": ("agent.commands.exec", "Run a command on the CPUs and memory of a container."),
-    "pause": ("agent.commands.pause", "Pause or resume the allocation of exclusive CPUs and memory."),
-    "release": ("agent.commands.release", "Undo all CPU pinning until the agent is resumed."),
-    "uninstall": ("agent.commands.uninstall", "Remove pinfold, its pins and its changes from this host."),
-    "cleanup": ("agent.commands.cleanup", "Unpin the nodes of a cluster after uninstalling pinfold."),
-    "doctor": ("agent.commands.doctor", "Check whether pinfold can run on this node."),
-    "host-services": ("agent.commands.host_services", "Restrict the host's systemd services to the reserved CPUs."),
-    "checkpoint": ("agent.commands.checkpoint", "Inspect, repair, import and export state files."),
-    "config": ("agent.commands.config", "Check, show or reload the configuration."),
-    "podresources": ("agent.commands.podresources", "Query the PodResources API as a monitoring agent does."),
-    "queues": ("agent.commands.queues", "Show queue quotas, check resizes and simulate reclaim."),
-    "scheduler-extender": ("agent.commands.scheduler_extender", "Let kube-scheduler choose nodes that can pin a pod."),
-    "replay": ("agent.commands.replay", "Replay recorded decisions and compare the results."),
-    "gather": ("agent.commands.gather", "Collect a support bundle."),
-    "topology": ("agent.commands.topology", "Show the machine's sockets, NUMA nodes, caches and CPUs."),
-    "docs": ("agent.commands.docs", "Read the manual."),
-    "completion": ("agent.commands.about:completion", "Print a shell completion script."),
-    "version": ("agent.commands.about:version", "Show the version and commit."),
-    "help": ("agent.commands.about:usage", "Show the help for a command."),
+# Heading of --help -> command name -> (module[:attribute], summary). The summaries are kept here so that --help imports
+# no command.
+_COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = {
+    "Getting started": {
+        "demo": ("agent.commands.demo", "Run a short demo; no root required."),
+        "run": ("agent.commands.run", "Run the agent in the foreground."),
+        "docs": ("agent.commands.docs", "Read the manual."),
+    },
+    "Inspecting allocations": {
+        "status": ("agent.commands.status", "Show the CPUs and memory allocated to each pod."),
+        "explain": ("agent.commands.explain", "Show where a pod would run, or why it is rejected."),
+        "topology": ("agent.commands.topology", "Show the machine's sockets, NUMA nodes, caches and CPUs."),
+        "podresources": ("agent.commands.podresources", "Query the PodResources API as a monitoring agent does."),
+    },
+    "Occupancy and scheduling": {
+        "occupancy": ("agent.commands.occupancy", "Show what pods occupy, including pending resizes."),
+        "queues": ("agent.commands.queues", "Show queue quotas, check resizes and simulate reclaim."),
+        "scheduler-extender": (
+            "agent.commands.scheduler_extender",
+            "Let kube-scheduler choose nodes that can pin a pod.",
+        ),
+    },
+    "Pinning host workloads": {
+        "pin": ("agent.commands.pin:pin", "Pin a systemd service or container to exclusive CPUs."),
+        "unpin": ("agent.commands.pin:unpin", "Undo `pinfold pin`."),
+        "exec": ("agent.commands.exec", "Run a command on the CPUs and memory of a container."),
+        "host-services": ("agent.commands.host_services", "Restrict the host's services to the reserved CPUs."),
+    },
+    "Managing the agent": {
+        "config": ("agent.commands.config", "Check, show or reload the configuration."),
+        "checkpoint": ("agent.commands.checkpoint", "Inspect, repair, import and export state files."),
+        "pause": ("agent.commands.pause", "Pause or resume exclusive allocations."),
+        "release": ("agent.commands.release", "Undo all CPU pinning until the agent is resumed."),
+        "uninstall": ("agent.commands.uninstall", "Remove pinfold and its changes from this host."),
+        "cleanup": ("agent.commands.cleanup", "Unpin a cluster's nodes after uninstalling pinfold."),
+    },
+    "Troubleshooting": {
+        "doctor": ("agent.commands.doctor", "Check whether pinfold can run on this node."),
+        "gather": ("agent.commands.gather", "Collect a support bundle."),
+        "replay": ("agent.commands.replay", "Replay recorded decisions and compare the results."),
+    },
+    "Other commands": {
+        "completion": ("agent.commands.about:completion", "Print a shell completion script."),
+        "version": ("agent.commands.about:version", "Show the version and commit."),
+        "help": ("agent.commands.about:usage", "Show the help for a command."),
+    },
 }
+COMMANDS = {name: command for commands in _COMMANDS_BY_TASK.values() for name, command in commands.items()}
 
 
-class LazyGroup(click.Group):
+class LazyGroup(CommandGroup):
     """A command group that imports each subcommand on demand, to reduce startup time."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -56,26 +79,18 @@ class LazyGroup(click.Group):
         command: click.Command = getattr(importlib.import_module(module), name or "command")
         return command
 
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args and args[0] not in COMMANDS and not args[0].startswith("-") and not ctx.resilient_parsing:
-            from difflib import get_close_matches
-
-            suggestions = [f"did you mean {name}?" for name in get_close_matches(args[0], COMMANDS, 1)]
-            ctx.fail(f"no such command: {args[0]}{'; ' if suggestions else ''}{''.join(suggestions)}")
-        return super().resolve_command(ctx, args)
-
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, line) for name, (_, line) in COMMANDS.items()])
+        width = max(map(len, COMMANDS))  # aligns the summaries of all sections
+        for task, commands in _COMMANDS_BY_TASK.items():
+            with formatter.section(task):
+                formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in commands.items()])
 
 
 def _print_version(ctx: click.Context, param: click.Parameter, requested: bool) -> None:
     if requested and not ctx.resilient_parsing:
         from agent.version import version_text
 
-        click.echo(version_text())
+        print_line(version_text())
         ctx.exit()
 
 
@@ -91,12 +106,16 @@ def _print_version(ctx: click.Context, param: click.Parameter, requested: bool) 
 def cli() -> None:
     """Pin pods and services to exclusive CPUs and NUMA-local memory.
 
+    The agent keeps allocations across restarts, and serves them to monitoring agents through the PodResources API. Its
+    occupancy reports tell schedulers and queue accounting what each pod occupies, including during in-place resizes.
+
     Run `pinfold docs` to list the pages of the manual.
 
     \b
     Examples:
       pinfold demo
       pinfold doctor
+      pinfold occupancy --watch
       pinfold explain --help
     """
 
@@ -119,7 +138,7 @@ def run_command(command: click.Command, program: str, args: list[str] | None) ->
         colour = False if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb" else None
         result = command.main(args=args, prog_name=program, standalone_mode=False, color=colour)
     except click.ClickException as error:
-        error.show()
+        _print_usage_error(error)
         sys.exit(2)
     except click.Abort:
         sys.exit(130)
@@ -140,15 +159,27 @@ def run_command(command: click.Command, program: str, args: list[str] | None) ->
     sys.exit(result if isinstance(result, int) else 0)
 
 
+def _print_usage_error(error: click.ClickException) -> None:
+    """Print one of click's errors, whose message may repeat an argument."""
+    if isinstance(error, click.exceptions.NoArgsIsHelpError):
+        error.show()
+        return
+    context = error.ctx if isinstance(error, click.UsageError) else None
+    if context is not None:
+        print_lines([*context.get_usage().split("\n"), f"Try '{context.command_path} --help' for help.", ""], err=True)
+    message = error.format_message()
+    if isinstance(error, click.MissingParameter):  # click lists the choices on separate lines
+        message = " ".join(message.split())
+    print_line(f"Error: {message}", err=True)
+
+
 def _print_error(error: AgentError) -> None:
-    from agent.formats.safe_text import visible
     from agent.log import ERROR_PREFIX, is_journal_stream
 
-    text = f"pinfold: error: {error}" + (f"\n         hint:  {error.hint}" if error.hint else "")
-    lines = visible(text, lines=True)  # escape control characters in untrusted names
     prefix = ERROR_PREFIX if is_journal_stream(sys.stderr) else ""
-    for line in lines.splitlines():
-        click.echo(prefix + line, err=True)
+    first, *others = error.lines
+    lines = [labelled("pinfold: ", f"error: {first}"), *others, *([format_hint(error.hint)] if error.hint else [])]
+    print_lines((prefix + line for line in lines), err=True)
 
 
 if __name__ == "__main__":

@@ -6,11 +6,17 @@ class AgentError(Exception):
 
     hint: str = ""
     exit_status: int = 3  # 3: environment error; 1 is for a negative result, and 2 for a usage or input error
+    is_multiline: bool = False  # the message has one escaped line per fault; otherwise a newline is part of a name
 
     def __init__(self, message: str, *, hint: str | None = None) -> None:
         super().__init__(message)
         if hint is not None:
             self.hint = hint
+
+    @property
+    def lines(self) -> list[str]:
+        """The lines of the message."""
+        return str(self).split("\n") if self.is_multiline else [str(self)]
 
 
 class BadInputError(AgentError):

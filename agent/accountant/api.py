@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
@@ -22,9 +23,10 @@ from agent.accountant.queries import (
     UnknownNameError,
 )
 from agent.accountant.service import AccountantService
-from agent.errors import AgentError
+from agent.errors import AgentError, BadInputError
 from agent.formats.fields import Field, FieldError
 from agent.formats.safe_text import visible
+from agent.formats.terminal_text import MIN_WIDTH
 from agent.queues.accounting.node_report import MAX_BYTES as MAX_REPORT_BYTES
 from agent.queues.accounting.node_report import NodeReport, ReportError, decode_report
 from agent.queues.accounting.permissions import NODE_PREFIX
@@ -138,7 +140,8 @@ class QueueAPI:
 
     def _handle_queue_page(self, request: Request) -> Response:
         self._queries.require_leader()
-        return Response(render_page(self._service.get_shard_view(_requested_shard(request))), HTML, headers=HEADERS)
+        view = self._service.get_shard_view(_requested_shard(request))
+        return Response(render_page(view, self._service.get_activity(view.part)), HTML, headers=HEADERS)
 
     async def _handle_report(self, request: Request) -> Response:
         """Handle a node report, and respond with the result in the `taken` field.
@@ -238,14 +241,20 @@ def _build_query_route(run_query: Callable[[Request], QueryResult]) -> Route:
     """Wrap a query in a route that encodes its result.
 
     The response is JSON by default, text with ?output=text, and {"answer": JSON, "text": text} with ?output=both.
+    With ?width=COLUMNS, the text's table fits in that many columns.
     """
 
     def route(request: Request) -> Response:
+        width = request.query.get("width")
+        if width is not None and not (re.fullmatch("[0-9]{1,5}", width) and int(width) >= MIN_WIDTH):
+            raise BadInputError(
+                f"width: {width} is not a number from {MIN_WIDTH} to 99999", hint="omit it for whole lines"
+            )
         answer = run_query(request)
         output = request.query.get("output")
         if answer.lines is None or output not in ("text", "both"):
             return _json_response(answer.encoded())
-        text = "".join(f"{visible(line)}\n" for line in answer.lines())
+        text = "".join(f"{visible(line)}\n" for line in answer.lines(int(width) if width else None))
         return Response(text) if output == "text" else _json_response({"answer": answer.encoded(), "text": text})
 
     return route

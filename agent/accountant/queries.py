@@ -16,7 +16,7 @@ from agent.accountant.service import AccountantService
 from agent.errors import AgentError, BadInputError
 from agent.model.pod import Pod
 from agent.queues.accounting.resize_check import Unready
-from agent.queues.accounting.view import AccountantView, room_of
+from agent.queues.accounting.view import AccountantView, room_of, shares_with_new_job
 from agent.queues.accounting.what_if import (
     FindLocalPod,
     decode_reclaim_question,
@@ -77,21 +77,24 @@ class BusyError(AgentError):
     hint = "try again"
 
 
+RenderLines = Callable[[int | None], Iterable[str]]  # takes the width that a table must fit in, if any
+
+
 @dataclass(frozen=True, slots=True)
 class QueryResult:
     """A query result that is rendered lazily as JSON or text."""
 
     encoded: Callable[[], dict[str, Any]]  # renders the JSON document
-    lines: Callable[[], Iterable[str]] | None = None  # renders the text; None if there is no text form
+    lines: RenderLines | None = None  # None if there is no text form
 
 
 def _build_shard_result(
     view: AccountantView,
     render_json: Callable[[], dict[str, Any]],
-    render_lines: Callable[[], Iterable[str]] | None = None,
+    render_lines: RenderLines | None = None,
 ) -> QueryResult:
     """Build a query result and add the details of the scheduling shard that was queried."""
-    shard_lines = None if render_lines is None else lambda: (*part_lines(view.part), *render_lines())
+    shard_lines = None if render_lines is None else lambda width: (*part_lines(view.part), *render_lines(width))
     return QueryResult(lambda: {**encode_part(view.part), **render_json()}, shard_lines)
 
 
@@ -132,7 +135,7 @@ class QueueQueries:
     def list_queues(self, shard: str = "") -> QueryResult:
         """Return the status of all queues."""
         view = self.get_shard_view(shard)
-        return _build_shard_result(view, lambda: encode_view(view), lambda: accountant_lines(view))
+        return _build_shard_result(view, lambda: encode_view(view), lambda width: accountant_lines(view, width=width))
 
     def get_queue(self, name: str, shard: str = "") -> QueryResult:
         """Return the status of one queue and its ancestors. Raises UnknownNameError if the queue does not exist."""
@@ -144,7 +147,7 @@ class QueueQueries:
         return _build_shard_result(
             view,
             lambda: encode_queue(view, name, self._service.list_jobs(view.part, name)),
-            lambda: fair_share_lines(view.tree, view.shares, view.fair, name),
+            lambda _: fair_share_lines(view.tree, view.shares, view.fair, name),
         )
 
     def _shard_of_queue(self, name: str) -> str:
@@ -178,7 +181,7 @@ class QueueQueries:
             verdict = self._service.review_resize(old, new, reserve=False)
         warning = str(verdict.why_unready) or None
 
-        def format_lines() -> Iterator[str]:
+        def format_lines(width: int | None) -> Iterator[str]:
             yield from resize_lines(verdict.answer)
             if warning is not None:
                 yield f"warning: {warning}"
@@ -208,8 +211,9 @@ class QueueQueries:
                     raise UnknownNameError(f"queue {job.queue} does not exist")
                 jobs = [*jobs, job]
             room = room_of(view, jobs)
-            found = ask(job.name, view.tree, jobs, view.shares, view.total, room, question.options, view.capture.taken)
-        return _build_shard_result(view, lambda: encode_answer(found), lambda: answer_lines(found))
+            shares = view.shares if question.made is None else shares_with_new_job(view, job)
+            found = ask(job.name, view.tree, jobs, shares, view.total, room, question.options, view.capture.taken)
+        return _build_shard_result(view, lambda: encode_answer(found), lambda _: answer_lines(found))
 
     def simulate_scheduling(self, request: object) -> QueryResult:
         """Simulate scheduling cycles, starting from the running and pending jobs. Raises BusyError."""
@@ -220,7 +224,9 @@ class QueueQueries:
             outcome = simulate(view.tree, jobs, view.total, options, rounds, room_of(view, jobs), view.capture.taken)
         counts = Counter(back.kind.value for event in outcome.events for back in event.take_backs)
         return _build_shard_result(
-            view, lambda: encode_outcome(outcome, counts), lambda: simulation_lines(view.tree, outcome, counts)
+            view,
+            lambda: encode_outcome(outcome, counts),
+            lambda width: simulation_lines(view.tree, outcome, counts, width=width),
         )
 
     def _shard_of_job(self, view: AccountantView, job_name: str) -> str:

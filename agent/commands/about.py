@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 from click.shell_completion import get_completion_class
 
+from agent.commands.output import print_document, print_line
 from agent.version import version_text
 
 
@@ -16,7 +17,7 @@ def version() -> int:
     Example:
       pinfold version
     """
-    click.echo(version_text())
+    print_line(version_text())
     return 0
 
 
@@ -39,7 +40,7 @@ def usage(context: click.Context, words: tuple[str, ...]) -> int:
         name, command, _ = group.resolve_command(place, [word])
         assert command is not None  # resolve_command rejects unknown names
         place = click.Context(command, place, info_name=name)
-    click.echo(place.get_help())
+    print_document(place.get_help())
     return 0
 
 
@@ -57,5 +58,5 @@ def completion(context: click.Context, shell: str) -> int:
     """
     found = get_completion_class(shell)
     assert found is not None
-    click.echo(found(context.find_root().command, {}, "pinfold", "_PINFOLD_COMPLETE").source(), nl=False)
+    print_document(found(context.find_root().command, {}, "pinfold", "_PINFOLD_COMPLETE").source())
     return 0

@@ -11,10 +11,12 @@ from typing import Any
 import click
 
 from agent.commands.agent_discovery import find_config
+from agent.commands.group import CommandGroup
 from agent.commands.handover import import_command
 from agent.commands.handover_export import export_command
 from agent.commands.migrate import migrate_command
 from agent.commands.options import add_config_options, parse_config_overrides
+from agent.commands.output import join_paragraphs, print_document, print_line, print_lines
 from agent.commands.state_files import read_state, read_state_file
 from agent.config.load import load
 from agent.daemon.confined_units import avoid_local_units
@@ -31,7 +33,7 @@ from agent.formats.kubelet_files.show import (
     MANAGERS,
     CheckpointView,
     guess_manager,
-    render,
+    render_lines,
     verdict_line,
     view,
 )
@@ -51,7 +53,7 @@ _MANAGER = click.option(
 )
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def command() -> None:
     """Show, verify and repair the state files of pinfold and the kubelet, and migrate a node between the two.
 
@@ -77,9 +79,9 @@ def show(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
     """
     found = [(path, _read_checkpoint(path, manager)) for path in _expand_directories(paths)]
     if output == "json":
-        click.echo(json.dumps([{"file": str(path), **each.as_json()} for path, each in found], indent=2))
+        print_document(json.dumps([{"file": str(path), **each.as_json()} for path, each in found], indent=2))
     else:
-        click.echo("\n\n".join(render(str(path), each) for path, each in found))
+        print_lines(join_paragraphs(render_lines(str(path), each) for path, each in found))
     return 0 if all(each.usable for _, each in found) else 1
 
 
@@ -102,12 +104,12 @@ def verify(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
     notes = [note for path in paths if path.is_dir() for note in _check_checkpoint_consistency(path)]
     if output == "json":
         files = [{"file": str(path), **each.as_json(), "state": None} for path, each in found]
-        click.echo(json.dumps({"files": files, "notes": notes}, indent=2))
+        print_document(json.dumps({"files": files, "notes": notes}, indent=2))
     else:
         for path, each in found:
-            click.echo(verdict_line(str(path), each))
+            print_line(verdict_line(str(path), each))
         for note in notes:
-            click.echo(f"note: {note}")
+            print_line(f"note: {note}")
     return 0 if all(each.usable for _, each in found) else 1
 
 
@@ -176,10 +178,10 @@ def repair_command(
     if steps is None:
         steps = _repair_offline(config, flags, root, apply_=apply_)
     if output == "json":
-        click.echo(json.dumps({"applied": apply_, "steps": steps}, indent=2))
+        print_document(json.dumps({"applied": apply_, "steps": steps}, indent=2))
     else:
         for line in render_steps(steps, applied=apply_):
-            click.echo(line)
+            print_line(line)
     return 0 if apply_ or all(step["safe"] for step in steps) else 1
 
 

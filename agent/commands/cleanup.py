@@ -11,12 +11,12 @@ import click
 from agent.commands.hand_back import unpin_node
 from agent.commands.handover import HANDED_BACK
 from agent.commands.options import add_config_options, parse_config_overrides, require_finite
+from agent.commands.output import print_line
 from agent.commands.release import format_release_changes
 from agent.commands.state_files import lock_state, read_state
 from agent.config.load import load
 from agent.daemon.source_settings import node_name, resolve_apiserver_connection
 from agent.errors import AgentError, BadInputError
-from agent.formats.safe_text import visible
 from agent.kube.access import AccessError
 from agent.kube.cleanup import (
     AGENTS,
@@ -101,19 +101,19 @@ def clean_node(timeout: float, config: Path | None, flags: tuple[str, ...]) -> i
             state = read_state(directory)
         result = unpin_node(values, state, apply=True)
         for line in format_release_changes(result):
-            click.echo(line)
+            print_line(line)
         if result["failed"]:
             return 1
         for name in _STATE_FILES:
             (directory / name).unlink(missing_ok=True)
         for report in remove_node_reports(server, node_name(values), _warn_of_kept_annotations):
-            click.echo(f"removed: {visible(report)}")
-    click.echo(f"node {node_name(values)} is released: {format_count(len(result['changes']), 'cgroup')} changed")
+            print_line(f"removed: {report}")
+    print_line(f"node {node_name(values)} is released: {format_count(len(result['changes']), 'cgroup')} changed")
     return 0
 
 
 def _warn_of_kept_annotations(error: Exception) -> None:
-    click.echo(f"warning: a pod keeps pinfold's annotations: {visible(str(error))}", err=True)
+    print_line(f"warning: a pod keeps pinfold's annotations: {error}", err=True)
 
 
 def _is_agent_installed(server: HTTPClient) -> bool:
@@ -162,7 +162,7 @@ def wait(namespace: str, timeout: float, delete_agents: bool, config: Path | Non
                 raise
             found = []
         if found and all(map(is_rolled_out, found)):
-            click.echo(f"released nodes: {sum(each['status'].get('numberReady', 0) for each in found)}")
+            print_line(f"released nodes: {sum(each['status'].get('numberReady', 0) for each in found)}")
             return 0
         if time.monotonic() >= deadline:
             why = (

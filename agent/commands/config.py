@@ -11,8 +11,9 @@ import click
 import yaml
 
 from agent.commands.agent_discovery import find_config
+from agent.commands.group import CommandGroup
 from agent.commands.options import add_config_options, add_socket_option, parse_config_overrides
-from agent.commands.output import add_output_option, print_result
+from agent.commands.output import add_output_option, print_document, print_line, print_lines, print_result
 from agent.config.kubelet.locate import SETTINGS_HINT
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Section
@@ -22,7 +23,7 @@ from agent.daemon.node_kubelet import discover_kubelet, load_with_kubelet_defaul
 from agent.daemon.preflight import check_nri_support, config_errors, config_warnings
 from agent.daemon.settings import POD_LEVEL_MANAGERS, compute_reserved_resources, manager_config, node_capacity
 from agent.errors import AgentError
-from agent.formats.safe_text import visible
+from agent.formats.terminal_text import unwrapped
 from agent.formats.topology_text import format_bytes
 from agent.model.machine import CPUTopology
 from agent.model.pod import MEMORY, is_hugepages
@@ -35,7 +36,7 @@ from agent.policy.topologymanager.options import TopologyScope
 from agent.serve.control_client import ControlClient
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def command() -> None:
     """Check, show or reload the configuration.
 
@@ -72,7 +73,7 @@ def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, outp
                 )  # the section is enabled, although all its values are defaults
     origins = {key: origin for key, (_, origin) in values.items()}
     whole = {key: value for key, (value, _) in values.items()} if changed else loaded.config.model_dump()
-    lines = (f"{key}: {json.dumps(value)}  # {visible(origin)}" for key, (value, origin) in values.items())
+    lines = (unwrapped(f"{key}: {json.dumps(value)}  # {origin}") for key, (value, origin) in values.items())
     print_result(output, {"values": whole, "origins": origins}, lines)
     return 0
 
@@ -100,9 +101,9 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
     loaded = load_with_kubelet_defaults(find_config(config), parse_config_overrides(flags))
     found = list(config_errors(loaded.config)) if root is None else []
     for warning in config_warnings(loaded):
-        click.echo(f"warning: {visible(warning)}", err=True)
+        print_line(f"warning: {warning}", err=True)
     if root is None and (problem := check_nri_support(loaded.config)) is not None:
-        click.echo(f"warning: enforcement.nri: {problem}\n hint: {problem.hint}", err=True)
+        print_lines([f"warning: enforcement.nri: {problem}", f" hint: {problem.hint}"], err=True)
     lines: list[str] = []
     with open_sysroot(root if root is not None else Path(loaded.config.node.root)) as directory:
         try:
@@ -110,13 +111,14 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
         except AgentError as error:
             found.insert(0, error)
     if ignored := find_ignored_settings(loaded):
-        found.append(ConfigError("\n".join(ignored)))
+        found.append(ConfigError(*ignored))
     for fault in found[1:]:
-        click.echo(visible(f"error: {fault}" + (f"\n hint: {fault.hint}" if fault.hint else ""), lines=True), err=True)
+        first, *others = fault.lines
+        print_lines([f"error: {first}", *others, *([f" hint: {fault.hint}"] if fault.hint else [])], err=True)
     if found:
         raise found[0]
     for line in lines:
-        click.echo(visible(line), err=line.startswith("warning: "))
+        print_line(line, err=line.startswith("warning: "))
     return 0
 
 
@@ -136,8 +138,8 @@ def show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
         raise ConfigError(f"the kubelet's settings were not found: {kubelet.problem}", hint=SETTINGS_HINT)
     runtime = {"containerRuntimeEndpoint": kubelet.runtime_endpoint} if kubelet.runtime_endpoint else {}
     head = {"apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration"}
-    click.echo(f"# {visible(str(kubelet))}")
-    click.echo(yaml.safe_dump({**head, **settings.values, **settings.node, **runtime}, sort_keys=False), nl=False)
+    print_line(unwrapped(f"# {kubelet}"))
+    print_document(yaml.safe_dump({**head, **settings.values, **settings.node, **runtime}, sort_keys=False))
     return 0
 
 
@@ -157,7 +159,7 @@ def reload(socket: Path) -> int:
     client.call("reload", {})
     for pod in client.call("status", {})["pods"]:
         if why := pod.get("notPinned"):
-            click.echo(f"pod {pod['namespace']}/{pod['name']} is not pinned: {why}")
+            print_line(f"pod {pod['namespace']}/{pod['name']} is not pinned: {why}")
     return 0
 
 

@@ -9,7 +9,9 @@ from pathlib import Path
 
 import click
 
+from agent.commands.output import print_document, print_line, print_lines
 from agent.errors import AgentError, BadInputError
+from agent.formats.terminal_text import labelled, unwrapped
 from agent.manual import DATA_FORMATS, MERGED_PAGES, find_pages, section_of
 
 _PACKAGE = Path(__file__).resolve().parents[1]
@@ -50,15 +52,15 @@ def command(page: str | None, path_only: bool) -> int:
     directory = find_manual_directory()
     pages = find_pages(directory)
     if page is None:
-        click.echo(directory if path_only else "\n".join(_format_page_index(directory, pages)))
+        print_lines([unwrapped(str(directory))] if path_only else _format_page_index(directory, pages))
         return 0
     path = _select_page(pages, page)
     if path_only:
-        click.echo(path)
+        print_line(unwrapped(str(path)))
     elif sys.stdout.isatty() and path.suffix == ".md":
         click.echo_via_pager(path.read_text(encoding="utf-8"))
     else:
-        click.echo(path.read_bytes(), nl=False)
+        print_document(path.read_bytes())
     return 0
 
 
@@ -83,7 +85,7 @@ def _format_page_index(directory: Path, pages: Mapping[str, Path]) -> Iterator[s
     width = max(map(len, pages))
     for name, path in pages.items():
         section = section_of(path, directory)
-        sections.setdefault(section, []).append(f"  {name:<{width}}  {_read_page_title(path)}")
+        sections.setdefault(section, []).append(labelled(f"  {name:<{width}}  ", _read_page_title(path)))
     for section, lines in sections.items():
         if lines:
             yield from (f"{section.capitalize() or 'Overview'}:", *lines, "")

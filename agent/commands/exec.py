@@ -13,6 +13,7 @@ from pathlib import Path
 import click
 
 from agent.commands.options import add_socket_option
+from agent.commands.output import format_hint, print_line
 from agent.errors import AgentError
 from agent.node.cgroups import realtime
 from agent.node.exec_process import ExitStatus, run_in_cgroups
@@ -56,9 +57,9 @@ def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbos
     if not argv:
         raise click.UsageError("no command given after --")
     if engine := detect_container_engine(argv):
-        click.echo(f"pinfold: warning: only the {engine} client is pinned, not its container", err=True)
-        click.echo(
-            "         hint:  run `pinfold pin --container NAME` and start the container with the printed option",
+        print_line(f"pinfold: warning: only the {engine} client is pinned, not its container", err=True)
+        print_line(
+            format_hint("run `pinfold pin --container NAME` and start the container with the printed option"),
             err=True,
         )
     client = ControlClient(socket)
@@ -74,15 +75,15 @@ def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbos
     ended = run_in_cgroups(request_container_cgroups, argv)
     _report_exit(client, granted[0], ended)
     if ended.exit_code and re.search(r"\bchrt\b", " ".join(argv)) and realtime.forbids_realtime_in_cgroups():
-        click.echo(f"pinfold: warning: chrt cannot set a real-time policy: {realtime.CAUSE}", err=True)
-        click.echo(f"         hint:  {realtime.REMEDY}", err=True)
+        print_line(f"pinfold: warning: chrt cannot set a real-time policy: {realtime.CAUSE}", err=True)
+        print_line(format_hint(realtime.REMEDY), err=True)
     return _propagate_exit_status(ended)
 
 
 def _print_allocation(request: ExecRequest, grant: ExecGrant) -> None:
     kind = "exclusive" if grant.exclusive else "shared"
     cpus, memory = grant.cpus or "inherited", grant.mems or "any"
-    click.echo(f"pinfold: {request.pod} {request.container}: {kind} CPUs {cpus}, memory {memory}", err=True)
+    print_line(f"pinfold: {request.pod} {request.container}: {kind} CPUs {cpus}, memory {memory}", err=True)
 
 
 def _report_exit(client: ControlClient, grant: ExecGrant, exit_status: ExitStatus) -> None:
@@ -101,13 +102,13 @@ def _report_exit(client: ControlClient, grant: ExecGrant, exit_status: ExitStatu
                 time.sleep(RETRY_SECONDS)
                 continue
             if grant.must_report:
-                click.echo(
+                print_line(
                     f"pinfold: error: cannot notify the agent that {grant.container} has exited: {error}", err=True
                 )
-                click.echo("         hint:  start the agent, then run this init container's command again", err=True)
+                print_line(format_hint("start the agent, then run this init container's command again"), err=True)
             return
         except AgentError as error:
-            click.echo(f"pinfold: error: {error}", err=True)
+            print_line(f"pinfold: error: {error}", err=True)
             return
 
 

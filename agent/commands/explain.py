@@ -12,7 +12,7 @@ import click
 from agent import __version__
 from agent.commands.explain_interference import add_interference_findings
 from agent.commands.options import add_config_options, add_namespace_option, add_socket_option, parse_config_overrides
-from agent.commands.output import add_output_option, print_line, print_result, terminal_width
+from agent.commands.output import add_output_option, join_paragraphs, print_line, print_result, terminal_width
 from agent.commands.pods import MAX_FILE_BYTES, add_filename_option, is_file_argument, read_manifest_files
 from agent.commands.state_files import read_state
 from agent.config.load import load
@@ -104,7 +104,7 @@ def command(
           --set reservedSystemCPUs=0 web.yaml
     """
     if not pods and not files:
-        raise click.UsageError("specify a pod or a manifest file, for example: pinfold explain web.yaml")
+        raise click.UsageError("specify a pod or a manifest file, for example: `pinfold explain web.yaml`")
     if lint:
         return lint_files(dict(_read_manifest_arguments(pods, files)), _load_config_for_lint(config, flags), output)
     if offline or root is not None or config is not None or flags or state_path is not None:
@@ -116,13 +116,8 @@ def command(
         results = list(_explain_via_agent(socket, subjects, namespace))
     form = "text" if terminal_width(output) is None else "brief"
     texts = (result.get(form, result["text"]) for result in results)  # older agents send no brief text
-    print_result(output, [result["json"] for result in results], _join_paragraphs(map(_format_explanation, texts)))
+    print_result(output, [result["json"] for result in results], join_paragraphs(map(_format_explanation, texts)))
     return 0 if all(result["json"]["admitted"] for result in results) else 1
-
-
-def _join_paragraphs(paragraphs: Iterable[Iterable[str]]) -> list[str]:
-    """Return the lines of all paragraphs, with an empty line between them."""
-    return [line for paragraph in paragraphs for line in ("", *paragraph)][1:]
 
 
 def _format_explanation(text: str) -> list[str]:
@@ -257,7 +252,7 @@ def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
     print_result(
         output,
         [_encode_lint_result(*pod) for pod in pods],
-        _join_paragraphs(_format_lint_result(*pod) for pod in pods),
+        join_paragraphs(_format_lint_result(*pod) for pod in pods),
     )
     bad = any(finding.severity is LintSeverity.ERROR for _, _, findings in pods for finding in findings)
     return 1 if bad else 0

@@ -22,12 +22,14 @@ from click.core import ParameterSource
 from agent import __version__
 from agent.commands.agent_discovery import find_config
 from agent.commands.options import add_config_options, add_socket_option, parse_config_overrides
+from agent.commands.output import print_line
 from agent.config.load import load
 from agent.config.schema import Config
 from agent.errors import AgentError
 from agent.formats.redaction import Redaction
 from agent.formats.state import MAX_BYTES as MAX_STATE_BYTES
 from agent.formats.state import decode, encode
+from agent.formats.terminal_text import unwrapped
 from agent.formats.topology_json import render_json
 from agent.node.machine.capture import capture_topology_files
 from agent.node.machine.topology import read_topology
@@ -83,13 +85,15 @@ def command(
     contents = archive.write(path, about, int(time.time()))
     files = contents["files"]
     assert isinstance(files, Mapping)
-    click.echo(f"{path}: {len(files)} files{'' if no_redact else ', names redacted'}")
+    print_line(f"{path}: {len(files)} files{'' if no_redact else ', names redacted'}")
     for name, why in archive.left_out.items():
-        click.echo(f"skipped {name}: {why}")
+        print_line(f"skipped {name}: {why}")
     if (pod := own_pod_name()) is not None:
         namespace, pod_name = pod
         source, target = shlex.quote(str(path.resolve())), shlex.quote(path.name)
-        click.echo(f"to download it: kubectl -n {namespace} exec {pod_name} -c pinfold -- cat {source} > {target}")
+        print_line(
+            unwrapped(f"to download it: kubectl -n {namespace} exec {pod_name} -c pinfold -- cat {source} > {target}")
+        )
     return 0
 
 

@@ -21,6 +21,7 @@ from agent.commands.handover_settings import (
     select_settings_to_import,
 )
 from agent.commands.options import add_config_options, parse_config_overrides
+from agent.commands.output import print_line
 from agent.commands.state_files import read_state, read_state_file
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.kubelet.merged import read_kubelet_config
@@ -44,8 +45,8 @@ from agent.formats.kubelet_files.handover import (
 )
 from agent.formats.kubelet_files.show import guess_manager, view
 from agent.formats.node_pods import decode_node_pod
-from agent.formats.safe_text import visible
 from agent.formats.status import encode_steps, render_steps
+from agent.formats.terminal_text import unwrapped
 from agent.model.plurals import format_count
 from agent.model.pod import Pod
 from agent.model.state import Epoch, PodRecord, State
@@ -175,30 +176,30 @@ def import_command(
         settings = select_settings_to_import(loaded, kubelet, imported, drop_in)
         values = load(config, {**settings, **options}).config
         for warning in list_migration_warnings(loaded, kubelet, settings):
-            click.echo(f"warning: {visible(warning)}")
+            print_line(f"warning: {warning}")
     rules = build_local_rules(values, root)
     for line in migration_warnings(values, kubelet, rules.managers.machine) if whole else ():
-        click.echo(visible(line))
+        print_line(line)
     records, uids = record_pods(imported, _read_pods(pods_path), beside_kubelet=values.sources.has_kubelet_source)
     for note in imported.notes:
-        click.echo(f"note: {note}")
+        print_line(f"note: {note}")
     plan = plan_repair(rules.managers, imported.grants, records, rules.policy_change_from(None))
     for line in render_steps(encode_steps(plan)):
-        click.echo(line)
+        print_line(line)
     if apply_:
         with StateStore(Path(values.state.directory)) as store:
             known = save_imported_state(
                 store, rules, KubeletCheckpointState(files, imported, records, uids), full_migration=whole
             )
         named = format_count(len(records), "pod")
-        click.echo(f"{'written' if known else 'unchanged'}: {values.state.directory}, {named} identified by name")
+        print_line(f"{'written' if known else 'unchanged'}: {values.state.directory}, {named} identified by name")
     if whole:
         _migrate_settings_and_checkpoints(values, drop_in, settings, directory, files, apply_=apply_)
     elif apply_:
-        click.echo(
+        print_line(
             "next: set the kubelet's cpuManagerPolicy: none and memoryManagerPolicy: None, and move or delete these files:"
         )
-        click.echo(" ".join(str(directory / name) for name in _MANAGER_FILES if name in files))
+        print_line(unwrapped(" ".join(str(directory / name) for name in _MANAGER_FILES if name in files)))
     return 1 if plan.waiting else 0
 
 
@@ -226,15 +227,15 @@ def _check_kubelet_settings(running_kubelet: Kubelet, installed_kubelet: Kubelet
             raise BadInputError(
                 problem, hint=f"{save}; or copy the settings to pinfold's configuration and add --force"
             )
-        click.echo(
-            f"warning: {visible(problem)}; the import may miss the kubelet's reserved CPUs, policy options and topology policy"
+        print_line(
+            f"warning: {problem}; the import may miss the kubelet's reserved CPUs, policy options and topology policy"
         )
     elif running_kubelet.is_running and (keys := find_unpersisted_kubelet_settings(running_kubelet, installed_kubelet)):
         found = (
             "the import reads the kubelet's config files and systemd unit, "
             f"but the running kubelet has other values for {', '.join(keys)}"
         )
-        click.echo(f"warning: {found}. To import those values: {save}")
+        print_line(f"warning: {found}. To import those values: {save}")
 
 
 def read_kubelet_state(config: Config, directory: Path) -> KubeletCheckpointState:
@@ -286,7 +287,7 @@ def _report_nothing_to_import(directory: Path, state_directory: Path) -> int:
     """
     with suppress(BadInputError):
         held = len(Holders.of(read_state(state_directory).grants, {}).order)
-        click.echo(
+        print_line(
             f"nothing to import: the kubelet has no allocations in {directory}, "
             f"and {state_directory} has {format_count(held, 'pod')}"
         )
@@ -315,19 +316,21 @@ def _migrate_settings_and_checkpoints(
             drop_in.parent.mkdir(parents=True, exist_ok=True)
             earlier = read_yaml(drop_in)[0] if drop_in.exists() else {}
             write_file_atomically(drop_in, format_settings_yaml({**earlier, **settings}).encode(), 0o644)
-        click.echo(
+        print_line(
             f"{'written' if apply_ else 'would write'}: {drop_in}, with these kubelet settings: {', '.join(settings)}"
         )
     kept = Path(config.state.directory) / BACKUP_DIRECTORY
     if apply_:
         replace_kubelet_checkpoints(Path(config.state.directory), directory, files)
     for name in switched_off(files):
-        click.echo(
+        print_line(
             f"{'replaced' if apply_ else 'would replace'}: {directory / name} (new policy: none; backup directory: {kept})"
         )
     if apply_:
-        click.echo("next: in the kubelet config, set cpuManagerPolicy: none and memoryManagerPolicy: None, and remove")
-        click.echo("      cpuManagerPolicyOptions; then run: systemctl enable --now pinfold && systemctl start kubelet")
+        print_line("next: in the kubelet config, set cpuManagerPolicy: none and memoryManagerPolicy: None, and remove")
+        print_line(
+            "      cpuManagerPolicyOptions; then run `systemctl enable --now pinfold && systemctl start kubelet`"
+        )
 
 
 def replace_kubelet_checkpoints(state_directory: Path, directory: Path, files: Mapping[str, bytes]) -> None:
@@ -430,7 +433,7 @@ def require_agent_and_kubelet_stopped(config: Config, kubelet: Kubelet) -> None:
     else:
         raise BadInputError(
             "the agent is running and would pin the pods again",
-            hint=hint_for_deployment(on_host="stop the agent first: systemctl stop pinfold", in_pod=MIGRATE),
+            hint=hint_for_deployment(on_host="stop the agent first: `systemctl stop pinfold`", in_pod=MIGRATE),
         )
     if kubelet.is_running:
         raise BadInputError(

@@ -23,6 +23,7 @@ from agent.commands.handover_settings import (
     needs_pod_level_feature_gate,
 )
 from agent.commands.options import add_config_options, parse_config_overrides
+from agent.commands.output import print_line
 from agent.commands.state_files import read_state, read_state_file
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.load import load
@@ -37,7 +38,7 @@ from agent.formats.kubelet_files.handover import (
     export,
     forms_for,
 )
-from agent.formats.safe_text import visible
+from agent.formats.terminal_text import unwrapped
 from agent.model.state import State
 from agent.model.versions import parse_minor_version
 from agent.policy.cpumanager.options import FULL_PCPUS_ONLY
@@ -114,14 +115,14 @@ def export_command(
     forms = forms_for(kubelet_version, pod_level_managers=pod_level_managers)
     made = export(add_isolated_cpus_to_shared_pool(state), forms)
     for text in made.lost:
-        click.echo(f"lost: {text}")
+        print_line(f"lost: {text}")
     if forms.pod_entries and (state.grants.cpu.pod_entries or state.grants.memory.pod_entries):
         pod_level_managers = True
-        click.echo("note: the kubelet starts with these files only if the feature gate PodLevelResourceManagers is on")
+        print_line("note: the kubelet starts with these files only if the feature gate PodLevelResourceManagers is on")
     values = _drop_full_pcpus_only_if_unsafe(values, state) if mode is not None else values
     settings = build_kubelet_settings(values, theirs, minor, pod_level_managers=pod_level_managers)
     for text in made.refused:
-        click.echo(f"kubelet {kubelet_version} would fail to start: {text}")
+        print_line(f"kubelet {kubelet_version} would fail to start: {text}")
     files = _select_files_to_export(made.files, state, target)
     if target is None or (made.refused and not force):
         _print_file_sizes("not written: ", files)
@@ -163,7 +164,7 @@ def export_state_to_kubelet(config: Config, kubelet: Kubelet, version: str) -> N
             hint="set the kubelet's policies back to none, and delete the listed pods before the next attempt",
         )
     for text in made.lost:
-        click.echo(f"lost: {text}")
+        print_line(f"lost: {text}")
     # Write the files last, because the kubelet may start as soon as they exist.
     _reset_cgroups_for_kubelet(config, state, kubelet, apply_=True)
     write_file_atomically(own / HANDED_BACK, encode_export_marker(state))
@@ -193,14 +194,14 @@ def _select_files_to_export(
     if ALLOCATED_FILE in files and (
         theirs or (target_directory is not None and (target_directory / ALLOCATED_FILE).exists())
     ):
-        click.echo(f"skipped: {ALLOCATED_FILE}, which the kubelet maintains itself")
+        print_line(f"skipped: {ALLOCATED_FILE}, which the kubelet maintains itself")
         return {name: data for name, data in files.items() if name != ALLOCATED_FILE}
     return files
 
 
 def _print_file_sizes(prefix: str, files: Mapping[str, bytes]) -> None:
     for name, data in files.items():
-        click.echo(f"{prefix}{name}, {len(data)} bytes")
+        print_line(f"{prefix}{name}, {len(data)} bytes")
 
 
 def _drop_full_pcpus_only_if_unsafe(config: Config, state: State) -> Config:
@@ -209,9 +210,9 @@ def _drop_full_pcpus_only_if_unsafe(config: Config, state: State) -> Config:
         ended := list(ended_by_whole_cores(add_isolated_cpus_to_shared_pool(state), read_machine(config).topology))
     ):
         return config
-    click.echo(
+    print_line(
         f"warning: with {FULL_PCPUS_ONLY}, the kubelet would reject running pods at startup, and would terminate "
-        f"{visible(', '.join(ended))}. Omit that option until the node is drained"
+        f"{', '.join(ended)}. Omit that option until the node is drained"
     )
     options = {name: text for name, text in config.cpuManagerPolicyOptions.items() if name != FULL_PCPUS_ONLY}
     return config.model_copy(update={"cpuManagerPolicyOptions": options})
@@ -236,7 +237,7 @@ def _write_checkpoints(target_directory: Path, files: Mapping[str, bytes], *, fo
     for name, data in files.items():
         if name in to_write:
             write_file_atomically(target_directory / name, data)
-        click.echo(f"{'written' if name in to_write else 'unchanged'}: {target_directory / name}, {len(data)} bytes")
+        print_line(f"{'written' if name in to_write else 'unchanged'}: {target_directory / name}, {len(data)} bytes")
 
 
 def _file_content_equals(path: Path, data: bytes) -> bool:
@@ -255,25 +256,25 @@ def _reset_cgroups_for_kubelet(config: Config, state: State, kubelet: Kubelet, *
 
     host = restore_host(config, apply=apply_)
     for change in host.changes:
-        click.echo(f"{'restored' if apply_ else 'would restore'}: {visible(change['setting'])}: cpus {change['cpus']}")
+        print_line(f"{'restored' if apply_ else 'would restore'}: {change['setting']}: cpus {change['cpus']}")
     for setting, why in host.failed.items():
-        click.echo(f"warning: not restored: {visible(setting)}: {visible(why)}")
+        print_line(f"warning: not restored: {setting}: {why}")
     groups = reset_parent_cpusets(config, state, read_machine(config).topology.all, apply=apply_)
     for group in groups:
-        click.echo(f"{'reset' if apply_ else 'would reset'} the cpuset to all CPUs: {visible(str(group))}")
+        print_line(f"{'reset' if apply_ else 'would reset'} the cpuset to all CPUs: {group}")
     try:
         if apply_:
             clear_runtime_cpu_quotas(config, state, config.enforcement.runtimeEndpoint or kubelet.runtime_endpoint)
     except AgentError as error:
-        click.echo(
+        print_line(
             "warning: the container runtime may reapply old CPU quotas to pinned containers; "
-            f"run this command again: {visible(str(error))}"
+            f"run this command again: {error}"
         )
 
 
 def _print_kubelet_settings(heading: str, settings: RequiredKubeletSettings) -> None:
     for warning in settings.warnings:
-        click.echo(f"warning: {visible(warning)}")
-    click.echo(heading)
+        print_line(f"warning: {warning}")
+    print_line(heading)
     for line in format_settings_yaml(settings.values, header="").splitlines():
-        click.echo(f"  {line}")
+        print_line(unwrapped(f"  {line}"))

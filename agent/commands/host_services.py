@@ -10,6 +10,7 @@ from pathlib import Path, PurePosixPath
 import click
 
 from agent.commands.options import add_config_options, parse_config_overrides
+from agent.commands.output import print_document, print_line, print_lines
 from agent.config.load import ConfigError, load
 from agent.config.schema import Config
 from agent.daemon.backends import parse_parent_cgroup_path
@@ -17,7 +18,7 @@ from agent.daemon.confined_units import read_confined_units
 from agent.daemon.node_kubelet import kubelet_cgroup_root
 from agent.daemon.settings import manager_config
 from agent.errors import BadInputError
-from agent.formats.safe_text import visible
+from agent.formats.terminal_text import unwrapped
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count, format_cpus
 from agent.node import host_services as drop_in_files
@@ -95,11 +96,11 @@ def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool
     after = list_systemd_reload_commands(changes, loaded) if done else []
     if output == "json":
         files = [{"path": str(each.path), "change": str(each.verb), "content": each.content} for each in changes]
-        click.echo(json.dumps({"applied": done, "files": files, "next": after, "warnings": notes}, indent=2))
+        print_document(json.dumps({"applied": done, "files": files, "next": after, "warnings": notes}, indent=2))
         return 0
     for note in notes:
-        click.echo(f"warning: {note}", err=True)
-    click.echo("\n".join(format_drop_in_changes(changes, after, applied=done)))
+        print_line(f"warning: {note}", err=True)
+    print_lines(format_drop_in_changes(changes, after, applied=done))
     return 0
 
 
@@ -183,8 +184,8 @@ def format_drop_in_changes(
     """
     count = sum(change.verb is not FileAction.KEEP for change in changes)
     for change in changes:
-        yield f"{change.verb:<8} {visible(str(change.path))}"
-        yield from (f"         | {line}" for line in change.content.splitlines() if not line.startswith("#"))
+        yield f"{change.verb:<8} {change.path}"
+        yield from (unwrapped(f"         | {line}") for line in change.content.splitlines() if not line.startswith("#"))
     if not count:
         yield "nothing to change"
     elif applied:
@@ -196,7 +197,7 @@ def format_drop_in_changes(
             if len(reload_commands) > 1
             else _NEXT_STEP_V2
         )
-        yield from (f"  {each}" for each in reload_commands)
+        yield from (unwrapped(f"  {each}") for each in reload_commands)
     else:
         hint = hint_for_deployment(on_host="add --apply to write the files", in_pod=_IN_POD_HINT)
         yield f"{format_count(count, 'file')} to change; nothing was changed ({hint})"

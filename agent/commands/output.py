@@ -14,11 +14,10 @@ from typing import Any, TypeVar
 
 import click
 
-from agent.formats.terminal_text import labelled, unwrapped, wrap_line
+from agent.formats.terminal_text import MIN_WIDTH, labelled, unwrapped, wrap_line
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _DEFAULT_WIDTH = 80  # for a terminal that reports no size, such as a serial console
-_MIN_WIDTH = 20
 
 
 def add_output_option(*extra_formats: str) -> Callable[[_F], _F]:
@@ -42,7 +41,7 @@ def terminal_width(output_format: str = "text", *, err: bool = False) -> int | N
         return None
     wanted = os.environ.get("COLUMNS", "")
     columns = int(wanted) if wanted.isdecimal() and len(wanted) < 6 else columns
-    return None if output_format == "wide" else max(columns or _DEFAULT_WIDTH, _MIN_WIDTH)
+    return None if output_format == "wide" else max(columns or _DEFAULT_WIDTH, MIN_WIDTH)
 
 
 def print_lines(lines: Iterable[str], *, err: bool = False) -> None:
@@ -60,15 +59,23 @@ def print_line(line: str = "", *, err: bool = False) -> None:
     print_lines([line], err=err)
 
 
-def print_document(document: str | bytes) -> None:
-    """Print text unchanged that its own format makes safe, such as JSON, YAML, SVG, or a file of pinfold itself."""
-    ends_line = document[-1:] in ("\n", b"\n")
-    click.echo(document, nl=not ends_line)
+def print_document(document: str | bytes, *, end_line: bool = True, err: bool = False) -> None:
+    """Print text unchanged that is already safe, such as JSON, YAML, SVG, or a file of pinfold itself.
+
+    end_line: add a newline if the text does not end with one.
+    err: print to standard error.
+    """
+    click.echo(document, nl=end_line and document[-1:] not in ("\n", b"\n"), err=err)
 
 
 def format_hint(hint: str) -> str:
     """Return the line that follows "pinfold: error:" or "pinfold: warning:"."""
     return labelled("         hint:  ", hint)
+
+
+def join_paragraphs(paragraphs: Iterable[Iterable[str]]) -> list[str]:
+    """Return the lines of all paragraphs, with an empty line between them."""
+    return [line for paragraph in paragraphs for line in ("", *paragraph)][1:]
 
 
 def print_result(output_format: str, value: object, lines: Iterable[str]) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from agent.commands.options import add_socket_option
+from agent.commands.output import print_line
 from agent.serve.control_client import ControlClient
 
 
@@ -27,7 +28,7 @@ def command(off: bool, socket: Path) -> int:
       pinfold pause --off
     """
     ControlClient(socket).call("pause", {"on": not off})
-    click.echo(
+    print_line(
         "resumed: new pods get exclusive CPUs"
         if off
         else "paused: no new exclusive CPUs are allocated; see `pinfold status`"

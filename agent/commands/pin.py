@@ -16,9 +16,9 @@ import yaml
 
 from agent.commands.agent_discovery import find_config
 from agent.commands.options import add_socket_option
+from agent.commands.output import print_line
 from agent.errors import AgentError, BadInputError
 from agent.formats.manifests import decode_manifests
-from agent.formats.safe_text import visible
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count, format_cpus
 from agent.model.pod import CPU, MEMORY, Pod
@@ -113,7 +113,7 @@ def pin(name: str, cpu: Quantity | None, memory: Quantity | None, container: boo
         raise click.BadParameter("the container name is empty", param_hint="NAME")
     sizes = {resource: amount for resource, amount in ((CPU, cpu), (MEMORY, memory)) if amount is not None}
     for line in pin_workload(_create_host_clients(socket), name, sizes, container=container):
-        click.echo(visible(line))
+        print_line(line)
     return 0
 
 
@@ -132,7 +132,7 @@ def unpin(name: str, container: bool, socket: Path) -> int:
       pinfold unpin --container shop
     """
     for line in unpin_workload(_create_host_clients(socket), name, container=container):
-        click.echo(visible(line))
+        print_line(line)
     return 0
 
 

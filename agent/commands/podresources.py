@@ -11,11 +11,11 @@ from typing import Any
 import click
 
 from agent.commands.agent_discovery import find_podresources_socket
+from agent.commands.group import CommandGroup
 from agent.commands.options import add_namespace_option, require_finite
-from agent.commands.output import add_output_option, print_result
+from agent.commands.output import add_output_option, print_result, terminal_width
 from agent.formats.pod_names import full_names
-from agent.formats.safe_text import visible
-from agent.formats.table import table_lines
+from agent.formats.table import TableLayout, table_lines
 from agent.proto import podresources_v1_pb2 as v1
 from agent.serve.podresources_client import (
     PodNotFoundError,
@@ -30,7 +30,7 @@ from agent.serve.podresources_client import (
 _MAX_LISTED = 5  # maximum number of containers listed per reason; -o json includes all
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def command() -> None:
     """Query the PodResources API as a monitoring agent does.
 
@@ -50,7 +50,7 @@ def command() -> None:
     default=find_podresources_socket,
     help="The PodResources socket of pinfold or of a kubelet.  [default: auto-detected]",
 )
-@add_output_option()
+@add_output_option("wide")
 @click.option(
     "--timeout",
     type=click.FloatRange(min=0.1),
@@ -72,7 +72,11 @@ def check(pod: str | None, namespace: str | None, path: Path, output: str, timeo
       pinfold podresources check --socket /var/lib/kubelet/pod-resources/kubelet.sock -o json
     """
     seen = _query_pods(path, pod, namespace, timeout)
-    print_result(output, {"socket": str(path), **_encode_responses(seen)}, _format_resources_text(path, seen))
+    print_result(
+        output,
+        {"socket": str(path), **_encode_responses(seen)},
+        _format_resources_text(path, seen, terminal_width(output)),
+    )
 
 
 def _query_pods(socket_path: Path, pod: str | None, namespace: str | None, timeout: float) -> PodResourcesResponses:
@@ -88,7 +92,9 @@ def _query_pods(socket_path: Path, pod: str | None, namespace: str | None, timeo
     return query(socket_path, (last[0], last[2]), timeout)
 
 
-def _format_resources_text(socket_path: Path, responses: PodResourcesResponses) -> Iterator[str]:
+def _format_resources_text(
+    socket_path: Path, responses: PodResourcesResponses, width: int | None = None
+) -> Iterator[str]:
     allocatable = responses.allocatable
     yield f"{socket_path}: connected"
     rows = [("CPUs", str(parse_cpu_ids(allocatable.cpu_ids)) or "none (CPU policy none)", "")]
@@ -96,7 +102,7 @@ def _format_resources_text(socket_path: Path, responses: PodResourcesResponses) 
     rows += [
         (each.resource_name, " ".join(each.device_ids), _format_device_numa_nodes(each)) for each in allocatable.devices
     ]
-    yield from table_lines(("ALLOCATABLE", "AMOUNT", "NUMA"), rows)
+    yield from table_lines(("ALLOCATABLE", "AMOUNT", "NUMA"), rows, width=width)
     yield ""
     if not responses.found:
         yield "no active pods"
@@ -114,6 +120,8 @@ def _format_resources_text(socket_path: Path, responses: PodResourcesResponses) 
             )
             for pod, part in parts
         ],
+        width=width,
+        layout=TableLayout(optional=("MEMORY",), names=("POD", "CONTAINER")),
     )
     yield from _explain_empty_fields(responses)
 
@@ -138,7 +146,7 @@ def _explain_empty_fields(responses: PodResourcesResponses) -> Iterator[str]:
                     reasons.setdefault(reason, []).append(f"{pod.namespace}/{pod.name} {container.name}")
     for reason, names in reasons.items():
         more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
-        yield visible(f"{', '.join(names[:_MAX_LISTED])}{more}: {reason}")
+        yield f"{', '.join(names[:_MAX_LISTED])}{more}: {reason}"
 
 
 def _format_memory_block(memory: v1.ContainerMemory) -> str:

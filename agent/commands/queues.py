@@ -19,14 +19,21 @@ from click.core import ParameterSource
 
 from agent.accountant.client import QueueClient, QueueServerError, ServerAddress
 from agent.accountant.object_files import LineIndex, ObjectFileError, ObjectFiles, read_objects, read_text
+from agent.commands.group import CommandGroup
 from agent.commands.options import require_finite
-from agent.commands.output import add_output_option, print_result, serialize_json_or_yaml
+from agent.commands.output import (
+    add_output_option,
+    print_line,
+    print_lines,
+    print_result,
+    terminal_width,
+)
 from agent.errors import BadInputError
 from agent.formats.fields import FieldError
 from agent.formats.pods import encode_pod
 from agent.formats.queue_objects import QueueObjectError, QueueObjects, decode_objects, joined, with_usable_parts
 from agent.formats.queue_usage import USAGE_HINT, decode_usage
-from agent.formats.safe_text import visible
+from agent.formats.terminal_text import unwrapped
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
 from agent.queues.accounting.known_objects import KnownObjects, compare
@@ -109,7 +116,7 @@ _RULES = (
         is_flag=True,
         help="Satisfy queue quotas in priority order if their sum exceeds the cluster capacity.",
     ),
-    add_output_option(),
+    add_output_option("wide"),
 )
 _RECLAIM = (
     click.option(
@@ -176,7 +183,8 @@ def print_server_response(text: str, output: str) -> dict[str, Any]:
         raise QueueServerError(
             "unexpected response: the server is not a queue accountant of the same pinfold version"
         ) from error
-    click.echo(shown if output == "text" else serialize_json_or_yaml(output, answer), nl=output != "text")
+    lines = str(shown).removesuffix("\n").split("\n") if shown else []
+    print_result(output, answer, map(unwrapped, lines) if output == "wide" else lines)
     return answer if isinstance(answer, dict) else {}
 
 
@@ -187,7 +195,7 @@ class QueueCommandContext:
     files: tuple[str, ...]  # "-" is standard input
     total: ResourceQuantities | None  # total cluster capacity; None to sum the nodes
     options: QueueOptions
-    output: str  # "text" or "json"
+    output: str  # the value of -o
     client: QueueClient | None  # set with --server; None when reading files
     given: frozenset[str] = frozenset()  # options set on the command line, which override KAI's settings
     shard: str = ""  # the requested SchedulingShard
@@ -216,8 +224,8 @@ class QueueCommandContext:
         objects = self.read_all_objects()
         if not any((objects.queues, objects.pods, objects.pod_groups, objects.nodes, objects.problems)):
             hint = (
-                "pass the output of kubectl get queues.scheduling.run.ai,podgroups.scheduling.run.ai,priorityclasses,pods,nodes,"
-                "schedulingshards,configs.kai.scheduler,topologies.kai.scheduler -A -o json"
+                "pass the output of `kubectl get queues.scheduling.run.ai,podgroups.scheduling.run.ai,priorityclasses,pods,nodes,"
+                "schedulingshards,configs.kai.scheduler,topologies.kai.scheduler -A -o json`"
             )
             others = "".join(f"; {each}" for each in (*objects.others, *objects.gaps))
             raise BadInputError(
@@ -237,6 +245,15 @@ class QueueCommandContext:
         }
         return {name: given for name, given in flags.items() if given}
 
+    @property
+    def width(self) -> int | None:
+        """The columns that a table must fit in."""
+        return terminal_width(self.output)
+
+    def encode_output_query(self) -> dict[str, str]:
+        """Return the query parameters that ask an accountant for JSON, and for text that fits the terminal."""
+        return {"output": "both", **({} if self.width is None else {"width": str(self.width)})}
+
     def print_shard_result(
         self, shard: Part, build_document: Callable[[], object], build_lines: Callable[[], Iterable[str]]
     ) -> None:
@@ -244,8 +261,8 @@ class QueueCommandContext:
 
         shard: the scheduling shard that the result applies to.
         """
-        if self.output == "text":
-            print_result(self.output, None, map(visible, (*part_lines(shard), *build_lines())))
+        if self.output in ("text", "wide"):
+            print_lines((*part_lines(shard), *build_lines()))
             return
         document = build_document()
         print_result(self.output, {**encode_part(shard), **document} if isinstance(document, dict) else document, ())
@@ -271,9 +288,9 @@ class ParsedQueueInput:
 def print_snapshot_warnings(snapshot: Snapshot) -> None:
     """Print a warning to standard error for each rejected or missing object."""
     for problem in snapshot.problems:
-        click.echo(visible(f"rejected: {problem}"), err=True)
+        print_line(f"rejected: {problem}", err=True)
     for remark in snapshot.remarks:
-        click.echo(visible(f"note: {remark}"), err=True)
+        print_line(f"note: {remark}", err=True)
 
 
 def add_common_queue_options(
@@ -397,7 +414,7 @@ def _read_usage_file(path: Path, objects: QueueObjects) -> dict[str, ResourceQua
     rejected = (each.name for each in objects.problems if isinstance(each, QueueObjectError) and each.kind == "Queue")
     if unknown := usage.keys() - {*(queue.name for queue in objects.queues), *rejected}:
         raise ObjectFileError(
-            f"{path}: queue {visible(min(unknown))} does not exist", hint="correct the name, or remove the entry"
+            f"{path}: queue {min(unknown)} does not exist", hint="correct the name, or remove the entry"
         )
     return usage
 
@@ -436,7 +453,7 @@ def _add_error_locations(objects: QueueObjects | None, file_name: str, read_file
     return replace(objects, problems=tuple(problems), unknown_keys=tuple(keys))
 
 
-class _LazyCommandGroup(click.Group):
+class _LazyCommandGroup(CommandGroup):
     """A command group that imports the `serve` command lazily, because that command loads all server modules."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -474,6 +491,8 @@ def command() -> None:
 def status(context: QueueCommandContext, name: str | None, order: bool) -> int:
     """Show each queue's allocation, quota, fair share and limit.
 
+    On a terminal, the table omits columns to fit. With -o wide, or in a pipe, it is complete.
+
     \b
     Examples:
       pinfold queues status cluster.yaml
@@ -485,7 +504,7 @@ def status(context: QueueCommandContext, name: str | None, order: bool) -> int:
         path, query = ("/v1/queues", {}) if name is None else ("/v1/queue", {"name": name})
         if context.shard:
             query["shard"] = context.shard
-        context.print_server_response(context.client.get(path, **query, output="both"))
+        context.print_server_response(context.client.get(path, **query, **context.encode_output_query()))
         return 0
     reading = context.read_queue_snapshot()
     snapshot = reading.snapshot
@@ -509,7 +528,9 @@ def status(context: QueueCommandContext, name: str | None, order: bool) -> int:
         return reading.compute_exit_status(0)
     found = list(violations(snapshot.shares, reading.options.profile))
     context.print_shard_result(
-        snapshot.part, lambda: encode_snapshot(snapshot, found), lambda: status_lines(snapshot, found)
+        snapshot.part,
+        lambda: encode_snapshot(snapshot, found),
+        lambda: status_lines(snapshot, found, width=context.width),
     )
     return reading.compute_exit_status(0)
 
@@ -553,7 +574,7 @@ def check_resize(
         if context.files:
             before = _find_pod(context.read_all_objects().pods, name)
             question = {"oldPod": encode_pod(before), "newPod": encode_pod(resized(before, wanted))}
-        text = context.client.post("/v1/check-resize", question, output="both")
+        text = context.client.post("/v1/check-resize", question, **context.encode_output_query())
         return 0 if context.print_server_response(text)["allowed"] else 1
     objects = with_usable_parts(context.read_all_objects())
     objects = completed(objects, part_of(objects), context.options.profile, time.time())
@@ -602,7 +623,7 @@ def reclaim(context: QueueCommandContext, name: str) -> int:
     """
     if context.client is not None:
         asked = {"job": _add_default_namespace(name), **context.encode_request_options()}
-        text = context.client.post("/v1/reclaim", asked, output="both")
+        text = context.client.post("/v1/reclaim", asked, **context.encode_output_query())
         return 0 if context.print_server_response(text)["possible"] else 1
     reading = context.read_queue_snapshot(name)
     snapshot = reading.snapshot
@@ -636,7 +657,7 @@ def simulate_command(context: QueueCommandContext, rounds: int) -> int:
     """
     if context.client is not None:
         text = context.client.post(
-            "/v1/simulate", {"rounds": rounds, **context.encode_request_options()}, output="both"
+            "/v1/simulate", {"rounds": rounds, **context.encode_request_options()}, **context.encode_output_query()
         )
         return 1 if context.print_server_response(text)["looped"] else 0
     reading = context.read_queue_snapshot()
@@ -649,7 +670,7 @@ def simulate_command(context: QueueCommandContext, rounds: int) -> int:
     context.print_shard_result(
         snapshot.part,
         lambda: encode_outcome(outcome, counts),
-        lambda: simulation_lines(snapshot.tree, outcome, counts),
+        lambda: simulation_lines(snapshot.tree, outcome, counts, width=context.width),
     )
     return reading.compute_exit_status(1 if outcome.looped else 0)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -12,8 +11,8 @@ import click
 
 from agent.commands.agent_discovery import find_config
 from agent.commands.options import add_config_options, add_socket_option, parse_config_overrides
+from agent.commands.output import print_result
 from agent.errors import BadInputError
-from agent.formats.safe_text import visible
 from agent.model.plurals import format_count
 from agent.serve.control_client import AgentNotRunningError, ControlClient
 
@@ -42,7 +41,7 @@ def command(mode: str, output: str, socket: Path, config: Path | None, flags: tu
         result = ControlClient(socket).call("release", {"apply": mode == "apply"})
     except AgentNotRunningError:
         result = _release_without_agent(config, flags, apply=mode == "apply")
-    click.echo(json.dumps(result, indent=2) if output == "json" else "\n".join(format_release_result(result)))
+    print_result(output, result, format_release_result(result))
     return 1 if result["failed"] else 0
 
 
@@ -83,8 +82,8 @@ def format_release_changes(result: Mapping[str, Any]) -> Iterator[str]:
     for change in result["changes"]:
         settings = "  ".join(f"{name} {value}" for name, value in change["settings"].items())
         of = f" of {change['pod']}" if change["pod"] else ""
-        yield f"{visible(change['cgroup'])}{of}: {settings}"
+        yield f"{change['cgroup']}{of}: {settings}"
     for change in result.get("host", ()):
-        yield f"{visible(change['setting'])}: cpus {change['cpus']}"
+        yield f"{change['setting']}: cpus {change['cpus']}"
     for cgroup, why in result["failed"].items():
-        yield f"FAILED {visible(cgroup)}: {visible(why)}"
+        yield f"FAILED {cgroup}: {why}"

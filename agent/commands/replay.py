@@ -13,8 +13,8 @@ from typing import BinaryIO, cast
 
 import click
 
+from agent.commands.output import print_document, print_line
 from agent.errors import BadInputError
-from agent.formats.safe_text import visible
 from agent.node.state.support_archive import is_support_archive, open_decision_log
 from agent.replay.check import Tally, check
 from agent.replay.runner import MAX_LINE_BYTES, Context, answers
@@ -75,12 +75,12 @@ def command(files: tuple[str, ...], compare: bool, profile: str) -> int:
     for name in files:
         for record, line in answers(_read_record_lines(name), context):
             if not compare:
-                click.echo(json.dumps(line, separators=(",", ":")))
+                print_document(json.dumps(line, separators=(",", ":")))
                 continue
             difference = check(record, line, tally, profile)
             if difference:
-                click.echo(visible(f"{line['kind']} {line['id']}: {difference}"))
+                print_line(f"{line['kind']} {line['id']}: {difference}")
     if not compare:
         return 0
-    click.echo(f"replay: {tally.ok} ok, {tally.differ} differ, {tally.known} known")
+    print_line(f"replay: {tally.ok} ok, {tally.differ} differ, {tally.known} known")
     return 1 if tally.differ else 0

@@ -50,7 +50,7 @@ _OPTIONAL_COLUMNS = ("CORES", "MEMORY", "KERNEL", "AGE", *_INTERFERENCE_COLUMNS)
 _WIDE_COLUMNS = ("UID", "LOST", "OTHERS", "STEAL")
 _NAME_COLUMNS = ("POD", "CONTAINER")
 # the columns that a narrow terminal can omit, least important first
-_DISPENSABLE_COLUMNS = ("QOS", "AGE", "MEMORY", "CORES", "INTERFERENCE", "KERNEL", "KIND", "STATUS", "NUMA")
+_DISPENSABLE_COLUMNS = ("QOS", "AGE", "MEMORY", "CORES", "INTERFERENCE", "KERNEL", "KIND", "STATUS", "CONTAINER")
 _KERNEL_MARKS = ("notApplied", "unverified")  # pod-level problems that the KERNEL column already shows per container
 _OUTCOME_TONES = {"applied": Tone.GOOD, "not applied": Tone.BAD}
 _LEVEL_TONES = {"quiet": Tone.GOOD, "disturbed": Tone.BAD}
@@ -283,8 +283,9 @@ def _format_cpu_list(cpus: str) -> Cell:
     return Cell(cpus, brief=format_count(len(CPUSet.parse(cpus)), "CPU"))
 
 
-def _format_free_memory(memory_state: Mapping[str, Any]) -> str:
-    return f"{format_bytes(memory_state['free'])} of {format_bytes(memory_state['allocatable'])}"
+def _format_free_memory(memory_state: Mapping[str, Any]) -> Cell:
+    free = format_bytes(memory_state["free"])
+    return Cell(f"{free} of {format_bytes(memory_state['allocatable'])}", brief=free)
 
 
 def format_pod_table(
@@ -324,15 +325,18 @@ def format_pod_table(
 def _rank_dispensable_columns(rows: Sequence[Mapping[str, str | Cell]]) -> list[str]:
     """Return the columns that can be omitted, least important first. The first are those that say nothing.
 
-    A column that shows a problem is never omitted.
+    A column is never omitted if it shows a problem or a pod shared pool, or if it distinguishes the rows of one pod.
     """
     cells = {head: {row.get(head, "") for row in rows} - {""} for head in _DISPENSABLE_COLUMNS}
     silent = {Cell("unknown", Tone.WARNING), "admitted", "running"}
 
-    def shows_problem(head: str) -> bool:
-        return any(isinstance(each, Cell) and each.tone in (Tone.WARNING, Tone.BAD) for each in cells[head] - silent)
+    def is_required(head: str) -> bool:
+        if head == "CONTAINER":
+            return len({row["UID"] for row in rows}) < len(rows)
+        tones = {each.tone for each in cells[head] - silent if isinstance(each, Cell)}
+        return bool(tones & {Tone.WARNING, Tone.BAD}) or Isolation.POD.words in cells[head]
 
-    return sorted((head for head in cells if not shows_problem(head)), key=lambda head: not cells[head] <= silent)
+    return sorted((head for head in cells if not is_required(head)), key=lambda head: not cells[head] <= silent)
 
 
 def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterator[str]:

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import click
 
-from agent.commands.output import serialize_json_or_yaml
+from agent.commands.output import print_document, print_lines, serialize_json_or_yaml, terminal_width
 from agent.formats.topology_json import render_json
 from agent.formats.topology_svg import render_svg
-from agent.formats.topology_text import render_text
+from agent.formats.topology_text import render_lines
 from agent.model.topology import Topology
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
@@ -22,7 +22,6 @@ def _render_yaml(topology: Topology) -> str:
 
 
 _RENDER: Mapping[str, Callable[[Topology], str]] = {
-    "text": render_text,
     "json": render_json,
     "yaml": _render_yaml,
     "svg": render_svg,
@@ -47,7 +46,7 @@ Examples:
 @click.option(
     "-o",
     "--output",
-    type=click.Choice(sorted(_RENDER)),
+    type=click.Choice(sorted(["text", *_RENDER])),
     default="text",
     show_default=True,
     help="Output format: a text tree, JSON or YAML with all details, or an SVG diagram.",
@@ -59,4 +58,7 @@ def command(sysroot: Path, output: str) -> None:
     """
     with open_sysroot(sysroot) as root:
         topology = read_topology(root)
-    click.echo(_RENDER[output](topology), nl=False)
+    if output == "text":
+        print_lines(render_lines(topology, terminal_width()))
+    else:
+        print_document(_RENDER[output](topology))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,8 +9,8 @@ from pathlib import Path
 import click
 
 from agent.commands.options import add_config_options, parse_config_overrides
+from agent.commands.output import print_line, print_result
 from agent.errors import AgentError, BadInputError
-from agent.formats.safe_text import visible
 from agent.installation.host import Host
 from agent.installation.removal import Removal
 from agent.installation.settings import find_config_file, read_config
@@ -62,7 +61,7 @@ def command(
         purge=purge,
         force=force,
         keep_unit=keep_unit,
-        report=lambda text: click.echo(visible(text)) if output == "text" else None,
+        report=lambda text: print_line(text) if output == "text" else None,
     )
     if not is_complete:
         removal.notes.append(
@@ -70,7 +69,7 @@ def command(
         )
     removal.run()
     result = {"applied": removal.apply, "changes": removal.changes, "failed": removal.failed, "notes": removal.notes}
-    click.echo(json.dumps(result, indent=2) if output == "json" else "\n".join(map(visible, _summarize(removal))))
+    print_result(output, result, _summarize(removal))
     return 1 if removal.failed else 0
 
 

@@ -24,7 +24,6 @@ from agent.config.kubelet.merged import read_kubelet_config
 from agent.config.kubelet.start import find_kubelet
 from agent.config.schema import Config, Section
 from agent.config.yaml_file import ConfigError, read_yaml_lines
-from agent.formats.safe_text import visible
 
 __all__ = ["ConfigError", "LoadedConfig", "load", "resolve_dotted_key"]
 DEFAULT_PATH = Path("/etc/pinfold/config.yaml")
@@ -111,7 +110,7 @@ def load(
     try:
         config = Config.model_validate(values)
     except ValidationError as error:
-        raise ConfigError(_format_errors(error, origins), hint=_suggest_key_spelling(error)) from error
+        raise ConfigError(*_format_errors(error, origins), hint=_suggest_key_spelling(error)) from error
     blank_sections = tuple(_find_blank_sections(config, origins, blanks))
     return LoadedConfig(config, origins, tuple(warnings), own, frozenset(inherited), files.unread, blank_sections)
 
@@ -177,8 +176,8 @@ def _set_dotted_key(values: dict[str, Any], key: str, value: Any) -> None:
     values[steps[-1]] = value
 
 
-def _format_errors(error: ValidationError, origins: Mapping[str, str]) -> str:
-    """Format the validation errors, one per line, each with its origin and key."""
+def _format_errors(error: ValidationError, origins: Mapping[str, str]) -> list[str]:
+    """Format the validation errors, each with its origin and key."""
     faults = []
     for fault in error.errors(include_url=False):
         key = _format_error_key(fault)
@@ -194,8 +193,8 @@ def _format_errors(error: ValidationError, origins: Mapping[str, str]) -> str:
             if isinstance(fault["input"], Mapping) or fault["type"] in _ERRORS_WITHOUT_VALUE
             else f" (given: {_format_value_as_written(fault['input'], where)})"
         )
-        faults.append(visible(f"{where}: {key}: {what}{given}"))
-    return "\n".join(faults)
+        faults.append(f"{where}: {key}: {what}{given}")
+    return faults
 
 
 def _suggest_key_spelling(error: ValidationError) -> str | None:

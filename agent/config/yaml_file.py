@@ -16,9 +16,13 @@ MAX_VALUES = 10_000  # a complete KubeletConfiguration has a few hundred values
 
 
 class ConfigError(BadInputError):
-    """The configuration is invalid or unreadable."""
+    """The configuration is invalid or unreadable. Each of its faults is one line of the message."""
 
     hint = "see `pinfold docs configuration` for all keys and their values"
+    is_multiline = True
+
+    def __init__(self, *faults: str, hint: str | None = None) -> None:
+        super().__init__("\n".join(map(visible, faults)), hint=hint)
 
 
 def read_yaml(path: Path, *, as_kubelet: bool = False) -> tuple[dict[str, Any], dict[str, int]]:

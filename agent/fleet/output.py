@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 from agent.fleet.fit import FitVerdict, NodeFit, WorkloadFit
 from agent.fleet.nodes import FleetNode
 from agent.fleet.pods import FleetPod
 from agent.fleet.status import AgentMode, ContainerPinning, PodState, encode_pinning
-from agent.formats.safe_text import visible
-from agent.formats.table import format_age
+from agent.formats.table import Cell, TableLayout, format_age
 from agent.formats.topology_text import format_bytes
 from agent.model.plurals import format_count
 from agent.model.pod import CPU, MEMORY, is_hugepages
@@ -28,10 +27,23 @@ class OutputItem:
     name: str  # KIND/NAME for `-o name`; "" omits the result from that format
     value: Mapping[str, Any]
     cells: Mapping[str, str]  # by column name, in column order
+    brief: Mapping[str, str] = field(default_factory=dict)  # shorter cells for a narrow terminal, by column name
+
+    def build_row(self, heads: Iterable[str]) -> list[Cell]:
+        """Return the cells of these columns."""
+        return [Cell(self.cells[head], brief=self.brief.get(head)) for head in heads]
 
 
 NODE_COLUMNS_WIDE = frozenset({"SCOPE", "FREE-HUGEPAGES", "PINNED", "UNPINNED", "VERSION", "HEARTBEAT"})
 POD_COLUMNS_WIDE = frozenset({"CONTAINERS"})
+# for all three tables, which have kubectl's spacing
+TABLE_LAYOUT = TableLayout(
+    optional=("BASIS", "POLICY", "MEMORY-NUMA", "FREE-MEMORY"),
+    names=("NAMESPACE", "NAME", "WORKLOAD", "NODE"),
+    explanation="REASON",
+    gap=3,
+    empty="",
+)
 
 
 def build_node_output(node: FleetNode, now_seconds: float) -> OutputItem:
@@ -128,8 +140,11 @@ def _format_resource_amount(resource: str, amount: int) -> str:
     return size if resource == MEMORY else f"{size}({resource.removeprefix('hugepages-')})"
 
 
-def build_pod_output(pod: FleetPod, *, with_namespace: bool) -> OutputItem:
-    """Return a pod's output item for `kubectl pinfold pods`."""
+def build_pod_output(pod: FleetPod, *, with_namespace: bool, is_named: bool = False) -> OutputItem:
+    """Return a pod's output item for `kubectl pinfold pods`.
+
+    is_named: whether the pod was requested by name. A narrow terminal shows why a pod is shared only then.
+    """
     pinning = pod.pinning
     absent = UNKNOWN if pinning.state is PodState.UNKNOWN else NONE
     cells = {
@@ -148,7 +163,8 @@ def build_pod_output(pod: FleetPod, *, with_namespace: bool) -> OutputItem:
         "node": pod.node,
         **encode_pinning(pinning),
     }
-    return OutputItem(f"pod/{pod.name}", value, cells)
+    is_routine = pinning.state is PodState.SHARED and pinning.reason and not is_named
+    return OutputItem(f"pod/{pod.name}", value, cells, {"REASON": ""} if is_routine else {})
 
 
 def _format_container_cpus(container: ContainerPinning) -> str:
@@ -194,10 +210,3 @@ def format_fit_summary(fit: WorkloadFit) -> str:
 
 def _build_object_header(kind: str, name: str, **metadata: str) -> dict[str, Any]:
     return {"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": name, **metadata}}
-
-
-def format_table_lines(rows: Sequence[Sequence[str]]) -> Iterable[str]:
-    """Return the lines of a table as kubectl prints it. Control characters are escaped."""
-    shown = [[visible(cell) for cell in row] for row in rows]
-    widths = [max(map(len, column)) for column in zip(*shown, strict=True)]
-    return ("   ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in shown)

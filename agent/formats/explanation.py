@@ -61,7 +61,7 @@ class Explanation:
     encoded: Mapping[str, Any]  # the output of `-o json`
     record: PodRecord | None = None  # the pod's new record; None keeps its current one
     inventory: DeviceInventory | None = None  # the node's devices after the admission; None if they are unchanged
-    brief: str = ""  # `text` without the pods that hold a resource that is not lacking
+    brief: str = ""  # `text` for a terminal, which names fewer other pods
 
     def encode_all_forms(self) -> dict[str, Any]:
         """Return the explanation as the control socket sends it."""

@@ -16,6 +16,7 @@ from typing import Self
 
 from agent.formats.safe_text import visible
 
+MIN_WIDTH = 20  # narrower terminals get lines of this width
 _INDENT = 4  # of a continuation line; nested lines are indented by 2
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 _CHARACTER = re.compile(rf"{_COLOUR.pattern}|.")
@@ -88,7 +89,8 @@ def split_to_width(text: str, width: int) -> Iterator[str]:
     while display_width(text) > width:
         piece = leading_part(text, width) or text[0]
         if text[len(piece) : len(piece) + 1] != " ":
-            piece = piece[: max(piece.rfind(" "), piece.rfind(",")) + 1 or None]
+            indentation = len(piece) - len(piece.lstrip(" "))
+            piece = piece[: max(piece.rfind(" ", indentation), piece.rfind(",")) + 1 or None]
         yield piece.rstrip()
         text = text[len(piece) :].lstrip()
     yield text

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
+from agent.formats.terminal_text import unwrapped
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
 from agent.model.topology import Cache, NUMANode, Topology
@@ -163,17 +164,23 @@ _CPUS_WIDTH = 28  # a longer CPU list shifts only the details on its own line
 
 def render_text(topology: Topology) -> str:
     """Render the text output of `pinfold topology`: a summary, the tree, CPU-less NUMA nodes, distances and notes."""
+    return "".join(f"{line}\n" for line in render_lines(topology))
+
+
+def render_lines(topology: Topology, terminal_width: int | None = None) -> list[str]:
+    """Return the lines of `render_text`. Lists and notes wrap at `WIDTH` columns, or earlier on a narrower terminal."""
+    width = min(terminal_width or WIDTH, WIDTH)
     sections = (
-        _render_summary(topology),
-        _render_tree(topology_blocks(topology)),
+        _render_summary(topology, width),
+        _render_tree(topology_blocks(topology), width),
         _render_cpuless_nodes(topology),
         _render_numa_distances(topology),
-        _render_notes(topology),
+        _render_notes(topology, width),
     )
-    return "\n\n".join("\n".join(lines) for lines in sections if lines) + "\n"
+    return [line for lines in sections if lines for line in ("", *lines)][1:]
 
 
-def _render_summary(topology: Topology) -> list[str]:
+def _render_summary(topology: Topology, width: int) -> list[str]:
     threads = topology.threads_per_core
     parts = [
         format_count(len(topology.packages), "socket"),
@@ -193,7 +200,7 @@ def _render_summary(topology: Topology) -> list[str]:
         if topology.hybrid.capacities:
             kinds.append("capacities " + ", ".join(map(str, topology.hybrid.capacities)))
         lines.append("hybrid: " + "; ".join(kinds))
-    return [line for text in lines for line in textwrap.wrap(text, WIDTH, subsequent_indent="  ")]
+    return [line for text in lines for line in textwrap.wrap(text, width, subsequent_indent="  ")]
 
 
 def _summarize_caches(topology: Topology) -> str:
@@ -203,14 +210,14 @@ def _summarize_caches(topology: Topology) -> str:
     return f"last-level cache {'/'.join(f'L{level}' for level in levels)} in {format_count(len(topology.llc), 'group')}"
 
 
-def _render_tree(blocks: Sequence[Block]) -> list[str]:
-    rows = [row for block in blocks for row in _build_tree_rows(block, depth=0)]
+def _render_tree(blocks: Sequence[Block], width: int) -> list[str]:
+    rows = [row for block in blocks for row in _build_tree_rows(block, 0, width)]
     name_width = max(len(row[0]) for row in rows if row[1])
     cpus_width = min(_CPUS_WIDTH, max(len(row[1]) for row in rows))
     return [f"{name:<{name_width}}  {cpus:<{cpus_width}}  {facts}".rstrip() for name, cpus, facts in rows]
 
 
-def _build_tree_rows(block: Block, depth: int) -> Iterator[tuple[str, str, str]]:
+def _build_tree_rows(block: Block, depth: int, width: int) -> Iterator[tuple[str, str, str]]:
     """Yield a (name, CPUs, details) row for a topology tree node and each of its descendants.
 
     Rows that list cores use only the first column.
@@ -219,13 +226,13 @@ def _build_tree_rows(block: Block, depth: int) -> Iterator[tuple[str, str, str]]
     facts = [*block.facts, *([] if block.whole else ["partial"])]
     yield indent + block.name, f"CPUs {block.cpus}", ", ".join(facts)
     for inner in block.inner:
-        yield from _build_tree_rows(inner, depth + 1)
+        yield from _build_tree_rows(inner, depth + 1, width)
     if block.cores:
-        for line in _render_cores(block.cores, indent + "  "):
+        for line in _render_cores(block.cores, indent + "  ", width):
             yield line, "", ""
 
 
-def _render_cores(cores: Sequence[CPUSet], indent: str) -> Iterator[str]:
+def _render_cores(cores: Sequence[CPUSet], indent: str, width: int) -> Iterator[str]:
     """Yield lines that list the SMT siblings of each core. Without SMT, yield the core count and a CPU list instead."""
     if all(len(core) == 1 for core in cores):
         first = f"{indent}{format_count(len(cores), 'core')}  "
@@ -234,7 +241,11 @@ def _render_cores(cores: Sequence[CPUSet], indent: str) -> Iterator[str]:
         first = f"{indent}{'core' if len(cores) == 1 else 'cores'}  "
         words = "  ".join(str(core) for core in cores)
     yield from textwrap.wrap(
-        words, WIDTH, initial_indent=first, subsequent_indent=" " * len(first), break_on_hyphens=False
+        words,
+        max(width, len(first) + 1),
+        initial_indent=first,
+        subsequent_indent=" " * len(first),
+        break_on_hyphens=False,
     )
 
 
@@ -258,12 +269,12 @@ def _render_numa_distances(topology: Topology) -> list[str]:
     width = max(len(str(cell)) for cell in (*ids, *(cell for _, row in rows for cell in row))) + 2
     lines = ["distances" + "".join(f"{node:>{width}}" for node in ids)]
     lines += [f"{f'node {node}':>9}" + "".join(f"{cell:>{width}}" for cell in row) for node, row in rows]
-    return lines
+    return [unwrapped(line) for line in lines]
 
 
-def _render_notes(topology: Topology) -> list[str]:
+def _render_notes(topology: Topology, width: int) -> list[str]:
     return [
         line
         for note in topology.notes
-        for line in textwrap.wrap(f"note: {note}", WIDTH, subsequent_indent="      ", break_long_words=False)
+        for line in textwrap.wrap(f"note: {note}", width, subsequent_indent="      ", break_long_words=False)
     ]

@@ -15,6 +15,8 @@ import click
 
 from agent import __version__
 from agent.cli import run_command
+from agent.commands.group import CommandGroup
+from agent.commands.output import print_line
 from agent.commands.pods import MAX_FILE_BYTES, add_filename_option, read_manifest_files
 from agent.errors import AgentError
 from agent.fleet.fit import evaluate_workload_fit
@@ -31,7 +33,6 @@ from agent.fleet.pods import decode_fleet_pod
 from agent.fleet.status import PodState
 from agent.fleet.workloads import WorkloadError, decode_workloads
 from agent.formats.queue_objects import decode_node
-from agent.formats.safe_text import visible
 from agent.kubectl.client import NODES, PODS, TOPOLOGIES, ForbiddenError, Kubectl
 from agent.kubectl.printer import FORMATS, Printer
 
@@ -95,9 +96,10 @@ class Session:
                 )
             )
         except ForbiddenError:
-            _print_to_stderr(
+            print_line(
                 "Warning: not allowed to list pods in all namespaces, "
-                "so a stopped agent is detected only when its heartbeat expires."
+                "so a stopped agent is detected only when its heartbeat expires.",
+                err=True,
             )
             pods = None
         return Fleet(published, pods, self.agent_selector, now)
@@ -175,7 +177,7 @@ def _selector_option(resource_name: str) -> Callable[[_F], _F]:
     return click.option("-l", "--selector", default="", metavar="LABELS", help=f"Label selector for {resource_name}.")
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=CommandGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, message="kubectl-pinfold %(version)s")
 @_add_global_options
 @click.pass_context
@@ -214,7 +216,7 @@ def nodes(session: Session, names: tuple[str, ...], selector: str, output: str, 
     results = [build_node_output(fleet.get_node(name), fleet.now_seconds) for name in names or found]
     printer.print(results, wide_columns=NODE_COLUMNS_WIDE, single=bool(only))
     if not results and printer.is_table:
-        _print_to_stderr("No resources found")
+        print_line("No resources found", err=True)
 
 
 @cli.command()
@@ -267,10 +269,10 @@ def pods(
     shown = [
         each for each in found if (not names or each.name in names) and (not states or each.pinning.state in states)
     ]
-    results = [build_pod_output(each, with_namespace=all_namespaces) for each in shown]
+    results = [build_pod_output(each, with_namespace=all_namespaces, is_named=bool(names)) for each in shown]
     printer.print(results, wide_columns=POD_COLUMNS_WIDE, single=len(names) == len(results) == 1)
     if not results and printer.is_table:
-        _print_to_stderr(f"No resources found in {namespace} namespace." if namespace else "No resources found")
+        print_line(f"No resources found in {namespace} namespace." if namespace else "No resources found", err=True)
 
 
 @cli.command()
@@ -311,7 +313,7 @@ def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, n
         ]
     )
     for each in fits:
-        _print_to_stderr(format_fit_summary(each))
+        print_line(format_fit_summary(each), err=True)
     return 0 if all(each.all_replicas_fit for each in fits) else 1
 
 
@@ -325,10 +327,6 @@ def _raise_if_not_found(
 ) -> None:
     if missing := sorted(set(requested_names) - set(existing_names)):
         raise NotFoundError(f"{kind} {', '.join(missing)} not found{message_suffix}")
-
-
-def _print_to_stderr(text: str) -> None:
-    click.echo(visible(text), err=True)
 
 
 def normalize_arguments(arguments: Sequence[str]) -> list[str]:

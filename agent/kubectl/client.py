@@ -19,8 +19,7 @@ from functools import cached_property
 from typing import Any
 from urllib.parse import quote, urlencode, urlsplit
 
-import click
-
+from agent.commands.output import print_document
 from agent.errors import AgentError, BadInputError
 from agent.formats.node_resource_topology import API_VERSION, PLURAL
 from agent.formats.safe_text import visible
@@ -179,8 +178,8 @@ def _forward_stderr(descriptor: int, *, show_log: bool) -> str:
             if not is_log and (message or line.startswith(_ERROR_PREFIXES)):
                 message += line
             elif show_log or not is_log:
-                click.echo(visible(line, lines=True), err=True, nl=False)
-    return message.strip()
+                print_document(visible(line, lines=True), end_line=False, err=True)
+    return " ".join(message.split())
 
 
 def _parse_json_object(data: bytes) -> dict[str, Any]:

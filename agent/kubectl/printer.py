@@ -6,16 +6,16 @@ import json
 import os
 import re
 import tempfile
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-import click
-
+from agent.commands.output import print_document, print_lines, print_result, terminal_width
 from agent.errors import BadInputError
-from agent.fleet.output import API_VERSION, NONE, OutputItem, format_table_lines
+from agent.fleet.output import API_VERSION, NONE, TABLE_LAYOUT, OutputItem
 from agent.formats.safe_text import visible
+from agent.formats.table import Cell, table_lines
 from agent.kubectl.client import KubectlError, run_kubectl
 
 _PLAIN = ("", "table", "wide", "json", "yaml", "name")
@@ -63,34 +63,33 @@ class Printer:
             results = [results[index] for index in sorted(range(len(results)), key=keys.__getitem__)]
         value = results[0].value if single else _build_list_object(results)
         if self.is_table:
-            text = "".join(f"{line}\n" for line in format_table_lines(self._build_table_rows(results, wide_columns)))
+            print_lines(self._format_table(results, wide_columns) if results else ())
         elif self.output == "name":
-            text = "".join(f"{visible(name)}\n" for name in dict.fromkeys(each.name for each in results) if name)
+            print_result("name", None, filter(None, dict.fromkeys(each.name for each in results)))
         elif self.output == "json":
-            text = json.dumps(value, indent=4) + "\n"
+            print_document(json.dumps(value, indent=4))
         elif self.output == "yaml":
             import yaml
 
-            text = yaml.dump(value, Dumper=getattr(yaml, "CSafeDumper", yaml.SafeDumper), sort_keys=False)
+            print_document(yaml.dump(value, Dumper=getattr(yaml, "CSafeDumper", yaml.SafeDumper), sort_keys=False))
         else:
-            text = _render_with_kubectl(value, self.output)
-        click.echo(text, nl=False)
+            print_document(_render_with_kubectl(value, self.output), end_line=False)
 
-    def _build_table_rows(
-        self, results: Sequence[OutputItem], wide_columns: Collection[str]
-    ) -> Sequence[Sequence[str]]:
-        if not results:
-            return []
+    def _format_table(self, results: Sequence[OutputItem], wide_columns: Collection[str]) -> Iterable[str]:
+        """Return the lines of the table. Only the default table is fitted to the terminal."""
         if self.output.startswith(_COLUMNS):
             columns = [each.partition(":") for each in self.output.partition("=")[2].split(",")]
             headers = [header for header, _, _ in columns]
             rows = [
-                [cell or NONE for cell in row] for row in _evaluate_jsonpaths(results, [path for _, _, path in columns])
+                [Cell(cell or NONE) for cell in row]
+                for row in _evaluate_jsonpaths(results, [path for _, _, path in columns])
             ]
         else:
             headers = [name for name in results[0].cells if self.output == "wide" or name not in wide_columns]
-            rows = [[each.cells[name] for name in headers] for each in results]
-        return rows if self.no_headers else [headers, *rows]
+            rows = [each.build_row(headers) for each in results]
+        width = terminal_width() if self.output in ("", "table") else None
+        layout = replace(TABLE_LAYOUT, header=None) if self.no_headers else TABLE_LAYOUT
+        return table_lines(headers, rows, width=width, layout=layout)
 
 
 def _build_list_object(results: Sequence[OutputItem]) -> Mapping[str, Any]:

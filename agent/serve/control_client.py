@@ -29,7 +29,7 @@ class AgentNotRunningError(AgentError):
     """No agent is listening on the control socket."""
 
     hint = hint_for_deployment(
-        on_host="start the agent (systemctl start pinfold, or pinfold run), or specify its socket with --socket",
+        on_host="start the agent (`systemctl start pinfold`, or `pinfold run`), or specify its socket with --socket",
         in_pod=SEE_AGENT_LOG,
     )
 
@@ -54,6 +54,7 @@ class RemoteError(AgentError):
     def __init__(self, kind: str, message: str, hint: str, exit_status: int) -> None:
         super().__init__(message, hint=hint)
         self.kind = kind
+        self.is_multiline = kind == "ConfigError"
         self.exit_status = exit_status
 
 

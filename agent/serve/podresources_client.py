@@ -139,7 +139,7 @@ def _try_connect(path: Path) -> None:
             probe.settimeout(2.0)
             probe.connect(os.fspath(path))
     except FileNotFoundError as error:
-        hint = "start the agent (systemctl start pinfold), or specify its socket with --socket"
+        hint = "start the agent (`systemctl start pinfold`), or specify its socket with --socket"
         raise PodResourcesConnectError(
             f"{path}: no such socket", hint=hint_for_deployment(on_host=hint, in_pod=SEE_AGENT_LOG)
         ) from error
@@ -149,7 +149,7 @@ def _try_connect(path: Path) -> None:
             f"{path}: permission denied{_describe_file_ownership(path)}", hint=hint
         ) from error
     except ConnectionRefusedError as error:
-        hint = "the socket is stale; start the agent (systemctl start pinfold)"
+        hint = "the socket is stale; start the agent (`systemctl start pinfold`)"
         raise PodResourcesConnectError(
             f"{path}: no process is listening", hint=hint_for_deployment(on_host=hint, in_pod=SEE_AGENT_LOG)
         ) from error

@@ -138,7 +138,7 @@ class SocketFile:
         try:
             return grp.getgrnam(group).gr_gid
         except KeyError as error:
-            hint = f"create the group (groupadd --system {group}), or configure another group"
+            hint = f"create the group (`groupadd --system {group}`), or configure another group"
             raise SocketPathError(self.access.path, f"no such group: {group!r}", hint) from error
 
 

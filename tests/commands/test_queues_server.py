@@ -10,10 +10,13 @@ import click
 import pytest
 from click.testing import CliRunner, Result
 
+from agent.accountant.client import QueueClient, ServerAddress
 from agent.accountant.server import QueueServer
 from agent.cli import cli
 from agent.config.schema import QueuesSection
+from agent.errors import AgentError
 from agent.serve.loop import ServingLoop
+from tests.terminal import PINFOLD, in_terminal, too_wide
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "queues" / "cluster.yaml"
 
@@ -48,6 +51,20 @@ def test_output_is_the_same_for_server_and_file_input(server: str, command: list
     of_files, of_server = run(name, str(EXAMPLE), *options), run(name, "--server", server, *options)
     assert of_server.output == of_files.output
     assert of_server.return_value == of_files.return_value
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["status", "simulate"])
+def test_table_of_the_server_fits_the_terminal(server: str, name: str) -> None:
+    of_server = in_terminal([*PINFOLD, "queues", name, "--server", server], 80)
+    assert too_wide(of_server, 80) == []
+    assert of_server == in_terminal([*PINFOLD, "queues", name, str(EXAMPLE)], 80)
+
+
+@pytest.mark.parametrize("width", ["0", "-80", "wide"])
+def test_server_rejects_an_invalid_width(server: str, width: str) -> None:
+    with pytest.raises(AgentError, match=f"width: {width} is not a number"):
+        QueueClient(ServerAddress(server)).get("/v1/queues", output="text", width=width)
 
 
 def test_server_returns_json_output(server: str) -> None:

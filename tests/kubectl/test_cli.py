@@ -20,8 +20,10 @@ from tests.agents import PATIENCE_SECONDS, pod_text
 from tests.e2e import packages
 from tests.fleet.agents import Worker, agent_pod, small
 from tests.kubectl.api_server import APIServer, User, user_of
-from tests.nodes import named
+from tests.nodes import named, node
 from tests.pods import app, guaranteed
+from tests.policy.cpu_machines import regular
+from tests.terminal import in_terminal, too_wide
 
 pytestmark = pytest.mark.real
 
@@ -93,6 +95,32 @@ def test_nodes_command_prints_a_table(user: User) -> None:
 )
 def test_kubectl_flags_and_output_formats_are_supported(user: User, arguments: str, expected: str) -> None:
     assert output(user, *arguments.split(" ")).split() == expected.split()
+
+
+@pytest.mark.parametrize("command", ["nodes", "pods -A", "fit -f"])
+def test_tables_fit_the_terminal_also_for_a_large_node(tmp_path: Path, command: str) -> None:
+    names = [f"checkout-service-backend-7d9f8b6c5d-p{number:04}" for number in range(70)]
+    pods = [named(name, guaranteed("9") if number < 25 else app()) for number, name in enumerate(names)]
+    machine = node(regular(256, numa=8), memory_policy="Static", topology_policy="single-numa-node")
+    large = Worker(machine, *pods, name="ip-10-0-123-45.eu-west-1.compute.internal")
+    troubled = Worker(name="東京データセンター第二計算ノード")
+    troubled.show(problems=("NRI: \x1b[2Jthe connection to the container runtime was lost",))
+    server = APIServer(
+        {
+            "nodes": [each.node() for each in (large, troubled)],
+            "noderesourcetopologies": [each.topology(Heartbeat(time.time(), 60)) for each in (large, troubled)],
+            "pods": [*map(large.pod, names), agent_pod(large.name), agent_pod(troubled.name)],
+        }
+    )
+    (tmp_path / "pod.yaml").write_text(pod_text("big", "12"))
+    words = ["pinfold", *command.split(), *([str(tmp_path / "pod.yaml")] if command == "fit -f" else [])]
+    with user_of(server, tmp_path, packages.kubernetes()) as user:
+        lines, piped = in_terminal(["kubectl", *words], 80, user.environment), user.kubectl(*words).stdout
+    assert too_wide(lines, 80) == []
+    assert "\x1b" not in "".join(lines)
+    assert (large.name in piped, "REASON" in piped, "REASON" in lines[0]) == (True, True, False)
+    expected = {"nodes": "runtime was lost", "pods -A": "p0069", "fit -f": "TopologyAffinityError"}[command]
+    assert expected in " ".join(" ".join(lines).split())
 
 
 def test_json_and_yaml_output_contain_the_same_list(user: User) -> None:

@@ -103,10 +103,15 @@ def verdict_line(name: str, found: CheckpointView) -> str:
 
 def render(name: str, found: CheckpointView) -> str:
     """Render a state file as text: its verification result, followed by its content."""
+    return "\n".join(render_lines(name, found))
+
+
+def render_lines(name: str, found: CheckpointView) -> list[str]:
+    """Return the lines of `render`. A name in one of them may contain a newline."""
     lines = [verdict_line(name, found)]
     if found.state is not None:
         lines += [f"  {line}" for line in _RENDERERS[found.manager](found.state)]
-    return "\n".join(lines)
+    return lines
 
 
 def _render_cpu_checkpoint(state: Mapping[str, Any]) -> Iterator[str]:

@@ -140,7 +140,7 @@ class PodCache:
             hint = "look for a controller that binds pods to this node with spec.nodeName, and delete those pods"
             raise AccessError(f"source {self.source}: more than {MAX_PODS} unfinished pods on one node", hint=hint)
         if total > MAX_LISTED_PODS:
-            hint = "delete finished pods: kubectl delete pods -A --field-selector status.phase=Failed"
+            hint = "delete finished pods: `kubectl delete pods -A --field-selector status.phase=Failed`"
             raise AccessError(f"source {self.source}: more than {MAX_LISTED_PODS} pods on one node", hint=hint)
 
     def __contains__(self, uid: str) -> bool:

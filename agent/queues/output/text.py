@@ -1,10 +1,14 @@
-"""Queue results as terminal text: the queue tree, and the reasons for a decision line by line."""
+"""Queue results as terminal text: the queue tree, and the reasons for a decision line by line.
+
+`width` is the number of columns that the tree must fit in. With None, the tree has all its columns.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 
+from agent.formats.table import Cell, FittedTable, TableLayout, Tone, fit_table
 from agent.model.plurals import format_count
 from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, QueueShares, ResourceName, UncheckedConstraint
 from agent.queues.accounting.view import AccountantView
@@ -23,10 +27,21 @@ from agent.queues.scheduler.simulation import SimulationOutcome
 from agent.queues.scheduler.snapshot import Snapshot
 from agent.queues.scheduler.turns import Work
 
-_BAR = 20  # width of a bar, in characters
+_BAR, _BRIEF_BAR = 20, 10  # the width of a bar, in characters
 _MAX_CANDIDATES = 10  # candidate queues shown in a reclaim result
 _HEAD = ("QUEUE", "PRIORITY", "RESOURCE", "")
 _AMOUNTS = ("ALLOCATED", "NON-PREEMPTIBLE", "REQUESTED", "QUOTA", "FAIR SHARE", "LIMIT")
+_LAYOUT = TableLayout(
+    optional=("NON-PREEMPTIBLE", "", "PRIORITY", "REQUESTED", "FAIR SHARE"),
+    names=("QUEUE",),
+    empty="",
+    header=Tone.PLAIN,
+)
+_LEGEND = {
+    "": "bars: # allocated, | fair share",
+    "NON-PREEMPTIBLE": "NON-PREEMPTIBLE: the part of ALLOCATED that cannot be preempted",
+    "RESERVED": "RESERVED: admitted resizes that no node has reported yet",
+}
 
 
 def part_lines(part: Part) -> Iterator[str]:
@@ -36,13 +51,15 @@ def part_lines(part: Part) -> Iterator[str]:
         yield f"shard {part.name}{others}"
 
 
-def status_lines(snapshot: Snapshot, found: Iterable[BoundViolation]) -> Iterator[str]:
+def status_lines(snapshot: Snapshot, found: Iterable[BoundViolation], *, width: int | None = None) -> Iterator[str]:
     """Yield the queue tree, followed by any problems."""
-    yield from overview_lines(snapshot)
+    yield from overview_lines(snapshot, width=width)
     yield from trouble_lines(snapshot, found)
 
 
-def overview_lines(snapshot: Snapshot, reserved: Mapping[str, CPUMemory] | None = None) -> Iterator[str]:
+def overview_lines(
+    snapshot: Snapshot, reserved: Mapping[str, CPUMemory] | None = None, *, width: int | None = None
+) -> Iterator[str]:
     """Yield the total capacity, a legend and the queue tree.
 
     reserved: the amounts reserved for admitted resizes, by queue.
@@ -54,11 +71,11 @@ def overview_lines(snapshot: Snapshot, reserved: Mapping[str, CPUMemory] | None 
     yield f"total capacity: {total}" + (
         "; allocations are from Queue.status because the input has no pods" if snapshot.from_status else ""
     )
-    yield "bars: # allocated, | fair share; NON-PREEMPTIBLE: the part of ALLOCATED that cannot be preempted" + (
-        "; RESERVED: admitted resizes that no node has reported yet" if reserved else ""
-    )
+    table = _build_tree_table(snapshot.tree, snapshot.shares, reserved, width)
+    if legend := [text for head, text in _LEGEND.items() if head in table.heads]:
+        yield "; ".join(legend)
     yield ""
-    yield from tree_lines(snapshot.tree, snapshot.shares, reserved)
+    yield from table.lines
 
 
 def trouble_lines(snapshot: Snapshot, found: Iterable[BoundViolation]) -> Iterator[str]:
@@ -112,13 +129,22 @@ def fair_share_lines(tree: QueueTree, shares: QueueShares, fair: FairShares, nam
             )
 
 
-def tree_lines(tree: QueueTree, shares: QueueShares, reserved: Mapping[str, CPUMemory] | None = None) -> Iterator[str]:
+def tree_lines(
+    tree: QueueTree, shares: QueueShares, reserved: Mapping[str, CPUMemory] | None = None, *, width: int | None = None
+) -> Iterator[str]:
     """Yield a table with a row for each queue and resource that has an allocation, a request, a quota or a limit.
 
     The RESERVED column appears only if something is reserved.
     """
+    yield from _build_tree_table(tree, shares, reserved, width).lines
+
+
+def _build_tree_table(
+    tree: QueueTree, shares: QueueShares, reserved: Mapping[str, CPUMemory] | None, width: int | None
+) -> FittedTable:
     amounts = (*_AMOUNTS[:2], "RESERVED", *_AMOUNTS[2:]) if reserved else _AMOUNTS
-    rows: list[tuple[str, ...]] = [(*_HEAD, *amounts)]
+    heads = (*_HEAD, *amounts)
+    rows: list[tuple[str | Cell, ...]] = []
     for name, depth in _walk_depth_first(tree, "", 0):
         share, first = shares[name], True
         for position, resource in enumerate(RESOURCES):
@@ -128,13 +154,14 @@ def tree_lines(tree: QueueTree, shares: QueueShares, reserved: Mapping[str, CPUM
             cells = _format_amount_cells(share, resource, position)
             if reserved:
                 cells = (*cells[:2], _format_reserved(reserved.get(name, NOTHING), resource, position), *cells[2:])
-            rows.append((*label, resource.value, _draw_allocation_bar(share, position), *cells))
+            bar = Cell(
+                _draw_allocation_bar(share, position, _BAR), brief=_draw_allocation_bar(share, position, _BRIEF_BAR)
+            )
+            rows.append((*label, resource.value, bar, *cells))
             first = False
         if first:
-            rows.append(("  " * depth + name, str(share.queue.priority), *[""] * (len(rows[0]) - 2)))
-    widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
-    for row in rows:
-        yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+            rows.append(("  " * depth + name, str(share.queue.priority), *[""] * (len(heads) - 2)))
+    return fit_table(heads, rows, width, _LAYOUT)
 
 
 def _walk_depth_first(tree: QueueTree, parent: str, depth: int) -> Iterator[tuple[str, int]]:
@@ -169,7 +196,7 @@ def _format_reserved(amounts: CPUMemory, resource: ResourceName, resource_index:
     return format_amount(resource, amounts[resource_index]) if resource_index < len(amounts) else ""
 
 
-def _draw_allocation_bar(share: QueueShare, resource_index: int) -> str:
+def _draw_allocation_bar(share: QueueShare, resource_index: int, length: int) -> str:
     """Draw the allocation as a bar scaled to the largest of allocation, fair share, quota and limit."""
     held, fair = share.allocated[resource_index], share.fair_share[resource_index]
     bounds = [
@@ -179,11 +206,11 @@ def _draw_allocation_bar(share: QueueShare, resource_index: int) -> str:
     ]
     full = max(held, fair, *bounds, 0.0)
     if full <= 0:
-        return "." * _BAR
-    cells = round(held / full * _BAR)
-    drawn = ["#"] * cells + ["."] * (_BAR - cells)
+        return "." * length
+    cells = round(held / full * length)
+    drawn = ["#"] * cells + ["."] * (length - cells)
     if fair > 0:
-        drawn[min(_BAR - 1, round(fair / full * _BAR))] = "|"
+        drawn[min(length - 1, round(fair / full * length))] = "|"
     return "".join(drawn)
 
 
@@ -279,7 +306,9 @@ def _is_reclaimable(proposal: ReclaimProposal, queue: str) -> bool:
     return proposal.candidates[queue].allowed and (queue not in proposal.refusals or taken)
 
 
-def simulation_lines(tree: QueueTree, outcome: SimulationOutcome, take_backs: Mapping[str, int]) -> Iterator[str]:
+def simulation_lines(
+    tree: QueueTree, outcome: SimulationOutcome, take_backs: Mapping[str, int], *, width: int | None = None
+) -> Iterator[str]:
     """Yield the events of a simulation, its outcome and the final queue tree."""
     for event in outcome.events:
         yield _format_event(event)
@@ -298,7 +327,7 @@ def simulation_lines(tree: QueueTree, outcome: SimulationOutcome, take_backs: Ma
             if why := outcome.reasons.get(job.name):
                 yield f"  {job.name}: {why}"
     yield ""
-    yield from tree_lines(tree, outcome.shares)
+    yield from tree_lines(tree, outcome.shares, width=width)
 
 
 def _format_event(event: SimulatedEvent) -> str:
@@ -326,9 +355,9 @@ def _format_steps(steps: Iterable[QueueStep]) -> Iterator[str]:
     yield from dict.fromkeys(f"  {step}" for step in steps)
 
 
-def accountant_lines(view: AccountantView) -> Iterator[str]:
+def accountant_lines(view: AccountantView, *, width: int | None = None) -> Iterator[str]:
     """Yield an accountant's queue tree in the format of `pinfold queues status`, followed by any problems."""
-    yield from overview_lines(view.snapshot, view.reserved)
+    yield from overview_lines(view.snapshot, view.reserved, width=width)
     yield from remark_lines(view)
     if not view.capture.complete and view.capture.outdated_since is None:
         yield "incomplete: accounting data may be missing for some nodes, so resize checks also use Queue.status"

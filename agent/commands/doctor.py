@@ -54,6 +54,7 @@ from agent.own_pod import MIGRATE, hint_for_deployment
 from agent.policy.cgroups.systemd_units import exec_slice
 from agent.policy.discovery import policy_machine
 from agent.policy.managers import isolcpus_warning, start
+from agent.policy.pod_sources import source_traits
 from agent.serve.control_client import ControlClient
 
 _TONES = {Severity.OK: Tone.GOOD, Severity.WARNING: Tone.WARNING, Severity.FAILURE: Tone.BAD}
@@ -292,7 +293,7 @@ def _check_host_units(config: Config) -> Iterator[CheckResult]:
 def _diagnose_pod_source(name: str, error: AgentError | None, kubelet: Kubelet) -> CheckResult:
     if error is None:
         return CheckResult("source", Severity.OK, f"sources.{name} is reachable")
-    if name in ("kubelet", "pods") and not kubelet.is_running and not isinstance(error, StatusError):
+    if source_traits(name).is_kubelet_list and not kubelet.is_running and not isinstance(error, StatusError):
         text = f"{name}: the kubelet is not running; pinfold will wait for it ({error})"
         return CheckResult("source", Severity.WARNING, text, error.hint)
     address = kubelet.settings.node.get("address", "") if kubelet.settings is not None else ""

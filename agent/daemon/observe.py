@@ -23,6 +23,7 @@ from agent.node.cgroups.kubepods import Instances
 from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.memorymanager.hugepages import asks_for_hugepages
+from agent.policy.pod_sources import source_traits
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
 from agent.policy.reconcile.completeness import UnconfirmedPods
 from agent.policy.reconcile.desired import MissingPods, ending
@@ -97,21 +98,23 @@ class PodSources:
         wanted: dict[str, DesiredPod] = {}
         instances: dict[str, ContainerCgroup] = {}
         ended: dict[str, DesiredPod | None] = {}
-        kubelet_is_reachable = any(name != "apiserver" and not view.is_stale for name, view in views.items())
+        watch = next((view for name, view in views.items() if source_traits(name).is_watch), None)
+        kubelet_is_reachable = any(
+            not source_traits(name).is_watch and not view.is_stale for name, view in views.items()
+        )
         for name, view in views.items():
             self._report_health(name, view)
             for each in view.wanted:
                 if each.pod.uid in wanted:
                     if each.terminal:
                         ended[each.pod.uid] = each
-                elif not (
-                    name == "apiserver" and kubelet_is_reachable and is_static_pod(each.pod)
-                ):  # a mirror pod may be outdated
+                # a mirror pod may be outdated
+                elif not (source_traits(name).is_watch and kubelet_is_reachable and is_static_pod(each.pod)):
                     wanted[each.pod.uid] = each
             instances.update(view.instances)
             ended.update(dict.fromkeys(view.deleted))
-        if "apiserver" in views and len(views) > 1:
-            self._refresh_if_resized(views["apiserver"].wanted, wanted)
+        if watch is not None and len(views) > 1:
+            self._refresh_if_resized(watch.wanted, wanted)
         ended.update(dict.fromkeys(self._deleted))  # a source reports only its latest deletions
         # A polled source lags behind a watch, which may already show the replacement pod. Static pods are skipped
         # because they reuse their UID.
@@ -179,9 +182,10 @@ def _in_order_of_binding(wanted: Mapping[str, DesiredPod], views: Mapping[str, S
 
     A polled source cannot tell which of two new pods was bound first. The kubelet and the scheduler extender use that order.
     """
-    if len(views) == 1 or "apiserver" not in views:
+    watch = next((view for name, view in views.items() if source_traits(name).is_watch), None)
+    if len(views) == 1 or watch is None:
         return tuple(wanted.values())
-    watched = {uid: wanted[uid] for each in views["apiserver"].wanted if (uid := each.pod.uid) in wanted}
+    watched = {uid: wanted[uid] for each in watch.wanted if (uid := each.pod.uid) in wanted}
     static = {uid: each for uid, each in wanted.items() if uid not in watched and is_static_pod(each.pod)}
     return tuple((static | watched | dict(wanted)).values())
 
@@ -313,7 +317,9 @@ class InputCollector:
             sources=listed.names if self.manifests is None else listed.names | {"manifests"},
             cgroups_seen=self._enforcement.hierarchy is not None,
             paused=is_paused,
-            devices=self._devices.get_pod_devices(now, is_kubelet_silent=bool(listed.unreachable - {"apiserver"})),
+            devices=self._devices.get_pod_devices(
+                now, is_kubelet_silent=any(not source_traits(name).is_watch for name in listed.unreachable)
+            ),
             over_queue=self._find_upsize_rejections(self._find_requested_resizes(in_scope, scope.wanted))
             if self._find_upsize_rejections
             else {},

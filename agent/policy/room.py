@@ -22,10 +22,10 @@ from agent.policy.grants import RESERVED_UID, hold_back, holds, reserve_memory
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import pod_request
 from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.pod_sources import KUBELET_SOURCES as KUBELET_SOURCES
 from agent.policy.refusal import SMTAlignmentError
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 
-KUBELET_SOURCES = frozenset({"kubelet", "pods", "apiserver"})
 RESIZE_SHORT = "ResizeDoesNotFit"  # the degraded reason while a resize that the kubelet has accepted waits for room
 STRICT_POLICIES = (TopologyPolicyName.RESTRICTED, TopologyPolicyName.SINGLE_NUMA_NODE)
 _MAX_LISTED = 3  # the maximum number of resizes in one message

@@ -14,12 +14,12 @@ from math import inf
 
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, State
+from agent.policy.pod_sources import source_traits
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
 from agent.policy.reconcile.desired import without_record
 from agent.policy.reconcile.observation import DesiredPod
 
 SETTLE_SECONDS = 5.0  # a list that has not grown for this long is considered complete
-_APISERVER = "apiserver"
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,9 +57,10 @@ class UnconfirmedPods:
         pods = [each for each in desired_pods if each.source not in unreachable_sources]
         listed = frozenset(each.pod.uid for each in pods)
         grew_at = self.grew_at if listed <= self.listed else now
-        settled = any(at - grew_at >= SETTLE_SECONDS for name, at in last_response_times.items() if name != _APISERVER)
-        from_api = _APISERVER in last_response_times and _APISERVER not in unreachable_sources
-        of_kubelet = [each.pod for each in pods if each.source != _APISERVER]
+        watches = {name for name in last_response_times if source_traits(name).is_watch}
+        settled = any(at - grew_at >= SETTLE_SECONDS for name, at in last_response_times.items() if name not in watches)
+        from_api = any(name not in unreachable_sources for name in watches)
+        of_kubelet = [each.pod for each in pods if not source_traits(each.source).is_watch]
 
         def is_pod_deleted(uid: str) -> bool:
             record = state.pods.get(uid)

@@ -18,6 +18,7 @@ from agent.policy.admission.eligibility import exclusive_requests_in_scope
 from agent.policy.cpu_tokens import lacks_tokens
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
+from agent.policy.pod_sources import source_traits
 from agent.policy.topologymanager.devices import describe_devices
 
 DEVICES_AWAITED = "DevicesAwaited"  # the unplaced reason while the kubelet has not reported the pod's devices
@@ -61,7 +62,7 @@ def advance_waits(
     found = {}
     for uid, record in state.pods.items():
         if record.unplaced and (_unreported_resources(record.pod, devices) or _unreported_tokens(record.pod, devices)):
-            is_unseen = record.source == "apiserver" and record.phase is PodPhase.ADMITTED
+            is_unseen = source_traits(record.source).is_watch and record.phase is PodPhase.ADMITTED
             is_stopped = (is_unseen or is_kubelet_down) and uid not in starting
             found[uid] = now_seconds if is_stopped else began.get(uid, now_seconds)
     return found

@@ -240,7 +240,7 @@ NAMES: Mapping[str, str] = {
     "agent.formats.checkpoint.Verdict": "agent.formats.kubelet_files.checksum.ChecksumResult",
     "agent.formats.checkpoint_view.View": "agent.formats.kubelet_files.show.CheckpointView",
     "agent.formats.derivation.encode": "agent.formats.explanation._encode_explanation",
-    "agent.formats.derivation.render": "agent.formats.explanation._render_explanation_lines",
+    "agent.formats.derivation.render": "agent.formats.explanation_text.render_explanation",
     "agent.policy.lint_finding.Severity": "agent.policy.admission.lint.LintSeverity",
     "agent.formats.fields.Fields": "agent.moved.earlier.Fields",
     "agent.formats.kube_object.KubeField": "agent.formats.fields.Field",

@@ -34,7 +34,7 @@ def output(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @real_as_root
 def test_each_demo_step_has_a_one_line_introduction_and_a_result(output: str) -> None:
-    assert re.findall(r"\n\n(\d)\. [A-Z].*\.\n   \S", output) == list("123456")
+    assert re.findall(r"\n\n(\d+)\. +\S.*\.\n    \S", output) == [str(step) for step in range(1, 11)]
 
 
 @real_as_root
@@ -47,25 +47,40 @@ def test_demo_output_has_no_duplicate_lines(output: str) -> None:
 
 @real_as_root
 def test_demo_shows_the_shared_pool_shrinking_and_growing_back(output: str) -> None:
-    before, during, after = map(CPUSet.parse, re.findall(r"^   the shared pool .*? CPUs? ([\d,-]+)", output, re.M))
+    before, during, after = map(CPUSet.parse, re.findall(r"^    the shared pool .*? CPUs? ([\d,-]+)", output, re.M))
     (exclusive,) = map(CPUSet.parse, re.findall(r"pinned: exclusive CPU (\d+)$", output, re.M))
     assert during == before - exclusive != before == after
-    affinities = list(map(CPUSet.parse, re.findall(r"processes in the pool run on CPUs? ([\d,-]+)", output)))
+    affinities = list(map(CPUSet.parse, re.findall(r"processes run on CPUs? ([\d,-]+)", output)))
     is_enforced = find_writable_cgroup_hierarchy(f"pinfold-test-probe-{os.getpid()}") is not None
     assert affinities == ([before, during, after] if is_enforced else [])
     assert ("You cannot write cgroups" in output) != is_enforced
 
 
 @real_as_root
-def test_demo_rejection_shows_free_cpu_counts_and_a_suggestion(output: str) -> None:
-    expected = []
-    for row in re.findall(r"^   \d  .*", output, re.M):
-        node, cpus, reserved, _, free, _ = re.split(r"  +", row.strip())
-        assignable = CPUSet.parse(cpus) - CPUSet.parse(reserved.strip("-"))
-        expected.append((node, str(len(CPUSet.parse(free))), str(len(assignable))))
-    rejection = " ".join(output.partition("\n6. ")[2].split())
-    assert re.findall(r"NUMA (?:node )?(\d)\D+(\d+) of (\d+)", rejection) == expected != []
-    assert "would fit: cpu 16 instead of 18" in rejection
+def test_demo_fits_80_columns_and_three_screens(output: str) -> None:
+    assert max(map(len, output.splitlines())) <= 80
+    assert len(output.splitlines()) <= 72
+    assert "-o wide" not in output
+
+
+@real_as_root
+@pytest.mark.parametrize(
+    ("step", "expected"),
+    [
+        (4, "default/training (pod) Guaranteed 4-6,20-22 pod-level 0"),
+        (5, "6 of 6 containers have the same CPUs and memory"),
+        (6, "default/training: pod-level CPUs 4-6,20-22; trainer on 4-5,20-21"),
+        (7, "would fit: cpu 16 instead of 18"),
+        (7, "NUMA node 0 has 3 of 14 assignable CPUs free"),
+        (8, "default/database cpu 9 5 5 9 0 default/database resize deferred"),
+        (8, "queue prod (priority 200), in CPUs: charged 9,"),
+        (9, "allocated 9 cores + growth 4 cores exceeds limit 12 cores"),
+        (10, "queue research (priority 100), in CPUs: charged 20, quota 24"),
+        (10, "a job in prod needs 6 CPUs: its scheduler would evict default/training"),
+    ],
+)
+def test_demo_step_shows_what_its_introduction_promises(output: str, step: int, expected: str) -> None:
+    assert expected in " ".join(output.partition(f"\n{step}. ")[2].partition("\n\n")[0].split())
 
 
 @real_as_root

@@ -25,8 +25,9 @@ from agent.commands.run_directory import find_free_port, prepare_directory, writ
 from agent.config.load import load
 from agent.config.schema import HTTPSection
 from agent.model.cpuset import CPUSet
-from tests.agents import PATIENCE_SECONDS
+from tests.agents import PATIENCE_SECONDS, pod_text, running
 from tests.marks import real_as_root
+from tests.node.machine.sysfs_machines import EXAMPLE_ARCHIVE
 from tests.ports import reserve_port
 
 
@@ -138,3 +139,30 @@ def test_gather_command_uses_the_configuration_in_the_run_directory(
     with tarfile.open(archive) as found:
         names = {Path(name).name for name in found.getnames()}
     assert {"status.json", "pinfold_state"} <= names
+
+
+def test_command_line_overrides_are_written_for_the_other_commands(directory: Path) -> None:
+    config = prepare_directory(directory, CPUSet.parse("0-3"))
+    write_settings(directory, {"node.root": "/a"}, {"node.root": "/b", "reservedSystemCPUs": "0,16"})
+    found = load(config).config
+    assert (found.node.root, found.reservedSystemCPUs) == ("/b", "0,16")
+
+
+def test_agent_runs_on_an_archived_machine(tmp_path: Path) -> None:
+    node = {"root": str(EXAMPLE_ARCHIVE), "kubeletRoot": str(tmp_path / "kubelet")}
+    with running(tmp_path, node=node) as agent:
+        agent.manifest("db", pod_text("db", "2"))
+        agent.until_pod("db")
+        assert agent.cpus() == {"db": "1,17"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [([], "--sample requires --directory"), (["--directory", "."], "has already run here without --sample")],
+)
+def test_sample_machine_needs_a_directory_of_its_own(arguments, message, tmp_path, monkeypatch, capsys) -> None:
+    (tmp_path / "state").mkdir()
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(SystemExit) as ended:
+        main(["run", "--sample", *arguments])
+    assert (ended.value.code, message in capsys.readouterr().err) == (2, True)

@@ -37,13 +37,12 @@ RUN_ELSEWHERE = {
 # The guides that this module runs, with the CPU request of each pod that exists before their first command.
 INITIAL_PODS: dict[str, dict[str, str]] = {
     "explain.md": {},
-    "monitoring.md": {"web": "2"},
     "queues.md": {},
-    "resize.md": {},
     "troubleshooting.md": {"web": "2"},
-    "try.md": {},
     "upgrade.md": {"web": "2"},
 }
+# The guides that need nothing but the wheel; test_trial_guides.py runs them in an empty directory.
+TRIAL_GUIDES = ("monitoring.md", "occupancy.md", "resize.md", "try.md")
 
 
 def local_blocks(page: str) -> list[Block]:
@@ -135,12 +134,13 @@ def test_commands_print_what_the_guide_shows(page: str, tmp_path: Path) -> None:
 
 def test_every_shell_block_is_run_by_a_test() -> None:
     pages = [path.name for path in GUIDES.glob("*.md")]
-    assert [page for page in pages if local_blocks(page) and page not in INITIAL_PODS] == []
+    assert [page for page in pages if local_blocks(page) and page not in (*INITIAL_PODS, *TRIAL_GUIDES)] == []
     other = {
         (page, block.heading)
         for page in pages
         for block in blocks(GUIDES / page)
         if block.language not in ("sh", "text", "yaml", "toml")
+        and (block.language != "python" or page not in TRIAL_GUIDES)
     }
     source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("*.py"))
     assert other == set(re.findall(r'bash_blocks\(\s*"([^"]+)",\s*"([^"]+)"', source))

@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.marks import real_as_root
 
 README = Path(__file__).resolve().parents[2] / "README.md"
-CAPTURED = "A captured machine"
+CAPTURED = "The sample machine"
 
 
 def blocks(text: str) -> list[str]:

@@ -1,0 +1,66 @@
+"""An accountant inside the agent (`queues.enabled`) answers what-if requests about the agent's own pods."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from importlib.resources import files
+
+import pytest
+
+from agent.accountant.client import QueueClient, QueueRequestError, ServerAddress
+from agent.cli import main
+from tests.agents import Agent, pod_text, running
+from tests.waiting import wait_until
+
+
+def queued_pod(name: str, cpu: str, queue: str) -> str:
+    return pod_text(name, cpu).replace("metadata:", f"metadata:\n  labels: {{kai.scheduler/queue: {queue}}}")
+
+
+def client(agent: Agent) -> QueueClient:
+    return QueueClient(ServerAddress(str(agent.directory / "q.sock")))
+
+
+def wait_for_charge(agent: Agent, queue: str, cpus: int) -> None:
+    wait_until(
+        lambda: json.loads(client(agent).get("/v1/queue", name=queue))["queue"]["allocated"]["cpu"] == cpus * 1000
+    )
+
+
+@pytest.fixture(scope="module")
+def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    """An agent whose pod `db` waits for a resize from 4 to 8 CPUs, in the queue `prod` with a limit of 12."""
+    directory = tmp_path_factory.mktemp("node")
+    queues = {"enabled": True, "socket": str(directory / "q.sock"), "api": {"port": 0}, "settleSeconds": 0}
+    queues["objects"] = [str(files("agent.examples") / "queues.yaml")]
+    with running(directory, queues=queues, resize={"exclusive": True}) as agent:
+        for name, cpus, queue in (("db", 4, "prod"), ("batch", 24, "research")):
+            agent.manifest(name, queued_pod(name, str(cpus), queue))
+            wait_for_charge(agent, queue, cpus)
+        agent.manifest("db", queued_pod("db", "8", "prod"))
+        wait_for_charge(agent, "prod", 8)
+        yield agent
+
+
+@pytest.mark.parametrize("with_file", [False, True], ids=["by name", "with its manifest"])
+@pytest.mark.parametrize(("cpus", "expected"), [(6, 0), (12, 0), (13, 1)])
+def test_check_resize_applies_the_queues_limit(agent: Agent, cpus: int, expected: int, with_file: bool, capsys) -> None:
+    arguments = ["--server", str(agent.directory / "q.sock"), "--pod", "db", "--set", f"main.cpu={cpus}"]
+    with pytest.raises(SystemExit) as ended:
+        main(["queues", "check-resize", *arguments, *[str(agent.manifests / "db.yaml")] * with_file])
+    assert ended.value.code == expected
+    assert "queue prod" in capsys.readouterr().out
+
+
+def test_unknown_pod_gets_a_hint_for_the_command_and_the_api(agent: Agent) -> None:
+    with pytest.raises(QueueRequestError, match="default/other: pod not found") as raised:
+        client(agent).post("/v1/check-resize", {"pod": "default/other"})
+    assert "as FILE to `pinfold queues check-resize`" in raised.value.hint
+
+
+def test_changing_a_deferred_resize_does_not_count_it_twice(agent: Agent) -> None:
+    for cpus in (12, 10, 8):
+        agent.manifest("db", queued_pod("db", str(cpus), "prod"))
+        wait_for_charge(agent, "prod", cpus)
+    assert "exceeds limit" not in agent.log()

@@ -1,0 +1,97 @@
+"""`pinfold occupancy` against a real agent, and its tables on a narrow terminal."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import jsonschema
+import pytest
+
+from agent.cli import main
+from agent.formats.occupancy_text import format_occupancy
+from agent.formats.terminal_text import display_width, wrap_line
+from tests.agents import Agent, pod_text, running
+
+REFERENCE = Path(__file__).resolve().parents[2] / "docs/reference"
+
+
+@pytest.fixture(scope="module")
+def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    """An agent whose pod `db` waits for a resize from 4 to 8 CPUs."""
+    with running(tmp_path_factory.mktemp("node"), resize={"exclusive": True}) as agent:
+        for name, cpu in (("db", "4"), ("batch", "24"), ("idle", "")):
+            agent.manifest(name, pod_text(name, cpu))
+            agent.until_pod(name)
+        agent.manifest("db", pod_text("db", "8"))
+        agent.until_logged("resize-deferred")
+        agent.status()
+        yield agent
+
+
+def occupancy(capsys, *arguments) -> tuple[int, str]:
+    with pytest.raises(SystemExit) as ended:
+        main(["occupancy", *map(str, arguments)])
+    return ended.value.code, "".join(capsys.readouterr())
+
+
+def test_table_shows_the_four_sizes_of_a_deferred_resize(agent: Agent, capsys, monkeypatch) -> None:
+    monkeypatch.setenv("PINFOLD_SOCKET", str(agent.directory / "control.sock"))
+    status, text = occupancy(capsys)
+    rows = [" ".join(line.split()) for line in text.splitlines()]
+    assert status == 0
+    assert {"default/db - cpu 8 4 4 8 0", "default/idle - cpu 0 0 0 0 -", "0 cpu 15 12 3 0"} <= set(rows)
+    assert "default/db resize deferred: " in text
+    assert "default/batch main - cpu 24 24 24 24 0-1 3-6,19-22; 8-15,24-31" in " ".join(
+        occupancy(capsys, "-o", "wide")[1].split()
+    )
+
+
+def test_json_output_is_a_valid_report(agent: Agent, capsys) -> None:
+    report = json.loads(occupancy(capsys, "--socket", agent.directory / "node.sock", "-o", "json")[1])
+    jsonschema.validate(report, json.loads((REFERENCE / "report.schema.json").read_text()))
+    assert report["totals"]["cpu"] == "32"
+
+
+def test_watch_prints_each_full_report_on_one_line(agent: Agent) -> None:
+    command = [
+        sys.executable,
+        "-m",
+        "agent",
+        "occupancy",
+        "-w",
+        "-o",
+        "json",
+        "--socket",
+        agent.directory / "node.sock",
+    ]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        try:
+            first = json.loads(process.stdout.readline())
+            agent.manifest("new", pod_text("new"))
+            second = json.loads(process.stdout.readline())
+        finally:
+            process.terminate()
+    assert (len(first["pods"]), len(second["pods"]), "base" in second) == (3, 4, False)
+
+
+@pytest.mark.parametrize("flags", [[], ["--watch"]])
+def test_missing_agent_is_an_error_with_a_hint(flags: list[str], tmp_path: Path, capsys) -> None:
+    status, text = occupancy(capsys, "--socket", tmp_path / "node.sock", *flags)
+    assert (status, "node.sock: no such socket" in text, "start the agent" in text) == (3, True, True)
+
+
+def test_long_and_hostile_names_fit_80_columns() -> None:
+    report = json.loads((REFERENCE / "report.sample.json").read_text())
+    (pod,) = report["pods"].values()
+    pod["queue"] = "\x1b[2J" + "q" * 60
+    pod["effective"] |= {"memory": "134911074305", "example.com/a-long-device-name": "2"}
+    pod["resize"] = {"state": "deferred", "message": "\x1b[2J" + "word " * 40}
+    report["pods"] = {str(n): {**pod, "name": f"{'long-' * 20}{n:05}"} for n in range(70)}
+    lines = [part for line in format_occupancy(report, width=80) for part in wrap_line(line, 80)]
+    assert max(map(display_width, lines)) <= 80
+    assert "\x1b[2J" not in "".join(lines)
+    assert all(head in lines[2] for head in ("DESIRED", "ALLOCATED", "ACTUAL", "EFFECTIVE", "NUMA"))

@@ -1,0 +1,98 @@
+"""Follows the guides that need nothing but the wheel: in an empty directory, on the sample machine, with their programs."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from agent.serve.control_client import CONTROL_SOCKET
+from tests.agents import PATIENCE_SECONDS
+from tests.docs.test_guides import Terminal, local_blocks
+from tests.ports import reserve_port
+from tests.systemd.document import GUIDES, Block, bash_blocks, blocks, matches
+from tests.waiting import wait_until
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(os.path.lexists(CONTROL_SOCKET.parent), reason="the commands would reach the installed agent"),
+]
+
+
+class Reader:
+    """A reader with several terminals in one directory. The agent's default ports are replaced by free ones."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.port, self.queue_port = directory, reserve_port(), reserve_port()
+        self.shell = Terminal(directory, self.port)
+
+    def follow(self, steps: list[Block]) -> None:
+        for each in steps:
+            text = each.text.replace(":9558", f":{self.queue_port}")
+            # A pause between two edits is where the reader waits for the agent to admit the first one.
+            *edits, last = text.split("sleep 2\n")
+            if len(edits) > 1:
+                text = "pinfold status > /dev/null\n".join(edits) + "sleep 2\n" + last
+            self.shell.check(Block(each.heading, each.language, text, each.output))
+
+    @contextmanager
+    def in_other_terminal(self, command: str) -> Iterator[Callable[[], str]]:
+        """Run a command until the block ends, and yield a function that returns its output so far."""
+        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        log = self.directory / f"{command.split()[0]}.log"
+        with log.open("wb") as stream:
+            process = subprocess.Popen(
+                ["bash", "-c", f"exec {command}"],
+                cwd=self.directory,
+                env={"PATH": path, "XDG_CACHE_HOME": str(self.directory)},
+                stdout=stream,
+                stderr=stream,
+            )
+        try:
+            yield log.read_text
+        finally:
+            process.terminate()
+            process.wait(PATIENCE_SECONDS)
+
+    @contextmanager
+    def agent(self, command: str) -> Iterator[None]:
+        ports = f"--set http.port={self.port} --set queues.api.port={self.queue_port}"
+        with self.in_other_terminal(f"{command} {ports}") as output:
+            wait_until(lambda: "Press Ctrl-C" in output(), output)
+            yield
+
+    @contextmanager
+    def program(self, page: str) -> Iterator[tuple[Callable[[], str], str]]:
+        """Run a guide's program, and yield its output so far and the output that the guide shows."""
+        (block,) = (each for each in blocks(GUIDES / page) if each.language == "python")
+        (self.directory / "program.py").write_text(block.text)
+        with self.in_other_terminal("python3 program.py") as output:
+            wait_until(lambda: output().endswith("\n"), output)
+            yield output, block.output
+
+
+def test_trial_agent_serves_the_monitoring_and_resize_guides(tmp_path: Path) -> None:
+    reader = Reader(tmp_path)
+    with reader.agent(*bash_blocks("try.md", "1. Start an agent")):
+        reader.follow(local_blocks("try.md"))
+        reader.follow(local_blocks("monitoring.md"))
+        with reader.program("monitoring.md") as (output, shown):
+            assert output().splitlines()[0] == shown
+        reader.follow(local_blocks("resize.md"))
+
+
+def test_deferred_resize_reaches_the_queue_and_the_schedulers_program(tmp_path: Path) -> None:
+    reader = Reader(tmp_path)
+    configure, *steps = local_blocks("occupancy.md")
+    reader.follow([configure])
+    with reader.agent(*bash_blocks("occupancy.md", "1. Start an agent with a queue")):
+        reader.follow(steps)
+        assert "prod" in reader.shell.run(f"curl -sf http://127.0.0.1:{reader.queue_port}/").stdout
+        with reader.program("occupancy.md") as (output, shown):
+            (tmp_path / "try/manifests/batch.yaml").unlink()
+            wait_until(lambda: matches(shown, output()), output)

@@ -10,6 +10,9 @@ from types import ModuleType
 __version__ = "0.3.0"  # the only definition; run `make generate` after changing it
 
 _PACKAGES_WITH_ALIASES = tuple(f"agent.{name}" for name in ("client", "formats", "model", "policy", "queues", "replay"))
+_MOVED_COMMAND_MODULES = tuple(
+    f"agent.commands.{name}" for name in ("gc_freeze", "hand_back", "handover", "interning", "migrate", "state_files")
+)
 
 
 class _DeprecatedNameFinder:
@@ -20,7 +23,7 @@ class _DeprecatedNameFinder:
 
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if not name.startswith(_PACKAGES_WITH_ALIASES):
+        if not name.startswith(_PACKAGES_WITH_ALIASES + _MOVED_COMMAND_MODULES):
             return None
         importer = sys._getframe(1)
         while importer.f_back and importer.f_globals.get("__name__", "").startswith("importlib"):

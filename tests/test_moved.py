@@ -216,3 +216,20 @@ def test_commands_import_no_deprecated_name(command: list[str]) -> None:
 def test_deprecated_names_resolve_in_already_imported_packages(module, name):
     program = f"import agent.accountant.server, agent.daemon.run; from agent.{module} import {name}"
     subprocess.run([sys.executable, "-W", "ignore", "-c", program], check=True, timeout=120)
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("gc_freeze", "GarbageCollectionPolicy"),
+        ("hand_back", "unpin_node"),
+        ("handover_export", "export_state_to_kubelet"),
+        ("migrate", "NodeInfo"),
+        ("handover_settings", "build_kubelet_settings"),
+        ("interning", "disable_string_interning"),
+        ("state_files", "read_state"),
+    ],
+)
+def test_modules_that_are_not_commands_keep_their_paths_in_the_commands_package(module: str, name: str) -> None:
+    found, told = import_with_warnings(f"agent.commands.{module}", name)
+    assert told == [f"agent.commands.{module}.{name} is now {found.__module__}.{name}"]

@@ -17,7 +17,6 @@ from agent.commands.handover_export import export_command
 from agent.commands.migrate import migrate_command
 from agent.commands.options import add_config_options, parse_config_overrides
 from agent.commands.output import join_paragraphs, print_document, print_line, print_lines
-from agent.commands.state_files import read_state, read_state_file
 from agent.config.load import load
 from agent.daemon.confined_units import avoid_local_units
 from agent.daemon.rules import build_local_rules
@@ -38,6 +37,7 @@ from agent.formats.kubelet_files.show import (
     view,
 )
 from agent.formats.status import encode_steps, render_steps
+from agent.node.state.direct_access import read_state, read_state_file
 from agent.node.state.store import NAME, StateStore
 from agent.policy.repair.apply import plan_repair, with_all_steps
 from agent.serve.control_client import AgentNotRunningError, ControlClient

@@ -8,12 +8,9 @@ from pathlib import Path
 
 import click
 
-from agent.commands.hand_back import unpin_node
-from agent.commands.handover import HANDED_BACK
 from agent.commands.options import add_config_options, parse_config_overrides, require_finite
 from agent.commands.output import print_line
 from agent.commands.release import format_release_changes
-from agent.commands.state_files import lock_state, read_state
 from agent.config.load import load
 from agent.daemon.source_settings import node_name, resolve_apiserver_connection
 from agent.errors import AgentError, BadInputError
@@ -32,8 +29,11 @@ from agent.kube.cleanup import (
 )
 from agent.kube.client import HTTPClient
 from agent.kube.paged_list import Object
+from agent.migration.importing import HANDED_BACK
+from agent.migration.unpin import unpin_node
 from agent.model.plurals import format_count
 from agent.model.state import Epoch, State
+from agent.node.state.direct_access import lock_state, read_state
 from agent.node.state.store import NAME
 
 _AGENT_EXIT_SECONDS = 60.0  # twice a pod's default grace period

@@ -13,7 +13,6 @@ import click
 from agent.commands.agent_discovery import find_config
 from agent.commands.options import add_config_options, parse_config_overrides
 from agent.commands.output import add_output_option, print_result
-from agent.commands.state_files import read_state
 from agent.config.kubelet.locate import SETTINGS_HINT, Kubelet
 from agent.config.load import load
 from agent.config.schema import Config, EnforcementSection
@@ -48,6 +47,7 @@ from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.kubepods import locate_kubepods
 from agent.node.doctor import CheckResult, Severity
 from agent.node.machine.topology import read_topology
+from agent.node.state.direct_access import read_state
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import NAME, lock_holder_pid
 from agent.own_pod import MIGRATE, hint_for_deployment

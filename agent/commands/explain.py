@@ -14,7 +14,6 @@ from agent.commands.explain_interference import add_interference_findings
 from agent.commands.options import add_config_options, add_namespace_option, add_socket_option, parse_config_overrides
 from agent.commands.output import add_output_option, join_paragraphs, print_line, print_result, terminal_width
 from agent.commands.pods import MAX_FILE_BYTES, add_filename_option, is_file_argument, read_manifest_files
-from agent.commands.state_files import read_state
 from agent.config.load import load
 from agent.config.schema import Config
 from agent.daemon.confined_units import avoid_local_units
@@ -34,6 +33,7 @@ from agent.model.plurals import format_count
 from agent.model.state import Epoch, State
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
+from agent.node.state.direct_access import read_state
 from agent.policy.admission.lint import LintFinding, LintSeverity, lint_pod
 from agent.policy.discovery import policy_machine
 from agent.policy.feature_gates import FeatureGates

@@ -18,13 +18,13 @@ from agent.accountant.grpc import QueueGRPCServer
 from agent.accountant.lease import LeaseCandidate, LeaseName
 from agent.accountant.objects import ClusterObjectCache
 from agent.accountant.server import QueueServer
-from agent.commands.gc_freeze import GarbageCollectionPolicy
 from agent.commands.options import add_config_options, parse_config_overrides
 from agent.config.load import ConfigError, load
 from agent.config.schema import Config, QueuesSection, ServerSource
 from agent.daemon.descriptors import accountant_connection_limits, reserve_descriptors
 from agent.daemon.ignored_settings import find_ignored_settings
 from agent.daemon.source_settings import build_connection_settings, read_pod_namespace, resolve_apiserver_connection
+from agent.gc_freeze import GarbageCollectionPolicy
 from agent.kube.access_reviews import AccessReviewClient
 from agent.log import configure_logging, log_event
 from agent.node.service_manager import from_environment

@@ -48,10 +48,10 @@ def command(mode: str, output: str, socket: Path, config: Path | None, flags: tu
 def _release_without_agent(config: Path | None, flags: tuple[str, ...], *, apply: bool) -> Mapping[str, Any]:
     """Unpin the node without an agent. If the state is lost or damaged, containers are found by their cgroup names."""
     # import lazily, because these modules are needed only if no agent is running
-    from agent.commands.hand_back import unpin_node
-    from agent.commands.state_files import read_state
     from agent.config.load import load
+    from agent.migration.unpin import unpin_node
     from agent.model.state import Epoch, State
+    from agent.node.state.direct_access import read_state
     from agent.node.state.mode import Mode, ModeFile
     from agent.node.state.store import StateStore
 

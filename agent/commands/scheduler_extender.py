@@ -12,12 +12,12 @@ from pathlib import Path
 
 import click
 
-from agent.commands.gc_freeze import GarbageCollectionPolicy
 from agent.config.schema import Config
 from agent.daemon.source_settings import resolve_apiserver_connection
 from agent.extender.api import extender_routes
 from agent.extender.cluster import LiveCluster
 from agent.extender.metrics import ExtenderMetrics
+from agent.gc_freeze import GarbageCollectionPolicy
 from agent.kube.access import AccessConfigError, ConnectionSettings
 from agent.kube.kubeconfig import read_kubeconfig
 from agent.log import configure_logging, log_event

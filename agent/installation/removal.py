@@ -17,8 +17,6 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from agent.commands.hand_back import unpin_cgroups
-from agent.commands.state_files import lock_state
 from agent.config.schema import Config, ManifestsSource, PodsSourceSection
 from agent.daemon.backends import parse_parent_cgroup_path
 from agent.daemon.confined_units import read_confined_units
@@ -39,10 +37,12 @@ from agent.installation.host import (
     Step,
     deletions,
 )
+from agent.migration.unpin import unpin_cgroups
 from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.exec import PARENT
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.host_services import HOST_UNITS
+from agent.node.state.direct_access import lock_state
 from agent.node.state.store import StateLockedError
 from agent.policy.cgroups.systemd_units import exec_slice
 from agent.policy.confinement import Confinement

@@ -24,6 +24,11 @@ from typing import Any
 # old module -> current module
 MODULES: Mapping[str, str] = {
     "agent.client.node": "agent.client",
+    "agent.commands.gc_freeze": "agent.gc_freeze",
+    "agent.commands.hand_back": "agent.migration.unpin",
+    "agent.commands.handover_settings": "agent.migration.settings",
+    "agent.commands.interning": "agent.interning",
+    "agent.commands.state_files": "agent.node.state.direct_access",
     "agent.formats.allocated_pods": "agent.formats.kubelet_files.allocated_pods",
     "agent.formats.checkpoint": "agent.formats.kubelet_files.checksum",
     "agent.formats.checkpoint_view": "agent.formats.kubelet_files.show",
@@ -237,6 +242,16 @@ MODULES: Mapping[str, str] = {
 
 # renamed objects: old name -> current name
 NAMES: Mapping[str, str] = {
+    "agent.commands.handover.HANDED_BACK": "agent.migration.importing.HANDED_BACK",
+    "agent.commands.handover.encode_export_marker": "agent.migration.importing.encode_export_marker",
+    "agent.commands.handover.has_none_policy": "agent.migration.importing.has_none_policy",
+    "agent.commands.handover.read_kubelet_state": "agent.migration.importing.read_kubelet_state",
+    "agent.commands.handover_export.compute_rollback_kubelet_settings": (
+        "agent.migration.exporting.compute_rollback_kubelet_settings"
+    ),
+    "agent.commands.handover_export.export_state_to_kubelet": "agent.migration.exporting.export_state_to_kubelet",
+    "agent.commands.migrate.MigrationError": "agent.migration.controller.MigrationError",
+    "agent.commands.migrate.NodeInfo": "agent.migration.controller.NodeInfo",
     "agent.formats.checkpoint.Verdict": "agent.formats.kubelet_files.checksum.ChecksumResult",
     "agent.formats.checkpoint_view.View": "agent.formats.kubelet_files.show.CheckpointView",
     "agent.formats.derivation.encode": "agent.formats.explanation._encode_explanation",

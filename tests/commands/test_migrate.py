@@ -7,14 +7,14 @@ from itertools import count
 
 import pytest
 
-from agent.commands.migrate import MigrationController, NodeInfo
-from agent.commands.state_files import read_state
 from agent.config.schema import Config
 from agent.formats.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
 from agent.formats.kubelet_files.handover import CPU_FILE, read_files
 from agent.kube.access import AccessError
+from agent.migration.controller import MigrationController, NodeInfo
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState
+from agent.node.state.direct_access import read_state
 from agent.policy.migration import MigrationStep, StaticPolicyFlags, decide_migration
 from tests.agents import Agent, launched, pod_text
 from tests.config.kubelet.layouts import Host, document

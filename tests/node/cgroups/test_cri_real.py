@@ -11,9 +11,9 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
-from agent.commands.hand_back import clear_runtime_cpu_quotas
 from agent.config.schema import Config
 from agent.daemon.backends import build_backend
+from agent.migration.unpin import clear_runtime_cpu_quotas
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState, Epoch, Grants, State
 from agent.node.cgroups.enforcer import Enforcer

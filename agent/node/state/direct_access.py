@@ -1,4 +1,4 @@
-"""Reads state files for the commands, with a size limit. Invalid files are reported as input errors."""
+"""Reads and locks state files without the agent, with a size limit. Invalid files are reported as input errors."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.commands.hand_back import find_cpu_restricted_cgroups, reset_cpusets_to_all_cpus
+from agent.migration.unpin import find_cpu_restricted_cgroups, reset_cpusets_to_all_cpus
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy

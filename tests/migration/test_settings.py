@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from agent.commands.handover_settings import (
+from agent.config.kubelet.locate import locate_kubelet
+from agent.config.load import load
+from agent.config.schema import Config
+from agent.formats.kubelet_files.handover import Imported
+from agent.migration.settings import (
     build_kubelet_settings,
     format_settings_yaml,
     needs_pod_level_feature_gate,
     select_settings_to_import,
 )
-from agent.config.kubelet.locate import locate_kubelet
-from agent.config.load import load
-from agent.config.schema import Config
-from agent.formats.kubelet_files.handover import Imported
 from agent.model.state import Grants, MemoryState, MemoryTable, NUMANodeState
 
 KUBELET = """\

@@ -1,0 +1,16 @@
+"""Moves a node between the kubelet's resource managers and pinfold, while its containers keep their CPUs.
+
+| file | job | used by |
+| --- | --- | --- |
+| importing.py | the kubelet's checkpoints become pinfold's state | `pinfold checkpoint import` |
+| exporting.py | pinfold's state becomes the kubelet's checkpoints | `pinfold checkpoint export` |
+| settings.py | which settings each side needs from the other | both |
+| controller.py | does either when the kubelet restarts with other policies | `pinfold checkpoint migrate` |
+| unpin.py | removes pinfold's cgroup settings while no agent runs | an export, `release`, `cleanup`, `uninstall` |
+
+The conversion of the files is in `agent.formats.kubelet_files.handover`, and the controller's decision in
+`agent.policy.migration`; both are pure. The commands are in `agent.commands`: handover.py, handover_export.py and migrate.py.
+
+Every step can be repeated after an interruption. An import saves pinfold's state and a backup before it replaces the kubelet's
+files. The controller's export writes the kubelet's files last, because the kubelet may start as soon as they exist.
+"""

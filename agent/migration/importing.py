@@ -1,0 +1,182 @@
+"""Imports the kubelet's checkpoints into pinfold's state, and replaces them. An interrupted import can be repeated."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+from agent.config.kubelet.locate import Kubelet
+from agent.config.schema import Config
+from agent.daemon.state import NodeRules
+from agent.errors import AgentError, BadInputError
+from agent.formats.kubelet_files.handover import (
+    ALLOCATED_FILE,
+    CPU_FILE,
+    MEMORY_FILE,
+    Imported,
+    read_files,
+    switched_off,
+)
+from agent.formats.kubelet_files.show import guess_manager, view
+from agent.model.state import Epoch, PodRecord, State
+from agent.node.state.direct_access import read_state, read_state_file
+from agent.node.state.files import FileOps, replace_file
+from agent.node.state.mode import Mode, ModeFile
+from agent.node.state.store import StateStore
+from agent.own_pod import MIGRATE, hint_for_deployment
+from agent.policy.repair.apply import plan_repair
+from agent.policy.repair.plan import Holders
+from agent.serve.control_client import AgentNotRunningError, ControlClient
+
+MANAGER_FILES = (CPU_FILE, MEMORY_FILE)
+# Names in the state directory: the backup of the kubelet's checkpoints, and the file that identifies the last exported
+# state.
+BACKUP_DIRECTORY = "kubelet-files"
+HANDED_BACK = "handed-back"
+
+
+@dataclass(frozen=True, slots=True)
+class KubeletCheckpointState:
+    """The kubelet's checkpoint files and their decoded contents.
+
+    records: the records of the pods that have allocations, by UID.
+    uids: the UIDs of static pods, by "namespace/name".
+    """
+
+    files: Mapping[str, bytes]
+    imported: Imported
+    records: Mapping[str, PodRecord]
+    uids: Mapping[str, str]
+
+
+def read_kubelet_state(config: Config, directory: Path) -> KubeletCheckpointState:
+    """Read the checkpoints of this node's kubelet, using the backups if an earlier import was interrupted.
+
+    Raises BadInputError or CheckpointError.
+    """
+    files = read_kubelet_checkpoints(directory)
+    files |= read_backups_if_import_interrupted(files, Path(config.state.directory))
+    return KubeletCheckpointState(files, read_files(files), {}, {})
+
+
+def read_kubelet_checkpoints(directory: Path) -> dict[str, bytes]:
+    names = (*MANAGER_FILES, ALLOCATED_FILE)
+    return {name: read_state_file(directory / name) for name in names if (directory / name).is_file()}
+
+
+def read_backups_if_import_interrupted(files: Mapping[str, bytes], state_directory: Path) -> dict[str, bytes]:
+    """Return the checkpoint backups from pinfold's state directory that are needed to resume an interrupted import.
+
+    An import was interrupted if only one of the two checkpoints has been replaced with a none-policy checkpoint.
+
+    """
+    kept = state_directory / BACKUP_DIRECTORY
+    with suppress(BadInputError):
+        if _was_exported_to_kubelet(state_directory, read_state(state_directory)):
+            return {}
+    off = {name for name, data in files.items() if name in MANAGER_FILES and has_none_policy(name, data)}
+    if not off or not files.keys() & set(MANAGER_FILES) - off:
+        return {}
+    return {name: read_state_file(kept / name) for name in off if (kept / name).is_file()}
+
+
+def _was_exported_to_kubelet(state_directory: Path, state: State) -> bool:
+    """Return whether the allocations in `state` were exported to the kubelet, according to the export marker file."""
+    with suppress(BadInputError):
+        return read_state_file(state_directory / HANDED_BACK) == encode_export_marker(state)
+    return False
+
+
+def encode_export_marker(state: State) -> bytes:
+    return f"{state.epoch} {state.generation}\n".encode()
+
+
+def replace_kubelet_checkpoints(state_directory: Path, directory: Path, files: Mapping[str, bytes]) -> None:
+    """Back up the kubelet's checkpoints, and replace them with checkpoints for the none policy.
+
+    state_directory: pinfold's state directory, which receives the backups.
+    """
+    off = switched_off(files)
+    for name in off:
+        (state_directory / BACKUP_DIRECTORY).mkdir(parents=True, exist_ok=True)
+        write_file_atomically(state_directory / BACKUP_DIRECTORY / name, files[name])
+    for name, data in off.items():
+        write_file_atomically(directory / name, data)
+
+
+def _create_state_epoch(previous: Epoch | None) -> Epoch:
+    return Epoch.after(previous, now_millis=time.time_ns() // 1_000_000, nonce=secrets.token_hex(8))
+
+
+def save_imported_state(
+    store: StateStore,
+    rules: NodeRules,
+    kubelet_state: KubeletCheckpointState,
+    *,
+    full_migration: bool = True,
+    overwrite: bool = False,
+) -> bool:
+    """Save the kubelet's allocations as pinfold's state. Return False if they were already imported.
+
+    full_migration: True for a full node migration, which is idempotent and also undoes `pinfold release`.
+    overwrite: replace the existing state even if it contains pods.
+
+    Raises BadInputError if the import would overwrite existing allocations.
+    """
+    directory, change = store.path.parent, rules.policy_change_from(None)
+    plan = plan_repair(rules.managers, kubelet_state.imported.grants, kubelet_state.records, change)
+    # Apply only the safe repair steps. Pods that need other steps are marked degraded until `repair --apply` runs.
+    marked = {uid: replace(record, degraded=plan.marks.get(uid)) for uid, record in kubelet_state.records.items()}
+    before = store.load(datetime.now(UTC)).state
+    epoch = _create_state_epoch(before.epoch if before is not None else None)
+    state = State(epoch, 1, "", plan.policy_until_applied(change), plan.safe, marked, kubelet_state.uids)
+    is_new = True
+    if before is not None and not overwrite and (before.pods or Holders.of(before.grants, {}).order):
+        is_new = not (full_migration and before.grants == state.grants)
+        if is_new and not (full_migration and _was_exported_to_kubelet(directory, before)):
+            raise BadInputError(
+                f"{store.path}: the state already contains CPU or memory allocations",
+                hint="an import needs an empty state: move or delete this file if you do not need it",
+            )
+    if is_new:
+        store.save(state)
+    mode = ModeFile(directory / "mode")
+    if full_migration and mode.mode is Mode.RELEASED:
+        mode.save_from_cli(Mode.RUNNING)
+    return is_new
+
+
+def has_none_policy(file_name: str, data: bytes) -> bool:
+    found = view(guess_manager(file_name, data), data)
+    return found.state is not None and str(found.state.get("policyName", "")).lower() == "none"
+
+
+def require_agent_and_kubelet_stopped(config: Config, kubelet: Kubelet) -> None:
+    """Raise BadInputError if the agent or the kubelet is running, because either would overwrite the changes."""
+    try:
+        ControlClient(Path(config.control.socket)).call("status", {})
+    except AgentNotRunningError:
+        pass
+    else:
+        raise BadInputError(
+            "the agent is running and would pin the pods again",
+            hint=hint_for_deployment(on_host="stop the agent first: `systemctl stop pinfold`", in_pod=MIGRATE),
+        )
+    if kubelet.is_running:
+        raise BadInputError(
+            "the kubelet is running and would overwrite the checkpoint files",
+            hint=hint_for_deployment(on_host="stop the kubelet first; its pods keep running", in_pod=MIGRATE),
+        )
+
+
+def write_file_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
+    """Replace a file atomically. Raises AgentError."""
+    try:
+        replace_file(FileOps(), path, data, mode)
+    except OSError as error:
+        raise AgentError(f"{path}: cannot write: {error.strerror}", hint="specify a writable directory") from error

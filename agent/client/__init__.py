@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from decimal import Decimal, localcontext
 from math import inf
@@ -75,7 +75,7 @@ def watch(node: Connection, *, patience_seconds: float = inf) -> Iterator[NodeNo
     """
     now: NodeNow | None = None
 
-    def open_stream(beat_seconds: int) -> Iterator[v1.WatchEvent]:
+    def open_stream(beat_seconds: int) -> Iterable[v1.WatchEvent]:
         return node.stub.Watch(v1.WatchRequest(resume=now.position if now else None, beat_seconds=beat_seconds))
 
     for event in follow_stream(open_stream, patience_seconds):
@@ -113,7 +113,7 @@ def watch_occupancy(node: Connection, *, patience_seconds: float = inf) -> Itera
     position: v1.Position | None = None
     report: dict[str, Any] = {}
 
-    def open_stream(beat_seconds: int) -> Iterator[v1.OccupancyEvent]:
+    def open_stream(beat_seconds: int) -> Iterable[v1.OccupancyEvent]:
         return node.stub.WatchOccupancy(v1.WatchOccupancyRequest(resume=position, beat_seconds=beat_seconds))
 
     for event in follow_stream(open_stream, patience_seconds):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar, cast
 
 import grpc
@@ -39,7 +39,7 @@ class SilentStreamError(grpc.RpcError):
         return str(self)
 
 
-def follow_stream(open_stream: Callable[[int], Iterator[_Event]], patience_seconds: float) -> Iterator[_Event]:
+def follow_stream(open_stream: Callable[[int], Iterable[_Event]], patience_seconds: float) -> Iterator[_Event]:
     """Yield the events of a stream, and reopen it whenever it breaks or falls silent.
 
     open_stream: starts the call, given the heartbeat interval in seconds.
@@ -63,9 +63,9 @@ def follow_stream(open_stream: Callable[[int], Iterator[_Event]], patience_secon
         failures += 1
 
 
-def _read_with_timeout(stream: Iterator[_Event], timeout_seconds: float) -> Iterator[_Event]:
+def _read_with_timeout(stream: Iterable[_Event], timeout_seconds: float) -> Iterator[_Event]:
     """Yield the events of one call, and cancel it at the end. Raises SilentStreamError if an event takes too long."""
-    call = cast("grpc.Call", stream)
+    call, events = cast("grpc.Future[_Event]", stream), iter(stream)
     try:
         while True:
             timer = threading.Timer(timeout_seconds, call.cancel)
@@ -73,7 +73,7 @@ def _read_with_timeout(stream: Iterator[_Event], timeout_seconds: float) -> Iter
             deadline = time.monotonic() + timeout_seconds
             timer.start()
             try:
-                event = next(stream, None)
+                event = next(events, None)
             except grpc.RpcError as error:
                 if error.code() is grpc.StatusCode.CANCELLED and time.monotonic() >= deadline:
                     raise SilentStreamError(f"the agent has sent nothing for {timeout_seconds:g} s") from None

@@ -338,7 +338,8 @@ def _resize_database(agent: DemoAgent, server_cpus: int, until: str) -> Mapping[
 
 
 def _find_pod(report: Mapping[str, Any], name: str) -> Mapping[str, Any]:
-    return next(pod for pod in report["pods"].values() if pod["name"] == name)
+    pods: Mapping[str, Mapping[str, Any]] = report["pods"]
+    return next(pod for pod in pods.values() if pod["name"] == name)
 
 
 def _format_cpu_sizes(report: Mapping[str, Any], name: str) -> Iterator[str]:

@@ -215,7 +215,7 @@ def test_errors_have_status_code_and_message(start: Start) -> None:
     assert (code, "prod/none has no pending or running pods" in text) == (status.NOT_FOUND, True)
     code, text = rpc_error_of(lambda: stub.Reclaim(v1.ReclaimRequest(queue="other"), timeout=SECONDS))
     assert (code, "queue other" in text) == (status.NOT_FOUND, True)
-    code, text = rpc_error_of(lambda: stub.CheckResize(v1.CheckResizeRequest(), timeout=SECONDS))
+    code, text = rpc_error_of(lambda: stub.CheckResize(v1.CheckResizeRequest(pod="prod/other"), timeout=SECONDS))
     assert (code, "pod not found" in text) == (status.INVALID_ARGUMENT, True)
     code, text = rpc_error_of(lambda: stub.Simulate(v1.SimulateRequest(rounds=100_000), timeout=SECONDS))
     assert (code, "rounds: must be between 1 and 1000" in text) == (status.INVALID_ARGUMENT, True)

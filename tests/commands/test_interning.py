@@ -15,7 +15,7 @@ from agent.commands import run, run_directory
 def test_run_command_does_not_intern_path_components(monkeypatch, tmp_path):
     name, components, intern = f"pod{uuid.uuid4()}", [], sys.intern
 
-    def parse_paths(*_):
+    def parse_paths(*_, **options: object):
         components.extend(PurePosixPath(f"{parent}/{name}").name for parent in ("burstable", "besteffort"))
 
     monkeypatch.setattr(run_directory, "run_agent_in_directory", parse_paths)

@@ -28,6 +28,7 @@ from agent.node.cgroups.exec import ExecCgroups, ExecUnits
 from agent.node.cgroups.files import KernelCgroupFiles, TimeLimitedCgroupFiles
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.kubepods import KubeletCgroups
+from agent.node.cgroups.recording import RecordingCgroupFiles
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.systemd import SystemdBus
 from agent.node.cgroups.units import SystemdDetection, UnitWriter, detect_systemd
@@ -97,9 +98,11 @@ def build_backend(
     watch = KubeletPolicyWatch(get_kubelet)
     calls = BoundedCalls(on_late_completion=on_late_write)
     files = TimeLimitedCgroupFiles(calls, KernelCgroupFiles())
-    hierarchy = detect_hierarchy(Path(section.cgroupRoot), files)
+    recording = RecordingCgroupFiles(files)
+    hierarchy = detect_hierarchy(Path(section.cgroupRoot), recording)
     if section.backend_traits.through_runtime:
-        return _build_cri_backend(config, hierarchy, files, calls, stack, watch)
+        backend = _build_cri_backend(config, hierarchy, files, calls, stack, watch)
+        return replace(backend, enforcement=replace(backend.enforcement, files=recording))
     parent = parse_parent_cgroup_path(section.parent)
     runtime = _open_runtime_client(section, calls, stack)
     kubelet = _build_kubelet_cgroups(config, hierarchy, runtime)
@@ -124,6 +127,7 @@ def build_backend(
         exec_cgroups=cgroups,
         slices=slices,
         hierarchy=hierarchy,
+        files=recording,
         kubelet=kubelet,
         kubelet_root=section.kubeletCgroupRoot,
         units=units,

@@ -18,6 +18,7 @@ from agent.node.cgroups.errors import CgroupError, CgroupGoneError
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.kubepods import Instances, KubeletCgroups, list_pod_pids
+from agent.node.cgroups.recording import RecordingCgroupFiles
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.tasks import TaskFinder
 from agent.node.cgroups.units import UnitWriter
@@ -98,7 +99,7 @@ class EnforcementResult:
     actuation: Actuation = field(default_factory=Actuation)  # the progress of resizes
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, eq=False)
 class _CachedApplyResult:
     """The result of an enforcement pass that had nothing to write. It is reused until the inputs change."""
 
@@ -117,6 +118,7 @@ class Enforcement:
     exec_cgroups: ExecCgroups | None = None  # only with backend `cgroup`
     slices: WorkloadSlices | None = None  # the slices of `pinfold pin`; requires backend `cgroup` and cgroup v2
     hierarchy: Hierarchy | None = None  # None with backend `none`
+    files: RecordingCgroupFiles | None = None  # those of `hierarchy`; they make an idle period cheaper
     tasks: TaskFinder | None = None  # by default, searches `hierarchy`
     kubelet: KubeletCgroups | None = None  # the cgroups of a kubelet's pods, if a source lists such pods
     kubelet_root: str = "/"  # the kubelet's `cgroupRoot`
@@ -215,15 +217,13 @@ class Enforcement:
             else {}
         )
         self._set_parent_cpu_weight(target)
-        seen, tasks = self._read_cgroups_and_tasks(target, scope)
+        if scope is not None or (last is not None and not target.is_same_as(last.target)):
+            last = None
+        seen, tasks = self._read_cgroups_and_tasks(target, scope, last)
         self.located = (seen, tasks) if scope is None else self._merge_located(scope, seen, tasks)
         self._known_containers, self._known_running = known, running
-        if (
-            scope is None
-            and last is not None
-            and target.is_same_as(last.target)
-            and (seen, tasks) == (last.seen, last.tasks)
-        ):
+        if last is not None and (seen, tasks) == (last.seen, last.tasks):
+            last.seen, last.tasks = seen, tasks  # identical objects are compared faster
             self.enforcer.mark_converged(last.settings)
             self._steady, self.verdicts, done = last, last.verdicts, EnforcementResult()
         else:
@@ -291,9 +291,12 @@ class Enforcement:
         )
 
     def _read_cgroups_and_tasks(
-        self, target: EnforcementTarget, scope: Collection[str] | None = None
+        self, target: EnforcementTarget, scope: Collection[str] | None = None, steady: _CachedApplyResult | None = None
     ) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]]:
-        """Read the cgroups of these pods, or all cgroups, and find the containers' tasks. Raises CgroupError."""
+        """Read the cgroups of these pods, or all cgroups, and find the containers' tasks. Raises CgroupError.
+
+        steady: the last pass, if it had this target and nothing to write.
+        """
         pods, intents = target.state.pods, self._get_cached_cgroup_intents(target)
 
         def get_settings(key: CgroupKey) -> Settings:
@@ -302,22 +305,33 @@ class Enforcement:
         if scope is None:
             if self.kubelet is not None:
                 self.kubelet.pods = [uid for uid, record in pods.items() if admitted_by_kubelet(record.source)]
-            seen = self.enforcer.observe(desired_settings=get_settings)
-        else:
-            pods, parts = {uid: pods[uid] for uid in scope if uid in pods}, []
-            for uid in sorted(scope):
-                with (
-                    self.kubelet.restrict_to_pod(uid, may_be_absent=True) if self.kubelet is not None else nullcontext()
-                ):
-                    parts.append(self.enforcer.observe(uid, get_settings))
-            seen = CgroupSnapshot.join(parts)
+            paths, running = self.enforcer.find(), [key for key in self.running_containers if key.pod in pods]
+
+            def read() -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]]:
+                seen = self.enforcer.read(paths, get_settings)
+                return seen, self.tasks.locate(seen.paths, running) if self.tasks is not None else {}
+
+            files = self.files if steady is not None else None
+            seen, tasks = read() if files is None else files.reuse_if_unchanged((steady, paths, running), read)
+            return seen, self._add_workload_tasks(tasks, pods)
+        pods, parts = {uid: pods[uid] for uid in scope if uid in pods}, []
+        for uid in sorted(scope):
+            with self.kubelet.restrict_to_pod(uid, may_be_absent=True) if self.kubelet is not None else nullcontext():
+                parts.append(self.enforcer.observe(uid, get_settings))
+        seen = CgroupSnapshot.join(parts)
         return seen, self._locate_tasks(seen, pods, [key for key in self.running_containers if key.pod in pods])
 
     def _locate_tasks(
         self, snapshot: CgroupSnapshot, pods: Mapping[str, PodRecord], running_containers: Collection[ContainerCgroup]
     ) -> Mapping[ContainerCgroup, ContainerTaskLocation]:
         found = self.tasks.locate(snapshot.paths, running_containers) if self.tasks is not None else {}
-        return found if self.slices is None else {**found, **self.slices.locate_workload_tasks(pods)}
+        return self._add_workload_tasks(found, pods)
+
+    def _add_workload_tasks(
+        self, tasks: Mapping[ContainerCgroup, ContainerTaskLocation], pods: Mapping[str, PodRecord]
+    ) -> Mapping[ContainerCgroup, ContainerTaskLocation]:
+        found = self.slices.locate_workload_tasks(pods) if self.slices is not None else {}
+        return {**tasks, **found} if found else tasks
 
     def _verify_containers(
         self,

@@ -52,3 +52,38 @@ def test_drift_of_an_unchanged_pod_is_found_by_the_next_resync(node, monkeypatch
     node.daemon.call("look", {})
     assert node.allowed(node.others[0])[0] == shared
     assert node.daemon._outputs.publisher.snapshots.read()[1].drift
+
+
+def settle(node):
+    for _ in range(4):
+        node.daemon.call("look", {})
+
+
+def test_idle_resync_parses_nothing_even_if_a_workload_forks(node, monkeypatch):
+    settle(node)
+    node.kernel.run(node.others[0], 4242)
+    parsed, observe = [], node.hierarchy.observe
+    monkeypatch.setattr(node.hierarchy, "observe", lambda group, *rest: parsed.append(group) or observe(group, *rest))
+    node.daemon.call("look", {})
+    assert parsed == []
+
+
+@pytest.mark.parametrize("change", [{"cpus": "0"}, {"millis": 100}])
+def test_drift_on_an_idle_node_is_reverted_by_one_resync(node, change):
+    (group,) = node.run_pod("pinned", app="1")
+    settle(node)
+    before = node.allowed(group)
+    node.cgroup(group, **change)
+    assert node.allowed(group) != before
+    node.daemon.call("look", {})
+    assert node.allowed(group) == before
+
+
+def test_tasks_that_leave_a_cgroup_on_an_idle_node_are_noticed_by_one_resync(node):
+    (group,) = node.run_pod("pinned", app="1")
+    settle(node)
+    (pid,) = node.hierarchy.list_pids(group)
+    node.kernel.run(node.cgroup("system.slice/elsewhere.scope"), pid)
+    node.daemon.call("look", {})
+    pods = node.daemon.call("status", {"cached": True})["pods"]
+    assert [each["name"] for each in pods if each["containers"][0]["enforcement"] != "applied"] == ["pinned"]

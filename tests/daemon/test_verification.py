@@ -23,6 +23,7 @@ from agent.model.pod import QOSClass
 from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.kubepods import KubeletCgroups
+from agent.node.cgroups.recording import RecordingCgroupFiles
 from agent.node.doctor import Severity, check_container_enforcement
 from agent.policy.cgroups.names import Driver, KubepodsCgroup
 from agent.policy.cgroups.settings import Settings, quota_of
@@ -45,7 +46,8 @@ class Node:
 
     def __init__(self, folder):
         self.folder, self.kernel = folder, ScriptedV2(folder / "cgroup")
-        self.hierarchy = detect_hierarchy(self.kernel.root, self.kernel)
+        self.files = RecordingCgroupFiles(self.kernel)
+        self.hierarchy = detect_hierarchy(self.kernel.root, self.files)
         self.top = KubepodsCgroup.from_cgroup_root(Driver.SYSTEMD)
         self.pods, self.fault = {}, ""
 
@@ -96,7 +98,9 @@ class Node:
     def agent(self, *, enforcement=None, root="/", gates=None, managers=None, **options):
         groups, under = KubeletCgroups(self.hierarchy, root), rules()
         enforcer = CgroupEnforcer(self.hierarchy, groups.find, time.monotonic)
-        enforcement = enforcement or Enforcement(enforcer=enforcer, hierarchy=self.hierarchy, kubelet=groups)
+        enforcement = enforcement or Enforcement(
+            enforcer=enforcer, hierarchy=self.hierarchy, files=self.files, kubelet=groups
+        )
         under = replace(under, options=replace(under.options, **{"resync_seconds": 0.02, **options}))
         under = replace(under, managers=managers or replace(under.managers, gates=FeatureGates.of(gates or {})))
         with (

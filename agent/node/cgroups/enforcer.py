@@ -88,8 +88,11 @@ class Enforcer(Protocol):
         Raises CgroupError if the hierarchy cannot be read.
         """
 
+    def find(self, pod_uid: str | None = None) -> Mapping[CgroupKey, PurePosixPath]:
+        """Return the paths of the cgroups that `observe` would read. Raises CgroupError."""
+
     def read(self, keys: Iterable[CgroupKey], desired_settings: Wanted = _select_all_settings) -> CgroupSnapshot:
-        """Re-read the settings of these cgroups, using the paths that the last call to `observe` found."""
+        """Read the settings of these cgroups, using the paths that the last call to `observe` or `find` found."""
 
     def apply(self, plan: PinPlan) -> ApplyResult:
         """Apply the plan's writes in order. A failed write does not stop the others."""
@@ -114,6 +117,9 @@ class NoOpEnforcer:
 
     def observe(self, pod_uid: str | None = None, desired_settings: Wanted = _select_all_settings) -> CgroupSnapshot:
         return CgroupSnapshot()
+
+    def find(self, pod_uid: str | None = None) -> Mapping[CgroupKey, PurePosixPath]:
+        return {}
 
     def read(self, keys: Iterable[CgroupKey], desired_settings: Wanted = _select_all_settings) -> CgroupSnapshot:
         return CgroupSnapshot()
@@ -163,6 +169,9 @@ class CgroupEnforcer:
         self._written: dict[CgroupKey, Settings] = {}
 
     def observe(self, pod_uid: str | None = None, desired_settings: Wanted = _select_all_settings) -> CgroupSnapshot:
+        return self._read_cgroups(self.find(pod_uid), desired_settings)
+
+    def find(self, pod_uid: str | None = None) -> Mapping[CgroupKey, PurePosixPath]:
         found = self._find()
         before = self._groups
         groups = found
@@ -176,7 +185,7 @@ class CgroupEnforcer:
         for key in [key for key, group in before.items() if (now := groups.get(key)) is not group and now != group]:
             self._written.pop(key, None)
         self._groups = groups
-        return self._read_cgroups(found, desired_settings)
+        return found
 
     def read(self, keys: Iterable[CgroupKey], desired_settings: Wanted = _select_all_settings) -> CgroupSnapshot:
         return self._read_cgroups({key: self._groups[key] for key in keys if key in self._groups}, desired_settings)

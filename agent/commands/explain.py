@@ -266,7 +266,8 @@ def _collect_lint_findings(
 
 def _format_lint_result(location: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Iterator[str]:
     name = f"{template.manifest.kind} {template.desired.pod.namespaced_name}"
-    yield f"{location}: {name}: {format_count(len(findings), 'problem') if findings else 'no problems'} found"
+    problems = sum(finding.severity is not LintSeverity.NOTE for finding in findings)
+    yield f"{location}: {name}: {format_count(problems, 'problem') if problems else 'no problems'} found"
     for finding in findings:
         tone = Tone.BAD if finding.severity is LintSeverity.ERROR else Tone.WARNING
         severity, colon, text = str(finding).partition(":")

@@ -210,6 +210,7 @@ def test_page_shows_queue_tree_and_escapes_object_names(loop: ServingLoop, tmp_p
         "over: queue leaf: cpu allocated 2 cores, limit 1 core",
         "2 · quota",
         "every node accounted for",
+        "Pending jobs (0)",
         '<i class="held over"',
     ):
         assert part in page

@@ -1,0 +1,32 @@
+"""`pinfold explain` calls something a problem, or suggests a fix, only if a pod is not as its owner intended."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from click.testing import CliRunner
+
+from agent.commands.explain import command
+from tests.agents import TWO_SOCKETS, pod_text
+
+EXAMPLES = Path(__file__).resolve().parents[2] / "examples/pod-level"
+
+
+def explain(manifest: str, *options: str) -> str:
+    arguments = ["-", "--config", str(EXAMPLES / "scope-pod.yaml"), *options]
+    return CliRunner().invoke(command, arguments, input=manifest, catch_exceptions=False).output
+
+
+def test_pods_with_sidecars_in_their_shared_pool_need_no_fix() -> None:
+    manifest = (EXAMPLES / "pods.yaml").read_text()
+    text = explain(manifest, "--sysroot", str(TWO_SOCKETS))
+    assert "no exclusive CPUs for metrics" in text
+    assert "to fix" not in text
+    assert explain(manifest, "--lint").count("no problems found") == 2
+
+
+def test_advice_is_a_fix_only_if_the_pod_asks_for_exclusive_cpus() -> None:
+    small, large = (explain(pod_text("web", cpu), "--sysroot", str(TWO_SOCKETS)) for cpu in ("100m", "3500m"))
+    assert "to fix" not in small
+    assert "for exclusive CPUs: set its cpu request and limit to 1" in small
+    assert "to fix: set its cpu request and limit to 4" in large

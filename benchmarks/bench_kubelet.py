@@ -17,7 +17,7 @@ from contextlib import closing
 import pytest
 
 from benchmarks.figure import Figure, Scale
-from benchmarks.http2_load import LoadClient
+from benchmarks.http2_load import LoadClient, time_paced_call
 from benchmarks.problems import CannotRunError
 from benchmarks.row import Reference, Row, Target
 from tests.e2e.timed_nodes import IDLE_PLUGIN, KUBELET, PINFOLD, TimedNode, cluster_with_chart, timed_nodes
@@ -58,7 +58,7 @@ def measure(nodes: Sequence[TimedNode], scale: Scale, samples: Samples) -> None:
             closing(LoadClient(pair[0].socket, _LIST_METHOD)) as one,
             closing(LoadClient(pair[1].socket, _LIST_METHOD)) as other,
         ):
-            repeat(what, scale.pick(250, 3), pair, lambda node, _: _time_call(one if node is pair[0] else other))
+            repeat(what, scale.pick(250, 3), pair, lambda node, _: time_paced_call(one if node is pair[0] else other))
 
     for node in nodes:
         node.fill(scale.pick(30, 2), run=True)
@@ -71,14 +71,6 @@ def measure(nodes: Sequence[TimedNode], scale: Scale, samples: Samples) -> None:
 
 
 _LIST_METHOD = "/v1.PodResourcesLister/List"
-
-
-def _time_call(client: LoadClient) -> float:
-    time.sleep(0.011)  # both servers allow 100 calls a second
-    client.start()
-    while not client.receive():
-        pass
-    return 1000 * (time.perf_counter() - client.started)
 
 
 def estimate_ratio(own: Sequence[float], other: Sequence[float], statistic: str) -> tuple[float, float, float]:

@@ -7,6 +7,9 @@ The three servers are measured in rotation:
 * `prepared` is the agent's server, without its rate limit.
 * `threads` sends the same bytes from gRPC's thread pool server, in which stalled clients can occupy every thread.
 * `rebuilt` encodes the response for each call.
+
+The first rows show gRPC's own share of a call to an idle server. They compare the agent's server with `empty`, which has the same
+library and event loop, and returns nothing.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import grpc
@@ -31,7 +34,7 @@ from agent.serve.loop import ServingLoop
 from agent.serve.podresources import Endpoint, PodResourcesServer
 from agent.serve.sockets import SocketAccess
 from benchmarks.figure import Figure, Scale
-from benchmarks.http2_load import measure
+from benchmarks.http2_load import LoadClient, measure, time_paced_call
 from benchmarks.row import Reference, Row
 
 METHODS = ("List", "GetAllocatableResources")
@@ -73,8 +76,14 @@ def serve_rebuilt(path: Path, node: PodResourcesView) -> None:
     def listing() -> bytes:
         return b"".join(map(encode_get, node.pods))
 
-    answers: dict[str, Callable[[], bytes]] = {"List": listing, METHODS[1]: lambda: encode_allocatable(node)}
+    serve_functions(path, {"List": listing, METHODS[1]: lambda: encode_allocatable(node)})
 
+
+def serve_empty(path: Path, node: PodResourcesView) -> None:
+    serve_functions(path, {"List": bytes})
+
+
+def serve_functions(path: Path, answers: Mapping[str, Callable[[], bytes]]) -> None:
     def handler(answer: Callable[[], bytes]) -> Callable[[bytes, object], Awaitable[bytes]]:
         async def handle(_: bytes, __: object) -> bytes:
             return answer()
@@ -82,7 +91,7 @@ def serve_rebuilt(path: Path, node: PodResourcesView) -> None:
         return handle
 
     async def start() -> grpc.aio.Server:
-        server = grpc.aio.server()
+        server = grpc.aio.server(options=[("grpc.http2.bdp_probe", 0)])
         server.add_generic_rpc_handlers((service({name: handler(answer) for name, answer in answers.items()}),))
         server.add_insecure_port(f"unix:{path}")
         await server.start()
@@ -132,7 +141,19 @@ def server(kind: str, path: Path, pods: int) -> Iterator[None]:
             process.kill()
 
 
+def paced_row(pods: int, calls: int) -> Row:
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+        clients = []
+        for kind in ("prepared", "empty"):
+            stack.enter_context(server(kind, path := Path(directory) / f"{kind}.sock", pods))
+            clients.append(stack.enter_context(closing(LoadClient(path, "/v1.PodResourcesLister/List"))))
+        rounds = [[time_paced_call(each) for each in clients] for _ in range(calls)]
+    own, empty = map(Figure.of, zip(*rounds, strict=True))
+    return Row(f"List, {pods} pods, idle server", own, reference=Reference("empty gRPC server", empty), compared="p50")
+
+
 def rows(scale: Scale) -> Iterator[Row]:
+    yield from (paced_row(pods, scale.pick(500, 3)) for pods in scale.pick((30, 250), (5,)))
     calls = scale.pick(1500, 30)
     for pods in scale.pick((110, 500), (5,)):
         with tempfile.TemporaryDirectory() as directory, ExitStack() as servers:
@@ -173,4 +194,4 @@ def allocatable_rows(pods: int, paths: Mapping[str, Path], calls: int) -> Iterat
 
 
 if __name__ == "__main__":  # one of the servers, started by `server`
-    SERVERS[sys.argv[1]](Path(sys.argv[2]), view(int(sys.argv[3])))
+    {**SERVERS, "empty": serve_empty}[sys.argv[1]](Path(sys.argv[2]), view(int(sys.argv[3])))

@@ -96,6 +96,15 @@ class LoadClient:
         self.socket.sendall(frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", size)))
 
 
+def time_paced_call(client: LoadClient) -> float:
+    """Return the milliseconds of one call, after a pause that keeps to the kubelet's limit of 100 calls a second."""
+    time.sleep(0.011)
+    client.start()
+    while not client.receive():
+        pass
+    return 1000 * (time.perf_counter() - client.started)
+
+
 def measure(path: Path, method: str, clients: int, calls: int, warm_up: int = 10) -> list[float]:
     """Return the latencies of `calls` calls in milliseconds, after `warm_up` calls per client.
 

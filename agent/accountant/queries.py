@@ -16,7 +16,7 @@ from agent.accountant.service import AccountantService
 from agent.errors import AgentError, BadInputError
 from agent.model.pod import Pod
 from agent.queues.accounting.resize_check import Unready
-from agent.queues.accounting.view import AccountantView, room_of, shares_with_new_job
+from agent.queues.accounting.view import AccountantView, room_of
 from agent.queues.accounting.what_if import (
     FindLocalPod,
     decode_reclaim_question,
@@ -211,8 +211,7 @@ class QueueQueries:
                     raise UnknownNameError(f"queue {job.queue} does not exist")
                 jobs = [*jobs, job]
             room = room_of(view, jobs)
-            shares = view.shares if question.made is None else shares_with_new_job(view, job)
-            found = ask(job.name, view.tree, jobs, shares, view.total, room, question.options, view.capture.taken)
+            found = ask(job.name, view.tree, jobs, view.shares, view.total, room, question.options, view.capture.taken)
         return _build_shard_result(view, lambda: encode_answer(found), lambda _: answer_lines(found))
 
     def simulate_scheduling(self, request: object) -> QueryResult:

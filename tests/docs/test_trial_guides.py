@@ -22,6 +22,7 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.skipif(os.path.lexists(CONTROL_SOCKET.parent), reason="the commands would reach the installed agent"),
 ]
+UNTIL_ADMITTED = 'until [ "$(pinfold status -o name | wc -l)" = "$(ls try/manifests | wc -l)" ]; do sleep 0.1; done\n'
 
 
 class Reader:
@@ -37,7 +38,7 @@ class Reader:
             # A pause between two edits is where the reader waits for the agent to admit the first one.
             *edits, last = text.split("sleep 2\n")
             if len(edits) > 1:
-                text = "pinfold status > /dev/null\n".join(edits) + "sleep 2\n" + last
+                text = UNTIL_ADMITTED.join(edits) + "sleep 2\n" + last
             self.shell.check(Block(each.heading, each.language, text, each.output))
 
     @contextmanager

@@ -340,7 +340,7 @@ def _render_legend(content: PageContent, owners_with_interference: Mapping[int, 
     ]
     if len(holders) > _LEGEND_PODS:
         repeat = "; colours repeat" if len(holders) > OWNER_LOOKS else ""
-        items.append(f'<li class="soft">other colours: the pinned pods below{repeat}</li>')
+        items.append(f'<li class="soft">other colors: the pinned pods below{repeat}</li>')
     if any(owner.pooled for owner in cpus):
         items.append(f"<li>{render_colour_swatch('owner-0 pooled')}pale with a dashed border: pod shared pool</li>")
     marks = {owner.mark for owner in owners_with_interference.values()}

@@ -86,8 +86,10 @@ def leading_part(text: str, width: int) -> str:
 
 def split_to_width(text: str, width: int) -> Iterator[str]:
     """Split a text into pieces of at most `width` columns, if possible after a space or a comma."""
-    while display_width(text) > width:
-        piece = leading_part(text, width) or text[0]
+    if display_width(text) <= width:
+        yield text
+        return
+    while (piece := leading_part(text, width) or text[:1]) != text:
         if text[len(piece) : len(piece) + 1] != " ":
             indentation = len(piece) - len(piece.lstrip(" "))
             piece = piece[: max(piece.rfind(" ", indentation), piece.rfind(",")) + 1 or None]

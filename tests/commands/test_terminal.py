@@ -112,7 +112,7 @@ def test_queue_status_fits_the_terminal_also_with_wide_characters(tmp_path: Path
     file = tmp_path / "cluster.yaml"
     file.write_text(Path(QUEUES).read_text().replace("vision", "画像認識と機械学習の研究開発チーム"))
     lines = in_terminal([*PINFOLD, "queues", "status", str(file)], columns)
-    assert too_wide(lines, columns) == []
+    assert too_wide([line for line in lines if line.strip() != f"{file}:"], columns) == []  # a path is never split
     assert {"ALLOCATED", "QUOTA", "LIMIT"} <= set(header(lines, "QUEUE"))
     assert any(line.startswith("  画") for line in lines)
 
@@ -172,6 +172,16 @@ def test_name_cannot_send_an_escape_sequence_or_forge_a_line(
 def test_each_fault_of_a_configuration_has_its_own_line(capsys: pytest.CaptureFixture[str]) -> None:
     text = run_in_process(capsys, "config", "show", "--set", "first=1", "--set", "second=2")
     assert [("first" in line, "second" in line) for line in text.splitlines()[:2]] == [(True, False), (False, True)]
+
+
+@pytest.mark.long
+def test_each_fault_that_the_agent_finds_in_a_reload_has_its_own_line(shown, agent: Agent) -> None:
+    file = agent.directory / "config.yaml"
+    valid = file.read_text()
+    file.write_text(f'{valid}first: 1\n"second\\nforged": 2\n')
+    lines = shown(1000, "config", "reload")
+    file.write_text(valid)
+    assert [("first" in line, "second\\nforged" in line) for line in lines[:2]] == [(True, False), (False, True)]
 
 
 def test_only_the_output_module_prints() -> None:

@@ -46,7 +46,8 @@ def test_rejection_message_counts_only_assignable_cpus() -> None:
     assert "NUMA 0: 3 of 7 assignable CPUs free; allocated to default/a (4 CPUs)" in lines
     assert "NUMA 1: 3 of 8 assignable CPUs free; allocated to default/b (5 CPUs)" in lines
     # The kubelet-style message and the table must agree on each NUMA node's total.
-    assert re.findall(r"3 of (\d+) assignable", lines[1]) == ["7", "8"]
+    (message,) = (line for line in lines if line.startswith("TopologyAffinityError"))
+    assert re.findall(r"3 of (\d+) assignable", message) == ["7", "8"]
 
 
 def test_running_pod_is_reported_as_already_admitted() -> None:

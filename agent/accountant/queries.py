@@ -16,7 +16,7 @@ from agent.accountant.service import AccountantService
 from agent.errors import AgentError, BadInputError
 from agent.model.pod import Pod
 from agent.queues.accounting.resize_check import Unready
-from agent.queues.accounting.view import AccountantView, room_of
+from agent.queues.accounting.view import AccountantView, room_of, shares_with_pending_job
 from agent.queues.accounting.what_if import (
     FindLocalPod,
     decode_reclaim_question,
@@ -202,16 +202,16 @@ class QueueQueries:
             if name and not shard and (own := self._shard_of_job(view, name)) != view.part.name:
                 view = self.get_shard_view(own)
             question = decode_reclaim_question(request, view.capture.options)
-            jobs = self._service.list_jobs(view.part)
+            jobs, shares = self._service.list_jobs(view.part), view.shares
             job = question.made or job_named(jobs, question.job)
             if job is None:
                 raise UnknownNameError(f"{question.job} has no pending or running pods")
             if question.made is not None:
                 if job.queue not in view.tree.queues:
                     raise UnknownNameError(f"queue {job.queue} does not exist")
-                jobs = [*jobs, job]
+                jobs, shares = [*jobs, job], shares_with_pending_job(view, job)
             room = room_of(view, jobs)
-            found = ask(job.name, view.tree, jobs, view.shares, view.total, room, question.options, view.capture.taken)
+            found = ask(job.name, view.tree, jobs, shares, view.total, room, question.options, view.capture.taken)
         return _build_shard_result(view, lambda: encode_answer(found), lambda _: answer_lines(found))
 
     def simulate_scheduling(self, request: object) -> QueryResult:

@@ -157,8 +157,10 @@ def test_what_if_reclaim_returns_victims(loop: ServingLoop, tmp_path: Path) -> N
     site.send(encode_report(report(1, {"p1": 30.0, "p2": 30.0})))
     asked = {"queue": "mine", "preemptible": True, "resources": {"cpu": 20_000}}
     answer = site.post("/v1/reclaim", asked)
-    assert answer["possible"] is False, "a hypothetical job is not in its queue's request, so it has no fair share yet"
-    assert answer["canReclaim"]["allowed"] is False
+    assert answer["possible"] is True, (
+        "like a pending job, it adds to its queue's request and therefore to its fair share"
+    )
+    assert len(answer["victims"]) == 1
     with pytest.raises(QueueRequestError, match="prod/none has no pending or running pods"):
         site.post("/v1/reclaim", {"job": "prod/none"})
     with pytest.raises(QueueRequestError, match="queue other does not exist"):

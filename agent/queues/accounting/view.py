@@ -13,7 +13,7 @@ from typing import TypeVar
 from agent.errors import AgentError
 from agent.formats.queue_objects import QueueObjects
 from agent.model.pod import Pod
-from agent.model.queue import PodGroup, PriorityClass, QueueShare, ResourceQuantities, Topology
+from agent.model.queue import PodGroup, PriorityClass, QueueShare, QueueShares, ResourceQuantities, Topology
 from agent.queues.accounting.accountant import Accountant
 from agent.queues.accounting.ledger import Ledger, with_reserved
 from agent.queues.accounting.sources import Stamp
@@ -21,7 +21,7 @@ from agent.queues.rules.capacity import BoundViolation, violations_of
 from agent.queues.rules.charge import ChargeOptions, PodCharge, QueueAmounts, QueueTotals, Totals
 from agent.queues.rules.fair_share import FairShares, divide_cluster
 from agent.queues.rules.options import Profile, QueueOptions
-from agent.queues.rules.quantities import minus, summed
+from agent.queues.rules.quantities import minus, plus, summed
 from agent.queues.rules.resize_admission import CPUMemory
 from agent.queues.rules.tree import QueueProblem, QueueTree, build
 from agent.queues.rules.workloads import Directory
@@ -237,6 +237,15 @@ def view_of(
         part,
         whole_tree,
     )
+
+
+def shares_with_pending_job(view: AccountantView, job: Job) -> QueueShares:
+    """Return the queues' shares as they would be after the job was submitted: its request raises its queue's fair share."""
+    shares = dict(view.shares)
+    for queue in view.tree.path(job.queue):
+        shares[queue.name] = replace(shares[queue.name], request=plus(shares[queue.name].request, job.pending))
+    fair = divide_cluster(view.tree, shares, view.total, view.capture.options).shares
+    return {name: _with_fair_share(each, fair[name]) for name, each in shares.items()}
 
 
 def _with_fair_share(share: QueueShare, fair_share: ResourceQuantities) -> QueueShare:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -121,7 +122,9 @@ def test_ledger_has_the_last_reservation_of_each_pod_and_no_released_one(stored)
 def test_accountant_reads_the_same_report_from_its_saved_copy_and_from_the_agent(stored):
     with AccountantStore(stored / "accountant") as store:
         (report,) = store.load_reports()
-    assert report == decode_report((STORED / "report.json").read_bytes())
+    sent = decode_report((STORED / "report.json").read_bytes())
+    # the saved copy of 0.2.0 lacks the state of a resize, which is only displayed
+    assert report == replace(sent, pods={uid: pod._replace(resize=ResizeState.NONE) for uid, pod in sent.pods.items()})
     assert (report.node, report.stamp, list(report.pods)) == ("worker-1", (REPORT_EPOCH, 5), ["db", "web"])
     (saved,) = STORED.glob("accountant/nodes/*.json")
     assert_nothing_lost(json.loads(saved.read_bytes()), json.loads(encode_report(report)))

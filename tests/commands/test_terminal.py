@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import inspect
 import os
 import re
 import subprocess
@@ -185,9 +186,10 @@ def test_each_fault_that_the_agent_finds_in_a_reload_has_its_own_line(shown, age
 
 
 def test_only_the_output_module_prints() -> None:
+    source = Path(inspect.getfile(main)).parent  # also if the wheel is tested
     printing = {
         path.name
-        for path in (ROOT / "agent/cli.py", *ROOT.glob("agent/commands/*.py"), *ROOT.glob("agent/kubectl/*.py"))
+        for path in (source / "cli.py", *source.glob("commands/*.py"), *source.glob("kubectl/*.py"))
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Call) and ast.unparse(node.func) in ("print", "click.echo", "click.secho")
     }

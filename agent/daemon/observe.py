@@ -98,7 +98,7 @@ class PodSources:
         wanted: dict[str, DesiredPod] = {}
         instances: dict[str, ContainerCgroup] = {}
         ended: dict[str, DesiredPod | None] = {}
-        watch = next((view for name, view in views.items() if source_traits(name).is_watch), None)
+        watch = _find_watch(views)
         kubelet_is_reachable = any(
             not source_traits(name).is_watch and not view.is_stale for name, view in views.items()
         )
@@ -177,12 +177,16 @@ class PodSources:
             log_event(_log, logging.INFO, "pod source recovered", source=name)
 
 
+def _find_watch(views: Mapping[str, SourceView]) -> SourceView | None:
+    return next((view for name, view in views.items() if source_traits(name).is_watch), None)
+
+
 def _in_order_of_binding(wanted: Mapping[str, DesiredPod], views: Mapping[str, SourceView]) -> tuple[DesiredPod, ...]:
     """Order the pods as the API server's watch has delivered them, between the static pods and those that it has not yet.
 
     A polled source cannot tell which of two new pods was bound first. The kubelet and the scheduler extender use that order.
     """
-    watch = next((view for name, view in views.items() if source_traits(name).is_watch), None)
+    watch = _find_watch(views)
     if len(views) == 1 or watch is None:
         return tuple(wanted.values())
     watched = {uid: wanted[uid] for each in watch.wanted if (uid := each.pod.uid) in wanted}

@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 
 from agent.model.pod import Pod
 from agent.model.state import PodRecord, ResizeState, State
+from agent.policy.pod_sources import source_traits
 from agent.policy.resize.state import as_status
-from agent.policy.room import KUBELET_SOURCES
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +23,7 @@ def find_local_pod(state: State, namespaced_name: str) -> LocalPod | None:
     record = next((each for each in state.pods.values() if each.pod.namespaced_name == namespaced_name), None)
     if record is None:
         return None
-    if record.source in KUBELET_SOURCES:
+    if source_traits(record.source).is_beside_kubelet:
         return LocalPod(as_status(record), is_manifest=False)
     return LocalPod(with_deferred_sizes(record), is_manifest=True)
 

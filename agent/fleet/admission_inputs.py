@@ -7,6 +7,7 @@ resources rather than individual pods, so its size depends only on the node's ha
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
@@ -17,10 +18,11 @@ from agent.formats.decision_record import decode_device_nodes, encode_config, en
 from agent.formats.fields import Field, FieldError, integer, mapping, numbered
 from agent.formats.json_text import JSONText, compact, encode_object
 from agent.formats.resource_lists import decode_resources, encode_resources
-from agent.formats.state import decode_grants, encode_grants
-from agent.model.cpuset import CPUSet
+from agent.formats.state import decode_grants, decode_set, encode_grants
+from agent.model.cpuset import MAX_NODES, CPUSet, NodeMask
 from agent.model.machine import CPUTopology, Machine, RawCPU, discover
 from agent.model.pod import ResourceList
+from agent.model.podresources import DeviceNodes
 from agent.model.state import CPUState, Grants, MemoryState
 from agent.policy.managers import Managers, start
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
@@ -31,6 +33,11 @@ from agent.replay.node import decode_config
 ADMISSION = "pinfold.dev/admission"
 # Adds `devices`. Nodes without devices keep the first schema, which the plugin of 0.2.0 reads.
 DEVICES_SCHEMA = 2
+# Counts the devices of each set of NUMA nodes, and adds `omitted`. Nodes with few devices keep schema 2, which 0.3.0 reads.
+COUNTS_SCHEMA = 3
+MAX_LISTED_DEVICES = 64
+OMITTED_INPUTS = compact({"schema": COUNTS_SCHEMA, "omitted": True})  # replaces inputs that are too large
+_MAX_COUNTED_DEVICES = 1 << 22  # bounds what a damaged annotation can make a reader allocate
 ISOLATED_UID = "isolated"  # the isolated CPUs in use are encoded as the allocation of this pod
 
 
@@ -51,10 +58,11 @@ def encode_admission_inputs(inputs: AdmissionInputs) -> str:
     machine, free = inputs.managers.machine, inputs.free
     isolated = inputs.managers.config.isolated_cpus
     taken = {ISOLATED_UID: held} if isolated and (held := free.cpu.held & isolated) else {}
-    devices = {"devices": _encode_inventory(inputs.devices)} if inputs.devices.allocatable else {}
+    counted = sum(map(len, inputs.devices.allocatable.values())) > MAX_LISTED_DEVICES
+    devices = {"devices": _encode_inventory(inputs.devices, counted=counted)} if inputs.devices.allocatable else {}
     return encode_object(
         {
-            "schema": DEVICES_SCHEMA if devices else SCHEMA,
+            "schema": COUNTS_SCHEMA if counted else DEVICES_SCHEMA if devices else SCHEMA,
             "topology": JSONText(_encode_topology(machine.topology)),
             "numaMemory": {str(node): dict(amounts) for node, amounts in machine.numa_memory.items()},
             "distances": {str(node): list(row) for node, row in machine.distances.items()},
@@ -73,7 +81,10 @@ def encode_admission_inputs(inputs: AdmissionInputs) -> str:
 
 def decode_admission_inputs(annotation: str) -> AdmissionInputs:
     """Decode the admission inputs from an annotation value. Raises FieldError."""
-    root = parse_annotation(annotation, DEVICES_SCHEMA)
+    root = parse_annotation(annotation, COUNTS_SCHEMA)
+    if root.get("omitted").present:
+        raise FieldError("", "was omitted by the agent because it is too large; run `pinfold explain` on the node")
+    counted = root["schema"].count() >= COUNTS_SCHEMA
     try:
         machine = Machine(
             _decode_topology(compact(root["topology"].value)),
@@ -101,22 +112,48 @@ def decode_admission_inputs(annotation: str) -> AdmissionInputs:
         FreeHugepages(FreeHugepagesRule.REFUSE, hugepages.decoded(_decode_amounts_by_numa_node))
         if hugepages.present
         else None,
-        _decode_inventory(root["devices"]) if root.get("devices").present else NO_INVENTORY,
+        _decode_inventory(root["devices"], counted=counted) if root.get("devices").present else NO_INVENTORY,
     )
 
 
-def _encode_inventory(inventory: DeviceInventory) -> dict[str, object]:
+def _encode_inventory(inventory: DeviceInventory, *, counted: bool) -> dict[str, object]:
+    encode = _encode_device_counts if counted else encode_device_nodes
     return {
-        "allocatable": encode_device_nodes(inventory.allocatable),
-        "free": encode_device_nodes(inventory.free),
+        "allocatable": encode(inventory.allocatable),
+        "free": encode(inventory.free),
         "kubeletPolicy": inventory.kubelet_policy,
         "kubeletScope": inventory.kubelet_scope,
         "cpuTokens": inventory.has_tokens,
     }
 
 
-def _decode_inventory(root: Field) -> DeviceInventory:
-    allocatable, free = (root[name].decoded(decode_device_nodes) for name in ("allocatable", "free"))
+def _encode_device_counts(devices: DeviceNodes) -> dict[str, dict[str, int]]:
+    """Encode the number of devices by resource and list of NUMA nodes. The list is "" for devices without a NUMA node."""
+    return {
+        resource: {str(CPUSet(mask)): count for mask, count in sorted(Counter(masks).items())}
+        for resource, masks in devices.items()
+    }
+
+
+def _decode_device_counts(root: Field) -> DeviceNodes:
+    devices, total = {}, 0
+    for resource, counts in root.entries():
+        masks: list[NodeMask] = []
+        for nodes, count in counts.entries():
+            if (mask := decode_set(nodes, count.path).mask) >> MAX_NODES:
+                raise count.error(f"NUMA node IDs must not exceed {MAX_NODES - 1}")
+            if (total := total + count.count()) > _MAX_COUNTED_DEVICES:
+                raise count.error(f"a node must not have more than {_MAX_COUNTED_DEVICES} devices")
+            masks += [mask] * count.count()
+        devices[resource] = tuple(masks)
+    return devices
+
+
+def _decode_inventory(root: Field, *, counted: bool) -> DeviceInventory:
+    allocatable, free = (
+        _decode_device_counts(root[name]) if counted else root[name].decoded(decode_device_nodes)
+        for name in ("allocatable", "free")
+    )
     if (policy := root["kubeletPolicy"].text()) not in ("", *TopologyPolicyName):
         raise root["kubeletPolicy"].error("is not a topology policy; upgrade the plugin")
     return DeviceInventory(

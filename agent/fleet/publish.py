@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from agent import __version__
-from agent.fleet.admission_inputs import ADMISSION, AdmissionInputs, encode_admission_inputs
+from agent.fleet.admission_inputs import ADMISSION, OMITTED_INPUTS, AdmissionInputs, encode_admission_inputs
 from agent.fleet.allocations import ALLOCATIONS, AllocationsEncoder
 from agent.fleet.status import (
     AgentMode,
@@ -38,7 +38,9 @@ from agent.policy.reconcile.device_choice import DeviceInventory
 from agent.policy.room import free_for_new_pods
 from agent.policy.runtime_status import AgentRuntimeStatus as AgentRuntimeStatus
 
-# Kubernetes limits the total size of an object's annotations to 256 KiB.
+# Kubernetes limits the total size of an object's annotations to 256 KiB. The rest is left for the keys, the heartbeat
+# and the annotations of other programs.
+MAX_NODE_BYTES = 240 << 10
 _MAX_PROBLEMS = 10
 _MAX_TEXT = 1000
 
@@ -98,9 +100,24 @@ class StatusBuilder:
         free = free_for_new_pods(managers, state.grants, state.pods.values())
         devices = DeviceInventory.of(agent_status.devices)
         inputs = AdmissionInputs(managers, free, total_requests, len(state.pods), agent_status.hugepages, devices)
-        node = {STATUS_ANNOTATION: encode_agent_status(status), ADMISSION: encode_admission_inputs(inputs)}
-        allocations = self._allocations.encode(state)
-        return StatusAnnotations({**node, ALLOCATIONS: allocations} if allocations else node, texts)
+        node = limit_node_annotations(status, encode_admission_inputs(inputs), self._allocations.encode(state))
+        return StatusAnnotations(node, texts)
+
+
+def limit_node_annotations(status: AgentStatus, admission: str, allocations: str) -> dict[str, str]:
+    """Return the node's annotations, without the details that would exceed `MAX_NODE_BYTES`.
+
+    The status is kept first, then the admission inputs, and then the allocations, which are useless without the inputs.
+    """
+    text = encode_agent_status(status)
+    if len(text.encode()) > MAX_NODE_BYTES - len(OMITTED_INPUTS):
+        problem = "the status of static pods is too large to publish; run `pinfold status` on the node"
+        text = encode_agent_status(replace(status, static_pods={}, problems=(problem, *status.problems)))
+    room = MAX_NODE_BYTES - len(text.encode()) - len(admission.encode())
+    if room < 0:
+        return {STATUS_ANNOTATION: text, ADMISSION: OMITTED_INPUTS}
+    node = {STATUS_ANNOTATION: text, ADMISSION: admission}
+    return {**node, ALLOCATIONS: allocations} if 0 < len(allocations.encode()) <= room else node
 
 
 def _build_pod_status_if_needed(

@@ -65,16 +65,16 @@ class ConfiguredRules:
         self.loaded, self._config = config, apply_defaults(config)
         self._load = load_config
         self._apply_defaults = apply_defaults
-        self._online_sets = _read_online_cpus_and_numa_nodes(config)
+        self._fingerprint = _read_machine_fingerprint(config)
         self.rules = build_rules(read_machine(config), self._config)
 
     def reload(self) -> NodeRules:
         loaded = self._load()
         wanted = self._apply_defaults(loaded)
         config = _merge_reloadable_settings(self._config, wanted)
-        online = _read_online_cpus_and_numa_nodes(config)
+        fingerprint = _read_machine_fingerprint(config)
         self.rules = build_rules(read_machine(config), config)
-        self.loaded, self._config, self._online_sets = loaded, config, online
+        self.loaded, self._config, self._fingerprint = loaded, config, fingerprint
         for section in RELOADABLE_KEYS:
             if config.model_dump(include={section}) != wanted.model_dump(include={section}):
                 log_event(_log, logging.WARNING, "needs a restart", section=section)
@@ -86,14 +86,14 @@ class ConfiguredRules:
 
     def rediscover(self) -> NodeRules:
         config = self.running_config()
-        self._online_sets = _read_online_cpus_and_numa_nodes(config)
+        self._fingerprint = _read_machine_fingerprint(config)
         machine = read_machine(config)
         if machine != self.rules.managers.machine or config.model_dump() != self._config.model_dump():
             self.rules, self._config = build_rules(machine, config), config
         return self.rules
 
     def has_machine_changed(self) -> bool:
-        return _read_online_cpus_and_numa_nodes(self._config) != self._online_sets
+        return _read_machine_fingerprint(self._config) != self._fingerprint
 
 
 def _merge_reloadable_settings(running: Config, loaded: Config) -> Config:
@@ -106,12 +106,16 @@ def _merge_reloadable_settings(running: Config, loaded: Config) -> Config:
     return loaded.model_copy(update=sections)
 
 
-def _read_online_cpus_and_numa_nodes(config: Config) -> list[bytes]:
-    """Read the kernel's lists of online CPUs and NUMA nodes."""
+def _read_machine_fingerprint(config: Config) -> list[bytes]:
+    """Read the kernel's lists of online CPUs and NUMA nodes, and the size of each hugepage pool, which has no uevent."""
     lists = []
     for kind in ("cpu", "node"):
         with suppress(OSError):  # a kernel without NUMA support has no list of online nodes
             lists.append(Path(config.node.root, "sys/devices/system", kind, "online").read_bytes())
+    with suppress(OSError):  # a NUMA node went offline meanwhile
+        sys = Path(config.node.root, "sys")
+        pools = sorted(sys.glob("devices/system/node/node*/hugepages/*")) or sorted(sys.glob("kernel/mm/hugepages/*"))
+        lists += [(pool / "nr_hugepages").read_bytes() for pool in pools]
     return lists
 
 

@@ -20,7 +20,8 @@ from types import ModuleType
 from typing import Any
 
 LIST = Path(__file__).with_name("earlier_names.txt")
-RELEASES = {"559022d": "0.1.0, first build", "cebf10e": "0.1.0", "8a4be03": "0.2.0"}
+RELEASES = {"559022d": "0.1.0, first build", "cebf10e": "0.1.0", "8a4be03": "0.2.0", "c5f1b90e": "0.3.0"}
+WITH_AGENT_NAMES = ("559022d", "cebf10e", "8a4be03")  # later releases add public names only to `pinfold`
 PUBLIC = (
     "pinfold",
     *(f"agent.{name}" for name in ("client", "errors", "formats", "model", "policy", "proto", "queues", "replay")),
@@ -127,6 +128,8 @@ def main() -> None:
     for commit, release in RELEASES.items():
         text += f"# {release} ({commit})\n"
         added = [line for line in _list_release(commit) if line not in seen]
+        if commit not in WITH_AGENT_NAMES:
+            added = [line for line in added if line.startswith(("pinfold ", "pinfold."))]
         seen.update(added)
         for module, lines in itertools.groupby((line.split(" ", 1) for line in added), key=lambda pair: pair[0]):
             text += f"{module}\n" + "".join(f"    {line}\n" for _, line in lines)

@@ -12,7 +12,7 @@ import pytest
 from agent import __version__
 from tests.systemd.cache import REPOSITORY
 
-COMMITS = {"0.1.0": "cebf10e", "0.2.0": "8a4be03"}
+COMMITS = {"0.1.0": "cebf10e", "0.2.0": "8a4be03", "0.3.0": "c5f1b90e"}
 
 
 def import_release(cluster, version: str, *paths: str) -> Path:

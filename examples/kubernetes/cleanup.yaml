@@ -110,7 +110,7 @@ spec:
       initContainers:
         - name: release
           args: [cleanup, node]
-          image: "localhost/pinfold:0.3.0"
+          image: "localhost/pinfold:0.4.0"
           imagePullPolicy: IfNotPresent
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
@@ -147,7 +147,7 @@ spec:
       containers:
         - name: done
           command: [sleep, infinity]
-          image: "localhost/pinfold:0.3.0"
+          image: "localhost/pinfold:0.4.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             runAsNonRoot: true

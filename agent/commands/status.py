@@ -252,7 +252,7 @@ def _format_host_isolation(isolation: Mapping[str, Any]) -> str:
 def format_numa_table(nodes: Sequence[Mapping[str, Any]], *, wide: bool, width: int | None = None) -> Iterator[str]:
     """Yield a table of the free resources on each NUMA node.
 
-    Memory is shown if the memory manager allocates it.
+    Memory is shown if the memory manager allocates it. Nodes with neither CPUs nor memory share one line below the table.
 
     wide: also show hugepages.
     width: the columns that the table must fit in. Long CPU lists are then replaced by their sizes.
@@ -260,8 +260,9 @@ def format_numa_table(nodes: Sequence[Mapping[str, Any]], *, wide: bool, width: 
     kinds = dict.fromkeys(table["type"] for node in nodes for table in node["memory"] if table["allocatable"])
     kinds = {kind: None for kind in kinds if wide or kind == "memory"}
     isolated = ("FREE ISOLATED",) if any(node.get("freeIsolated") for node in nodes) else ()
+    empty = CPUSet.of(node["node"] for node in nodes if not node["cpus"] and not node.get("hasMemory", True))
     rows = []
-    for node in nodes:
+    for node in (each for each in nodes if each["node"] not in empty):
         free = {table["type"]: _format_free_memory(table) for table in node["memory"] if table["allocatable"]}
         held = sum(len(CPUSet.parse(each["cpus"])) for each in node["held"])
         rows.append(
@@ -277,6 +278,8 @@ def format_numa_table(nodes: Sequence[Mapping[str, Any]], *, wide: bool, width: 
         )
     heads = ("NUMA", "CPUS", "RESERVED", "ALLOCATED", "FREE", *isolated, *(f"FREE {k.upper()}" for k in kinds))
     yield from table_lines(heads, rows, width=width)
+    if empty:
+        yield f"no CPUs and no memory: NUMA node{'s' if len(empty) > 1 else ''} {empty}"
 
 
 def _format_cpu_list(cpus: str) -> Cell:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from agent.daemon.enforcement_scope import find_changed_pods, replace_pods
 from agent.errors import AgentError
-from agent.model.cpuset import CPUSet, node_mask
+from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
 from agent.model.state import PodRecord, State
 from agent.node.cgroups.enforcer import CgroupSnapshot, Enforcer
@@ -79,7 +79,7 @@ class EnforcementTarget:
             self.strict_pod_quota,
             os.sysconf("SC_PAGE_SIZE"),
             self.machine.topology.all,
-            self.machine.numa_mask,
+            self.machine.nodes_with_memory,
             self.state.policy.reserved_cpus,
             cfs_quota=self.cfs_quota,
             lift_quotas=self.lift_quotas,
@@ -510,5 +510,5 @@ def _compute_cgroup_intents(target: EnforcementTarget) -> Intents:
     )
     options = replace(options, unpinned=frozenset(uid for uid, each in state.pods.items() if each.first.is_unpinned))
     if target.released:
-        return released(state.grants, pods, options, machine.topology.all, node_mask(machine.numa_memory))
+        return released(state.grants, pods, options, machine.topology.all, machine.nodes_with_memory)
     return Intents(state.grants, pods, options)

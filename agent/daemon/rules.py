@@ -109,9 +109,9 @@ def _merge_reloadable_settings(running: Config, loaded: Config) -> Config:
 def _read_machine_fingerprint(config: Config) -> list[bytes]:
     """Read the kernel's lists of online CPUs and NUMA nodes, and the size of each hugepage pool, which has no uevent."""
     lists = []
-    for kind in ("cpu", "node"):
+    for name in ("cpu/online", "node/online", "node/has_memory"):  # a driver can add memory to an online node
         with suppress(OSError):  # a kernel without NUMA support has no list of online nodes
-            lists.append(Path(config.node.root, "sys/devices/system", kind, "online").read_bytes())
+            lists.append(Path(config.node.root, "sys/devices/system", name).read_bytes())
     with suppress(OSError):  # a NUMA node went offline meanwhile
         sys = Path(config.node.root, "sys")
         pools = sorted(sys.glob("devices/system/node/node*/hugepages/*")) or sorted(sys.glob("kernel/mm/hugepages/*"))

@@ -258,6 +258,7 @@ def _encode_numa_nodes(state: State, managers: Managers) -> list[dict[str, Any]]
                 {"pod": name, "cpus": str(mine)} for name, held in cpus if (mine := held & CPUSet(masks.get(node, 0)))
             ],
             "memory": _encode_numa_memory(state, node, blocks),
+            "hasMemory": bool(managers.machine.nodes_with_memory >> node & 1),
         }
         for node in managers.machine.numa_nodes
     ]

@@ -195,3 +195,13 @@ class Machine:
     def numa_mask(self) -> NodeMask:
         """The mask of all NUMA nodes, which is the topology manager's default affinity."""
         return node_mask(self.numa_nodes)
+
+    @cached_property
+    def nodes_with_memory(self) -> NodeMask:
+        """The NUMA nodes that `cpuset.mems` can have; all nodes if the kernel does not report their memory."""
+        return node_mask(node for node, own in self.numa_memory.items() if any(own.values())) or self.numa_mask
+
+    @cached_property
+    def incomplete_nodes(self) -> NodeMask:
+        """The NUMA nodes that lack CPUs, as the memory of a GPU or of a CXL expander does, or that lack memory."""
+        return self.numa_mask & ~(node_mask(self.topology.numa_masks) & self.nodes_with_memory)

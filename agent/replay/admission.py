@@ -139,7 +139,8 @@ def _admit_simulated_pod(
     if node.fit is not None:
         verdict = _admit_with_capacity_check(node, node.fit, pod, devices, kubelet_admitted=kubelet_admitted)
     else:
-        verdict = admit(node.managers, node.grants, pod, device_hints(node.machine.numa_mask, devices))
+        hints = device_hints(node.machine.numa_mask, devices, last=node.machine.incomplete_nodes)
+        verdict = admit(node.managers, node.grants, pod, hints)
     if not verdict.admitted:
         if kubelet_admitted:
             node.pods[pod.uid] = pod  # the kubelet still runs it, without an exclusive allocation

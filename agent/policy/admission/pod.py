@@ -87,7 +87,8 @@ def admit_pod(
         return AdmissionResult(
             False, state.grants, exclusive_requests(pod, gates), INVALID_POD, str(error), error.hint, rule=rule
         )
-    held, hints = hold_back(state.grants, state.pods.values()), device_hints(managers.machine.numa_mask, devices)
+    held = hold_back(state.grants, state.pods.values())
+    hints = device_hints(managers.machine.numa_mask, devices, last=managers.machine.incomplete_nodes)
 
     def admit_beside(reservations: Sequence[Reservation]) -> AdmissionResult:
         free = without_reserved(held, reservations)

@@ -45,7 +45,7 @@ class CgroupOptions:
     strict_pod_quota: bool = False  # `enforcement.podQuota: strict`
     page_bytes: int = 4096  # the kernel rounds memory limits down to whole pages
     online: CPUSet | None = None  # the online CPUs; None assumes that all allocated CPUs are online
-    nodes: NodeMask | None = None  # the online NUMA nodes; None assumes that all allocated nodes are online
+    nodes: NodeMask | None = None  # the online NUMA nodes with memory; None assumes that all allocated nodes are such
     # the CPUs of OpenShift platform pods, see `agent.policy.pods.partitions`
     reserved: CPUSet = field(default_factory=CPUSet)
     unpinned: frozenset[str] = frozenset()  # UIDs of pods whose kubelet-set quotas are restored
@@ -68,7 +68,8 @@ def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: Cgrou
     The cpuset is None, and so is left unchanged, if the CPU policy is `none` or the shared pool is empty. An empty
     cpuset would mean "no restriction" to runtimes and to cgroup v2 (kubernetes/kubernetes#141196).
 
-    Offline CPUs and NUMA nodes are omitted: cgroup v1 would reject them, and cgroup v2 would not make them effective.
+    Offline CPUs, and NUMA nodes that are offline or have no memory, are omitted: cgroup v1 would reject them, and
+    cgroup v2 would not make them effective.
 
     pods: the pods with their allocated resources, by UID. For a pod missing from `pods`, only the cpuset is computed.
     """

@@ -235,11 +235,11 @@ def _recover_memory_allocation(
 ) -> tuple[dict[str, Blocks], Blocks]:
     """Return the memory recovered from a pod's cgroups: the blocks by container, and the pod-level blocks.
 
-    Memory is recovered only for containers bound to a subset of the NUMA nodes, or on a machine with one NUMA node.
+    Memory is recovered only for containers bound to a subset of the NUMA nodes with memory, or if only one has any.
     """
     if managers.memory is None:
         return {}, ()
-    every = managers.machine.numa_mask
+    every = managers.machine.nodes_with_memory  # what the kernel shows for a container that is not bound
     found: dict[str, Blocks] = {}
     for name, request in requests.memory.items():
         nodes = running_pod.containers[name].nodes & every if name in running_pod.containers else 0

@@ -33,16 +33,17 @@ class DeviceHints:
 NO_HINTS = DeviceHints()
 
 
-def device_hints(nodes: NodeMask, devices: PodDevices | None) -> DeviceHints:
+def device_hints(nodes: NodeMask, devices: PodDevices | None, *, last: NodeMask = 0) -> DeviceHints:
     """Return the topology hints for a pod's devices.
 
     nodes: the NUMA nodes of the machine.
     devices: the devices allocated to the pod; None if they are unknown, which results in no NUMA preference.
+    last: the NUMA nodes that lack CPUs or memory. A pod without devices is not steered to them.
     """
     if devices is None:
         return NO_HINTS
     if not devices.containers:
-        return DeviceHints(order=_order_away_from_devices(nodes, devices.allocatable))
+        return DeviceHints(order=_order_away_from_devices(nodes, devices.allocatable, last))
     containers = {
         name: hints
         for name, held in devices.containers.items()
@@ -54,13 +55,16 @@ def device_hints(nodes: NodeMask, devices: PodDevices | None) -> DeviceHints:
     )
 
 
-def _order_away_from_devices(nodes: NodeMask, allocatable: DeviceNodes) -> tuple[int, ...]:
+def _order_away_from_devices(nodes: NodeMask, allocatable: DeviceNodes, last: NodeMask) -> tuple[int, ...]:
     """Return the NUMA nodes in the order in which pods without devices fill them; () if no device prefers a node.
 
     Nodes without devices come first, then the highest ID, because the kubelet assigns devices from the lowest ID upward.
+    The nodes in `last` follow all others, in the same order.
     """
     local = union_of(mask & nodes for masks in allocatable.values() for mask in set(masks) if mask & nodes != nodes)
-    return tuple(sorted(node_ids(nodes), key=lambda node: (local >> node & 1, -node))) if local else ()
+    if not local:
+        return ()
+    return tuple(sorted(node_ids(nodes), key=lambda node: (last >> node & 1, local >> node & 1, -node)))
 
 
 def free_device_hints(

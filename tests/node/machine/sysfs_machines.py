@@ -83,12 +83,34 @@ def arm64_l3_per_node() -> TreeMachine:
     return replace(machine, cpus=tuple(cpus))
 
 
+def gb200_like() -> TreeMachine:
+    """Return two packages, and eight NUMA nodes for each of four GPUs: one with the GPU's memory, and seven empty ones."""
+    machine, ids = regular(2, 1, 1, 8, 1), range(34)
+
+    def distance(one: int, other: int) -> int:
+        low, high = sorted((one, other))
+        if low == high:
+            return 10
+        if low >= 2:
+            return 11 if (low - 2) // 8 == (high - 2) // 8 else 40
+        return 40 if high == 1 else 80 if low == (high - 2) // 16 else 120
+
+    nodes = [replace(node, memory_kib=480 << 20) for node in machine.nodes]
+    nodes += [TreeNode(node, CPUSet(), 184 << 20 if node % 8 == 2 else 0) for node in ids[2:]]
+    return TreeMachine(
+        cpus=tuple(replace(cpu, caches=cpu.caches[-1:]) for cpu in machine.cpus),
+        nodes=tuple(replace(node, distances=tuple(distance(node.id, other) for other in ids)) for node in nodes),
+        meminfo_kib=sum(node.memory_kib or 0 for node in nodes),
+    )
+
+
 MACHINES: Mapping[str, tuple[TreeMachine, Style]] = {
     "two-socket-smt": (two_socket_smt(), Style()),
     "old-kernel-masks": (old_kernel_masks(), Style(masks=True, cpu_lists=False)),
     "hybrid-p-e-cores": (hybrid_p_e_cores(), Style()),
     "s390-books": (s390_books(), Style()),
     "arm64-l3-per-node": (arm64_l3_per_node(), Style()),
+    "gb200-like": (gb200_like(), Style()),
 }
 
 

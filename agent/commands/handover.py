@@ -36,6 +36,7 @@ from agent.migration.importing import (
     BACKUP_DIRECTORY,
     MANAGER_FILES,
     KubeletCheckpointState,
+    list_import_notes,
     read_backups_if_import_interrupted,
     read_kubelet_checkpoints,
     replace_kubelet_checkpoints,
@@ -53,6 +54,7 @@ from agent.model.plurals import format_count
 from agent.model.pod import Pod
 from agent.node.state.direct_access import read_state, read_state_file
 from agent.node.state.store import StateStore
+from agent.policy.repair.adoption import select_complete_records
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Holders
 
@@ -159,7 +161,8 @@ def import_command(
     for line in migration_warnings(values, kubelet, rules.managers.machine) if whole else ():
         print_line(line)
     records, uids = record_pods(imported, _read_pods(pods_path), beside_kubelet=values.sources.has_kubelet_source)
-    for note in imported.notes:
+    records = select_complete_records(rules.managers, imported.grants, records)
+    for note in list_import_notes(imported, rules.managers):
         print_line(f"note: {note}")
     plan = plan_repair(rules.managers, imported.grants, records, rules.policy_change_from(None))
     for line in render_steps(encode_steps(plan)):
@@ -177,7 +180,7 @@ def import_command(
         print_line(
             "next: set the kubelet's cpuManagerPolicy: none and memoryManagerPolicy: None, and move or delete these files:"
         )
-        print_line(unwrapped(" ".join(str(directory / name) for name in MANAGER_FILES if name in files)))
+        print_line(unwrapped(" ".join(str(directory / name) for name in MANAGER_FILES if (directory / name).exists())))
     return 1 if plan.waiting else 0
 
 

@@ -28,7 +28,12 @@ from agent.kube.paged_list import Object, list_items
 from agent.kube.report_parts import MAX_LIST
 from agent.log import log_event
 from agent.migration.exporting import Report, compute_rollback_kubelet_settings, export_state_to_kubelet
-from agent.migration.importing import read_kubelet_state, replace_kubelet_checkpoints, save_imported_state
+from agent.migration.importing import (
+    list_import_notes,
+    read_kubelet_state,
+    replace_kubelet_checkpoints,
+    save_imported_state,
+)
 from agent.migration.settings import (
     find_missing_kubelet_settings,
     format_settings_yaml,
@@ -146,6 +151,8 @@ class MigrationController:
             with self._stop_agent_and_lock_state() as store:
                 save_imported_state(store, rules, theirs, overwrite=True)
                 replace_kubelet_checkpoints(Path(config.state.directory), kubelet.directory, theirs.files)
+            for note in list_import_notes(theirs.imported, rules.managers):
+                log_event(_log, logging.WARNING, note)
             self._log_if_changed(logging.INFO, "imported the kubelet's allocations; the kubelet can start")
         elif step is MigrationStep.EXPORT:
             version = self._get_node_info().kubelet_version

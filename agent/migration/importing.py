@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -29,6 +29,7 @@ from agent.node.state.files import FileOps, replace_file
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import StateStore
 from agent.own_pod import MIGRATE, hint_for_deployment
+from agent.policy.managers import Managers
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Holders
 from agent.serve.control_client import AgentNotRunningError, ControlClient
@@ -65,24 +66,41 @@ def read_kubelet_state(config: Config, directory: Path) -> KubeletCheckpointStat
 
 
 def read_kubelet_checkpoints(directory: Path) -> dict[str, bytes]:
-    names = (*MANAGER_FILES, ALLOCATED_FILE)
-    return {name: read_state_file(directory / name) for name in names if (directory / name).is_file()}
+    """Return the contents of the checkpoints in a directory, by file name. An empty file counts as missing."""
+    paths = (directory / name for name in (*MANAGER_FILES, ALLOCATED_FILE))
+    return {path.name: data for path in paths if path.is_file() and (data := read_state_file(path)).strip()}
+
+
+def list_import_notes(imported: Imported, managers: Managers) -> Iterator[str]:
+    """Yield the warnings about the checkpoints, and say what happens to the allocations that they do not record."""
+    yield from imported.notes
+    for name, policy, manager, resource, setting in (
+        (CPU_FILE, imported.cpu_policy, managers.cpu, "exclusive CPUs", "cpuManagerPolicy: static"),
+        (MEMORY_FILE, imported.memory_policy, managers.memory, "pinned memory", "memoryManagerPolicy: Static"),
+    ):
+        why = "is missing or empty" if name in imported.missing else f"has the policy {policy}"
+        if manager is not None and policy.lower() == "none":
+            yield f"{name} {why}: the agent will read the {resource} of running pods from their cgroups"
+        elif name in imported.missing:
+            yield f"{name} {why}: if pods have {resource}, set {setting} in pinfold's configuration before you start it"
 
 
 def read_backups_if_import_interrupted(files: Mapping[str, bytes], state_directory: Path) -> dict[str, bytes]:
     """Return the checkpoint backups from pinfold's state directory that are needed to resume an interrupted import.
 
-    An import was interrupted if only one of the two checkpoints has been replaced with a none-policy checkpoint.
-
+    An import was interrupted if only one of the two checkpoints has been replaced with a none-policy checkpoint, and the
+    other equals its backup. Otherwise the backups are from an earlier import, and are out of date.
     """
     kept = state_directory / BACKUP_DIRECTORY
     with suppress(BadInputError):
         if _was_exported_to_kubelet(state_directory, read_state(state_directory)):
             return {}
     off = {name for name, data in files.items() if name in MANAGER_FILES and has_none_policy(name, data)}
-    if not off or not files.keys() & set(MANAGER_FILES) - off:
+    left = files.keys() & set(MANAGER_FILES) - off
+    backups = read_kubelet_checkpoints(kept) if off and left else {}
+    if any(backups.get(name) != files[name] for name in left):
         return {}
-    return {name: read_state_file(kept / name) for name in off if (kept / name).is_file()}
+    return {name: backups[name] for name in off if name in backups}
 
 
 def _was_exported_to_kubelet(state_directory: Path, state: State) -> bool:
@@ -100,13 +118,24 @@ def replace_kubelet_checkpoints(state_directory: Path, directory: Path, files: M
     """Back up the kubelet's checkpoints, and replace them with checkpoints for the none policy.
 
     state_directory: pinfold's state directory, which receives the backups.
+    Raises AgentError.
     """
     off = switched_off(files)
+    for name in set(MANAGER_FILES) - off.keys():
+        _delete_file(state_directory / BACKUP_DIRECTORY / name)  # from an earlier import
+        _delete_file(directory / name)  # the kubelet fails to start with an empty file, and creates a missing one
     for name in off:
         (state_directory / BACKUP_DIRECTORY).mkdir(parents=True, exist_ok=True)
         write_file_atomically(state_directory / BACKUP_DIRECTORY / name, files[name])
     for name, data in off.items():
         write_file_atomically(directory / name, data)
+
+
+def _delete_file(path: Path) -> None:
+    try:
+        path.unlink(missing_ok=True)
+    except OSError as error:
+        raise AgentError(f"{path}: cannot delete: {error.strerror}", hint="delete it, and import again") from error
 
 
 def _create_state_epoch(previous: Epoch | None) -> Epoch:

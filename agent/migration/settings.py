@@ -18,7 +18,7 @@ from agent.config.load import LoadedConfig
 from agent.config.schema import Config
 from agent.daemon.settings import POD_LEVEL_MANAGERS, feature_gates
 from agent.errors import AgentError
-from agent.formats.kubelet_files.handover import Imported
+from agent.formats.kubelet_files.handover import CPU_FILE, MEMORY_FILE, Imported
 from agent.model.cpuset import CPUSet
 from agent.model.pod import CPU, is_memory
 from agent.model.versions import OPTION_VERSIONS
@@ -58,6 +58,9 @@ def select_settings_to_import(
     drop_in: the configuration file written by an earlier import. Keys set in this file are imported again.
     """
     config, kubelet_values = loaded_config.config, dict((kubelet.on_disk or _NO_SETTINGS).values)
+    for name, key in ((CPU_FILE, "cpuManagerPolicy"), (MEMORY_FILE, "memoryManagerPolicy")):
+        if name in imported.missing and str(kubelet_values.get(key, "")).lower() == "none":
+            del kubelet_values[key]  # the file may have been deleted because the policy was just turned off
     if imported.cpu_policy == "static":
         kubelet_values["cpuManagerPolicy"] = imported.cpu_policy
     if imported.memory_policy == "Static":

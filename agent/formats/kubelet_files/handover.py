@@ -247,6 +247,7 @@ class Imported:
     memory_policy: str = "None"
     allocated: Mapping[str, PodAllocation] = field(default_factory=dict)
     notes: tuple[str, ...] = ()  # warnings about the files that do not prevent the import
+    missing: tuple[str, ...] = ()  # the absent CPU and memory checkpoints; their allocations are unknown
 
 
 def read_files(
@@ -278,7 +279,8 @@ def read_files(
         if (newer := _describe_unknown_fields(data))
     ]
     found = allocations(allocated) if allocated is not None else {}
-    return Imported(grants, cpu_policy, memory_policy, found, tuple(notes))
+    missing = tuple(name for name in (CPU_FILE, MEMORY_FILE) if name not in files)
+    return Imported(grants, cpu_policy, memory_policy, found, tuple(notes), missing)
 
 
 _KNOWN_FIELDS = {

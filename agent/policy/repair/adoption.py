@@ -4,6 +4,9 @@ This is needed after the state was lost, or when the agent first starts on a nod
 terminated pods are released first. Then allocations are recovered from the cgroups, including the exclusive CPUs of
 running pods that no pod source reports. New pods are admitted last.
 
+CPUs and memory are adopted separately. A pod that was imported from only one of the kubelet's two checkpoints has an
+allocation but no record, and gets the other resource from its cgroups.
+
 A cpuset is accepted as an allocation if the pod requests exactly that many exclusive CPUs, none of them is reserved or
 allocated, and no container of another pod may run on them. Containers that may use every CPU are ignored, because they
 were started without pinning. One example is the agent's container after the kubelet's static policy is disabled.
@@ -17,13 +20,13 @@ from dataclasses import dataclass, field, replace
 from agent.model.cpuset import CPUSet, NodeMask, union, union_of
 from agent.model.pod import Pod
 from agent.model.state import Blocks, CPUState, FirstGrant, Grants, MemoryState, PodPhase, PodRecord, State
-from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
+from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests, exclusive_requests_in_scope
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.cpumanager.static import CPUManager
-from agent.policy.grants import holds
+from agent.policy.grants import holds, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import blocks_on, fresh_machine_state
-from agent.policy.memorymanager.tables import count
+from agent.policy.memorymanager.tables import charged_blocks, count
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.desired import with_uids
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Refused
@@ -71,7 +74,8 @@ def recover(
     seen: the inputs of this reconciliation, including the desired pods.
     refused: the pods rejected by the last reconciliation. A failed recovery is not reported again for these pods.
     """
-    unknown = {uid for uid in running.containers if uid not in state.pods and not holds(state.grants, uid)}
+    state = _release_idle_pods_without_cpus(managers, state, seen, running)
+    unknown = {uid for uid in running.containers if uid not in state.pods}
     if not unknown:
         return state, ()
     # a state imported without the kubelet's pod list has allocations, but no pod records
@@ -81,8 +85,11 @@ def recover(
     wanted = _match_desired_to_running_pods(before.state, seen.wanted, unknown, running.names)
     pods = {uid: record.pod for uid, record in before.state.pods.items()}
     pods.update((uid, each.pod) for uid, each in wanted.items())
+    # a pod that was admitted with an allocation is complete, even if a policy was enabled later
+    incomplete = {uid: pod for uid, pod in pods.items() if uid in unknown or not holds(state.grants, uid)}
     everything = {
-        uid: RunningPod(pods.get(uid, Pod(uid, uid)), containers) for uid, containers in running.containers.items()
+        uid: RunningPod(incomplete.get(uid, Pod(uid, uid)), containers)
+        for uid, containers in running.containers.items()
     }
     grants, steps = adopt(managers, before.state.grants, everything)
     decisions = list(before.decisions)
@@ -91,9 +98,7 @@ def recover(
         event = DecisionKind.ADOPTED if step.rule is RepairRule.ADOPTED else DecisionKind.NOT_PROVEN
         if step.pods[0] in unknown and not (event is DecisionKind.NOT_PROVEN and step.pods[0] in reported):
             decisions.append(Decision(event, pods[step.pods[0]], message=step.text))
-    grants, held = _reserve_cpus_of_unlisted_pods(
-        managers, grants, {uid: running.containers[uid] for uid in unknown if uid not in pods}
-    )
+    grants, held = _reserve_cpus_of_unlisted_pods(managers, grants, running, unknown - pods.keys())
     decisions += held
     records = {
         uid: PodRecord(
@@ -110,13 +115,57 @@ def recover(
     }
     uids = {record.pod.namespaced_name: uid for uid, record in records.items()}
     uids.update((each.pod.namespaced_name, uid) for uid, each in wanted.items())
+    completed = {
+        uid: replace(record, first=FirstGrant.of(grants, uid))
+        for uid, record in before.state.pods.items()
+        if uid in unknown
+    }
     after = replace(
         before.state,
         grants=grants,
-        pods={**before.state.pods, **records},
+        pods={**before.state.pods, **completed, **records},
         manifest_uids={**before.state.manifest_uids, **uids},
     )
     return (state if after == state else after), tuple(decisions)
+
+
+def select_complete_records(
+    managers: Managers, grants: Grants, records: Mapping[str, PodRecord]
+) -> dict[str, PodRecord]:
+    """Return the records of the imported pods that have both the exclusive CPUs and the pinned memory that they request.
+
+    The other pods must be saved without a record, so that `recover` reads what they lack from their cgroups.
+    """
+    return {
+        uid: record
+        for uid, record in records.items()
+        if not _lacks_cpus(managers, grants, record.pod) and not _lacks_memory(managers, grants, record.pod)
+    }
+
+
+def _lacks_cpus(managers: Managers, grants: Grants, pod: Pod) -> bool:
+    asked = exclusive_requests_in_scope(managers, pod)
+    return managers.cpu is not None and bool(asked.cpus or asked.pod_cpus) and not grants.cpu.held_by(pod.uid)
+
+
+def _lacks_memory(managers: Managers, grants: Grants, pod: Pod) -> bool:
+    asked = exclusive_requests_in_scope(managers, pod)
+    is_eligible = managers.memory is not None and bool(asked.memory or asked.pod_memory)
+    return is_eligible and not charged_blocks(grants.memory, pod.uid)
+
+
+def _release_idle_pods_without_cpus(managers: Managers, state: State, seen: Observation, running: Running) -> State:
+    """Release the memory of each imported pod whose CPUs are unknown and whose containers are not running.
+
+    Such a pod has no cgroup to read its CPUs from. It is admitted like a new pod, instead of staying in the shared pool.
+    """
+    grants = state.grants
+    for each in with_uids(state, seen.wanted) if seen.cgroups_seen else ():
+        uid = each.pod.uid
+        is_idle = uid not in state.pods and uid not in running.containers and not each.running
+        if is_idle and holds(grants, uid) and _lacks_cpus(managers, grants, each.pod):
+            grants = remove(managers, grants, uid)
+    return state if grants is state.grants else replace(state, grants=grants)
 
 
 def _match_desired_to_running_pods(
@@ -124,9 +173,9 @@ def _match_desired_to_running_pods(
 ) -> dict[str, DesiredPod]:
     """Match the desired pods to running pods that are missing from the state, and return them by UID.
 
-    A pod whose manifest has no UID is matched by the name recorded on its cgroup.
+    A pod whose manifest has no UID is matched by the name recorded on its cgroup, or by an import.
     """
-    uids = {name: uid for uid, name in names_by_uid.items() if uid in unknown_uids}
+    uids = {**state.manifest_uids, **{name: uid for uid, name in names_by_uid.items() if uid in unknown_uids}}
     found: dict[str, DesiredPod] = {}
     for each in desired_pods:
         uid = each.pod.uid or uids.get(each.pod.namespaced_name, "")
@@ -136,23 +185,33 @@ def _match_desired_to_running_pods(
 
 
 def _reserve_cpus_of_unlisted_pods(
-    managers: Managers, grants: Grants, cpusets_by_pod: Mapping[str, Mapping[str, EffectiveCpuset]]
+    managers: Managers, grants: Grants, running: Running, unlisted_uids: Iterable[str]
 ) -> tuple[Grants, list[Decision]]:
     """Remove from the shared pool the exclusive CPUs of running pods that no pod source reports.
 
-    A cpuset counts as exclusive if it is smaller than the shared pool, has no reserved CPUs, and is not used by another pod.
-    The CPUs are released when the pod's last task exits.
+    A container's cpuset counts as exclusive if it is smaller than the shared pool, has no reserved CPUs, and is not used by
+    another pod. The CPUs are released when the pod's last task exits.
     """
     decisions: list[Decision] = []
     if managers.cpu is None:
         return grants, decisions
-    for uid, containers in sorted(cpusets_by_pod.items()):
+
+    def count_cpus(uid: str) -> tuple[int, str]:
+        return len(union(seen.cpus for seen in running.containers[uid].values())), uid
+
+    # Without reserved CPUs in it, the shared pool can look exclusive too. The largest cpuset is most likely to be the pool.
+    for uid in sorted((uid for uid in unlisted_uids if not grants.cpu.held_by(uid)), key=count_cpus):
         cpu = grants.cpu
-        sets = {name: seen.cpus for name, seen in sorted(containers.items()) if seen.cpus}
-        mine = union(sets.values())
-        others = _cpus_of_pinned_containers(managers, (each for other, each in cpusets_by_pod.items() if other != uid))
-        free = managers.cpu.unallocated_cpus(cpu) & managers.cpu.allocatable
-        if not mine or mine & others or not mine <= free or mine == cpu.default:
+        others = _cpus_of_pinned_containers(
+            managers, (each for other, each in running.containers.items() if other != uid)
+        )
+        free = (managers.cpu.unallocated_cpus(cpu) & managers.cpu.allocatable) - others
+        seen = sorted(running.containers[uid].items())
+        sets = {name: each.cpus for name, each in seen if each.cpus and each.cpus <= free}
+        if cpu.default <= union(sets.values()):
+            pool = max(sets.values(), key=len, default=None)
+            sets = {name: cpus for name, cpus in sets.items() if cpus != pool}
+        if not (mine := union(sets.values())):
             continue
         grants = Grants(CPUState(cpu.default - mine, {**cpu.entries, uid: sets}, cpu.pod_entries), grants.memory)
         text = f"no pod source reports this pod, but it is running on exclusive CPUs {mine}; it keeps them until it terminates"
@@ -165,22 +224,28 @@ def adopt(
 ) -> tuple[Grants, tuple[RepairStep, ...]]:
     """Add the allocations recovered from the pods' cgroups, and return all allocations and the repair steps.
 
-    Pods that already have an allocation are skipped. If a pod requests exclusive CPUs but its cgroups have none, it stays
-    in the shared pool, and a repair step reports this.
+    A pod keeps the CPUs or the memory that it already has; only the other resource is recovered. If a pod requests
+    exclusive CPUs but its cgroups have none, it stays in the shared pool, and a repair step reports this.
 
     running: the node's running pods with their visible containers, by pod UID.
     """
     steps: list[RepairStep] = []
     for uid, each in running.items():
-        if holds(grants, uid):
-            continue
         asked = exclusive_requests(each.pod, managers.gates)
-        others = _cpus_of_pinned_containers(
-            managers, (pod.containers for other, pod in running.items() if other != uid)
-        )
         pod_level = asked.pod_level and managers.effective_scope is TopologyScope.POD
-        cpus, pod_cpus = _recover_cpu_allocation(managers.cpu, grants.cpu, asked, each, others, pod_level=pod_level)
-        blocks, pod_blocks = _recover_memory_allocation(managers, asked, each, pod_level=pod_level)
+        had_cpus = grants.cpu.held_by(uid)
+        cpus: dict[str, CPUSet] = {}
+        pod_cpus = CPUSet()
+        # while a pod was unlisted, its pod-level CPUs were recorded only by container
+        if (asked.cpus or asked.pod_cpus) and (uid not in grants.cpu.pod_entries if pod_level else not had_cpus):
+            others = _cpus_of_pinned_containers(
+                managers, (pod.containers for other, pod in running.items() if other != uid)
+            )
+            cpus, pod_cpus = _recover_cpu_allocation(managers.cpu, grants.cpu, asked, each, others, pod_level=pod_level)
+        blocks: dict[str, Blocks] = {}
+        pod_blocks: Blocks = ()
+        if not charged_blocks(grants.memory, uid):
+            blocks, pod_blocks = _recover_memory_allocation(managers, asked, each, pod_level=pod_level)
         if cpus or pod_cpus or blocks or pod_blocks:
             grants = _add_allocation(
                 managers, grants, uid, CPUState(CPUSet(), {uid: cpus}, {uid: pod_cpus}), blocks, pod_blocks
@@ -188,7 +253,7 @@ def adopt(
             what = f"exclusive CPUs {pod_cpus or union(cpus.values())}" if cpus or pod_cpus else "pinned memory"
             text = f"pod {each.pod.namespaced_name} has {what}; the allocation was recovered from its cgroups"
             steps.append(RepairStep(RepairRule.ADOPTED, True, text, (uid,), pod_cpus or union(cpus.values())))
-        if managers.cpu is not None and (asked.cpus or asked.pod_cpus) and not (cpus or pod_cpus):
+        if managers.cpu is not None and (asked.cpus or asked.pod_cpus) and not (had_cpus or cpus or pod_cpus):
             text = (
                 f"pod {each.pod.namespaced_name} requests exclusive CPUs, but none could be recovered from its cgroups"
             )
@@ -214,13 +279,13 @@ def _recover_cpu_allocation(
     """Recover a pod's exclusive CPUs from its cgroups, and return (cpusets by container, pod-level cpuset)."""
     if manager is None:
         return {}, CPUSet()
-    free = (manager.unallocated_cpus(cpu_state) & manager.allocatable) - other_pods_cpus
+    own = cpu_state.held_by(running_pod.pod.uid)
+    free = ((manager.unallocated_cpus(cpu_state) | own) & manager.allocatable) - other_pods_cpus
     seen = {name: observed.cpus for name, observed in running_pod.containers.items()}
     if pod_level:
         whole = union(seen.values())
-        return (
-            (seen, whole) if requests.pod_cpus and len(whole) == requests.pod_cpus and whole <= free else ({}, CPUSet())
-        )
+        is_proven = requests.pod_cpus and len(whole) == requests.pod_cpus and own <= whole <= free
+        return (seen, whole) if is_proven else ({}, CPUSet())
     found: dict[str, CPUSet] = {}
     for name, wanted in requests.cpus.items():
         cpus = seen.get(name, CPUSet())

@@ -53,11 +53,13 @@ class ControlQueries:
         if method == "interference":
             return self._get_interference_inputs(str(params.get("pod")))
         is_new_pod = method == "snapshot" or "manifest" in params
+        # read before the refresh, so that the view lists the problem of each part that is not isolated
+        isolation = self.host.status() if method == "status" and self.host is not None else None
         if params.get("cached") is not True:
             self._refresh(FOR_STATUS_SECONDS if method == "status" else 0.0, caller, checks_pins=not is_new_pod)
         view = self.views.read()[1]
         if method == "status":
-            return self._build_status(view)
+            return self._build_status(view, isolation)
         if method == "snapshot":
             from agent.replay.snapshot import encode_snapshot
 
@@ -85,10 +87,10 @@ class ControlQueries:
         finally:
             self._refreshing.release()
 
-    def _build_status(self, view: NodeView) -> Mapping[str, Any]:
+    def _build_status(self, view: NodeView, isolation: Mapping[str, Any] | None) -> Mapping[str, Any]:
         status = view.with_failed_checks(self.health_checks.problems()).status(interference=self.meter.interference)
         del status["drift"]
-        if self.host is not None and (isolation := self.host.status()) is not None:
+        if isolation is not None:
             status["hostIsolation"] = isolation
         return {**status, "agent": {"pid": os.getpid(), "startedSeconds": self.started_seconds, "page": self.page}}
 

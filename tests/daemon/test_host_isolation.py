@@ -19,6 +19,7 @@ from agent.daemon import host_isolation
 from agent.daemon.confined_units import ConfinedUnits
 from agent.daemon.host_isolation import HostIsolation
 from agent.daemon.preflight import config_warnings
+from agent.daemon.queries import ControlQueries
 from agent.daemon.starts import StartOutcome, StartRequest
 from agent.node.state.host_record import NAME
 from agent.policy.cgroups.names import ContainerCgroup
@@ -163,6 +164,24 @@ def test_host_is_reported_as_not_isolated_if_saving_its_settings_fails(node):
     status = node.settled()
     assert set(isolation_states(status).values()) == {"not isolated"}
     assert ["No space left" in each for each in status["problems"]] == [True]
+
+
+def test_status_lists_the_problem_of_a_pass_that_fails_during_the_query(node, monkeypatch):
+    refreshed, refresh = threading.Event(), ControlQueries._refresh
+
+    def full(name, number):
+        if name == "write" and refreshed.wait(60):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    def refresh_then_let_the_pass_fail(*arguments, **keywords):
+        refresh(*arguments, **keywords)
+        refreshed.set()
+        wait_until(node.outputs["host"].problems)
+
+    node.host.strike = full
+    node.apply("cache", cpu="2")
+    monkeypatch.setattr(ControlQueries, "_refresh", refresh_then_let_the_pass_fail)
+    assert ["No space left" in each for each in node.settled()["problems"]] == [True]
 
 
 def test_container_start_waits_for_host_isolation(node, monkeypatch):

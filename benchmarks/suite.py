@@ -30,6 +30,7 @@ BENCHMARKS = {
     "podresources": "PodResources over a unix socket",
     "pod_event": "CPU time of one pod event, by the number of other pods",
     "pod_event_cgroups": "CPU time of one pod event with real cgroups (root)",
+    "many_devices": "CPU time of an admission and of a poll of the kubelet, beside 8 and 57,000 devices",
     "restart": "restart until ready, allocations unchanged",
     "idle": "memory, CPU and wake-ups of an idle agent",
     "idle_cgroups": "CPU of an idle agent that checks the cgroups of 250 pods (root)",

@@ -12,7 +12,13 @@ from agent.log import log_event
 from agent.model.plurals import format_count
 from agent.model.podresources import CPU_TOKENS, NO_DEVICES, NodeDevices, PassedDevices
 from agent.model.state import PodProblem, State
-from agent.policy.reconcile.devices import DEVICES_ELSEWHERE, advance_waits, is_awaiting, requests_extended_resources
+from agent.policy.reconcile.devices import (
+    DEVICES_ELSEWHERE,
+    advance_waits,
+    is_awaiting,
+    requested_device_resources,
+    requests_extended_resources,
+)
 from agent.policy.reconcile.events import PodEvent, device_events
 
 if TYPE_CHECKING:
@@ -130,6 +136,12 @@ class DeviceWatch:
 def any_pod_awaits_devices(state: State) -> bool:
     """Return whether any pod is waiting for the kubelet to report its devices."""
     return any(is_awaiting(record.unplaced) for record in state.pods.values())
+
+
+def list_awaited_resources(state: State) -> set[str]:
+    """Return the extended resources of the pods that are waiting for their devices."""
+    waiting = (record.pod for record in state.pods.values() if is_awaiting(record.unplaced))
+    return {resource for pod in waiting for each in pod.containers for resource in requested_device_resources(each)}
 
 
 def _by_uid(

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from agent.config.kubelet.locate import Kubelet
 from agent.config.schema import Config, HTTPSection, MetricsSection
-from agent.daemon.devices import any_pod_awaits_devices
+from agent.daemon.devices import any_pod_awaits_devices, list_awaited_resources
 from agent.daemon.inbox import Inbox
 from agent.daemon.kubelet_devices import upstream_socket
 from agent.daemon.loop import Daemon
@@ -272,6 +272,7 @@ def _build_upstream_client(
         lambda: any_pod_awaits_devices(get_snapshot().state),
         lambda: get_snapshot().rules.managers.machine.numa_mask,
         lambda: is_requested or get_snapshot().rules.managers.aligned,  # the topology policy can be reloaded
+        get_awaited_resources=lambda: list_awaited_resources(get_snapshot().state),
     )
 
 

@@ -20,6 +20,7 @@ from agent.formats.json_text import JSONText, compact, encode_object
 from agent.formats.resource_lists import decode_resources, encode_resources
 from agent.formats.state import decode_grants, decode_set, encode_grants
 from agent.model.cpuset import MAX_NODES, CPUSet, NodeMask
+from agent.model.device_counts import CountedDevices, count_by_nodes
 from agent.model.machine import CPUTopology, Machine, RawCPU, discover
 from agent.model.pod import ResourceList
 from agent.model.podresources import DeviceNodes
@@ -130,7 +131,7 @@ def _encode_inventory(inventory: DeviceInventory, *, counted: bool) -> dict[str,
 def _encode_device_counts(devices: DeviceNodes) -> dict[str, dict[str, int]]:
     """Encode the number of devices by resource and list of NUMA nodes. The list is "" for devices without a NUMA node."""
     return {
-        resource: {str(CPUSet(mask)): count for mask, count in sorted(Counter(masks).items())}
+        resource: {str(CPUSet(mask)): count for mask, count in sorted(count_by_nodes(masks).items())}
         for resource, masks in devices.items()
     }
 
@@ -138,14 +139,14 @@ def _encode_device_counts(devices: DeviceNodes) -> dict[str, dict[str, int]]:
 def _decode_device_counts(root: Field) -> DeviceNodes:
     devices, total = {}, 0
     for resource, counts in root.entries():
-        masks: list[NodeMask] = []
+        masks: Counter[NodeMask] = Counter()
         for nodes, count in counts.entries():
             if (mask := decode_set(nodes, count.path).mask) >> MAX_NODES:
                 raise count.error(f"NUMA node IDs must not exceed {MAX_NODES - 1}")
             if (total := total + count.count()) > _MAX_COUNTED_DEVICES:
                 raise count.error(f"a node must not have more than {_MAX_COUNTED_DEVICES} devices")
-            masks += [mask] * count.count()
-        devices[resource] = tuple(masks)
+            masks[mask] += count.count()
+        devices[resource] = CountedDevices(masks)
     return devices
 
 

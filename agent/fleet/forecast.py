@@ -17,6 +17,7 @@ from agent.fleet.admission_inputs import ISOLATED_UID, AdmissionInputs
 from agent.fleet.allocations import WAITING, Allocation
 from agent.fleet.shapes import Amount, Needs, Shape, find_needs
 from agent.model.cpuset import CPUSet, node_mask
+from agent.model.device_counts import CountedDevices, combine_devices, count_by_nodes
 from agent.model.pod import MEMORY
 from agent.model.state import Epoch, Grants, State, nodes_of
 from agent.policy.admission.pod import admit_pod
@@ -251,8 +252,9 @@ class Forecast:
             nodes = node_mask(node for node, mask in masks.items() if mask & cpus)
             for resource, every in inventory.allocatable.items():
                 limits = (each.resources.limits.get(resource) for each in self._pods[uid].shape.pod.containers)
-                used = every.count(nodes) - free[resource].count(nodes)
-                free[resource] += (nodes,) * min(sum(each.value() for each in limits if each), used)
+                used = count_by_nodes(every)[nodes] - count_by_nodes(free[resource])[nodes]
+                released = CountedDevices({nodes: min(sum(each.value() for each in limits if each), used)})
+                free[resource] = combine_devices((free[resource], released))
         return replace(inventory, free=free)
 
     def _count_fitting(self, outcome: _Outcome, shapes: Sequence[Shape]) -> int:

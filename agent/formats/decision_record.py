@@ -21,6 +21,7 @@ from agent.formats.resource_lists import encode_resources
 from agent.formats.state import GrantsEncoder, encode_grants
 from agent.model.cpuset import MAX_NODES, CPUSet, NodeMask, node_ids, node_mask
 from agent.model.derived import IncrementalCache, find_changed_keys
+from agent.model.device_counts import CountedDevices, count_by_nodes
 from agent.model.machine import Machine
 from agent.model.pod import Pod
 from agent.model.podresources import DeviceNodes, PodDevices
@@ -51,6 +52,7 @@ _REPLAYABLE_KINDS = frozenset(
 _ADMISSION_KINDS = frozenset({DecisionKind.ADMITTED, DecisionKind.REFUSED, DecisionKind.PLACED, DecisionKind.UNPLACED})
 # rejections whose cause is not part of the recorded input
 _EXTERNAL_REASONS = frozenset({HUGEPAGES_IN_USE, PAUSED, DUPLICATE_UID, WAITING})
+_MAX_EQUAL_DEVICES = 64  # see `encode_devices`
 
 
 def can_follow(decisions: Sequence[Decision]) -> bool:
@@ -281,11 +283,17 @@ def encode_devices(devices: PodDevices) -> dict[str, Any]:
     """Encode the NUMA nodes of a pod's devices.
 
     The form is `{"containers": {NAME: {RESOURCE: [[NODE, ...], ...]}}, "allocatable": ...}`. A device without NUMA
-    affinity is `[]`.
+    affinity is `[]`. Of the node's devices with equal NUMA nodes, at most 64 are listed, or as many as the pod has. Further
+    ones cannot change the pod's hints.
     """
+    allocatable = dict(devices.allocatable)
+    for resource, masks in devices.allocatable.items():
+        most = max(_MAX_EQUAL_DEVICES, sum(len(held.get(resource, ())) for held in devices.containers.values()))
+        if len(masks) > most:
+            allocatable[resource] = CountedDevices({mask: min(n, most) for mask, n in count_by_nodes(masks).items()})
     return {
         "containers": {name: encode_device_nodes(held) for name, held in devices.containers.items()},
-        "allocatable": encode_device_nodes(devices.allocatable),
+        "allocatable": encode_device_nodes(allocatable),
     }
 
 

@@ -6,7 +6,7 @@ Upstream's order is random. Here IDs are ascending, and memory entries are sorte
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from agent.model.cpuset import bits
 from agent.model.derived import find_changed_slices
@@ -40,6 +40,7 @@ class AnswersEncoder:
         self._names: list[tuple[str, str]] = []
         self._v1: list[bytes] = []
         self._v1alpha1: list[bytes] = []
+        self._allocatable = PodResourcesView(), b""  # a view without pods, and its response
 
     def encode(self, view: PodResourcesView) -> Answers:
         """Return the serialized PodResources API responses for a snapshot of the node's allocations."""
@@ -50,12 +51,14 @@ class AnswersEncoder:
         self._names[old] = [(pod.namespace, pod.name) for pod in view.pods[new]]
         self._v1[old] = [chunk for chunk, _ in made]
         self._v1alpha1[old] = [chunk for _, chunk in made]
+        if (node := replace(view, pods=(), ended=())) != self._allocatable[0]:
+            self._allocatable = node, encode_allocatable(node)
         return Answers(
             # List and Get responses both have PodResources as field 1, so List is the concatenation of all Get
             # responses.
             list=b"".join(self._v1),
             list_v1alpha1=b"".join([*self._v1alpha1, *map(_encode_pod_v1alpha1, view.ended)]),
-            allocatable=encode_allocatable(view),
+            allocatable=self._allocatable[1],
             get=dict(zip(self._names, self._v1, strict=True)),
         )
 
@@ -77,8 +80,7 @@ def encode_allocatable(view: PodResourcesView) -> bytes:
     message = v1.AllocatableResourcesResponse(
         cpu_ids=view.allocatable_cpus, memory=_encode_memory_blocks(view.allocatable_memory)
     )
-    message.MergeFromString(view.allocatable_devices)
-    return message.SerializeToString()
+    return view.allocatable_devices + message.SerializeToString()  # concatenated messages are merged by the reader
 
 
 def _encode_pod_v1alpha1(pod: PodView) -> bytes:

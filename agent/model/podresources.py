@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
@@ -15,8 +15,8 @@ from agent.model.state import Blocks
 
 CPU_TOKENS = "pinfold.dev/exclusive-cpus"  # the resource of pinfold's own device plugin; see agent.policy.cpu_tokens
 
-# resource -> the NUMA node mask of each device, ascending; 0 if its plugin reports no topology
-DeviceNodes: TypeAlias = Mapping[str, tuple[NodeMask, ...]]
+# resource -> the NUMA node mask of each device, ascending; 0 if its plugin reports no topology. See `CountedDevices`.
+DeviceNodes: TypeAlias = Mapping[str, Sequence[NodeMask]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,8 +11,9 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from agent.model.cpuset import CPUSet, NodeMask, union
+from agent.model.cpuset import CPUSet, union
 from agent.model.derived import IncrementalCache, find_changed_keys
+from agent.model.device_counts import count_on_nodes
 from agent.model.machine import Machine
 from agent.model.occupancy import (
     Amounts,
@@ -309,15 +310,11 @@ def _device_counts_of_numa_node(devices: NodeDevices, node: int) -> dict[str, Am
     given: Counter[str] = Counter()
     for containers in devices.pods.values():
         for resources in containers.values():
-            given.update({name: _count_devices_on_node(masks, node) for name, masks in resources.items()})
-    found = {name: _count_devices_on_node(masks, node) for name, masks in sorted((devices.allocatable or {}).items())}
+            given.update({name: count_on_nodes(masks, 1 << node) for name, masks in resources.items()})
+    found = {name: count_on_nodes(masks, 1 << node) for name, masks in sorted((devices.allocatable or {}).items())}
     return {
         name: Amounts(count, count, given[name], max(count - given[name], 0)) for name, count in found.items() if count
     }
-
-
-def _count_devices_on_node(masks: Iterable[NodeMask], node: int) -> int:
-    return sum(mask >> node & 1 for mask in masks)
 
 
 def _memory_amounts_of_numa_node(state: State, machine: Machine, node: int) -> dict[str, Amounts]:

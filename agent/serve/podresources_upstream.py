@@ -10,23 +10,27 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from urllib.parse import quote
 
 import grpc
 import grpc.aio
+from google.protobuf.message import DecodeError
 
 from agent.errors import AgentError
 from agent.model.cpuset import MAX_NODES, NodeMask
+from agent.model.device_counts import CountedDevices
 from agent.model.podresources import CPU_TOKENS, DeviceNodes, Passed, PassedDevices
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto import podresources_v1alpha1_pb2 as v1alpha1
 from agent.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
 from agent.serve.health import SourceHealth
 from agent.serve.loop import ServingLoop
+from agent.serve.podresources_changes import DecodedMessages, fingerprint_allocatable, fingerprint_pod, split_pods
 
 _log = logging.getLogger("pinfold")  # see agent.log for the format of log fields
 RECEIVE_BYTES = 16 * 1024 * 1024
@@ -41,6 +45,7 @@ FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.1, 1.0
 FIRST_QUIET_SECONDS = 1.0  # poll interval after a change or a new pod; it doubles after each unchanged response
 _SHORTEST_PAUSE_SECONDS = 0.05  # all clients of the kubelet share that limit
 _RETRY_SECONDS = 5.0  # maximum poll interval after a failure
+_LARGE_INVENTORY_BYTES = 64 << 10  # about 1,000 devices
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +57,14 @@ class UpstreamAccess:
     timeout_seconds: float = 2.0
     locate: Callable[[], Path] | None = None  # returns the current path, if the kubelet's directory is discovered
     own_sockets: frozenset[Path] = frozenset()  # pinfold's own PodResources sockets
+
+
+@dataclass(frozen=True, slots=True)
+class _Decoded:
+    """The devices of one pod, or the node's inventory."""
+
+    devices: PassedDevices
+    unknown_nodes: int  # the number of NUMA node IDs that were removed
 
 
 class UpstreamError(AgentError):
@@ -67,12 +80,16 @@ class UpstreamPoller:
     the period, because the kubelet prepares dynamic resources after admission. The backoff saves CPU time: every call wakes
     gRPC's threads dozens of times.
 
+    Receiving a large inventory of devices costs more than admitting a pod. It therefore has a backoff of its own, and a new
+    pod causes a request for it only if the pod has or awaits a resource that the inventory lacks.
+
     get_pod_uids: returns the UIDs of the pods on the node.
     on_change: called after a response that differs from the previous one, and when `error` changes.
     is_pod_waiting: returns whether a pod is waiting for its devices. If so, polling is faster and `on_change` is called after
         each poll.
     get_numa_nodes: returns the machine's NUMA nodes.
     is_enabled: returns whether to poll. Call `request_poll` when it has become true.
+    get_awaited_resources: returns the extended resources of the pods that are waiting for their devices.
     """
 
     def __init__(
@@ -84,6 +101,8 @@ class UpstreamPoller:
         is_pod_waiting: Callable[[], bool] = lambda: False,
         get_numa_nodes: Callable[[], NodeMask] = lambda: -1,
         is_enabled: Callable[[], bool] = lambda: True,
+        *,
+        get_awaited_resources: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self.is_enabled = is_enabled
         self.has_started_polling = False
@@ -95,7 +114,14 @@ class UpstreamPoller:
         self._changed = on_change
         self._awaited = is_pod_waiting
         self._machine_nodes = get_numa_nodes
+        self._get_awaited_resources = get_awaited_resources
         self._unknown_nodes = 0  # NUMA node IDs in the last response that the machine does not have
+        self._nodes: NodeMask = 0  # the machine's NUMA nodes, for which the responses were decoded
+        self._pods = DecodedMessages(fingerprint_pod, lambda data: _decode_pod(data, self._nodes))
+        self._inventories = DecodedMessages(fingerprint_allocatable, lambda data: _decode_inventory(data, self._nodes))
+        self._inventory = _Decoded(_NO_DEVICES, 0)
+        self._inventory_read_at = -math.inf
+        self._inventory_backoff_seconds = FIRST_QUIET_SECONDS
         self._task: asyncio.Task[None] | None = None
         self._due = asyncio.Event()
         self._devices = _NO_DEVICES
@@ -159,7 +185,7 @@ class UpstreamPoller:
                     await self._due.wait()
                     continue
                 try:
-                    has_changed = await self._poll_once(await self._connect())
+                    has_changed = await self._poll_once(await self._connect(), is_requested=due)
                 except Exception as error:  # noqa: BLE001 - a bug must not stop polling silently
                     has_changed, self._is_unreachable = False, True
                     self._record_failure(f"internal error: {type(error).__name__}: {error}")
@@ -183,30 +209,35 @@ class UpstreamPoller:
             if self._channel is not None:
                 await self._channel.close(None)
 
-    async def _connect(self) -> PodResourcesListerStub:
-        """Return a client. After a failure it has a new channel, which has no reconnection backoff and may have a new path."""
+    async def _connect(self) -> grpc.aio.Channel:
+        """Return the channel. After a failure it is a new one, which has no reconnection backoff and may have a new path."""
         if self._channel is None or self._is_unreachable:
             if self._channel is not None:
                 await self._channel.close(None)
             self._path = self._access.locate() if self._access.locate else self._access.path
             self._channel = grpc.aio.insecure_channel(_address(self._path), options=_CHANNEL)
-        return PodResourcesListerStub(self._channel)
+        return self._channel
 
-    async def _poll_once(self, stub: PodResourcesListerStub) -> bool:
+    async def _poll_once(self, channel: grpc.aio.Channel, *, is_requested: bool) -> bool:
         """Poll the server once; return whether the response has changed.
 
         The first response after a failure counts as a change, because a restarted kubelet discovers its devices one by one.
+
+        is_requested: whether the pods have changed.
         """
         uids = self._uids()
         if self._path in self._access.own_sockets:
             self._is_unreachable = True
             self._record_failure("this is pinfold's own socket")
             return False
+        if (nodes := self._machine_nodes()) != self._nodes:
+            self._nodes, self._inventory_read_at = nodes, -math.inf
+            self._pods.clear()
+            self._inventories.clear()
         try:
-            # use an asyncio timeout, because a gRPC deadline would set a timer in gRPC's threads for every call
-            async with asyncio.timeout(self._access.timeout_seconds):
-                listed = await stub.List(v1.ListPodResourcesRequest())  # type: ignore[misc] # stubs are sync
-                allocatable = await stub.GetAllocatableResources(v1.AllocatableResourcesRequest())  # type: ignore[misc]
+            pods = self._pods.decode(split_pods(await self._call(channel, "List")))
+            if self._needs_inventory(pods, is_urgent=is_requested or self._awaited()):
+                self._update_inventory(await self._call(channel, "GetAllocatableResources"))
         except TimeoutError:
             self._is_unreachable = True
             self._record_failure(f"timed out after {self._access.timeout_seconds:g} s")
@@ -215,22 +246,24 @@ class UpstreamPoller:
             self._is_unreachable = error.code() is not grpc.StatusCode.RESOURCE_EXHAUSTED
             self._record_failure(f"{error.code().name}: {error.details()}")
             return False
-        # gRPC returns None for a response that it cannot decode
-        read = isinstance(listed, v1.ListPodResourcesResponse)
-        if not read or not isinstance(allocatable, v1.AllocatableResourcesResponse):
+        except DecodeError:
             self._is_unreachable = True
             self._record_failure("cannot decode the response")
             return False
         recovered = bool(self._last_error)
         if recovered:
             _log.info("upstream PodResources answers again", extra={"facts": {"socket": self._path}})
-        machine = self._machine_nodes()
-        given = (each for pod in listed.pod_resources for container in pod.containers for each in container.devices)
-        odd = remove_unknown_numa_nodes(allocatable.devices, machine) + remove_unknown_numa_nodes(given, machine)
+        odd = sum(each.unknown_nodes for each in (self._inventory, *pods))
         if odd != self._unknown_nodes:
             self._unknown_nodes = odd
             _log.warning("devices on NUMA nodes that this machine lacks", extra={"facts": {"left_out": odd}})
-        found = extract_devices(listed, allocatable, uids)
+        found = replace(
+            self._inventory.devices,
+            uids=uids,
+            pods={key: held for each in pods for key, held in each.devices.pods.items()},
+            nodes={key: held for each in pods for key, held in each.devices.nodes.items()},
+            tokens={key: held for each in pods for key, held in each.devices.tokens.items()},
+        )
         has_changed = found != self._devices or recovered or not self.has_responded
         if found != self._devices:
             self._devices = found  # first, so that no thread sees a response without its devices
@@ -238,6 +271,37 @@ class UpstreamPoller:
         if has_changed:
             self._changed()
         return has_changed
+
+    async def _call(self, channel: grpc.aio.Channel, method: str) -> bytes:
+        """Send an empty request, and return the serialized response. Raises TimeoutError or AioRpcError."""
+        # use an asyncio timeout, because a gRPC deadline would set a timer in gRPC's threads for every call
+        async with asyncio.timeout(self._access.timeout_seconds):
+            call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
+            call = channel.unary_unary(f"/v1.PodResourcesLister/{method}", None, None)
+            return await call(b"")
+
+    def _needs_inventory(self, pods: Iterable[_Decoded], *, is_urgent: bool) -> bool:
+        """Return whether this poll must request the node's devices too.
+
+        is_urgent: whether a pod may be waiting for the result.
+        """
+        known, age = self._inventory.devices, time.monotonic() - self._inventory_read_at
+        if self._last_error or len(known.allocatable) < _LARGE_INVENTORY_BYTES:
+            return True
+        held = (each for pod in pods for containers in pod.devices.nodes.values() for each in containers.values())
+        awaited = set(self._get_awaited_resources()).union(*held) - {CPU_TOKENS}
+        limit = 2 * self._access.period_seconds if is_urgent else self._inventory_backoff_seconds
+        return age >= limit or not awaited <= known.allocatable_nodes.keys()
+
+    def _update_inventory(self, response: bytes) -> None:
+        """Store the node's devices. Raises DecodeError."""
+        before, (self._inventory,) = self._inventory, self._inventories.decode([response])
+        is_quiet = (
+            not self._last_error and self._inventory.devices.allocatable_nodes == before.devices.allocatable_nodes
+        )
+        backoff = 2 * self._inventory_backoff_seconds if is_quiet else FIRST_QUIET_SECONDS
+        self._inventory_backoff_seconds = min(backoff, self._access.period_seconds)
+        self._inventory_read_at = time.monotonic()
 
     def _record_failure(self, reason: str) -> None:
         if not self._last_error:  # logged once; the age metric shows how long the failure lasts
@@ -269,6 +333,20 @@ def request_allocatable(path: Path, timeout_seconds: float) -> v1.AllocatableRes
 
 def _address(path: Path) -> str:
     return f"unix:{quote(str(path))}"
+
+
+def _decode_pod(data: bytes, machine_nodes: NodeMask) -> _Decoded:
+    listed = v1.ListPodResourcesResponse()
+    listed.pod_resources.add().MergeFromString(data)
+    given = (each for container in listed.pod_resources[0].containers for each in container.devices)
+    unknown = remove_unknown_numa_nodes(given, machine_nodes)
+    return _Decoded(extract_devices(listed, v1.AllocatableResourcesResponse(), frozenset()), unknown)
+
+
+def _decode_inventory(data: bytes, machine_nodes: NodeMask) -> _Decoded:
+    allocatable = v1.AllocatableResourcesResponse.FromString(data)
+    unknown = remove_unknown_numa_nodes(allocatable.devices, machine_nodes)
+    return _Decoded(extract_devices(v1.ListPodResourcesResponse(), allocatable, frozenset()), unknown)
 
 
 def remove_unknown_numa_nodes(devices: Iterable[v1.ContainerDevices], machine_nodes: NodeMask) -> int:
@@ -333,7 +411,7 @@ def _device_numa_nodes(devices: Iterable[v1.ContainerDevices]) -> DeviceNodes:
         of_resource = found.setdefault(each.resource_name, {})
         for device in each.device_ids:
             of_resource[device] = of_resource.get(device, 0) | mask
-    return {resource: tuple(sorted(masks.values())) for resource, masks in sorted(found.items()) if masks}
+    return {resource: CountedDevices(Counter(masks.values())) for resource, masks in sorted(found.items()) if masks}
 
 
 def _serialize_devices(container: v1.ContainerResources) -> Passed:

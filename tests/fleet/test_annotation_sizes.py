@@ -11,10 +11,14 @@ from agent.fleet.admission_inputs import ADMISSION, decode_admission_inputs
 from agent.fleet.allocations import ALLOCATIONS
 from agent.fleet.publish import limit_node_annotations
 from agent.fleet.status import AgentMode, AgentStatus, PodPinning, PodState, decode_agent_status
+from agent.formats.decision_record import decode_devices, encode_devices
 from agent.formats.fields import FieldError
+from agent.model.device_counts import CountedDevices
 from agent.model.occupancy import STATUS_ANNOTATION
-from agent.model.podresources import NodeDevices
+from agent.model.podresources import NodeDevices, PodDevices
+from agent.policy.topologymanager.devices import device_hints
 from tests.fleet.agents import Worker
+from tests.fleet.test_fit import fit_on_node, spec
 from tests.fleet.test_fit_devices import GPU, fit
 from tests.nodes import node
 from tests.policy.cpu_machines import regular
@@ -76,3 +80,22 @@ def test_status_says_that_it_omits_the_static_pods():
     published = limit_node_annotations(replace(STATUS, static_pods=pods), "a", "b")
     assert size(published) < API_SERVER_LIMIT
     assert "static pods" in decode_agent_status(published[STATUS_ANNOTATION]).problems[0]
+
+
+def test_publishing_and_admitting_do_not_visit_each_device(monkeypatch):
+    def fail(_):
+        raise AssertionError("the devices were visited one by one")
+
+    monkeypatch.setattr(CountedDevices, "__iter__", fail)
+    worker = worker_with({GPU: CountedDevices({1: 28_500, 2: 28_500})}, held=CountedDevices({1: 26_000}))
+    found = [fit_on_node(worker, spec("2", {GPU: amount}), allocatable={GPU: "57000"}) for amount in ("4096", "31001")]
+    assert [each.fits for each in found] == ["Yes", "No"]
+
+
+@pytest.mark.parametrize("held", [{1: 1}, {1: 300}, {1: 150, 2: 150}, {2: 70, 4: 70}])
+def test_decision_record_lists_only_the_devices_that_affect_the_hints(held):
+    every = CountedDevices({1: 57_000, 2: 200, 4: 100, 6: 90})
+    devices = PodDevices({"app": {GPU: CountedDevices(held)}}, {GPU: every})
+    recorded = decode_devices(encode_devices(devices), "devices")
+    assert len(recorded.allocatable[GPU]) < 1000
+    assert device_hints(0b111, recorded) == device_hints(0b111, devices)

@@ -28,6 +28,7 @@ class Kubelet(v1_grpc.PodResourcesListerServicer):
         self.hang = False
         self.refusal: grpc.StatusCode | None = None
         self.asked = 0
+        self.asked_for_devices = 0
 
     def List(self, request: object, context: grpc.ServicerContext) -> v1.ListPodResourcesResponse:  # noqa: N802 - the method's name
         self.asked += 1
@@ -38,6 +39,7 @@ class Kubelet(v1_grpc.PodResourcesListerServicer):
         return v1.ListPodResourcesResponse(pod_resources=self.pods)
 
     def GetAllocatableResources(self, request: object, context: object) -> v1.AllocatableResourcesResponse:  # noqa: N802
+        self.asked_for_devices += 1
         return v1.AllocatableResourcesResponse(devices=self.devices, cpu_ids=[4095])
 
     def Get(self, request: object, context: object) -> v1.GetPodResourcesResponse:  # noqa: N802

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
+from agent.model.device_counts import select_devices
 from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
 from agent.model.quantity import Quantity
@@ -65,7 +66,7 @@ def name_devices(refused: AdmissionResult, devices: PodDevices | None) -> list[s
         f"container {name} has {describe_devices(resource, near)}"
         for name, held in sorted(devices.containers.items())
         for resource, masks in sorted(held.items())
-        if (near := [mask for mask in masks if mask])
+        if (near := select_devices(masks, -1))
     ]
 
 

@@ -14,6 +14,14 @@ from itertools import islice
 from typing import NamedTuple
 
 from agent.model.cpuset import NodeMask, node_ids
+from agent.model.device_counts import (
+    CountedDevices,
+    combine_devices,
+    count_by_nodes,
+    count_on_nodes,
+    select_devices,
+    subtract_devices,
+)
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices
 from agent.model.state import State
@@ -50,7 +58,7 @@ class DeviceInventory:
     def without(self, assigned: Sequence[DeviceNodes]) -> DeviceInventory:
         """Return the inventory after these devices have been assigned."""
         free = {
-            resource: _subtract(masks, [mask for held in assigned for mask in held.get(resource, ())])
+            resource: subtract_devices(masks, combine_devices(held.get(resource, ()) for held in assigned))
             for resource, masks in self.free.items()
         }
         return replace(self, free=free)
@@ -166,7 +174,7 @@ def _describe_kubelet_rejection(
     amounts = (
         f"{resource}: requested {amount}, free "
         + ", ".join(
-            f"{sum(mask >> node & 1 for mask in free[resource])} on NUMA node {node}"
+            f"{count_on_nodes(free[resource], 1 << node)} on NUMA node {node}"
             for node in node_ids(managers.machine.numa_mask)
         )
         for resource, amount in _totals(requests).items()
@@ -234,35 +242,31 @@ def _kubelet_choices(
             if not merged.admit:
                 return
             affinity = merged.best.affinity or 0
-        near = [mask for mask in left.free[resource] if mask & affinity]
-        forced = near if len(near) < amount else []
-        pool = _subtract(left.free[resource], near) if len(near) < amount else near
-        selections = _selections(Counter(pool).most_common(), amount - len(forced))
+        near = select_devices(left.free[resource], affinity)
+        forced = near if len(near) < amount else ()
+        pool = subtract_devices(left.free[resource], near) if len(near) < amount else near
+        selections = _selections(count_by_nodes(pool).most_common(), amount - len(forced))
         for selected in islice(selections, 1 if resource == CPU_TOKENS else None):
-            held = {resource: tuple(sorted((*forced, *selected)))}
+            held = {resource: combine_devices((forced, selected))}
             for rest in islice(assign(index + 1, left.without([held]), affinity), _MAX_CHOICES + 1):
                 yield rest if resource == CPU_TOKENS else {**rest, container: {**rest.get(container, {}), **held}}
 
     return assign(0, _with_tokens(managers, state, inventory), 0)
 
 
-def _selections(groups: Sequence[tuple[NodeMask, int]], amount: int) -> Iterator[tuple[NodeMask, ...]]:
+def _selections(groups: Sequence[tuple[NodeMask, int]], amount: int) -> Iterator[CountedDevices]:
     """Yield every way to select `amount` devices from groups of equal devices, given as (NUMA nodes, size).
 
     The selections from a single group come first.
     """
 
-    def mixed(rest: Sequence[tuple[NodeMask, int]], needed: int) -> Iterator[tuple[NodeMask, ...]]:
+    def mixed(rest: Sequence[tuple[NodeMask, int]], needed: int) -> Iterator[dict[NodeMask, int]]:
         if not needed:
-            yield ()
+            yield {}
         elif sum(size for _, size in rest) >= needed:
             mask, size = rest[0]
             for taken in range(min(size, needed), -1, -1):
-                yield from ((mask,) * taken + each for each in mixed(rest[1:], needed - taken))
+                yield from ({mask: taken, **each} for each in mixed(rest[1:], needed - taken))
 
-    yield from ((mask,) * amount for mask, size in sorted(groups) if size >= amount)
-    yield from (each for each in mixed(groups, amount) if len(set(each)) > 1)
-
-
-def _subtract(masks: Sequence[NodeMask], taken: Sequence[NodeMask]) -> tuple[NodeMask, ...]:
-    return tuple(sorted((Counter(masks) - Counter(taken)).elements()))
+    yield from (CountedDevices({mask: amount}) for mask, size in sorted(groups) if size >= amount)
+    yield from (each for each in map(CountedDevices, mixed(groups, amount)) if len(each.counts) > 1)

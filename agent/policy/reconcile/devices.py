@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 
 from agent.model.cpuset import CPUSet, NodeMask, format_list
+from agent.model.device_counts import CountedDevices, count_by_nodes, count_on_nodes
 from agent.model.machine import Machine
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices
@@ -80,14 +81,14 @@ def with_local_devices(containers: Mapping[str, DeviceNodes], allocatable: Devic
 
     A pod whose devices have no NUMA node counts as a pod without devices.
     """
-    if any(any(masks) for held in containers.values() for masks in held.values()):
+    if any(any(count_by_nodes(masks)) for held in containers.values() for masks in held.values()):
         return PodDevices(containers, allocatable)
-    return PodDevices({}, allocatable) if any(map(any, allocatable.values())) else None
+    return PodDevices({}, allocatable) if any(any(count_by_nodes(masks)) for masks in allocatable.values()) else None
 
 
 def requests_extended_resources(pod: Pod) -> bool:
     """Return whether a sidecar or app container requests a resource that a device plugin may provide."""
-    return any(any(_requested_device_resources(each)) for each in pod.containers)
+    return any(any(requested_device_resources(each)) for each in pod.containers)
 
 
 def _unreported_resources(pod: Pod, devices: NodeDevices) -> tuple[str, ...]:
@@ -95,7 +96,7 @@ def _unreported_resources(pod: Pod, devices: NodeDevices) -> tuple[str, ...]:
     missing = {
         resource
         for container in pod.containers
-        for resource in _requested_device_resources(container)
+        for resource in requested_device_resources(container)
         if resource != CPU_TOKENS
         and _node_may_have_resource(devices, pod.uid, resource)
         and resource not in reported.get(container.name, {})
@@ -136,7 +137,7 @@ def asks_for_a_place(managers: Managers, pod: Pod) -> bool:
     return cpus or (managers.memory is not None and bool(asked.memory or asked.pod_memory))
 
 
-def _requested_device_resources(container: Container) -> Iterator[str]:
+def requested_device_resources(container: Container) -> Iterator[str]:
     """Yield the names of the extended resources that a container requests.
 
     Nothing is yielded for a non-sidecar init container, because the PodResources API does not list those.
@@ -198,7 +199,10 @@ def _describe_misaligned_devices(
         return
     is_split = _has_needless_remote_cpus(managers, _exclusive_cpus(grants, uid, container), device_nodes)
     for resource, masks in sorted(device_nodes.items()):
-        far = [mask for mask in masks if mask & machine.numa_mask and (is_split or not mask & nodes)]
+        counts = count_by_nodes(masks).items()
+        far = CountedDevices(
+            {mask: n for mask, n in counts if mask & machine.numa_mask and (is_split or not mask & nodes)}
+        )
         if far:
             yield (
                 f"container {container} has {describe_devices(resource, far)}, "
@@ -210,7 +214,7 @@ def _has_needless_remote_cpus(managers: Managers, cpus: CPUSet, device_nodes: De
     """Return whether some of the CPUs are beside none of the devices, although the devices' NUMA nodes are large enough."""
     beside = 0
     for node, mask in managers.machine.topology.numa_masks.items():
-        if any(each >> node & 1 for masks in device_nodes.values() for each in masks):
+        if any(count_on_nodes(masks, 1 << node) for masks in device_nodes.values()):
             beside |= mask
     assignable = (managers.cpu.managed - managers.cpu.reserved).mask if managers.cpu is not None else 0
     return bool(cpus.mask & ~beside) and len(cpus) <= (beside & assignable).bit_count()

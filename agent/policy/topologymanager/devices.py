@@ -15,6 +15,7 @@ from itertools import combinations
 from math import comb
 
 from agent.model.cpuset import NodeMask, format_list, node_ids, node_mask, union_of
+from agent.model.device_counts import CountedDevices, combine_devices, count_by_nodes, count_on_nodes
 from agent.model.podresources import DeviceNodes, PodDevices
 from agent.policy.topologymanager.hints import CapacityHints, ProviderHints, Requirement, ResourceHints
 
@@ -61,7 +62,9 @@ def _order_away_from_devices(nodes: NodeMask, allocatable: DeviceNodes, last: No
     Nodes without devices come first, then the highest ID, because the kubelet assigns devices from the lowest ID upward.
     The nodes in `last` follow all others, in the same order.
     """
-    local = union_of(mask & nodes for masks in allocatable.values() for mask in set(masks) if mask & nodes != nodes)
+    local = union_of(
+        mask & nodes for masks in allocatable.values() for mask in count_by_nodes(masks) if mask & nodes != nodes
+    )
     if not local:
         return ()
     return tuple(sorted(node_ids(nodes), key=lambda node: (last >> node & 1, local >> node & 1, -node)))
@@ -71,24 +74,24 @@ def free_device_hints(
     nodes: NodeMask, free_devices: Sequence[NodeMask], all_devices: Sequence[NodeMask], count: int
 ) -> ResourceHints:
     """Return the kubelet's hints for `count` devices of one resource that it has not assigned yet."""
-    every = [mask & nodes for mask in all_devices]
-    if not any(every):
+    every = _restrict_to_nodes(all_devices, nodes)
+    if not any(every.counts):
         return None
     size, exact = _min_numa_node_count(nodes, every, count)
-    amounts = {node: _count_devices_on_nodes(free_devices, 1 << node) for node in node_ids(nodes)}
+    amounts = {node: count_on_nodes(free_devices, 1 << node) for node in node_ids(nodes)}
     return CapacityHints(nodes, (Requirement(amounts, count),), size, exact=exact)
 
 
 def describe_devices(resource: str, masks: Sequence[NodeMask]) -> str:
     """Describe NUMA-local devices of one resource, as in "2 example.com/gpu on NUMA node 0 and 1"."""
-    return f"{len(masks)} {resource} on NUMA node {' and '.join(map(format_list, sorted(set(masks))))}"
+    return f"{len(masks)} {resource} on NUMA node {' and '.join(map(format_list, sorted(count_by_nodes(masks))))}"
 
 
 def _merge_container_devices(containers: Iterable[DeviceNodes]) -> DeviceNodes:
-    total: dict[str, tuple[NodeMask, ...]] = {}
+    total: dict[str, CountedDevices] = {}
     for held in containers:
         for resource, masks in held.items():
-            total[resource] = (*total.get(resource, ()), *masks)
+            total[resource] = combine_devices((total.get(resource, ()), masks))
     return total
 
 
@@ -109,28 +112,28 @@ def _hints_for_device_resource(
 
     The kubelet would treat such a request as unsatisfiable. pinfold accepts it, because the device is already allocated.
     """
-    near = [mask & nodes for mask in allocated_devices]
-    if not near or not all(near):
+    near = _restrict_to_nodes(allocated_devices, nodes)
+    if not near or not all(near.counts):
         return None
-    every = [mask & nodes for mask in all_devices]
+    every = _restrict_to_nodes(all_devices, nodes)
     size, exact = _min_numa_node_count(nodes, every if len(every) >= len(near) else near, len(near))
-    needs = tuple(Requirement(dict.fromkeys(node_ids(mask), 1), 1) for mask in sorted(set(near)))
+    needs = tuple(Requirement(dict.fromkeys(node_ids(mask), 1), 1) for mask in near.counts)
     return CapacityHints(nodes, needs, size, exact=exact)
 
 
-def _min_numa_node_count(nodes: NodeMask, all_devices: Sequence[NodeMask], device_count: int) -> tuple[int, bool]:
+def _min_numa_node_count(nodes: NodeMask, all_devices: CountedDevices, device_count: int) -> tuple[int, bool]:
     """Return the minimum number of NUMA nodes that together have `device_count` devices, and whether that number is exact.
 
     An inexact number is a lower bound.
     """
-    per_node = {node: sum(mask >> node & 1 for mask in all_devices) for node in node_ids(nodes)}
+    per_node = {node: count_on_nodes(all_devices, 1 << node) for node in node_ids(nodes)}
     total = size = 0
     # exact if no device is local to two nodes, otherwise a lower bound
     for amount in sorted(per_node.values(), reverse=True):
         if total >= device_count:
             break
         total, size = total + amount, size + 1
-    if all(mask.bit_count() <= 1 for mask in all_devices):
+    if all(mask.bit_count() <= 1 for mask in all_devices.counts):
         return size, True
     everywhere = nodes.bit_count()
     visited = 0
@@ -139,13 +142,13 @@ def _min_numa_node_count(nodes: NodeMask, all_devices: Sequence[NodeMask], devic
         if visited > _MAX_MASKS:
             return size, False
         if any(
-            _count_devices_on_nodes(all_devices, node_mask(some)) >= device_count
-            for some in combinations(node_ids(nodes), size)
+            count_on_nodes(all_devices, node_mask(some)) >= device_count for some in combinations(node_ids(nodes), size)
         ):
             return size, True
         size += 1
     return everywhere, True
 
 
-def _count_devices_on_nodes(all_devices: Sequence[NodeMask], mask: NodeMask) -> int:
-    return sum(1 for nodes in all_devices if nodes & mask)
+def _restrict_to_nodes(devices: Sequence[NodeMask], nodes: NodeMask) -> CountedDevices:
+    """Return the devices with their masks limited to these NUMA nodes."""
+    return combine_devices(CountedDevices({mask & nodes: count}) for mask, count in count_by_nodes(devices).items())

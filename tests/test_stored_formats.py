@@ -1,4 +1,4 @@
-"""The files and annotations that pinfold 0.2.0 wrote are read completely. Never edit or regenerate these fixtures."""
+"""The files and annotations that pinfold 0.2.0 and 0.3.0 wrote are read completely. Never edit these fixtures."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ import pytest
 
 from agent.accountant.store import AccountantStore, JournalStatus
 from agent.fleet.admission_inputs import decode_admission_inputs, encode_admission_inputs
+from agent.fleet.allocations import ALLOCATIONS, decode_allocations
 from agent.fleet.nodes import decode_published_topology
 from agent.fleet.status import AgentMode, AgentStatus, ContainerPinning, PodPinning, PodState, decode_pod_status
 from agent.formats import state as state_file
 from agent.formats.heartbeat import Heartbeat
 from agent.model.cpuset import CPUSet
 from agent.model.occupancy import STATUS_ANNOTATION, NodePolicies
+from agent.model.podresources import NodeDevices
 from agent.model.state import Epoch, ResizeState
 from agent.node.state.files import FileOps
 from agent.node.state.host_record import HostRecordFile
@@ -26,13 +28,17 @@ from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.report_epoch import ReportEpoch
 from agent.policy.cgroups.late import LatePinnedContainers
 from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.cpu_tokens import decide_tokens
 from agent.policy.host_isolation import IsolationTarget, OriginalHostAffinities, SavedAffinity
 from agent.queues.accounting.ledger import Reservation
 from agent.queues.accounting.node_report import decode_report, encode_report
 from agent.queues.rules.resize_admission import CPUMemory
 from tests.commands.test_pin import SLICE, Node
+from tests.fleet.agents import Worker
 
 STORED = Path(__file__).resolve().parents[1] / "fixtures/stored-0.2.0"
+STORED_0_3 = STORED.with_name("stored-0.3.0")
+GPU = "example.com/gpu"
 BOOT_ID = "first"
 REPORT_EPOCH = Epoch.parse("01a2b4a79291-96bb6be7f1ce8186")
 cpus = CPUSet.parse
@@ -178,3 +184,48 @@ def test_pinned_workloads_keep_their_cpus_and_can_be_resized_and_unpinned(tmp_pa
         node.unpin()
         node.unpin("shop", container=True)
         assert (node.pods(), node.files(), node.db["Slice"]) == ({}, {}, "system.slice")
+
+
+def test_state_file_of_0_3_0_has_the_longest_names_and_an_unplaced_pod():
+    data = (STORED_0_3 / "agent/pinfold_state").read_bytes()
+    state = state_file.decode(data)
+    pod = state.pods["uid-long"].pod
+    assert (len(pod.name), len(pod.namespace)) == (253, 63)
+    assert state.grants.cpu.entries == {"uid-train": {"main": cpus("8,24")}, "uid-long": {"c" * 63: cpus("9,25")}}
+    assert state.pods["uid-big"].unplaced is not None
+    assert_nothing_lost(json.loads(data.splitlines()[1]), json.loads(state_file.encode(state).splitlines()[1]))
+
+
+def read_topology_object_of_0_3_0():
+    return json.loads((STORED_0_3 / "kubernetes/noderesourcetopology.json").read_bytes())
+
+
+def test_admission_annotation_of_0_3_0_has_an_entry_for_each_device():
+    published = decode_published_topology(read_topology_object_of_0_3_0())
+    assert (published.error, published.status.version, json.loads(published.admission)["schema"]) == ("", "0.3.0", 2)
+    inputs = decode_admission_inputs(published.admission)
+    devices = inputs.devices
+    assert (devices.allocatable, devices.free) == ({GPU: (1,) * 50 + (2,) * 50}, {GPU: (1,) * 50 + (2,) * 49})
+    assert (devices.kubelet_policy, devices.has_tokens) == ("single-numa-node", True)
+    assert decode_admission_inputs(encode_admission_inputs(inputs)).devices == devices
+
+
+def test_allocations_annotation_of_0_3_0_has_pinned_and_unplaced_pods():
+    found = decode_allocations(read_topology_object_of_0_3_0()["metadata"]["annotations"][ALLOCATIONS])
+    assert {uid: str(each.cpus) for uid, each in found.items()} == {"train": "4-5", "db": "1-3", "big": ""}
+    assert [(block.size, block.nodes) for block in found["train"].memory] == [(1 << 30, 0b10)]
+    assert found["big"].is_unplaced
+
+
+def test_pod_status_annotation_of_0_3_0_has_the_allocation():
+    annotations = json.loads((STORED_0_3 / "kubernetes/pod-annotations.json").read_bytes())
+    status = decode_pod_status(annotations[STATUS_ANNOTATION], "train")
+    assert (status.state, status.cpus) == (PodState.PINNED, cpus("4-5"))
+
+
+def test_tokens_that_0_3_0_advertised_stay_healthy_while_they_are_assigned():
+    """The kubelet stores their IDs, and after a restart rejects a pod whose devices are not healthy."""
+    earlier = {each["id"]: each["numa_node"] for each in json.loads((STORED_0_3 / "tokens.json").read_bytes())}
+    worker, devices = Worker(), NodeDevices(allocatable={}, tokens={"": frozenset(earlier)}, has_tokens=True)
+    tokens = decide_tokens(worker.managers, worker.state, devices)
+    assert earlier.items() <= {each.id: each.numa_node for each in tokens if each.is_healthy}.items()

@@ -112,7 +112,7 @@ def unharmed(full):
     wait_for_value(lambda: pins(full), cpus, **POLLING)
 
 
-def test_upgrade_from_the_previous_release_preempts_nothing(unharmed, guide):
+def test_upgrade_from_an_agent_with_requests_preempts_nothing(unharmed, guide):
     cluster = unharmed
     assert in_agent(cluster, cluster, "--version").startswith("pinfold 0.2.0")
     guide.run(bash_blocks("upgrade.md", "Upgrade the Helm release"))

@@ -323,6 +323,21 @@ def test_report_of_release_0_2_0_is_used():
     assert placement.count_nodes() == {"exact": 0, "estimated": 1, "unavailable": 0}
 
 
+def test_report_of_release_0_3_0_is_used():
+    path = Path(__file__).parents[2] / "fixtures/stored-0.3.0/kubernetes/noderesourcetopology.json"
+    placement = Placement()
+    assert placement.put_report(json.loads(path.read_text()), NOW) == ""
+    assert [placement.check(pending(pinned("a", cpus)), "n1").reason for cpus in (2, 3)] == ["", NO_CPUS]
+    assert placement.count_nodes() == {"exact": 1, "estimated": 0, "unavailable": 0}
+
+
+def test_node_that_omits_its_admission_inputs_is_rejected_and_the_cause_is_logged():
+    devices = NodeDevices({}, {f"{'x' * 200}.example.com/r{n}": (1,) for n in range(700)}, True)
+    cluster = Cluster()
+    assert "omitted by the agent" in cluster.report(Worker(devices=devices, in_pod=False).topology())
+    assert cluster.reason(1) == UNREADABLE
+
+
 def test_bindings_are_inferred_from_the_totals_of_an_older_agent(monkeypatch):
     monkeypatch.setattr(allocations, "MAX_BYTES", 0)
     cluster, first, second = Cluster(), pinned("a", 3), pinned("b", 2)

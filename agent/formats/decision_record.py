@@ -27,6 +27,7 @@ from agent.model.pod import Pod
 from agent.model.podresources import DeviceNodes, PodDevices
 from agent.model.state import Grants, State
 from agent.policy.admission.node_fit import HELD_BY, NodeCapacity
+from agent.policy.grants import Reservation
 from agent.policy.managers import ManagerConfig
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
 from agent.policy.pods.charge import pod_with_admission_requests
@@ -34,7 +35,6 @@ from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet
 from agent.policy.reconcile.devices import DEVICES_AWAITED
 from agent.policy.reconcile.observation import Decision, DecisionKind
 from agent.policy.reconcile.steps import DUPLICATE_UID, WAITING
-from agent.policy.room import Reservation
 
 # Decisions that change no allocation, or that can be replayed. After any other kind of decision, the next record
 # includes the full state.

@@ -14,9 +14,8 @@ from typing import Generic, Protocol, TypeVar
 from agent.model.cpuset import CPUSet, union
 from agent.model.state import CPUState, Grants, nodes_of
 from agent.policy.confinement import Confinement, is_narrow
-from agent.policy.cpumanager.static import CPUManager, numa_nodes_of
+from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.managers import Managers
-from agent.policy.room import cpus_of_numa_nodes
 from agent.policy.topologymanager.hints import Hint
 
 _MAX_ATTEMPTS = 16  # for one request; each costs as much as the first decision

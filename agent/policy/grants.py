@@ -9,7 +9,7 @@ Source: kubelet cm/cpumanager/policy_static.go and cm/memorymanager/policy_stati
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Set
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from agent.model.cpuset import CPUSet, bits, union
 from agent.model.derived import without_key
@@ -25,6 +25,18 @@ from agent.policy.memorymanager.tables import charged_blocks, count
 from agent.policy.pods.requests import SizingOptions, pod_requests
 
 RESERVED_UID = "/reserved"  # not a valid UID; the owner of the CPUs that `agent.policy.room` reserves
+
+
+@dataclass(frozen=True, slots=True)
+class Reservation:
+    """The free CPUs and memory that are kept for one waiting resize."""
+
+    pod: str  # namespace/name
+    cpus: CPUSet
+    memory: Mapping[int, int]  # NUMA node -> bytes
+    # The kubelet has deferred the resize. A pod that it has admitted may take the room if it fits nowhere else: its request
+    # delays the resize anyway, so the two would wait for each other.
+    is_soft: bool = False
 
 
 def holds(grants: Grants, uid: str) -> bool:
@@ -200,6 +212,18 @@ def reserve_memory(grants: Grants, bytes_by_node: Mapping[int, int]) -> Grants:
             table = replace(table, reserved=kept, free=max(table.allocatable - kept, 0))
             machine[node] = replace(state, memory={**state.memory, "memory": table})
     return replace(grants, memory=replace(grants.memory, machine=machine))
+
+
+def without_reserved(grants: Grants, reservations: Iterable[Reservation]) -> Grants:
+    """Return the allocations with the reserved CPUs and memory marked as used. `free_again` undoes this."""
+    for each in reservations:
+        if each.cpus:
+            cpu = grants.cpu
+            taken = {**cpu.pod_entries, RESERVED_UID: cpu.pod_entries.get(RESERVED_UID, CPUSet()) | each.cpus}
+            grants = replace(grants, cpu=CPUState(cpu.default - each.cpus, cpu.entries, taken))
+        if each.memory:
+            grants = reserve_memory(grants, each.memory)
+    return grants
 
 
 def free_again(before: Grants, held_back: Grants, after: Grants, uid: str) -> Grants:

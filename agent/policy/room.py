@@ -8,17 +8,17 @@ Source: KAI-Scheduler's design "In-Place Pod Resize Accounting and Queue Admissi
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 
 from agent.model.cpuset import CPUSet, NodeMask, format_list, node_ids, node_mask, union, union_of
 from agent.model.pod import MEMORY, ContainerKind, Pod, most_at_once
-from agent.model.state import Blocks, CPUState, Grants, PodPhase, PodRecord, ResizeState, nodes_of
+from agent.model.state import Blocks, Grants, PodPhase, PodRecord, ResizeState, nodes_of
 from agent.policy.admission.eligibility import exclusive_requests_in_scope
 from agent.policy.admission.node_fit import HELD_BY, in_words
 from agent.policy.cpumanager.growth import grow
-from agent.policy.cpumanager.static import CPUManager, numa_nodes_of
-from agent.policy.grants import RESERVED_UID, hold_back, holds, reserve_memory
+from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
+from agent.policy.grants import Reservation, hold_back, holds, without_reserved
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import pod_request
 from agent.policy.memorymanager.tables import charged_blocks
@@ -29,18 +29,6 @@ from agent.policy.topologymanager.options import TopologyPolicyName, TopologySco
 RESIZE_SHORT = "ResizeDoesNotFit"  # the degraded reason while a resize that the kubelet has accepted waits for room
 STRICT_POLICIES = (TopologyPolicyName.RESTRICTED, TopologyPolicyName.SINGLE_NUMA_NODE)
 _MAX_LISTED = 3  # the maximum number of resizes in one message
-
-
-@dataclass(frozen=True, slots=True)
-class Reservation:
-    """The free CPUs and memory that are kept for one waiting resize."""
-
-    pod: str  # namespace/name
-    cpus: CPUSet
-    memory: Mapping[int, int]  # NUMA node -> bytes
-    # The kubelet has deferred the resize. A pod that it has admitted may take the room if it fits nowhere else: its request
-    # delays the resize anyway, so the two would wait for each other.
-    is_soft: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,18 +106,6 @@ def free_for_new_pods(managers: Managers, grants: Grants, pods: Iterable[PodReco
     records = list(pods)
     held = hold_back(grants, records)
     return without_reserved(held, find_reservations(managers, held, records))
-
-
-def without_reserved(grants: Grants, reservations: Iterable[Reservation]) -> Grants:
-    """Return the allocations with the reserved CPUs and memory marked as used. `free_again` undoes this."""
-    for each in reservations:
-        if each.cpus:
-            cpu = grants.cpu
-            taken = {**cpu.pod_entries, RESERVED_UID: cpu.pod_entries.get(RESERVED_UID, CPUSet()) | each.cpus}
-            grants = replace(grants, cpu=CPUState(cpu.default - each.cpus, cpu.entries, taken))
-        if each.memory:
-            grants = reserve_memory(grants, each.memory)
-    return grants
 
 
 def describe_reservations(managers: Managers, reservations: Sequence[Reservation]) -> str:
@@ -220,11 +196,6 @@ def required_numa_nodes(
     others = sorted((node for node in masks if not own >> node & 1), key=rank)
     missing = size - own.bit_count()
     return own | node_mask(others[:missing]) if missing >= 0 else 0
-
-
-def cpus_of_numa_nodes(manager: CPUManager, nodes: NodeMask) -> CPUSet:
-    """Return all CPUs of these NUMA nodes."""
-    return union(CPUSet(manager.topology.numa_masks.get(node, 0)) for node in node_ids(nodes))
 
 
 def _memory_for_unit(

@@ -21,10 +21,9 @@ from agent.policy.admission.node_fit import HELD_BY, NodeCapacity, PodAmounts
 from agent.policy.admission.placements import placements
 from agent.policy.admission.pod import admit, admit_pod
 from agent.policy.admission.result import AdmissionResult
-from agent.policy.grants import container_started, fresh, refit, remove
+from agent.policy.grants import Reservation, container_started, fresh, refit, remove
 from agent.policy.managers import Managers
 from agent.policy.pods.qos import pod_qos
-from agent.policy.room import Reservation
 from agent.policy.topologymanager.devices import device_hints
 from agent.replay.node import cpu_facts, decode_config, encode_grants, start_or_error
 from agent.replay.runner import Context, JSONObject

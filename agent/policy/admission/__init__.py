@@ -9,7 +9,7 @@ Start in pod.py: `admit_pod` runs these checks in order, and the first one that 
 | is there an acceptable set of NUMA nodes | `TopologyAffinityError` | ../topologymanager, misalignment.py explains |
 | pod-level resources: are CPUs left for the pod shared pool | `EmptyPodSharedPoolError` | pod_level.py |
 | `full-pcpus-only`: can the CPUs be whole cores | `SMTAlignmentError` | ../cpumanager |
-| are the CPUs and memory free, and is the shared pool large enough | `UnexpectedAdmissionError` | draft.py, pod.py |
+| are the CPUs and memory free, and is the shared pool large enough | `UnexpectedAdmissionError` | draft.py, scopes.py |
 | does the pod fit the node's allocatable resources | `OutOfcpu`, `OutOfmemory`, `OutOfpods`, ... | node_fit.py |
 | are its hugepages actually free (`node.freeHugepages: refuse`) | see the file | ../memorymanager/hugepages.py |
 

@@ -1,6 +1,6 @@
 """The working state of one admission: the resources that are still free, and those allocated to the pod so far.
 
-A draft exists only during one call of `agent.policy.admission.pod.admit`. A rejection discards it.
+A draft exists only during one call of `agent.policy.admission.scopes.admit`. A rejection discards it.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 from agent.model.state import Grants
 from agent.policy.admission.eligibility import ExclusiveRequests
+from agent.policy.grants import Reservation
 from agent.policy.refusal import Refusal
-from agent.policy.room import Reservation
 from agent.policy.topologymanager.hints import Hint, ProviderHints
 from agent.policy.topologymanager.merge import Merged
 

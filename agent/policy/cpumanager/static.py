@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from math import gcd
 
 from agent.errors import BadInputError
-from agent.model.cpuset import CPUSet, NodeMask, node_ids, node_mask
+from agent.model.cpuset import CPUSet, NodeMask, node_ids, node_mask, union
 from agent.model.machine import CPUTopology
 from agent.model.plurals import format_count
 from agent.model.pod import Container, ContainerKind
@@ -302,6 +302,11 @@ def numa_nodes_of(topology: CPUTopology, cpus: CPUSet) -> NodeMask | None:
     """Return the NUMA nodes of these CPUs; None if the machine has none of the CPUs."""
     found = {topology.by_id[cpu].numa for cpu in cpus & topology.all}
     return node_mask(found) if found else None
+
+
+def cpus_of_numa_nodes(manager: CPUManager, nodes: NodeMask) -> CPUSet:
+    """Return all CPUs of these NUMA nodes."""
+    return union(CPUSet(manager.topology.numa_masks.get(node, 0)) for node in node_ids(nodes))
 
 
 def _filter_to_whole_cores(topology: CPUTopology, cpus: CPUSet) -> CPUSet:

@@ -12,9 +12,9 @@ from agent.model.podresources import NO_DEVICES, NodeDevices, PodDevices
 from agent.model.state import PodProblem, Resize, State
 from agent.policy.admission.lint import LintFinding
 from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.grants import Reservation
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
-from agent.policy.room import Reservation
 
 ContainerKey = tuple[str, str]  # pod UID, container name
 NO_RESIZE = Resize()

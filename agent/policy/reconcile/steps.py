@@ -21,7 +21,7 @@ from agent.policy.admission.advice import advised
 from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, describe_resize_reservations
 from agent.policy.admission.pod import admit_pod
 from agent.policy.admission.result import AdmissionResult
-from agent.policy.grants import free_again, hold_back, holds, init_containers_ended, remove
+from agent.policy.grants import Reservation, free_again, hold_back, holds, init_containers_ended, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
 from agent.policy.pods.charge import pod_with_resources_in_use
@@ -48,7 +48,7 @@ from agent.policy.resize.decide import ResizeResult, decide_resize, retry_order
 from agent.policy.resize.granted import resize_granted, unpin_ineligible
 from agent.policy.resize.shortfall import pinned_shortfall
 from agent.policy.resize.state import answered, edited, same_sizes
-from agent.policy.room import Reservation, waiting_target
+from agent.policy.room import waiting_target
 
 DUPLICATE_UID = "DuplicateUID"
 OVER_QUEUE = "OverQueue"  # the reason for a resize that exceeds the limit of the pod's queue

@@ -11,16 +11,15 @@ from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, FirstGrant, Grants, NUMANodeState, nodes_of
 from agent.policy.admission.eligibility import ExclusiveRequests
-from agent.policy.admission.pod import NO_LOCALITY, UNALIGNED
+from agent.policy.admission.scopes import NO_LOCALITY, UNALIGNED
 from agent.policy.cpumanager.growth import grow, shrink
 from agent.policy.cpumanager.isolated import peak_cpu_demand_by_pool
-from agent.policy.cpumanager.static import check_physical_cpus
+from agent.policy.cpumanager.static import check_physical_cpus, cpus_of_numa_nodes
 from agent.policy.cpumanager.whole_cores import CoreRequest, cores_suffice
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.growth import growth_hints, replace_blocks, staying_hints
 from agent.policy.refusal import TopologyAffinityError
-from agent.policy.room import cpus_of_numa_nodes
 from agent.policy.topologymanager.devices import device_hints
 from agent.policy.topologymanager.distances import numa_distances
 from agent.policy.topologymanager.hints import Hint, ProviderHints

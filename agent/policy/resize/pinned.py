@@ -18,7 +18,7 @@ from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, CPUState, FirstGrant, Grants, MemoryState, nodes_of
 from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.admission.node_fit import in_words
-from agent.policy.admission.pod import check_minimum_shared_pool
+from agent.policy.admission.scopes import check_minimum_shared_pool
 from agent.policy.avoidance import avoid_confined_cpus
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
 from agent.policy.cpumanager.isolated import describe_free_ordinary_and_isolated_cpus

@@ -13,10 +13,10 @@ from agent.model.pod import ContainerKind, Pod, most_at_once
 from agent.model.state import Blocks, Grants, Shortfall, nodes_of
 from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.admission.node_fit import OutOfResource
-from agent.policy.cpumanager.static import CPUManager, numa_nodes_of
+from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import pod_request, release
-from agent.policy.room import STRICT_POLICIES, cpus_of_numa_nodes, required_numa_nodes
+from agent.policy.room import STRICT_POLICIES, required_numa_nodes
 from agent.policy.topologymanager.options import TopologyScope
 from agent.policy.topologymanager.providers import memory_family
 

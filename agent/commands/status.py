@@ -350,6 +350,10 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
                 yield f"{name} " + toned(word, Tone.WARNING) + f": {pod[mark]}"
         if pod.get("resizeHint"):
             yield f"  hint: {pod['resizeHint']}"
+        if reservation := pod.get("reservation"):
+            cpus = [format_cpus(CPUSet.parse(reservation["cpus"]))] if reservation["cpus"] else []
+            amounts = ", ".join((*cpus, *map(format_memory_block, reservation["memory"])))
+            yield f"{name} " + toned("reserves", Tone.WARNING) + f" for its resize: {amounts}"
         for reason in _list_shared_pool_reasons(pod, per_container=all_reasons):
             yield f"{name} shares CPUs: {reason}"
         if has_interference(pod):

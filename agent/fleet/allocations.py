@@ -17,10 +17,12 @@ from agent.formats.json_text import compact, encode_member, encode_object, join_
 from agent.formats.state import decode_blocks, decode_set, encode_blocks
 from agent.model.cpuset import CPUSet
 from agent.model.derived import IncrementalCache
-from agent.model.state import Blocks, ResizeState, State
+from agent.model.state import Blocks, Grants, PodRecord, ResizeState, State
 from agent.policy.grants import holds
+from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.reconcile.devices import is_awaiting
+from agent.policy.resize.feasibility import fits_alone
 from agent.policy.room import waiting_target
 
 ALLOCATIONS = "pinfold.dev/allocations"
@@ -49,27 +51,38 @@ class AllocationsEncoder:
     def __init__(self) -> None:
         self._texts: IncrementalCache[str, str] = IncrementalCache()
 
-    def encode(self, state: State) -> str:
+    def encode(self, managers: Managers, state: State) -> str:
         """Return the annotation's value, with the pods in admission order; "" if it would be too large.
 
         A pod that waits for its devices is omitted, like a pod that the agent has not seen.
         """
-        texts = self._texts.update(lambda uid: _encode_pod(state, uid), state.pods, *state.grants.allocation_maps)
+        texts = self._texts.update(
+            lambda uid: _encode_pod(managers, state, uid),
+            state.pods,
+            *state.grants.allocation_maps,
+            context=(managers,),
+        )
         text = encode_object({"schema": SCHEMA, "pods": join_object_members(filter(None, texts.values()))})
         return text if len(text) <= MAX_BYTES else ""
 
 
-def _encode_pod(state: State, uid: str) -> str:
+def _encode_pod(managers: Managers, state: State, uid: str) -> str:
     record, grants = state.pods[uid], state.grants
     if not holds(grants, uid) and (record.unplaced is None or is_awaiting(record.unplaced)):
         return ""
-    is_infeasible = record.resize.state is ResizeState.INFEASIBLE
     fields = {
         "cpus": str(grants.cpu.held_by(uid)),
         "memory": encode_blocks(charged_blocks(grants.memory, uid)),
-        "resize": WAITING if waiting_target(record) is not None else INFEASIBLE if is_infeasible else "",
+        "resize": _classify_resize(managers, grants, record),
     }
     return encode_member(uid, {name: value for name, value in fields.items() if value})
+
+
+def _classify_resize(managers: Managers, grants: Grants, record: PodRecord) -> str:
+    """Return WAITING only for a resize that takes the room that other pods release."""
+    if (target := waiting_target(record)) is not None:
+        return WAITING if fits_alone(managers, grants, record, target) else INFEASIBLE
+    return INFEASIBLE if record.resize.state is ResizeState.INFEASIBLE else ""
 
 
 def decode_allocations(annotation: str) -> Mapping[str, Allocation]:

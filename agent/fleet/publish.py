@@ -100,7 +100,9 @@ class StatusBuilder:
         free = free_for_new_pods(managers, state.grants, state.pods.values())
         devices = DeviceInventory.of(agent_status.devices)
         inputs = AdmissionInputs(managers, free, total_requests, len(state.pods), agent_status.hugepages, devices)
-        node = limit_node_annotations(status, encode_admission_inputs(inputs), self._allocations.encode(state))
+        node = limit_node_annotations(
+            status, encode_admission_inputs(inputs), self._allocations.encode(managers, state)
+        )
         return StatusAnnotations(node, texts)
 
 

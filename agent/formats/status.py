@@ -10,7 +10,8 @@ from agent.formats.interference import encode_measurement
 from agent.model.cpuset import CPUSet, NodeMask, node_ids, union
 from agent.model.derived import without_key
 from agent.model.isolation import Isolation
-from agent.model.state import Blocks, PodPhase, PodProblem, PodRecord, State
+from agent.model.pod import MEMORY
+from agent.model.state import Blocks, MemoryBlock, PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.explain import asked_amounts
 from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.sharing import (
@@ -24,6 +25,7 @@ from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.cgroups.late import describe_unpinned_start
 from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
+from agent.policy.grants import Reservation
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.qos import pod_qos
@@ -31,6 +33,7 @@ from agent.policy.reconcile.observation import Refused
 from agent.policy.reconcile.preview import hint_for_infeasible_resize
 from agent.policy.repair.plan import RepairPlan
 from agent.policy.resize.state import conditions
+from agent.policy.room import reservations_in_force, waiting_target
 
 _NO_PROBLEMS: Mapping[str, PodProblem] = {}
 _UNVERIFIED = NodeVerification()
@@ -66,10 +69,12 @@ def encode_status(
     late_starts: the containers that started before their cpuset was applied, by pod UID.
     """
     late = late_starts or {}
+    reservations = reservations_in_force(managers, state.grants, state.pods.values()) if pods else ()
     shown = [
         _add_enforcement_results(
             _encode_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())), record, verification
         )
+        | {"reservation": _encode_reservation(record, reservations)}
         for uid, record in (state.pods.items() if pods else ())
     ]
     counts = verification.count_by_outcome(state)
@@ -172,6 +177,16 @@ def _encode_pod(
             for placed in placements(with_shared_pool(managers, state.grants), pod, managers.gates)
         ],
     }
+
+
+def _encode_reservation(record: PodRecord, reservations: Sequence[Reservation]) -> dict[str, Any] | None:
+    """Encode the free CPUs and memory that are kept for a pod's waiting resize; None if nothing is kept."""
+    name = record.pod.namespaced_name
+    found = next((each for each in reservations if each.pod == name), None) if waiting_target(record) else None
+    if found is None:
+        return None
+    blocks = tuple(MemoryBlock(MEMORY, size, 1 << node) for node, size in sorted(found.memory.items()))
+    return {"cpus": str(found.cpus), "memory": block_objects(blocks)}
 
 
 def _explain_missing_exclusive_cpus(record: PodRecord, reasons: Mapping[str, SharingReason]) -> dict[str, str]:

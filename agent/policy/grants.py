@@ -1,4 +1,4 @@
-"""Operations on grants: releasing the allocation of a pod or an init container, and adapting grants after a restart.
+"""Operations on grants: releasing an allocation, reserving free resources, and adapting grants after a restart.
 
 A running pod keeps its allocation across a restart, even if the configuration has changed. The kubelet fails to start
 if reserved CPUs, options, policies or memory differ from its checkpoint; pinfold rebuilds the pools around the

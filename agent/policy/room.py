@@ -1,19 +1,22 @@
 """Reserves the free CPUs and memory that waiting resizes need, so that new pods do not take them.
 
 A resize waits if it is deferred, or if the kubelet has accepted it and the pod cannot get its new allocation yet. It reserves
-what is free on the NUMA nodes that it needs, up to the amount that it lacks. Reservations are computed from the state, and are
-never stored. They do not apply to other resizes, because two resizes could then block each other.
+what is free on the NUMA nodes that it needs, up to the amount that it lacks, and nothing if it would not fit even without other
+pods. Reservations are computed from the state, and are never stored. They do not apply to other resizes, because two resizes
+could then block each other.
 Source: KAI-Scheduler's design "In-Place Pod Resize Accounting and Queue Admission".
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import islice
 
 from agent.model.cpuset import CPUSet, NodeMask, format_list, node_ids, node_mask, union, union_of
 from agent.model.pod import MEMORY, ContainerKind, Pod, most_at_once
-from agent.model.state import Blocks, Grants, PodPhase, PodRecord, ResizeState, nodes_of
+from agent.model.state import Blocks, Grants, PodPhase, PodRecord, ResizeState, State, nodes_of
 from agent.policy.admission.eligibility import exclusive_requests_in_scope
 from agent.policy.admission.node_fit import HELD_BY, in_words
 from agent.policy.cpumanager.growth import grow
@@ -24,11 +27,12 @@ from agent.policy.memorymanager.static import pod_request
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pod_sources import KUBELET_SOURCES as KUBELET_SOURCES
 from agent.policy.refusal import SMTAlignmentError
+from agent.policy.resize.feasibility import fits_alone
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 
 RESIZE_SHORT = "ResizeDoesNotFit"  # the degraded reason while a resize that the kubelet has accepted waits for room
 STRICT_POLICIES = (TopologyPolicyName.RESTRICTED, TopologyPolicyName.SINGLE_NUMA_NODE)
-_MAX_LISTED = 3  # the maximum number of resizes in one message
+_MAX_LISTED = 3  # the maximum number of pods in one message
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +44,7 @@ class _Unit:
     memory: Blocks
     memory_target: int  # bytes
     device_nodes: NodeMask  # its stored NUMA affinity if the pod has devices, otherwise 0
+    reused_bytes: int = 0  # what the pod's other containers give up on the same NUMA nodes
 
 
 def waiting_target(record: PodRecord) -> Pod | None:
@@ -98,7 +103,15 @@ def _reserve_for_pod(
             return None
         grants, cpus = without_reserved(grants, [part]), cpus | part.cpus
         memory |= {node: memory.get(node, 0) + size for node, size in part.memory.items()}
-    return Reservation(target.namespaced_name, cpus, memory, _is_soft(record, target)) if cpus or memory else None
+    if not (cpus or memory) or not fits_alone(managers, grants, record, target):
+        return None
+    return Reservation(target.namespaced_name, cpus, memory, _is_soft(record, target))
+
+
+def reservations_in_force(managers: Managers, grants: Grants, pods: Iterable[PodRecord]) -> tuple[Reservation, ...]:
+    """Return the reservations that a new pod finds."""
+    records = list(pods)
+    return find_reservations(managers, hold_back(grants, records), records)
 
 
 def free_for_new_pods(managers: Managers, grants: Grants, pods: Iterable[PodRecord]) -> Grants:
@@ -111,8 +124,7 @@ def free_for_new_pods(managers: Managers, grants: Grants, pods: Iterable[PodReco
 def describe_reservations(managers: Managers, reservations: Sequence[Reservation]) -> str:
     """Describe the reservations, as the end of a rejection message."""
     texts = [f"the deferred resize of {each.pod} ({', '.join(_describe(managers, each))})" for each in reservations]
-    more = f" and {len(texts) - _MAX_LISTED} more" if texts[_MAX_LISTED:] else ""
-    return HELD_BY + ", ".join(texts[:_MAX_LISTED]) + more
+    return HELD_BY + _first(texts)
 
 
 def _describe(managers: Managers, reservation: Reservation) -> Iterator[str]:
@@ -140,20 +152,55 @@ def _units(managers: Managers, grants: Grants, record: PodRecord, target: Pod) -
         blocks = tuple(block for each in memory.values() for block in each)
         yield _Unit(union(cpus.values()), peak, blocks, pod_request(target).get(MEMORY, 0), of_pod)
     else:
-        lasting = [each.name for each in target.containers if each.kind is not ContainerKind.INIT]
-        for name in lasting:
-            size, nodes = asked.memory.get(name, {}).get(MEMORY, 0), admitted.get(name, 0)
-            yield _Unit(cpus.get(name, CPUSet()), asked.cpus.get(name, 0), memory.get(name, ()), size, nodes)
+        lasting = [
+            _Unit(
+                cpus.get(name, CPUSet()),
+                asked.cpus.get(name, 0),
+                memory.get(name, ()),
+                asked.memory.get(name, {}).get(MEMORY, 0),
+                admitted.get(name, 0),
+            )
+            for name in (each.name for each in target.containers if each.kind is not ContainerKind.INIT)
+        ]
+        units = list(_reuse_within_pod(managers, lasting, union(cpus.values())))
+        yield from units
         # an init container first reuses the CPUs of the others
-        more = sum(max(asked.cpus.get(name, 0) - len(cpus.get(name, ())), 0) for name in lasting)
+        more = sum(max(each.cpu_target - len(each.cpus), 0) for each in units)
         yield _Unit(union(cpus.values()), peak - more, (), 0, of_pod)
+
+
+def _reuse_within_pod(managers: Managers, containers: Sequence[_Unit], pod_cpus: CPUSet) -> Iterator[_Unit]:
+    """Yield the containers, each with what it can take over from init containers and from containers that shrink."""
+    spare_cpus = pod_cpus - union(CPUSet.of(islice(each.cpus, each.cpu_target)) for each in containers)
+    spare_bytes = Counter[NodeMask]()
+    for each in containers:
+        spare_bytes[nodes_of(each.memory)] += max(-_lacking_bytes(each), 0)
+    for each in containers:
+        cpus, nodes = CPUSet(), nodes_of(each.memory)
+        if (manager := managers.cpu) is not None and (count := each.cpu_target - len(each.cpus)) > 0:
+            usable = spare_cpus & manager.cpu_pool_for_resize(each.cpus)
+            if required := required_numa_nodes(managers, usable, _own_nodes(manager, each), each.cpu_target):
+                usable &= cpus_of_numa_nodes(manager, required)
+            cpus = CPUSet.of(islice(usable, count))
+        size = min(spare_bytes[nodes], max(_lacking_bytes(each), 0))
+        spare_cpus -= cpus
+        spare_bytes[nodes] -= size
+        yield replace(each, cpus=each.cpus | cpus, reused_bytes=size)
+
+
+def _own_nodes(manager: CPUManager, unit: _Unit) -> NodeMask:
+    return numa_nodes_of(manager.topology, unit.cpus) or nodes_of(unit.memory) or unit.device_nodes
+
+
+def _lacking_bytes(unit: _Unit) -> int:
+    return unit.memory_target - unit.reused_bytes - sum(block.size for block in unit.memory if block.type == MEMORY)
 
 
 def _reserve_for_unit(managers: Managers, grants: Grants, unit: _Unit, avoided: NodeMask) -> Reservation | None:
     manager, cpus, nodes = managers.cpu, CPUSet(), 0
     if manager is not None and (count := unit.cpu_target - len(unit.cpus)) > 0:
         pool = manager.usable(manager.cpu_pool_for_resize(unit.cpus) - manager.reserved)
-        own = numa_nodes_of(manager.topology, unit.cpus) or nodes_of(unit.memory) or unit.device_nodes
+        own = _own_nodes(manager, unit)
         free = manager.usable(manager.unallocated_cpus(grants.cpu) & pool)
         if nodes := required_numa_nodes(managers, free, own, unit.cpu_target, avoided):
             pool &= cpus_of_numa_nodes(manager, nodes)
@@ -169,8 +216,14 @@ def _nearest_cpus(manager: CPUManager, free: CPUSet, held: CPUSet, count: int, n
         return free
     try:
         return grow(manager, free, held, count, nodes) - held
-    except SMTAlignmentError:  # cores of different sizes
-        return free
+    except SMTAlignmentError:  # cores of different sizes, which do not add up to `count` yet
+        found = CPUSet()
+        for core in sorted(
+            (CPUSet(mask) & free for mask in manager.topology.core_masks.values()), key=len, reverse=True
+        ):
+            if len(found | core) <= count:
+                found |= core
+        return found
 
 
 def required_numa_nodes(
@@ -201,26 +254,51 @@ def required_numa_nodes(
 def _memory_for_unit(
     managers: Managers, grants: Grants, unit: _Unit, cpu_nodes: NodeMask, avoided: NodeMask
 ) -> dict[int, int]:
-    """Return the bytes to reserve on each NUMA node.
+    """Return the bytes to reserve on each NUMA node: first on the unit's own nodes, then on those that it has to add."""
+    found, lacking = {}, _lacking_bytes(unit)
+    for node in _future_memory_nodes(managers, grants, unit, cpu_nodes, avoided):
+        if size := min(grants.memory.machine[node].memory[MEMORY].free, lacking):
+            found[node] = size
+            lacking -= size
+    return found
 
-    Memory that outgrows its NUMA nodes reserves all that is free on its future nodes, because the memory manager groups NUMA
-    nodes only if no other container has memory on one of them.
-    """
+
+def _future_memory_nodes(
+    managers: Managers, grants: Grants, unit: _Unit, cpu_nodes: NodeMask = 0, avoided: NodeMask = 0
+) -> list[int]:
+    """Return the NUMA nodes that the unit's memory needs at its new size, its own first; [] if it lacks no memory."""
     machine = grants.memory.machine
-    tables = {node: state.memory[MEMORY] for node, state in machine.items() if MEMORY in state.memory}
-    lacking = unit.memory_target - sum(block.size for block in unit.memory if block.type == MEMORY)
-    own = [node for node in node_ids(nodes_of(unit.memory)) if node in tables]
-    if managers.memory is None or not own or lacking <= 0:
-        return {}
+    sizes = {node: state.memory[MEMORY].allocatable for node, state in machine.items() if MEMORY in state.memory}
+    nodes = [node for node in node_ids(nodes_of(unit.memory)) if node in sizes]
+    if managers.memory is None or not nodes or _lacking_bytes(unit) <= 0:
+        return []
     others = sorted(
-        tables.keys() - own,
+        (node for node in sizes if sizes[node] and node not in nodes),
         key=lambda node: (not cpu_nodes >> node & 1, avoided >> node & 1, machine[node].assignments, node),
     )
-    nodes = list(own)
-    while others and sum(tables[node].allocatable for node in nodes) < unit.memory_target:
+    while others and sum(sizes[node] for node in nodes) < unit.memory_target:
         nodes.append(others.pop(0))
-    found = {}
-    for node in nodes:
-        found[node] = min(tables[node].free, lacking) if nodes == own else tables[node].free
-        lacking -= found[node]
-    return {node: size for node, size in found.items() if size}
+    return nodes
+
+
+def describe_blocking_pods(managers: Managers, state: State, record: PodRecord, target: Pod) -> str:
+    """Name the pods that keep a resize's memory from spanning more NUMA nodes, as the end of its message; "" if none do.
+
+    The memory manager groups NUMA nodes only if no other container has memory on one of them, however much is free.
+    """
+    for unit in _units(managers, state.grants, record, target):
+        group = node_mask(_future_memory_nodes(managers, state.grants, unit))
+        if not group & ~nodes_of(unit.memory):
+            continue
+        names = [
+            each.pod.namespaced_name
+            for uid, each in state.pods.items()
+            if uid != target.uid and nodes_of(charged_blocks(state.grants.memory, uid)) & group
+        ]
+        if names:
+            return f"; its memory can span NUMA nodes {format_list(group)} once these pods have left: {_first(names)}"
+    return ""
+
+
+def _first(texts: Sequence[str]) -> str:
+    return ", ".join(texts[:_MAX_LISTED]) + (f" and {len(texts) - _MAX_LISTED} more" if texts[_MAX_LISTED:] else "")

@@ -169,6 +169,18 @@ def test_room_of_a_deferred_resize_is_kept_also_when_a_pod_ends():
     assert cluster.reason(1) == NO_CPUS
 
 
+def test_deferred_resize_that_can_never_fit_keeps_no_room():
+    cluster = Cluster(grows := pinned("grows", 1), ends := pinned("ends", 1), pinned("other", 4))
+    state = cluster.worker.state
+    resize = Resize(ResizeState.DEFERRED, desired=pinned("grows", 3, memory="70Gi"))
+    cluster.worker.state = replace(state, pods={**state.pods, grows.uid: replace(state.pods[grows.uid], resize=resize)})
+    cluster.worker.show(report_stamp=(state.epoch, 1000))
+    cluster.report()
+    assert (cluster.reason(1), cluster.reason(2)) == ("", NO_CPUS)
+    cluster.show(ends, is_deleted=True)
+    assert cluster.reason(2) == ""
+
+
 def test_node_waits_for_the_report_of_a_resize():
     cluster = Cluster(pinned("a", 1))
     cluster.show(pinned("a", 3))

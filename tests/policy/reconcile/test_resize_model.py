@@ -5,6 +5,7 @@ The model knows only what the test did: the size that it has requested for each 
 
 from __future__ import annotations
 
+import re
 from copy import copy
 from dataclasses import replace
 from random import Random
@@ -20,6 +21,7 @@ from agent.policy.admission.pod import admit_pod
 from agent.policy.cgroups.intents import CgroupOptions, intent
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import quota_of
+from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.grants import fresh
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
@@ -27,6 +29,7 @@ from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.decide import decide, settle
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.resize.state import Actuation
+from agent.policy.room import free_for_new_pods, reservations_in_force
 from tests.nodes import named, node
 from tests.pods import amounts, app, guaranteed, init, sized
 from tests.policy.cpu_machines import regular
@@ -34,6 +37,10 @@ from tests.policy.resizing import EXCLUSIVE, capacity
 from tests.states import EPOCH
 
 GPU = "example.com/gpu"
+
+
+def free_bytes(grants) -> int:
+    return sum(each.memory["memory"].free for each in grants.memory.machine.values())
 
 
 class Model:
@@ -113,6 +120,10 @@ class Model:
         record = self.state.pods[name]
         return bool(record.degraded or record.unplaced) or record.resize.state is not ResizeState.NONE
 
+    def message(self, name: str) -> str:
+        record = self.state.pods[name]
+        return record.degraded.message if record.degraded else record.resize.message
+
     def on_nodes(self, mask: int) -> CPUSet:
         return union(CPUSet(self.managers.machine.topology.numa_masks[each]) for each in node_ids(mask))
 
@@ -169,6 +180,45 @@ class Model:
                 )
                 assert verdict.admitted, f"{zone}: {verdict.message}"
 
+    def check_reservations_are_bounded(self) -> None:
+        """What new pods cannot use is reserved, by resizes that lack at least as much and complete on an empty node."""
+        grants, records = self.state.grants, self.state.pods.values()
+        found = reservations_in_force(self.managers, grants, records)
+        for each in found:
+            name = each.pod.removeprefix("default/")
+            lacking_cpus, lacking_bytes = self.lacks(name)
+            assert len(each.cpus) <= lacking_cpus, f"{name} reserves more CPUs than it lacks"
+            assert sum(each.memory.values()) <= lacking_bytes, f"{name} reserves more memory than it lacks"
+            assert each.cpus <= grants.cpu.default - self.managers.cpu.reserved
+            alone = self.fork()
+            alone.pods = {name: self.pods[name]}
+            alone.reconcile(retry=True)
+            assert not alone.is_waiting(name), f"{name} reserves room that it can never use"
+        free = free_for_new_pods(self.managers, grants, records)
+        assert len(grants.cpu.default - free.cpu.default) == sum(len(each.cpus) for each in found)
+        assert free_bytes(grants) - free_bytes(free) == sum(sum(each.memory.values()) for each in found)
+
+    def lacks(self, name: str) -> tuple[int, int]:
+        """Return the CPUs and bytes that a pod requests and does not have.
+
+        Its containers pass on what they do not need, unless they are on different NUMA nodes.
+        """
+        grants, pod, topology = self.state.grants, self.pods[name], self.managers.machine.topology
+        parts = [(pod_requests(pod, SizingOptions()), grants.cpu.held_by(name), charged_blocks(grants.memory, name))]
+        nodes = self.memory_nodes(name) | (numa_nodes_of(topology, grants.cpu.held_by(name)) or 0)
+        if nodes.bit_count() > 1 and self.shapes[name] != "pod":
+            cpus, memory = grants.cpu.entries.get(name, {}), grants.memory.entries.get(name, {})
+            parts = [
+                (each.resources.requests, cpus.get(each.name, ()), memory.get(each.name, ())) for each in pod.containers
+            ]
+        return (
+            sum(max(int(asked["cpu"].number) - len(cpus), 0) for asked, cpus, _ in parts),
+            sum(max(asked["memory"].number - sum(each.size for each in blocks), 0) for asked, _, blocks in parts),
+        )
+
+    def memory_nodes(self, name: str) -> int:
+        return nodes_of(charged_blocks(self.state.grants.memory, name))
+
     def check_shrink_keeps_the_closest_cpus(self, before: State, name: str) -> None:
         if self.source != "kubelet" or self.shapes[name] == "pod":
             return
@@ -213,6 +263,7 @@ def test_resizes_keep_their_invariants(numbers) -> None:
                 model.check_shrink_keeps_the_closest_cpus(before, name)
             model.check_accounts()
             model.check_available_is_admitted()
+            model.check_reservations_are_bounded()
             if model.source == "kubelet":
                 model.check_containers_can_use_what_is_granted()
         model.check_nothing_is_left_to_do()
@@ -240,5 +291,9 @@ def test_resize_that_fits_once_its_neighbors_have_left_completes_whatever_arrive
             model.arrive(fractions=0)
             model.leave(each)
             model.arrive(fractions=0)
+        if quiet.memory_nodes(name) & ~model.memory_nodes(name):
+            # Memory spans NUMA nodes only if no other pod has any there, and a reservation keeps no small pod away.
+            while model.is_waiting(name) and (blocking := model.message(name).partition("have left: default/")[2]):
+                model.leave(re.split("[, ]", blocking)[0])
         assert not model.is_waiting(name), f"seed {seed}"
     assert tried >= len(numbers) // 10

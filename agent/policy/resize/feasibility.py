@@ -1,0 +1,29 @@
+"""Decides whether a waiting resize could ever complete, by a trial on a node without other pods."""
+
+from __future__ import annotations
+
+from agent.model.cpuset import node_ids
+from agent.model.pod import Pod
+from agent.model.podresources import PodDevices
+from agent.model.state import Grants, PodRecord
+from agent.policy.admission.scopes import admit
+from agent.policy.grants import holds
+from agent.policy.managers import Managers
+from agent.policy.resize.granted import resize_granted, unpin_ineligible
+from agent.policy.resize.pinned import alone
+from agent.policy.topologymanager.devices import device_hints
+
+
+def fits_alone(managers: Managers, grants: Grants, record: PodRecord, target: Pod) -> bool:
+    """Return whether the pod would get its whole allocation at the size of `target` if it were the node's only pod."""
+    own, devices = unpin_ineligible(managers, alone(managers, grants, target.uid), target), _devices(record)
+    if not holds(own, target.uid):
+        return admit(managers, own, target, device_hints(managers.machine.numa_mask, devices)).admitted
+    return resize_granted(managers, own, record.first, record.pod, target, devices)[1] is None
+
+
+def _devices(record: PodRecord) -> PodDevices:
+    """Return a device on each NUMA node of a container that has devices. The state has only their NUMA affinity."""
+    owners = {each.name for each in record.pod.containers if any("/" in name for name in each.resources.limits)}
+    nodes = {name: node_ids(each.nodes) for name, each in record.affinities.items() if name in owners and each.nodes}
+    return PodDevices({name: {"devices": tuple(1 << node for node in own)} for name, own in nodes.items()})

@@ -35,6 +35,7 @@ log = logging.getLogger("pinfold")
 _CONFLICT = 409  # another process updated or created the Lease first
 _REFRESH_SECONDS = 0.1  # the minimum interval between two reads
 _RELEASE_TIMEOUT_SECONDS = 1.0  # at shutdown; a Lease that is not released expires
+_RELEASE_ATTEMPTS = 3
 
 
 def seconds_since_boot() -> float:
@@ -86,6 +87,7 @@ class LeaseCandidate:
         self._eligible: Callable[[], bool] = lambda: True
         self.on_read: Callable[[], None] = lambda: None  # called after each read or write of the Lease
         self._last_held: LeaseRecord | None = None
+        self._last_claim: LeaseRecord | None = None  # the last one sent, whether or not a response arrived
         self.predecessor: str | None = None  # of the current term; see `election.find_previous_leader`
         self._due = threading.Event()
         self._worker = Worker("lease", self._run, self._interrupt_worker)
@@ -122,22 +124,27 @@ class LeaseCandidate:
     def stop(self) -> None:
         """Stop leader election, and release the Lease so that another replica can acquire it immediately.
 
-        The caller must stop serving requests before calling this.
+        The caller must stop serving requests before calling this. The API server may still store a write that this call
+        interrupts. The release then fails with a conflict, and is repeated.
         """
         self._worker.stop()
-        if not self._standing.term:
+        if self._last_claim is None:
             return
         self._standing = replace(self._standing, held_until=-inf)
-        try:
-            access = replace(self._access, timeout_seconds=min(self._access.timeout_seconds, _RELEASE_TIMEOUT_SECONDS))
-            self._release(server := HTTPClient(access), self._read_lease(server))
-        except AgentError as error:
-            log_event(log, logging.WARNING, "lease not released", lease=self.name, error=error, hint="it will expire")
+        access = replace(self._access, timeout_seconds=min(self._access.timeout_seconds, _RELEASE_TIMEOUT_SECONDS))
+        for _ in range(_RELEASE_ATTEMPTS):
+            try:
+                self._release(server := HTTPClient(access), self._read_lease(server))
+            except AgentError as error:
+                failure = error
+            else:
+                return
+        log_event(log, logging.WARNING, "lease not released", lease=self.name, error=failure, hint="it will expire")
 
     def _release(self, client: HTTPClient, lease_object: dict[str, object] | None) -> None:
         """Step down as leader, then release the Lease if this candidate holds it. Raises AgentError on failure."""
         self._standing, self._held = replace(self._standing, held_until=-inf), False
-        if (record := release(self._standing, self._options, time.time())) is not None:
+        if (record := release(self._standing, self._options, time.time(), self._last_claim)) is not None:
             self._observe_lease(self._write_lease(client, record, lease_object))
             log_event(log, logging.INFO, "lease released", lease=self.name)
 
@@ -201,7 +208,7 @@ class LeaseCandidate:
         record = claim(self._standing, self._options, self._clock(), time.time())
         if record is None or self._worker.stopping.is_set():
             return
-        sent = self._clock()
+        sent, self._last_claim = self._clock(), record
         try:
             made = self._write_lease(self._server, record, document)
         except StatusError as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
@@ -187,7 +187,7 @@ def test_leader_steps_down_until_renewal_succeeds_again(
 
 def test_request_timeout_is_shorter_than_renew_deadline(store: LeaseStore) -> None:
     store.put("")
-    slow = threading.Event()
+    clock, slow = Clock(), threading.Event()
     go_on = threading.Event()
 
     def fault_hook(asked: Asked, to: Answer) -> bool:
@@ -196,10 +196,10 @@ def test_request_timeout_is_shorter_than_renew_deadline(store: LeaseStore) -> No
         return False
 
     store.fault_hook = fault_hook
-    with serve_leases(store) as part, make_candidate(part, lease_seconds=2, renew_seconds=0.6) as candidate:
+    with serve_leases(store) as part, make_candidate(part, clock=clock, renew_seconds=0.6) as candidate:
         wait_until(lambda: candidate.leadership_term() == 1)
         slow.set()
-        wait_until(lambda: candidate.leadership_term() == 0)
+        clock.now += 1
         wait_until(lambda: "timed out after 0.2 s" in candidate.standby_reason())
         slow.clear()
         go_on.set()
@@ -234,6 +234,58 @@ def test_leadership_is_lost_when_another_candidate_acquires_lease(store: LeaseSt
     assert store.holder() == "b", "another holder's lease is not released"
 
 
+@pytest.mark.parametrize("is_renewal", [False, True], ids=["acquisition", "renewal"])
+@pytest.mark.parametrize("stored", ["before the read", "before the release", "after the stop"])
+def test_stop_releases_lease_whenever_the_interrupted_write_is_stored(
+    store: LeaseStore, stored: str, is_renewal: bool
+) -> None:
+    """Closing the connection does not withdraw a request that the API server has received."""
+    store.put("")
+    interrupted, end = list[Asked](), threading.Event()
+
+    def store_interrupted_write(moment: str) -> None:
+        if moment == stored:
+            store.apply(interrupted[0])
+
+    def fault_hook(asked: Asked, to: Answer) -> bool:
+        if asked.method == "GET":
+            if interrupted:
+                store_interrupted_write("before the read")
+        elif not asked.body["spec"]["holderIdentity"]:
+            store_interrupted_write("before the release")
+        elif not is_renewal or store.holder():
+            interrupted.append(asked)
+            end.wait()
+            return True
+        return False
+
+    store.fault_hook = fault_hook
+    with serve_leases(store) as part, ExitStack() as stack:
+        stack.callback(end.set)
+        with make_candidate(part, lease_seconds=3600, renew_seconds=1800):
+            wait_until(lambda: interrupted)
+        store.apply(interrupted[0])  # a conflict, unless the Lease is unchanged
+        assert (store.holder(), store.spec()["leaseDurationSeconds"]) == ("", 1)
+
+
+@pytest.mark.parametrize("answer", [server_error, cut_connection])
+def test_failed_release_is_repeated(store: LeaseStore, answer: Callable[[Asked, Answer], None]) -> None:
+    store.put("")
+    failed = threading.Event()
+
+    def fault_hook(asked: Asked, to: Answer) -> bool:
+        if asked.method == "GET" or asked.body["spec"]["holderIdentity"] or failed.is_set():
+            return False
+        failed.set()
+        answer(asked, to)
+        return True
+
+    store.fault_hook = fault_hook
+    with serve_leases(store) as part, make_candidate(part) as candidate:
+        wait_until(candidate.leadership_term)
+    assert (failed.is_set(), store.holder()) == (True, "")
+
+
 def test_stop_does_not_wait_long_for_unresponsive_server(store: LeaseStore) -> None:
     store.put("")
     dead, end = threading.Event(), threading.Event()
@@ -243,7 +295,7 @@ def test_stop_does_not_wait_long_for_unresponsive_server(store: LeaseStore) -> N
 
     store.fault_hook = fault_hook
     with serve_leases(store) as part:
-        with make_candidate(part, renew_seconds=0.6) as candidate:
+        with make_candidate(part, clock=Clock(), renew_seconds=0.6) as candidate:
             wait_until(lambda: candidate.leadership_term() == 1)
             dead.set()
         assert store.holder() == "a", "it runs out"

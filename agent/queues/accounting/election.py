@@ -123,9 +123,17 @@ def is_lease_released(lease: LeaseRecord) -> bool:
     return not lease.holder and bool(lease.acquired) and lease.duration_seconds <= RELEASED_SECONDS
 
 
-def release(standing: Standing, options: ElectionOptions, wall: float) -> LeaseRecord | None:
-    """Return the record that releases the Lease at shutdown, or None if this candidate is not the holder."""
+def release(
+    standing: Standing, options: ElectionOptions, wall: float, last_claim: LeaseRecord | None = None
+) -> LeaseRecord | None:
+    """Return the record that releases the Lease at shutdown, or None if this candidate is not the holder.
+
+    last_claim: the last claim that the candidate sent. While the Lease has the version that it claims, the API server may
+        still store it, so the candidate counts as the holder. The release changes the version, which invalidates the claim.
+    """
     found = standing.seen
+    if found is not None and last_claim is not None and last_claim.version == found.version:
+        found = last_claim
     if found is None or found.holder != options.identity:
         return None
     renewed = micro_time(wall, unlike=found.renewed)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -150,15 +151,17 @@ def test_graceful_shutdown_hands_over_immediately(tmp_path: Path, key_pairs: tup
         wait_until(lambda: ready(first))
         wait_until(lambda: health(first) == SERVING)
         second = site.start("b", 3600, 1800.0, failOpen=False)
+        wait_until(lambda: "is held by" in second.readiness(), second.readiness)
         closed = second.review(upsize("p2", "4", "5"))
         assert (closed["allowed"], closed["status"]["code"]) == (False, 503)
         assert "cannot be checked: lease pinfold/queues is held by" in closed["status"]["message"]
         assert second.admits(upsize("p2", "4", "3")), "a resize without growth needs no check"
         assert [health(each) for each in (first, second)] == [SERVING, NOT_SERVING]
         first.process.send_signal(signal.SIGTERM)
-        wait_until(lambda: ready(second))
-        wait_until(lambda: health(second) == SERVING)
         assert first.process.wait(30) == 0
+        assert "lease not released" not in "".join(first.log())
+        wait_until(lambda: ready(second), second.readiness)
+        wait_until(lambda: health(second) == SERVING)
 
 
 def test_leader_that_cannot_renew_stops_serving_before_another_starts(
@@ -167,21 +170,30 @@ def test_leader_that_cannot_renew_stops_serving_before_another_starts(
     with cluster(tmp_path, key_pairs) as site:
         first = site.start("a", 4, 1.0)
         wait_until(lambda: ready(first))
-        second = site.start("b", 4, 1.0)
-        cut_off = site.store.holder()
+        leader, is_cut_off, at_takeover = site.store.holder(), threading.Event(), list[str]()
 
         def fault_hook(asked: Asked, to: Answer) -> bool:
-            if asked.method == "PUT" and asked.body["spec"]["holderIdentity"] == cut_off:
+            """Let only the leader write until it is cut off, and then only its successor."""
+            if asked.method != "PUT":
+                return False
+            is_leader = asked.body["spec"]["holderIdentity"] == leader
+            if is_leader == is_cut_off.is_set():
                 to.json({"kind": "Status", "message": "etcdserver: request timed out"}, 500)
                 return True
-            return False
+            if is_leader or site.store.holder() != leader:
+                return False
+            readiness = first.readiness()
+            stored, status = site.store.apply(asked)
+            if status == 200:
+                at_takeover.append(readiness)
+            to.json(stored, status)
+            return True
 
         site.store.fault_hook = fault_hook
-        wait_until(lambda: not ready(first))
-        assert site.store.holder() == cut_off, "no replica responds until the lease has expired"
-        assert not ready(second)
-        said = first.readiness()
-        assert "was not renewed within 1 s" in said
-        assert "request timed out" in said
-        wait_until(lambda: ready(second))
+        second = site.start("b", 4, 1.0)
+        is_cut_off.set()
+        wait_until(lambda: ready(second), second.readiness)
+        (readiness,) = wait_until(lambda: at_takeover)
+        assert "was not renewed within 1 s" in readiness
+        assert "timed out" in readiness
         assert not ready(first)

@@ -7,6 +7,7 @@ Where to find what:
 * requests, responses and their errors: `client`
 * list and watch: `list_watch`, with `list_reader`; threads and backoff: `agent.worker`
 * pod sources: `sources/`
-* writes to the API server: `reports` (the thread), with `topology_object` and `placements`; `events`, `evictor`
+* writes to the API server: `reports` (the thread), with `topology_object` and `placements`; `events`, `evictor`,
+  `token_withdrawal`
 * reports to a queue accountant: `accountant_client`
 """

@@ -1,4 +1,4 @@
-{{/* The policy for a ServiceAccount, given its `account` name, its `namespace`, and optional `annotations`. */}}
+{{/* The policy for a ServiceAccount, given its `account` name, its `namespace`, optional `annotations`, and whether it withdraws `tokens`. */}}
 {{- define "pinfold.ownNodePolicy" -}}
 # Limits the writes of this account to the agent's own node: pinfold's annotations of its pods, Events from it, and its
 # NodeResourceTopology object. A pod's token names its node (Kubernetes 1.30 or later); writes with any other token are denied.
@@ -14,6 +14,9 @@ spec:
     resourceRules:
       - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [pods]}
       - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [events]}
+      {{- if .tokens }}
+      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [nodes/status]}
+      {{- end }}
       - apiGroups: [topology.node.k8s.io]
         apiVersions: ["*"]
         operations: [CREATE, UPDATE, DELETE]
@@ -41,6 +44,19 @@ spec:
           && [variables.before, variables.after].all(each, each.all(key,
                key in ["pinfold.dev/not-pinned", "pinfold.dev/status", "kai.scheduler/numa-placement-observed"]
                  || variables.before[?key] == variables.after[?key])))
+    {{- if .tokens }}
+    - message: the agent may change nothing of a Node but set its allocatable pinfold.dev/exclusive-cpus to 0
+      expression: >
+        variables.resource != "nodes" || (variables.before == variables.after
+          && object.metadata.?labels == oldObject.metadata.?labels
+          && object.metadata.?finalizers == oldObject.metadata.?finalizers
+          && object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences
+          && dyn(object).status.allocatable[?"pinfold.dev/exclusive-cpus"].orValue("") == "0"
+          && [dyn(oldObject).status, dyn(object).status].all(each,
+               each.all(key, key == "allocatable" || dyn(object).status[?key] == dyn(oldObject).status[?key])
+                 && each.allocatable.all(key, key == "pinfold.dev/exclusive-cpus"
+                   || dyn(object).status.allocatable[?key] == dyn(oldObject).status.allocatable[?key])))
+    {{- end }}
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -70,9 +70,12 @@ mountsHost (whether its pods mount the files of host isolation), and kubeletPath
 {{- /* An agent needs the mounts to restore its node too: after `false`, and for one revision after the key was removed. */}}
 {{- $isolation := $config.enforcement.hostIsolation }}
 {{- $installed := lookup "v1" "ConfigMap" $root.Release.Namespace (printf "pinfold%s" $pool.suffix) }}
-{{- $before := (dig "data" "config.yaml" "" $installed | fromYaml).enforcement | default dict }}
+{{- $installedConfig := dig "data" "config.yaml" "" $installed | fromYaml }}
+{{- $before := $installedConfig.enforcement | default dict }}
 {{- $wasOn := or (kindIs "map" $before.hostIsolation) (eq (toJson $before.hostIsolation) "true") }}
 {{- $_ := set $pool "mountsHost" (or $wasOn (not (kindIs "invalid" $isolation))) }}
+{{- /* An agent withdraws its CPU tokens when it stops, also in the rollout that disables the device plugin. */}}
+{{- $_ := set $pool "hasTokens" (or (kindIs "map" $config.devicePlugin) (kindIs "map" $installedConfig.devicePlugin)) }}
 {{- /* The kubelet's directory has every pod's volumes. The agent gets its sockets, and the entries that the settings name. */}}
 {{- $kubelet := clean $paths.kubeletRoot }}
 {{- $parts := list (printf "%s/pod-resources" $kubelet) }}
@@ -93,6 +96,7 @@ mountsHost (whether its pods mount the files of host isolation), and kubeletPath
   {{- if kindIs "map" .config.sources.kubelet }}{{ $_ := set $used "kubelet" true }}{{ end }}
   {{- if kindIs "map" .config.sources.apiserver }}{{ $_ := set $used "apiserver" true }}{{ end }}
   {{- if kindIs "map" .config.enforcement.eviction }}{{ $_ := set $used "eviction" true }}{{ end }}
+  {{- if .hasTokens }}{{ $_ := set $used "tokens" true }}{{ end }}
   {{- $reports := (.config.reports).kubernetes }}
   {{- if kindIs "map" $reports }}
     {{- if dig "events" true $reports }}{{ $_ := set $used "events" true }}{{ end }}

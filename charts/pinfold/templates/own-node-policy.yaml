@@ -1,1 +1,1 @@
-{{ include "pinfold.ownNodePolicy" (dict "account" "pinfold" "namespace" .Release.Namespace) }}
+{{ include "pinfold.ownNodePolicy" (dict "account" "pinfold" "namespace" .Release.Namespace "tokens" (include "pinfold.features" . | fromJson).tokens) }}

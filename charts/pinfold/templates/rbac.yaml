@@ -24,6 +24,10 @@ rules:
   {{- if $used.topology }}
   - {apiGroups: [topology.node.k8s.io], resources: [noderesourcetopologies], verbs: [create, patch, get, delete]}
   {{- end }}
+  {{- if $used.tokens }}
+  - {apiGroups: [""], resources: [nodes/status], verbs: [patch]} # devicePlugin: a stopping agent withdraws its tokens,
+  - {apiGroups: [""], resources: [pods], verbs: [list]} # and waits for the pods that are already bound
+  {{- end }}
   {{- if $used.eviction }}
   - {apiGroups: [""], resources: [pods/eviction], verbs: [create]} # enforcement.eviction; cannot be limited to a node
   {{- end }}

@@ -1,0 +1,58 @@
+"""Keeps schedulers from sending pods with CPU tokens to a node whose device plugin is about to stop.
+
+The kubelet rejects such pods as soon as the plugin is gone, or its tokens are unhealthy, but it updates the Node only every ten
+seconds. So the agent sets the Node's allocatable amount to 0 itself, while the kubelet still admits the pods that are on their
+way. The kubelet restores the amount once a plugin has registered again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from urllib.parse import quote
+
+from agent.kube.client import HTTPClient
+from agent.kube.objects import decode_json
+from agent.kube.paged_list import Object, list_items
+from agent.kube.report_parts import MAX_ANSWER, MAX_LIST, encode_body
+from agent.model.podresources import CPU_TOKENS
+
+_BINDING_SECONDS = 1.0  # for a scheduler to see the change, and to bind the pods for which it has chosen the node
+_ROUNDS = 6  # systemd waits 15 s for the agent to stop
+
+
+def withdraw_tokens(
+    server: HTTPClient, node: str, stop_plugin: Callable[[], None], sleep: Callable[[float], None] = time.sleep
+) -> None:
+    """Stop the plugin once the Node shows no tokens and the kubelet has admitted all bound pods. Raises AccessError."""
+    path = f"/api/v1/nodes/{quote(node)}"
+    patch = encode_body({"status": {"allocatable": {CPU_TOKENS: "0"}}})
+
+    def hide_tokens() -> None:
+        server.send("PATCH", f"{path}/status", patch, "application/merge-patch+json", limit=MAX_ANSWER)
+
+    for _ in range(_ROUNDS):
+        hide_tokens()
+        sleep(_BINDING_SECONDS)
+        pods = list_pods_with_tokens(server, node)
+        current: Object = decode_json(server.get(path, limit=MAX_LIST), path)  # the kubelet may have updated it
+        is_hidden = current.get("status", {}).get("allocatable", {}).get(CPU_TOKENS) == "0"
+        if is_hidden and all(each.get("status", {}).get("startTime") for each in pods):
+            break
+    stop_plugin()
+    hide_tokens()
+
+
+def list_pods_with_tokens(server: HTTPClient, node: str = "") -> list[Object]:
+    """Return the pods of a node, or of the cluster, that request tokens and are not ending. Raises AccessError."""
+    selector = "status.phase!=Succeeded,status.phase!=Failed" + (node and f",spec.nodeName={node}")
+    return [
+        pod
+        for pod in list_items(server, "/api/v1/pods", {"fieldSelector": selector})
+        if not pod["metadata"].get("deletionTimestamp")
+        and any(
+            each.get("resources", {}).get("limits", {}).get(CPU_TOKENS, "0") != "0"
+            for key in ("initContainers", "containers")
+            for each in pod.get("spec", {}).get(key, ())
+        )
+    ]

@@ -29,9 +29,11 @@ from agent.kube.cleanup import (
 )
 from agent.kube.client import HTTPClient
 from agent.kube.paged_list import Object
+from agent.kube.token_withdrawal import list_pods_with_tokens
 from agent.migration.importing import HANDED_BACK
 from agent.migration.unpin import unpin_node
 from agent.model.plurals import format_count
+from agent.model.podresources import CPU_TOKENS
 from agent.model.state import Epoch, State
 from agent.node.state.direct_access import lock_state, read_state
 from agent.node.state.store import NAME
@@ -40,6 +42,7 @@ _AGENT_EXIT_SECONDS = 60.0  # twice a pod's default grace period
 _POLL_SECONDS = 1.0
 _QUEUE_SECONDS = 30.0
 _LISTED_NODES = 20
+_LISTED_PODS = 100
 # The files to delete, in order. The state file is last, so that a repeated run can still read the pods' CPU limits.
 _STATE_FILES = ("mode", "late_starts", HANDED_BACK, f"{NAME}.previous", NAME)
 
@@ -108,12 +111,28 @@ def clean_node(timeout: float, config: Path | None, flags: tuple[str, ...]) -> i
             (directory / name).unlink(missing_ok=True)
         for report in remove_node_reports(server, node_name(values), _warn_of_kept_annotations):
             print_line(f"removed: {report}")
+    _warn_of_pods_with_tokens(server, node_name(values))
     print_line(f"node {node_name(values)} is released: {format_count(len(result['changes']), 'cgroup')} changed")
     return 0
 
 
 def _warn_of_kept_annotations(error: Exception) -> None:
     print_line(f"warning: a pod keeps pinfold's annotations: {error}", err=True)
+
+
+def _warn_of_pods_with_tokens(server: HTTPClient, node: str = "") -> None:
+    try:
+        pods = list_pods_with_tokens(server, node)
+    except AccessError as error:
+        print_line(f"warning: cannot list the pods that request {CPU_TOKENS}: {error}", err=True)
+        return
+    if names := sorted(f"{each['metadata']['namespace']}/{each['metadata']['name']}" for each in pods):
+        more = f", and {len(names) - _LISTED_PODS} more" if len(names) > _LISTED_PODS else ""
+        print_line(
+            f"warning: without an agent, pods that request {CPU_TOKENS} cannot start or restart their containers; "
+            f"recreate them without that request: {', '.join(names[:_LISTED_PODS])}{more}",
+            err=True,
+        )
 
 
 def _is_agent_installed(server: HTTPClient) -> bool:
@@ -162,6 +181,7 @@ def wait(namespace: str, timeout: float, delete_agents: bool, config: Path | Non
                 raise
             found = []
         if found and all(map(is_rolled_out, found)):
+            _warn_of_pods_with_tokens(server)
             print_line(f"released nodes: {sum(each['status'].get('numberReady', 0) for each in found)}")
             return 0
         if time.monotonic() >= deadline:

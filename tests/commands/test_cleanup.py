@@ -155,3 +155,13 @@ def test_wait_command_deletes_the_agents_only_for_helm_and_gives_the_schedulers_
         ["/apis/apps/v1/namespaces/ns/daemonsets/pinfold"] * deleted,
     )
     assert (failure["message"] if deleted else "helm template --no-hooks") in output
+
+
+@pytest.mark.parametrize("words", [["node"], ["wait", "--namespace=ns"]])
+def test_cleanup_names_the_pods_that_need_the_device_plugin(cleanup, words):
+    spec = {"containers": [{"resources": {"limits": {"pinfold.dev/exclusive-cpus": "2"}}}]}
+    pods = [make_object("plain"), {**make_object("trainer"), "spec": spec}]
+    done = [{**make_object("pinfold-cleanup"), "status": {"observedGeneration": 1}}]
+    status, output, _ = cleanup({DAEMONSETS: done if "wait" in words else [], PODS: pods}, *words)
+    assert status == 0
+    assert "recreate them without that request: ns/trainer\n" in output

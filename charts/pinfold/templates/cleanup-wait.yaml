@@ -10,7 +10,7 @@ metadata:
     helm.sh/hook: {{ $phase }}
     helm.sh/hook-weight: "2"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
-    helm.sh/hook-output-log-policy: hook-failed
+    helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
 spec:
   backoffLimit: 0
   activeDeadlineSeconds: {{ add .Values.cleanup.timeoutSeconds 30 }}

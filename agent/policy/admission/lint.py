@@ -94,13 +94,14 @@ def _lint_invalid_fields(pod: Pod, gates: FeatureGates) -> Iterator[LintFinding]
 
 def _lint_cpu_tokens(pod: Pod) -> Iterator[LintFinding]:
     for path, container in pod.spec_paths():
-        if container.kind is ContainerKind.INIT and CPU_TOKENS in container.resources.limits:
+        extended = [name for name in container.resources.limits if "/" in name]
+        if container.kind is ContainerKind.INIT and extended == [CPU_TOKENS]:  # a device has the same effect
             yield LintFinding(
                 "init-container-tokens",
                 LintSeverity.WARNING,
                 f"{path}.resources.limits[{CPU_TOKENS}]",
                 "the running pod can fail when the kubelet restarts, because an ordinary init container requests this resource",
-                "request it only for sidecars and app containers",
+                "request it only for sidecars, app containers, and init containers that have a device",
             )
 
 

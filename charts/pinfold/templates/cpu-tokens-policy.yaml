@@ -6,24 +6,27 @@ kind: MutatingAdmissionPolicy
 metadata: {name: pinfold-exclusive-cpus}
 spec:
   failurePolicy: Ignore
-  reinvocationPolicy: IfNeeded # another mutation may add a device
+  reinvocationPolicy: IfNeeded # a webhook may add a device or a container, or change the CPUs
   matchConstraints:
     resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}]
   matchConditions:
     - name: is-not-a-mirror-pod
       expression: "!('kubernetes.io/config.mirror' in object.metadata.?annotations.orValue({}))"
-    - name: has-no-request-yet
+    - name: has-no-request-of-its-own
       expression: >-
-        !(object.spec.containers + object.spec.?initContainers.orValue([]))
-          .exists(c, 'pinfold.dev/exclusive-cpus' in c.?resources.?limits.orValue({}))
+        'pinfold.dev/exclusive-cpus-added' in object.metadata.?annotations.orValue({})
+          || !(object.spec.containers + object.spec.?initContainers.orValue([]))
+            .exists(c, 'pinfold.dev/exclusive-cpus' in c.?resources.?limits.orValue({}))
   variables:
-    # An ordinary init container never gets the request: the running pod could fail when the kubelet restarts.
+    - name: equipped
+      expression: >-
+        (object.spec.?initContainers.orValue([]) + object.spec.containers).filter(c, c.?resources.?limits.orValue({}).exists(name,
+          name.contains('/') && !name.contains('kubernetes.io/') && name != 'pinfold.dev/exclusive-cpus'
+            && string(c.resources.limits[name]) != '0')).map(c, string(c.name))
     - name: lasting
       expression: object.spec.?initContainers.orValue([]).filter(c, c.?restartPolicy.orValue('') == 'Always') + object.spec.containers
     - name: withDevices
-      expression: >-
-        variables.lasting.filter(c, c.?resources.?limits.orValue({}).exists(name,
-          name.contains('/') && !name.contains('kubernetes.io/') && string(c.resources.limits[name]) != '0'))
+      expression: variables.lasting.filter(c, c.name in variables.equipped)
     - name: isPodLevel
       expression: >-
         ['cpu', 'memory'].exists(name,
@@ -40,16 +43,44 @@ spec:
           ? [{'name': string(variables.withDevices[0].name), 'cpus': string(object.spec.resources.limits['cpu'])}]
           : variables.lasting.map(c, {'name': string(c.name), 'cpus': string(c.resources.limits['cpu'])})
         ).filter(each, each.cpus.matches('^[1-9][0-9]*$'))
+    # An ordinary init container decides the NUMA node of the devices that later containers reuse, so it needs the request too.
+    # Without a device it gets none, because the running pod could then fail when the kubelet restarts. It gets no more than the
+    # app containers reuse, because the kubelet does not report the rest.
+    - name: reused
+      expression: >-
+        ([0] + variables.requests.filter(each, object.spec.containers.exists(c, c.name == each.name)).map(each, int(each.cpus))).sum()
+    - name: initRequests
+      expression: >-
+        variables.reused == 0 ? [] : object.spec.?initContainers.orValue([])
+          .filter(c, c.?restartPolicy.orValue('') != 'Always' && c.name in variables.equipped)
+          .map(c, {'name': string(c.name), 'cpus': variables.isPodLevel ? string(variables.reused) : string(c.resources.limits['cpu'])})
+          .filter(each, each.cpus.matches('^[1-9][0-9]*$'))
+          .map(each, {'name': string(each.name), 'cpus': string([int(each.cpus), int(variables.reused)].min())})
   mutations:
     {{- range $list := list "initContainers" "containers" }}
+    {{- /* Limits first, because the API server defaults a request from its limit after each mutation. */}}
+    {{- range $kind := list "limits" "requests" }}
+    - patchType: JSONPatch # removes what an earlier invocation has added
+      jsonPatch:
+        expression: >-
+          object.spec.?{{ $list }}.orValue([]).filter(c, 'pinfold.dev/exclusive-cpus' in c.?resources.?{{ $kind }}.orValue({}))
+            .map(c, JSONPatch{op: 'remove', path: '/spec/{{ $list }}/'
+              + string(object.spec.{{ $list }}.map(each, string(each.name)).indexOf(string(c.name)))
+              + '/resources/{{ $kind }}/pinfold.dev~1exclusive-cpus'})
+    {{- end }}
     - patchType: ApplyConfiguration
       applyConfiguration:
         expression: >-
-          !has(object.spec.{{ $list }}) ? Object{} : Object{spec: Object.spec{ {{- $list }}: variables.requests
+          !has(object.spec.{{ $list }}) ? Object{} : Object{spec: Object.spec{ {{- $list }}: (variables.requests + variables.initRequests)
             .filter(each, object.spec.{{ $list }}.exists(c, c.name == each.name))
             .map(each, Object.spec.{{ $list }}{name: each.name, resources: Object.spec.{{ $list }}.resources{
               requests: {'pinfold.dev/exclusive-cpus': each.cpus}, limits: {'pinfold.dev/exclusive-cpus': each.cpus}}})}}
     {{- end }}
+    - patchType: ApplyConfiguration
+      applyConfiguration:
+        expression: >-
+          size(variables.requests) == 0 ? Object{}
+            : Object{metadata: Object.metadata{annotations: {'pinfold.dev/exclusive-cpus-added': 'true'}}}
 ---
 apiVersion: {{ $version }}
 kind: MutatingAdmissionPolicyBinding

@@ -254,7 +254,10 @@ def test_every_finding_includes_advice(any_pod: Pod, gates: FeatureGates, scope:
         assert finding.advice
 
 
-@pytest.mark.parametrize(("make", "expected"), [(init, ["init-container-tokens"]), (sidecar, [])])
-def test_only_an_ordinary_init_container_must_not_request_cpu_tokens(make, expected):
-    asks = "cpu=1 memory=1Gi pinfold.dev/exclusive-cpus=1"
+@pytest.mark.parametrize(
+    ("make", "device", "expected"),
+    [(init, "", ["init-container-tokens"]), (init, " example.com/gpu=1", []), (sidecar, "", [])],
+)
+def test_only_an_ordinary_init_container_without_a_device_must_not_request_cpu_tokens(make, device, expected):
+    asks = f"cpu=1 memory=1Gi pinfold.dev/exclusive-cpus=1{device}"
     assert [each.rule for each in lint_pod(pod(make(asks, asks), app(asks, asks)), FeatureGates())] == expected

@@ -18,6 +18,7 @@ from agent.model.podresources import DeviceNodes
 from agent.own_pod import hint_for_deployment
 
 NOT_READ = "podResources.upstream is null, so the kubelet's devices are not read"
+_COST = "up to half of the pods that the static CPU policy aligns with their devices are not aligned"
 _GUIDE = "see `pinfold docs devices`"
 
 
@@ -90,7 +91,7 @@ def check_device_alignment(
         enable = hint_for_deployment(on_host="set devicePlugin: {}", in_pod="set the chart value devicePlugin.enabled")
         yield DeviceAlignmentError(
             f"with cpuManagerPolicy none, the kubelet chooses {names} without knowing where CPUs are free, "
-            f"so a pod can {effect} although another NUMA node has both",
+            f"so a pod can {effect} although another NUMA node has both; without the device plugin, {_COST}",
             hint=f"{enable}; {'keep' if theirs == ours else 'set'} {settings} in the kubelet config; {_GUIDE}",
         )
 

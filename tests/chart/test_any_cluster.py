@@ -113,6 +113,14 @@ def test_notes_warn_of_requests(setting, is_warned):
     assert (done.returncode, "can preempt a workload" in done.stdout) == (0, is_warned)
 
 
+@pytest.mark.parametrize("is_enabled", [False, True])
+def test_notes_state_the_cost_of_a_disabled_device_plugin(is_enabled):
+    done = helm(
+        "install", "pinfold", CHART, "--dry-run=client", f"--set=devicePlugin.enabled={str(is_enabled).lower()}"
+    )
+    assert (done.returncode, "are then not aligned" in done.stdout) == (0, not is_enabled)
+
+
 def test_pool_can_remove_the_default_reservation(rendered):
     objects = rendered({"pools": {"a": {"config": {"kubeReserved": None, "reservedSystemCPUs": "0"}}}})
     assert (config(objects).kubeReserved, config(objects, "pinfold-pool-a").kubeReserved) == ({"cpu": "1"}, {})

@@ -362,7 +362,7 @@ class UpstreamSection(Section):
 
 
 class DevicePluginSection(Section):
-    """A device plugin that advertises the free exclusive CPUs of each NUMA node as `pinfold.dev/exclusive-cpus`.
+    """A device plugin that shows the free exclusive CPUs of each NUMA node through `pinfold.dev/exclusive-cpus`.
 
     The kubelet then chooses a pod's devices beside free CPUs. See `pinfold docs devices`.
     """

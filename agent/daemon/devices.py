@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar
 
@@ -20,6 +20,7 @@ from agent.policy.reconcile.devices import (
     requests_extended_resources,
 )
 from agent.policy.reconcile.events import PodEvent, device_events
+from agent.policy.reconcile.observation import DesiredPod
 
 if TYPE_CHECKING:
     from agent.serve.podresources_upstream import UpstreamPoller
@@ -63,9 +64,12 @@ class DeviceWatch:
         if self._upstream is not None and any_pod_awaits_devices(self._state_manager.state):
             self._upstream.request_poll()
 
-    def get_pod_devices(self, now_seconds: float, *, is_kubelet_silent: bool = False) -> NodeDevices:
+    def get_pod_devices(
+        self, now_seconds: float, pods: Sequence[DesiredPod] = (), *, is_kubelet_silent: bool = False
+    ) -> NodeDevices:
         """Return the devices of the admitted pods, as the kubelet reports them.
 
+        pods: the pods as their sources report them.
         is_kubelet_silent: whether a pod source that the kubelet serves is unreachable.
         """
         upstream, options, before = self._upstream, self._options, self._devices
@@ -90,6 +94,9 @@ class DeviceWatch:
             passed.uids,
             error=upstream.error,
             tokens={**tokens, "": others} if others else tokens,
+            finishing=frozenset(each.pod.uid for each in pods if each.is_finishing and each.pod.uid in state.pods)
+            if options.has_tokens
+            else frozenset(),
             has_tokens=options.has_tokens,
             kubelet_policy=policy,
             kubelet_scope=scope,
@@ -110,7 +117,7 @@ class DeviceWatch:
             return ()
         problem = (
             f"{format_count(len(names), 'pod has', 'pods have')} {CPU_TOKENS}, such as {names[0]}, but devicePlugin is not set: "
-            "such a pod fails if the kubelet restarts while its container is down; recreate it without that request"
+            "its containers can restart only while an agent runs; recreate it without that request"
         )
         return (problem,)
 

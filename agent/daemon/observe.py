@@ -322,7 +322,7 @@ class InputCollector:
             cgroups_seen=self._enforcement.hierarchy is not None,
             paused=is_paused,
             devices=self._devices.get_pod_devices(
-                now, is_kubelet_silent=any(not source_traits(name).is_watch for name in listed.unreachable)
+                now, wanted, is_kubelet_silent=any(not source_traits(name).is_watch for name in listed.unreachable)
             ),
             over_queue=self._find_upsize_rejections(self._find_requested_resizes(in_scope, scope.wanted))
             if self._find_upsize_rejections

@@ -23,21 +23,21 @@ from agent.daemon.report import build_node_identity
 from agent.daemon.server_settings import build_http_tls, node_service_socket_access, podresources_endpoints
 from agent.daemon.source_settings import node_name
 from agent.daemon.state import Snapshot
+from agent.daemon.tokens import TokenAdvertiser
 from agent.model.machine import Machine
-from agent.model.occupancy import Pinning
 from agent.model.topology import Topology
 from agent.node.machine.topology import read_topology
+from agent.policy.reconcile.devices import requested_tokens
 from agent.serve.control import ControlServer
 from agent.serve.health import HealthCheckResult, HealthChecks, SourceHealth
 from agent.serve.loop import ServingLoop
-from agent.serve.node_view import NodeSnapshots, NodeView
+from agent.serve.node_view import NodeSnapshots
 from agent.serve.podresources import PodResourcesServer
 from agent.serve.series import Counters
 from agent.serve.sockets import SocketRecreator
 
 if TYPE_CHECKING:
     from agent.daemon.gate import StartGate
-    from agent.serve.device_plugin import DevicePlugin
     from agent.serve.metrics import NodeMetricsInput
     from agent.serve.node_service import NodeService
     from agent.serve.podresources_upstream import UpstreamPoller
@@ -80,7 +80,8 @@ class AgentServers:
         self.resources = PodResourcesServer(loop, podresources_endpoints(config))
         self.devices = _build_upstream_client(config, loop, get_snapshot, inbox.notify, get_kubelet)
         self.views = NodeSnapshots()
-        self._plugin = _build_device_plugin(config, loop, self.views, inbox.notify)
+        self._tokens = TokenAdvertiser(config, loop, inbox.notify)
+        self.views.add_listener(self._tokens.advertise)
         self._listening = SocketRecreator(())
 
     def recreate_sockets(self) -> str:
@@ -89,7 +90,7 @@ class AgentServers:
 
     def problems(self) -> tuple[str, ...]:
         """Return the servers' problems that do not affect readiness, one sentence each."""
-        return (self._plugin.problem,) if self._plugin is not None and self._plugin.problem else ()
+        return self._tokens.problems()
 
     def start(self, daemon: Daemon, http_sockets: HTTPSockets, stack: ExitStack) -> None:
         """Run the first reconcile iteration, then start all servers.
@@ -99,11 +100,9 @@ class AgentServers:
         if self.devices is not None:  # first, so that the devices are usually known before any pod source responds
             self.devices.start()
             stack.callback(self.devices.stop)
+        stack.callback(self._tokens.stop)
         self.resources.start(daemon.run_first_iteration())
         stack.callback(self.resources.stop)
-        if self._plugin is not None:
-            self._plugin.start()
-            stack.callback(self._plugin.stop)
         service = self._start_node_service(stack)
         # Metrics and the status page are loaded at their first request: containers may be waiting for the agent's start.
 
@@ -264,6 +263,7 @@ def _build_upstream_client(
 
     own = frozenset(each.access.path for each in podresources_endpoints(config))
     is_requested = config.podResources.upstream is not None or config.devicePlugin is not None
+    has_token_requests = _watch_for_token_requests(get_snapshot)
     return UpstreamPoller(
         loop,
         UpstreamAccess(locate(), section.periodSeconds, section.timeoutSeconds, locate, own),
@@ -271,30 +271,24 @@ def _build_upstream_client(
         on_change,
         lambda: any_pod_awaits_devices(get_snapshot().state),
         lambda: get_snapshot().rules.managers.machine.numa_mask,
-        lambda: is_requested or get_snapshot().rules.managers.aligned,  # the topology policy can be reloaded
+        # the topology policy can be reloaded
+        lambda: is_requested or get_snapshot().rules.managers.aligned or has_token_requests(),
         get_awaited_resources=lambda: list_awaited_resources(get_snapshot().state),
     )
 
 
-def _build_device_plugin(
-    config: Config, loop: ServingLoop, views: NodeSnapshots, on_change: Callable[[], None]
-) -> DevicePlugin | None:
-    """Return a device plugin whose tokens follow the published views of the node; None if it is disabled."""
-    if (section := config.devicePlugin) is None:
-        return None
-    from agent.policy.cpu_tokens import decide_tokens
-    from agent.serve.device_plugin import DevicePlugin
+def _watch_for_token_requests(get_snapshot: Callable[[], Snapshot]) -> Callable[[], bool]:
+    """Return a function that tells whether a pod requests CPU tokens. It reads the pods only after they have changed."""
+    known: tuple[object, bool] = None, False
 
-    plugin = DevicePlugin(loop, Path(section.directory), on_change)
+    def has_requests() -> bool:
+        nonlocal known
+        pods, last = get_snapshot().state.pods, known
+        if last[0] is not pods:
+            known = last = pods, any(requested_tokens(each.pod) for each in pods.values())
+        return last[1]
 
-    def advertise(view: NodeView) -> None:
-        is_paused, is_pinning = view.pinning is Pinning.PAUSED, view.pinning is not Pinning.OFF
-        tokens = decide_tokens(view.managers, view.state, view.devices, is_paused=is_paused, is_pinning=is_pinning)
-        if tokens is not None:
-            plugin.publish(tokens)
-
-    views.add_listener(advertise)
-    return plugin
+    return has_requests
 
 
 def _cached_topology_reader(config: Config, get_snapshot: Callable[[], Snapshot]) -> Callable[[], Topology]:

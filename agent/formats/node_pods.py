@@ -60,6 +60,7 @@ class NodePod:
     restartable: tuple[str, ...] = ()  # containers that the kubelet restarts regardless of their exit code
     running_containers: tuple[tuple[str, str], ...] = ()  # (name, ID); the ID is "" if its format is unknown
     has_claims: bool = False  # the pod has resource claims (DRA)
+    is_finishing: bool = False  # its app containers have exited permanently; the terminal phase follows
 
 
 def decode_node_pod(obj: JSONObject) -> NodePod:
@@ -70,6 +71,7 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
     statuses = pod.status.container_statuses
     running = {each.name for each in statuses if each.state is ContainerState.RUNNING}
     allocated = _pod_with_allocated_resources(replace(pod, uid=uid))
+    restartable = _find_restartable_containers(obj, pod)
     return NodePod(
         allocated,
         terminal=pod.terminal,
@@ -81,11 +83,12 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
         unconfirmed=_containers_without_allocated_resources(pod)
         if _find_active_condition(pod, RESIZE_PENDING) or _is_status_outdated(obj, pod)
         else (),
-        restartable=_find_restartable_containers(obj, pod),
+        restartable=restartable,
         running_containers=tuple(
             (each.name, container_id(each.container_id)) for each in statuses if each.name in running
         ),
         has_claims=_has_resource_claims(obj),
+        is_finishing=_is_finishing(pod, restartable),
     )
 
 
@@ -108,6 +111,19 @@ def _has_resource_claims(obj: JSONObject) -> bool:
     """Return whether the pod lists resource claims, or the scheduler has created one for an extended resource (KEP-5004)."""
     places = (("spec", "resourceClaims"), ("status", "extendedResourceClaimStatus"))
     return any(isinstance(part := obj.get(name), dict) and part.get(key) for name, key in places)
+
+
+def _is_finishing(pod: Pod, restartable: tuple[str, ...]) -> bool:
+    """Return whether every app container has exited, and the kubelet will not restart it."""
+    statuses = _index_container_statuses(pod)
+    return all(
+        each.name not in restartable
+        and (status := statuses.get(each.name)) is not None
+        and status.state is ContainerState.TERMINATED
+        and (pod.restart_policy == "Never" or not status.exit_code)
+        for each in pod.containers
+        if each.kind is ContainerKind.APP
+    )
 
 
 def _find_restartable_containers(obj: JSONObject, pod: Pod) -> tuple[str, ...]:

@@ -1,77 +1,135 @@
 """Computes the CPU tokens that the agent advertises to the kubelet as a device plugin.
 
 A kubelet whose CPU policy is none chooses a pod's devices without knowing where CPUs are free. If the pod also requests one
-token per exclusive CPU, the kubelet's Topology Manager chooses a NUMA node that has both. A token is not a particular CPU: only
-the number of unassigned healthy tokens on each NUMA node matters, and it equals the number of CPUs that a new pod can get there.
+token per exclusive CPU, the kubelet's Topology Manager chooses a NUMA node that has both. A token is not a particular CPU.
+
+The list of tokens is constant, and only their NUMA labels change: as many unassigned tokens carry a NUMA node as that node has
+free CPUs, and the kubelet counts the others for no hint. Two things depend on a constant list:
+
+* The kubelet crashes if an ID disappears while it assigns that ID (cm/devicemanager, allocateContainerResources).
+* A scheduler preempts only if the victims' requests make room, and pinned pods without devices request no tokens. So there
+  are more tokens than pods can request, and schedulers decide by `cpu`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from itertools import count, islice
 from typing import NamedTuple
 
-from agent.model.pod import ContainerKind, Pod
-from agent.model.podresources import CPU_TOKENS, NodeDevices
-from agent.model.state import PodPhase, State
+from agent.model.podresources import NO_DEVICES, NodeDevices
+from agent.model.state import PodPhase, PodRecord, State
 from agent.policy.available import available
-from agent.policy.grants import holds
+from agent.policy.grants import remove
 from agent.policy.managers import Managers
+from agent.policy.reconcile.beside_kubelet import PAUSED
+from agent.policy.reconcile.devices import DEVICES_AWAITED, lacks_tokens
+from agent.policy.topologymanager.options import TopologyPolicyName
+
+_TOKENS_PER_CPU = 4  # a pod that shrinks keeps its tokens
 
 
 class CPUToken(NamedTuple):
     """One device of the resource CPU_TOKENS."""
 
-    id: str  # NUMA_NODE-INDEX
-    numa_node: int
+    id: str  # NUMA_NODE-INDEX, or NUMA_NODE-xINDEX if it is never healthy; it carries that NUMA node or none
+    numa_node: int | None
     is_healthy: bool
 
 
-def requested_tokens(pod: Pod) -> int:
-    """Return the number of tokens that the pod's sidecars and app containers request."""
-    return sum(
-        amount.value()
-        for each in pod.containers
-        if each.kind is not ContainerKind.INIT and (amount := each.resources.limits.get(CPU_TOKENS)) is not None
-    )
-
-
-def lacks_tokens(pod: Pod, devices: NodeDevices) -> bool:
-    """Return whether the kubelet has not reported all tokens of this pod."""
-    return requested_tokens(pod) > len(devices.tokens.get(pod.uid, ()))
-
-
 def decide_tokens(
-    managers: Managers, state: State, devices: NodeDevices, *, is_paused: bool = False, is_pinning: bool = True
+    managers: Managers,
+    state: State,
+    devices: NodeDevices,
+    advertised: Sequence[CPUToken] = (),
+    *,
+    is_pinning: bool = True,
 ) -> tuple[CPUToken, ...] | None:
     """Return the tokens to advertise, or None if the kubelet's assignments are not known well enough.
 
-    An assigned token always stays healthy, because a restarted kubelet rejects a pod that has an unhealthy device. The tokens of
-    a pod without exclusive CPUs are subtracted from the free CPUs. So the count needs no update when the kubelet assigns tokens,
-    nor when it takes them back.
+    An assigned token is always healthy and labeled, because a restarted kubelet admits its pod again. If the device plugin is
+    disabled, no other token is healthy. The list grows only if CPUs are added, or if shrunk pods hold nearly all tokens of a
+    NUMA node.
 
-    is_paused: no new pod gets exclusive CPUs.
+    advertised: the previous result. All its IDs stay.
     is_pinning: False if the node is released or the kubelet pins. The tokens then restrict no pod.
     """
-    running = (each.pod for each in state.pods.values() if each.phase is PodPhase.RUNNING)
-    if devices.allocatable is None or any(lacks_tokens(pod, devices) for pod in running):
+    unlisted = (each for uid, each in state.pods.items() if each.phase is PodPhase.RUNNING and uid not in devices.pods)
+    if devices.allocatable is None or any(lacks_tokens(each.pod, devices) for each in unlisted):
         return None
-    assigned = frozenset[str]().union(*devices.tokens.values())
-    pending = frozenset[str]().union(*(ids for uid, ids in devices.tokens.items() if not holds(state.grants, uid)))
-    free = free_cpus(managers, state, is_paused=is_paused)
-    tokens = []
-    for node, cpus in managers.machine.topology.numa_masks.items():
-        prefix, size = f"{node}-", cpus.bit_count()
-        own = sorted(each for each in assigned if each.startswith(prefix))
-        unassigned = max(free[node] - len(pending.intersection(own)), 0) if is_pinning and managers.cpu else size
-        spare = (name for index in count() if (name := f"{node}-{index}") not in assigned)
-        tokens += [CPUToken(name, node, True) for name in (*own, *islice(spare, unassigned))]
+    assigned, sizes = frozenset[str]().union(*devices.tokens.values()), count_cpus(managers)
+    free = count_free_tokens(managers, state, devices) if is_pinning else sizes
+    own, ids, labeled = _count_by_numa_node(assigned), dict.fromkeys(each.id for each in advertised), set(assigned)
+    for node, size in sizes.items():
+        spare = list(islice((name for index in count() if (name := f"{node}-{index}") not in assigned), free[node]))
         # The kubelet prefers the fewest NUMA nodes whose devices could hold a request, and counts unhealthy devices too.
-        tokens += [CPUToken(name, node, False) for name in islice(spare, max(size - len(own) - unassigned, 0))]
-    return tuple(tokens)
+        fillers = [f"{node}-x{index}" for index in range(size)]
+        ids |= dict.fromkeys((*(f"{node}-{index}" for index in range(_TOKENS_PER_CPU * size)), *spare, *fillers))
+        labeled.update(spare, fillers[own[node] + len(spare) :])
+    return tuple(
+        CPUToken(
+            name,
+            _numa_node_of(name) if name in labeled else None,
+            name in assigned or (devices.has_tokens and "x" not in name),
+        )
+        for name in ids | dict.fromkeys(sorted(assigned))
+    )
 
 
-def free_cpus(managers: Managers, state: State, *, is_paused: bool = False) -> Mapping[int, int]:
+def count_free_tokens(managers: Managers, state: State, devices: NodeDevices = NO_DEVICES) -> Mapping[int, int]:
+    """Return how many unassigned tokens carry each NUMA node. The agent, `explain`, `fit` and the extender all use this.
+
+    The kubelet admits a pod without asking the agent, so the count anticipates what the agent is about to do:
+
+    * The tokens of a pod that is about to get its CPUs, or has just lost them, are subtracted. So the count needs no update
+      when the kubelet assigns tokens, nor when it takes them back.
+    * The CPUs of a terminating or finishing pod are free, because a scheduler binds the next pod as soon as that pod has ended.
+      This needs a topology policy under which an early pod waits for these CPUs, and does not take remote ones.
+    """
+    if managers.cpu is None:
+        return count_cpus(managers)
+    now = later = free_cpus(managers, state)
+    ending = {
+        uid
+        for uid, each in state.pods.items()
+        if (each.phase is PodPhase.TERMINATING or uid in devices.finishing) and not lacks_tokens(each.pod, devices)
+    }
+    if ending and managers.topology.name in (TopologyPolicyName.RESTRICTED, TopologyPolicyName.SINGLE_NUMA_NODE):
+        grants, staying = state.grants, {uid: each for uid, each in state.pods.items() if uid not in ending}
+        for uid in ending:
+            grants = remove(managers, grants, uid)
+        later = free_cpus(managers, replace(state, grants=grants, pods=staying))
+    pending, promised = Counter[int | None](), Counter[int | None]()
+    for uid, ids in devices.tokens.items():
+        if _is_pending(record := state.pods.get(uid)):
+            pending += _count_by_numa_node(ids)
+        elif uid in ending or (record is not None and record.unplaced is not None):
+            promised += _count_by_numa_node(ids)  # the kubelet returns these tokens, or their pod gets the CPUs first
+    return {node: max(max(now[node], later[node] - promised[node]) - pending[node], 0) for node in now}
+
+
+def count_cpus(managers: Managers) -> Mapping[int, int]:
+    """Return the number of CPUs on each NUMA node, including the reserved ones."""
+    return {node: cpus.bit_count() for node, cpus in managers.machine.topology.numa_masks.items()}
+
+
+def free_cpus(managers: Managers, state: State) -> Mapping[int, int]:
     """Return the number of exclusive CPUs that a new container can get on each NUMA node."""
-    room = available(managers, state.grants, state.pods.values(), paused=is_paused)
+    room = available(managers, state.grants, state.pods.values())
     return {node: room[node].get("cpu", 0) for node in managers.machine.topology.numa_masks}
+
+
+def _is_pending(record: PodRecord | None) -> bool:
+    """Return whether the pod is unknown, or lacks CPUs for another reason than a lack of room."""
+    return record is None or (record.unplaced is not None and record.unplaced.reason in (DEVICES_AWAITED, PAUSED))
+
+
+def _count_by_numa_node(ids: Iterable[str]) -> Counter[int | None]:
+    return Counter(map(_numa_node_of, ids))
+
+
+def _numa_node_of(token_id: str) -> int | None:
+    prefix = token_id.partition("-")[0]
+    return int(prefix) if prefix.isdecimal() else None

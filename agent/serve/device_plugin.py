@@ -66,7 +66,9 @@ class DevicePlugin:
                 api.Device(
                     ID=each.id,
                     health="Healthy" if each.is_healthy else "Unhealthy",
-                    topology=api.TopologyInfo(nodes=[api.NUMANode(ID=each.numa_node)]),
+                    topology=None
+                    if each.numa_node is None
+                    else api.TopologyInfo(nodes=[api.NUMANode(ID=each.numa_node)]),
                 )
                 for each in tokens
             ]

@@ -115,6 +115,7 @@ spec:
             - {name: systemd, mountPath: "/run/systemd", mountPropagation: HostToContainer, readOnly: true}
             - {name: containerd, mountPath: "/run/containerd", mountPropagation: HostToContainer}
             - {name: kubelet-0, mountPath: "/var/lib/kubelet/pod-resources", mountPropagation: HostToContainer, readOnly: true}
+            - {name: device-plugins, mountPath: "/var/lib/kubelet/device-plugins", mountPropagation: HostToContainer}
       volumes:
         - {name: config, configMap: {name: pinfold}}
         - name: revision
@@ -122,6 +123,7 @@ spec:
             items: [{path: config.yaml, fieldRef: {fieldPath: "metadata.annotations['pinfold.dev/config']"}}]
         - {name: tmp, emptyDir: {}}
         - {name: nri, hostPath: {path: "/var/run/nri", type: DirectoryOrCreate}} # empty if NRI is off
+        - {name: device-plugins, hostPath: {path: "/var/lib/kubelet/device-plugins", type: DirectoryOrCreate}}
         - {name: state, hostPath: {path: "/var/lib/pinfold", type: DirectoryOrCreate}}
         - {name: run, hostPath: {path: /run/pinfold, type: DirectoryOrCreate}}
         - {name: cgroup, hostPath: {path: /sys/fs/cgroup}}

@@ -301,7 +301,9 @@ def test_device_plugin_is_off_by_default_and_its_policy_needs_the_api(rendered):
     assert (config(rendered({}, flag)).devicePlugin, policies(rendered({}, flag))) == (None, set())
     assert (policies(rendered(enabled)), policies(rendered(enabled, flag))) == (set(), {beta})
     directory = config(objects := rendered(enabled)).devicePlugin.directory
-    assert host_path(pod(objects), directory) == "/var/lib/kubelet/device-plugins"
+    assert host_path(pod(objects), directory) == host_path(pod(rendered({})), directory) == directory
+    assert directory == "/var/lib/kubelet/device-plugins"
+    assert granted_permissions(objects) - granted_permissions(rendered({})) == {"patch nodes/status"}
 
 
 SCHEDULER = {"scheduler": {"enabled": True}}

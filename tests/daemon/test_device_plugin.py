@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import queue
 import threading
@@ -142,7 +143,7 @@ class DeviceManager(rpc.RegistrationServicer):
             self.devices = []
 
     def healthy(self):
-        return Counter(each.topology.nodes[0].ID for each in self.devices if each.health == "Healthy")
+        return Counter(node.ID for each in self.devices if each.health == "Healthy" for node in each.topology.nodes)
 
     @contextmanager
     def running(self):
@@ -190,14 +191,27 @@ def test_plugin_advertises_free_cpus_and_registers_again_with_a_restarted_kubele
             node.pods["a"] = pod
             assert node.until("a", has_exclusive_cpus)["misaligned"] == ""
             assert f"{CPU_TOKENS} hints" not in explained(node, "a")
-            node.agent.control.call("pause", {"on": True})
-            wait_for_value(lambda: {each.ID for each in manager.devices if each.health == "Healthy"}, {"0-14", "0-3"})
-            node.agent.control.call("pause", {"on": False})
+            assert Counter(each.health for each in manager.devices) == {"Healthy": 128, "Unhealthy": 32}
+            assert {each.HasField("topology") for each in manager.devices if not each.topology.nodes} == {False}
 
         node.agent.until(lambda status: status["problems"])
         with manager.running():
             wait_for_value(manager.healthy, {0: 15, 1: 12})
             assert "cannot check that the kubelet has topologyManagerPolicy: best-effort" in doctor(node)[0]
+
+
+def test_cpus_of_a_pod_are_advertised_once_its_containers_have_exited_permanently(tmp_path):
+    manager = DeviceManager(tmp_path / "plugins")
+    config = {"devicePlugin": {"directory": str(manager.directory)}, "topologyManagerPolicy": "single-numa-node"}
+    with manager.running(), default_agent(tmp_path, **config) as node, serving(node.resources, node.path):
+        admit_once_devices_are_known(node)
+        wait_for_value(manager.healthy, {0: 15, 1: 12})
+        pod = copy.deepcopy(node.pods["plain"])
+        pod["spec"]["restartPolicy"] = "OnFailure"
+        for code, free in ((0, 16), (1, 12)):
+            status = {"name": pod["spec"]["containers"][0]["name"], "state": {"terminated": {"exitCode": code}}}
+            node.pods["plain"] = {**pod, "status": {"phase": "Running", "containerStatuses": [status]}}
+            wait_for_value(manager.healthy, {0: 15, 1: free})
 
 
 @pytest.mark.long

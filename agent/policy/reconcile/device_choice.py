@@ -27,9 +27,9 @@ from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDe
 from agent.model.state import State
 from agent.policy.admission.eligibility import exclusive_requests, exclusive_requests_in_scope
 from agent.policy.admission.result import AdmissionResult
-from agent.policy.cpu_tokens import free_cpus, requested_tokens
+from agent.policy.cpu_tokens import count_cpus, count_free_tokens
 from agent.policy.managers import Managers
-from agent.policy.reconcile.devices import describe_misalignment, with_local_devices
+from agent.policy.reconcile.devices import describe_misalignment, requested_tokens, with_local_devices
 from agent.policy.topologymanager.devices import free_device_hints
 from agent.policy.topologymanager.merge import merge
 from agent.policy.topologymanager.options import TopologyPolicy, TopologyPolicyName, TopologyScope
@@ -141,7 +141,7 @@ def _try(
     verdict = admit(devices)
     if not verdict.admitted:
         return Prediction(verdict, devices, inventory)
-    misaligned = describe_misalignment(managers, verdict.grants, pod.uid, choice)
+    misaligned = describe_misalignment(managers, verdict.grants, pod.uid, PodDevices(choice, inventory.allocatable))
     return Prediction(verdict, devices, inventory.without(list(choice.values())), misaligned=misaligned)
 
 
@@ -209,11 +209,11 @@ def _with_tokens(managers: Managers, state: State, inventory: DeviceInventory) -
     """Return the inventory as the kubelet sees it, with the CPU tokens as one more resource."""
     if not inventory.has_tokens:
         return inventory
-    sizes = {node: cpus.bit_count() for node, cpus in managers.machine.topology.numa_masks.items()}
     every, free = (
         tuple(1 << node for node, amount in amounts.items() for _ in range(amount))
-        for amounts in (sizes, free_cpus(managers, state))
+        for amounts in (count_cpus(managers), count_free_tokens(managers, state))
     )
+    free += (0,) * len(every)  # a policy that admits an unaligned pod assigns tokens without a NUMA node
     return replace(
         inventory, allocatable={**inventory.allocatable, CPU_TOKENS: every}, free={**inventory.free, CPU_TOKENS: free}
     )

@@ -8,15 +8,16 @@ devices stay unknown is reported too, because nothing shows that it is aligned.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
+from functools import reduce
+from operator import and_
 
 from agent.model.cpuset import CPUSet, NodeMask, format_list
-from agent.model.device_counts import CountedDevices, count_by_nodes, count_on_nodes
+from agent.model.device_counts import CountedDevices, count_by_nodes, count_on_nodes, select_devices
 from agent.model.machine import Machine
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices
-from agent.model.state import Grants, PodPhase, PodProblem, PodRecord, State, nodes_of
+from agent.model.state import Blocks, Grants, PodPhase, PodProblem, PodRecord, State, nodes_of
 from agent.policy.admission.eligibility import exclusive_requests_in_scope
-from agent.policy.cpu_tokens import lacks_tokens
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.pod_sources import source_traits
@@ -89,6 +90,20 @@ def with_local_devices(containers: Mapping[str, DeviceNodes], allocatable: Devic
 def requests_extended_resources(pod: Pod) -> bool:
     """Return whether a sidecar or app container requests a resource that a device plugin may provide."""
     return any(any(requested_device_resources(each)) for each in pod.containers)
+
+
+def requested_tokens(pod: Pod) -> int:
+    """Return the number of CPU tokens that the pod's sidecars and app containers request."""
+    return sum(
+        amount.value()
+        for each in pod.containers
+        if each.kind is not ContainerKind.INIT and (amount := each.resources.limits.get(CPU_TOKENS)) is not None
+    )
+
+
+def lacks_tokens(pod: Pod, devices: NodeDevices) -> bool:
+    """Return whether the kubelet has not reported all CPU tokens of this pod."""
+    return requested_tokens(pod) > len(devices.tokens.get(pod.uid, ()))
 
 
 def _unreported_resources(pod: Pod, devices: NodeDevices) -> tuple[str, ...]:
@@ -166,7 +181,7 @@ def misaligned(
         record = state.pods.get(uid)
         if record is None or not holds(state.grants, uid):
             continue
-        if text := describe_misalignment(managers, state.grants, uid, devices.pods.get(uid, {})):
+        if text := describe_misalignment(managers, state.grants, uid, devices.of(uid) or PodDevices()):
             found[uid] = PodProblem(DEVICES_ELSEWHERE, text)
         elif may_have_devices and (missing := _unreported_resources(record.pod, devices)):
             why = devices.error or "the kubelet has not reported these devices"
@@ -181,23 +196,29 @@ def alignment_notes(marks: Mapping[str, PodProblem], pod: Pod) -> tuple[str, ...
     return (f"misaligned: {marks[pod.uid].message}",) if pod.uid in marks else ()
 
 
-def describe_misalignment(managers: Managers, grants: Grants, uid: str, containers: Mapping[str, DeviceNodes]) -> str:
+def describe_misalignment(managers: Managers, grants: Grants, uid: str, devices: PodDevices) -> str:
     """Describe the devices of a pod's containers that are on other NUMA nodes than their allocation; "" if there are none."""
     return "; ".join(
         text
-        for name, held in (sorted(containers.items()) if managers.aligned else ())
-        for text in _describe_misaligned_devices(managers, grants, uid, name, held)
+        for name, held in (sorted(devices.containers.items()) if managers.aligned else ())
+        for text in _describe_misaligned_devices(managers, grants, uid, name, held, devices.allocatable)
     )
 
 
 def _describe_misaligned_devices(
-    managers: Managers, grants: Grants, uid: str, container: str, device_nodes: DeviceNodes
+    managers: Managers, grants: Grants, uid: str, container: str, device_nodes: DeviceNodes, allocatable: DeviceNodes
 ) -> Iterator[str]:
     machine = managers.machine
     what, nodes = _allocated_numa_nodes(machine, grants, uid, container)
     if not nodes:
         return
-    is_split = _has_needless_remote_cpus(managers, _exclusive_cpus(grants, uid, container), device_nodes)
+    cpus = _exclusive_cpus(grants, uid, container)
+    is_split = _has_needless_remote_cpus(managers, cpus, device_nodes) or (
+        nodes.bit_count() > 1
+        and _is_needlessly_spread(
+            managers, grants, cpus, _pinned_memory(grants, uid, container), device_nodes, allocatable
+        )
+    )
     for resource, masks in sorted(device_nodes.items()):
         counts = count_by_nodes(masks).items()
         far = CountedDevices(
@@ -220,6 +241,38 @@ def _has_needless_remote_cpus(managers: Managers, cpus: CPUSet, device_nodes: De
     return bool(cpus.mask & ~beside) and len(cpus) <= (beside & assignable).bit_count()
 
 
+def _is_needlessly_spread(
+    managers: Managers,
+    grants: Grants,
+    cpus: CPUSet,
+    memory: Blocks,
+    device_nodes: DeviceNodes,
+    allocatable: DeviceNodes,
+) -> bool:
+    """Return whether no NUMA node has all these devices, although one is large enough for them, the CPUs and the memory."""
+    local = {resource: select_devices(masks, -1) for resource, masks in device_nodes.items()}
+    if reduce(and_, (mask for each in local.values() for mask in each.counts), -1):
+        return False
+    assignable = (managers.cpu.managed - managers.cpu.reserved).mask if managers.cpu is not None else 0
+
+    def is_large_enough(node: int) -> bool:
+        tables = grants.memory.machine[node].memory if node in grants.memory.machine else {}
+        return (
+            len(cpus) <= (managers.machine.topology.numa_masks.get(node, 0) & assignable).bit_count()
+            and all(each.type in tables and each.size <= tables[each.type].allocatable for each in memory)
+            and all(
+                len(masks) <= count_on_nodes(allocatable.get(resource, ()), 1 << node)
+                for resource, masks in local.items()
+            )
+        )
+
+    return any(map(is_large_enough, managers.machine.numa_nodes))
+
+
+def _pinned_memory(grants: Grants, uid: str, container: str) -> Blocks:
+    return grants.memory.entries.get(uid, {}).get(container) or grants.memory.pod_entries.get(uid, ())
+
+
 def _exclusive_cpus(grants: Grants, uid: str, container: str) -> CPUSet:
     return grants.cpu.entries.get(uid, {}).get(container) or grants.cpu.pod_entries.get(uid, CPUSet())
 
@@ -232,5 +285,4 @@ def _allocated_numa_nodes(machine: Machine, grants: Grants, uid: str, container:
     """
     if cpus := _exclusive_cpus(grants, uid, container):
         return "CPUs", sum(1 << node for node, mask in machine.topology.numa_masks.items() if mask & cpus.mask)
-    blocks = grants.memory.entries.get(uid, {}).get(container) or grants.memory.pod_entries.get(uid, ())
-    return "memory", nodes_of(blocks)
+    return "memory", nodes_of(_pinned_memory(grants, uid, container))

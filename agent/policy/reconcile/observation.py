@@ -107,6 +107,7 @@ class DesiredPod:
     restartable: tuple[str, ...] = ()  # on a Kubernetes node: containers that are restarted regardless of exit code
     running_containers: tuple[ContainerCgroup, ...] = ()  # on a Kubernetes node: from the pod's status
     has_claims: bool = False  # on a Kubernetes node: the pod has resource claims (DRA)
+    is_finishing: bool = False  # on a Kubernetes node: its app containers have exited permanently
     bound: BoundPod = field(init=False, compare=False, repr=False)  # the pod's entry in occupancy reports
 
     def __post_init__(self) -> None:

@@ -1,7 +1,7 @@
 {{- range $pool := include "pinfold.pools" . | fromJsonArray }}
 {{- $health := printf "host: %s, port: %v" (($pool.config.http).address | default "127.0.0.1" | replace "0.0.0.0" "127.0.0.1" | quote) (($pool.config.http).port | default 9557) }}
-{{- $plugins := "" }}
-{{- if kindIs "map" $pool.config.devicePlugin }}{{ $plugins = $pool.config.devicePlugin.directory | default "/var/lib/kubelet/device-plugins" }}{{ end }}
+{{- /* Also mounted without devicePlugin, for the pods that still have CPU tokens. */}}
+{{- $plugins := ($pool.config.devicePlugin).directory | default "/var/lib/kubelet/device-plugins" }}
 {{- if ($pool.config.http).certificate }}{{ $health = printf "%s, scheme: HTTPS" $health }}{{ end }}
 ---
 apiVersion: v1
@@ -72,9 +72,7 @@ spec:
             {{- end }}
             {{- include "pinfold.hostMount" (list "nri" (dir $pool.paths.nriSocket) false) | nindent 12 }}
             {{- include "pinfold.hostMounts" (list $pool true) | nindent 12 }}
-            {{- with $plugins }}
-            {{- include "pinfold.hostMount" (list "device-plugins" . false) | nindent 12 }}
-            {{- end }}
+            {{- include "pinfold.hostMount" (list "device-plugins" $plugins false) | nindent 12 }}
         {{- if $.Values.migration.enabled }}
         {{- $context := deepCopy $.Values.securityContext }}
         {{- /* The kubelet's configuration and unit are read through /proc/1/root. */}}
@@ -105,9 +103,7 @@ spec:
                   {name: pinfold-queues-ca, items: [{key: ca.crt, path: ca.crt}], optional: true}
         {{- end }}
         - {name: nri, hostPath: {path: {{ dir $pool.paths.nriSocket | quote }}, type: DirectoryOrCreate}} # empty if NRI is off
-        {{- with $plugins }}
-        - {name: device-plugins, hostPath: {path: {{ quote . }}, type: DirectoryOrCreate}}
-        {{- end }}
+        - {name: device-plugins, hostPath: {path: {{ quote $plugins }}, type: DirectoryOrCreate}}
         {{- include "pinfold.hostVolumes" $pool | nindent 8 }}
         {{- if $.Values.migration.enabled }}
         - {name: kubelet, hostPath: {path: {{ quote $pool.paths.kubeletRoot }}}}

@@ -361,3 +361,24 @@ def test_nothing_is_reported_about_unknown_devices_on_a_machine_with_one_numa_no
     here = Node(node(regular(16, numa=1), topology_policy="best-effort"))
     here.reconcile(NodeDevices(error="cannot read"), pod_with_device())
     assert (len(here.cpus), here.plan.misaligned) == (2, {})
+
+
+@pytest.mark.parametrize(
+    ("cpus", "gpus_per_node", "is_marked"),
+    [
+        pytest.param(8, 2, True, id="one NUMA node is large enough"),
+        pytest.param(9, 2, False, id="no NUMA node has enough CPUs"),
+        pytest.param(8, 1, False, id="no NUMA node has enough devices"),
+    ],
+)
+def test_pod_with_devices_and_cpus_on_two_numa_nodes_is_marked_if_one_would_do(cpus, gpus_per_node, is_marked):
+    here, asks = Node(node(regular(16, numa=2), topology_policy="best-effort")), f"cpu={cpus} memory=1Gi {GPU}=2"
+    devices = NodeDevices({"a": {"app": {GPU: (0b01, 0b10)}}}, {GPU: (0b01,) * gpus_per_node + (0b10,) * gpus_per_node})
+    other = named("other", guaranteed(2))
+    here.reconcile(devices, other)
+    here.reconcile(devices, other, named("a", app(asks, asks)))
+    assert all(here.cpus.mask & mask for mask in here.managers.machine.topology.numa_masks.values())
+    expected = f"container app has 2 {GPU} on NUMA node 0 and 1, but is allocated CPUs on NUMA node 0-1"
+    assert [each.message for each in misaligned(here.managers, here.plan.state, devices).values()] == [
+        expected
+    ] * is_marked

@@ -63,10 +63,11 @@ class Driver:
     """Creates and deletes the pods of sequences.
 
     is_static: whether the kubelet allocates the CPUs, instead of pinfold.
+    has_tokens: whether pinfold's device plugin is enabled.
     """
 
-    def __init__(self, numa: NUMANode, *, is_static: bool = False) -> None:
-        self._numa, self._is_static, self._live = numa, is_static, set()
+    def __init__(self, numa: NUMANode, *, is_static: bool = False, has_tokens: bool = False) -> None:
+        self.numa, self._is_static, self._has_tokens, self._live = numa, is_static, has_tokens, set()
         self._request = API(numa.cluster).request
 
     def one_at_a_time(
@@ -77,6 +78,7 @@ class Driver:
         for number, each in enumerate(arrivals):
             before(number)
             self.delete(*each.after)
+            self.wait_for_tokens()
             self.create(each)
             outcome = self.outcome(each.name)
             outcomes[outcome] += bool(each.devices)
@@ -88,6 +90,7 @@ class Driver:
     def at_once(self, arrivals: Sequence[Arrival]) -> Counter[str]:
         """Fill the empty node with the first pods, without waiting in between, and return the outcomes of those with devices."""
         burst = list(takewhile(lambda each: not each.after, arrivals))
+        self.wait_for_tokens()
         for each in burst:
             self.create(each)
         outcomes = Counter(self.outcome(each.name) for each in burst if each.devices)
@@ -95,39 +98,74 @@ class Driver:
         return outcomes
 
     def create(self, arrival: Arrival) -> None:
-        self._request("POST", PODS, self._numa.pod(arrival.name, arrival.cpus, arrival.devices))
-        self._live.add(arrival.name)
+        self.submit(self.numa.pod(arrival.name, arrival.cpus, arrival.devices))
+
+    def submit(self, manifest, **spec) -> None:
+        self._request("POST", PODS, {**manifest, "spec": manifest["spec"] | spec})
+        self._live.add(manifest["metadata"]["name"])
+
+    def schedule(self, manifest, **spec) -> None:
+        """Create a pod that the scheduler must bind to the worker."""
+        self.submit(manifest, nodeName="", nodeSelector={"kubernetes.io/hostname": self.numa.name}, **spec)
+
+    def running_pod(self, name: str, cpus: int, devices: dict[str, int]):
+        """Return a pod whose container starts, unless the kubelet is static."""
+        return self.numa.pod(name, cpus, devices, runs=not self._is_static)
+
+    def wait_until_started(self, *names: str) -> None:
+        for name in names:
+            self.outcome(name)
+        if not self._is_static:
+            self.numa.cluster.wait("condition=Ready", *(f"pod/{name}" for name in names))
+
+    def wait_for_tokens(self) -> None:
+        """Wait until the kubelet knows the free CPUs. The agent's status shows a forced deletion slightly earlier."""
+        if self._has_tokens:
+            numa = self.numa
+            wait_until(
+                lambda: numa.free_tokens() == numa.free_cpus(), lambda: (numa.free_tokens(), numa.free_cpus()), **FAST
+            )
+
+    def resize(self, name: str, cpus: str) -> None:
+        resources = {"requests": {"cpu": cpus}, "limits": {"cpu": cpus}}
+        patch = {"spec": {"containers": [{"name": "main", "resources": resources}]}}
+        self._request("PATCH", f"{PODS}/{name}/resize", patch)
+
+    def pods(self):
+        return {each["metadata"]["name"]: each for each in self._request("GET", PODS)["items"]}
 
     def delete(self, *names: str, wait: bool = True) -> None:
         """Delete pods at once. wait: also wait until their CPUs are free, as a graceful deletion does."""
         for name in self._live.intersection(names):
-            self._request("DELETE", f"{PODS}/{name}?gracePeriodSeconds=0")
+            self._request("DELETE", f"{PODS}?fieldSelector=metadata.name={name}&gracePeriodSeconds=0")  # if it exists
             self._live.remove(name)
-        holders = self._numa.kubelet_pods if self._is_static else self._numa.agent_pods
+        holders = self.numa.kubelet_pods if self._is_static else self.numa.agent_pods
         wait_until(lambda: not (wait and names and holders().keys() & names), f"the release of {names}", **FAST)
 
     def clear(self) -> None:
         self.delete(*self._live)
 
     def outcome(self, name: str) -> str:
-        """Wait for the decision about a pod: aligned, misaligned, misaligned silently, unplaced or rejected."""
+        """Wait for the decision about a pod: aligned, misaligned, misaligned silently, shared, unplaced or rejected."""
         return wait_until(lambda: self._outcome(name), f"a decision about {name}", **FAST)
 
     def _outcome(self, name: str) -> str:
         pod = self._request("GET", f"{PODS}/{name}")
         if pod["status"]["phase"] == "Failed":
             return "rejected"
-        if (listed := self._numa.kubelet_pods().get(name)) is None:
+        if pod["status"]["qosClass"] != "Guaranteed":
+            return "shared" if "startTime" in pod["status"] else ""
+        if (listed := self.numa.kubelet_pods().get(name)) is None:
             return ""
         devices = [each for each in listed.containers[0].devices if each.resource_name != TOKENS]
         limits = pod["spec"]["containers"][0]["resources"]["limits"]
         if len(devices) < sum(int(limits.get(resource, 0)) for resource in MIXES):
             return ""
         cpus, mark = CPUSet.of(listed.containers[0].cpu_ids), ""
-        if not self._is_static and (own := self._numa.agent_pods().get(name)):
+        if not self._is_static and (own := self.numa.agent_pods().get(name)):
             if own["unplaced"]:
                 return "" if own["unplaced"].startswith("waiting for the kubelet") else "unplaced"
-            cpus, mark = CPUSet.parse(own["containers"][0]["cpus"]), own["misaligned"]
+            cpus, mark = CPUSet.parse(own["containers"][-1]["cpus"]), own["misaligned"]
         if not cpus:
             return ""
         if all(cpus <= NUMA_CPUS[each.topology.nodes[0].ID] for each in devices):
@@ -187,4 +225,4 @@ def compare_in_new_cluster(seeds: Sequence[int]) -> tuple[Results, Results, Resu
             numa.install(topologyManagerPolicy=POLICY)
             plain = run_seeds(Driver(numa), seeds)
             with with_plugin(numa):
-                return static, plain, run_seeds(Driver(numa), seeds)
+                return static, plain, run_seeds(Driver(numa, has_tokens=True), seeds)

@@ -54,6 +54,26 @@ class NUMANode:
         names = [each.resource_name for each in found for _ in each.device_ids]
         return {name: names.count(name) for name in names}
 
+    def free_tokens(self) -> list[int]:
+        """Return how many unassigned CPU tokens the kubelet sees on each NUMA node."""
+        containers = [each for pod in self.kubelet_pods().values() for each in pod.containers]
+        held = [each for container in containers for each in container.devices if each.resource_name == TOKENS]
+        assigned = {name for each in held for name in each.device_ids}
+        nodes = [
+            node.ID
+            for each in self._call("GetAllocatableResources", v1.AllocatableResourcesRequest()).devices
+            if each.resource_name == TOKENS and assigned.isdisjoint(each.device_ids)
+            for node in each.topology.nodes
+        ]
+        return [nodes.count(node) for node in range(len(NUMA_CPUS))]
+
+    def free_cpus(self) -> list[int]:
+        """Return how many CPUs the agent can allocate on each NUMA node."""
+        containers = [each for pod in self.agent_pods().values() for each in pod["containers"]]
+        held = [each["cpus"] for each in containers if each["isolation"] != "host"]
+        taken = CPUSet.parse(",".join([RESERVED, *held]))
+        return [len(each - taken) for each in NUMA_CPUS]
+
     def kubelet_pods(self) -> dict[str, v1.PodResources]:
         return {each.name: each for each in self._call("List", v1.ListPodResourcesRequest()).pod_resources}
 
@@ -87,7 +107,8 @@ class NUMANode:
         self.cluster.kubectl("label", "--overwrite", "node", self.name, "pinfold/enabled=true", "pinfold/pool=numa")
         self.wait_for_agent()
         if plugin:
-            wait_until(lambda: TOKENS in self.healthy_devices() and TOKENS in self.allocatable(), "tokens", **POLLING)
+            wait_until(lambda: self.healthy_devices().get(TOKENS), "the kubelet's tokens", **POLLING)
+            wait_until(lambda: self.allocatable().get(TOKENS, "0") != "0", "the Node's tokens", **POLLING)
 
     def wait_for_agent(self) -> None:
         self.cluster.wait("jsonpath={.status.desiredNumberScheduled}=1", "-n", "kube-system", DAEMONSET)

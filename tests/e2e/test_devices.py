@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import time
 
 import pytest
 
 from benchmarks.bench_devices import compare
-from tests.e2e.cluster import AGENT, NODE
+from tests.e2e.cluster import AGENT, CHART, NODE
 from tests.e2e.device_sequences import (
     KUBELET,
     POLICY,
@@ -19,25 +20,44 @@ from tests.e2e.device_sequences import (
     sequence,
     with_plugin,
 )
+from tests.e2e.device_twins import changed_pods, churn, preemption, priorities_and_webhook, stream
 from tests.e2e.node import POLLING
 from tests.e2e.numa_node import DAEMONSET, GPU, TOKENS, VF, numa_worker, start_device_plugin
+from tests.e2e.releases import import_release
 from tests.e2e.test_kubectl_plugin import listed
 from tests.e2e.workloads import assert_pinned, container, pod
 from tests.systemd.document import bash_blocks
+from tests.twin.compare import unexplained
 from tests.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
 SEEDS = [1]
 TOPOLOGY = "noderesourcetopologies"
+FORGOTTEN_SECONDS = 5 * 60 + 20  # the kubelet forgets a plugin at its first status update after five minutes
 
 
 @pytest.fixture(scope="module")
-def static(machine, guide):
-    """The results of a kubelet with the static CPU policy."""
+def scenarios(machine, guide, pytestconfig):
+    rounds = 200 if pytestconfig.getoption("--exhaustive") else 6
+    with priorities_and_webhook(machine):
+        yield {"preemption": preemption, "changed pods": changed_pods, "churn": lambda driver: churn(driver, rounds)}
+
+
+@pytest.fixture(scope="module")
+def twin(machine, scenarios):
+    """The results of a kubelet with the static CPU policy, by scenario."""
     with numa_worker(machine, STATIC_KUBELET) as numa:
         assert numa.allocatable()["cpu"] == "30"
-        return run_seeds(Driver(numa, is_static=True), SEEDS)
+        driver = Driver(numa, is_static=True)
+        found = {"seeds": run_seeds(driver, SEEDS)}
+        wait_until(lambda: {GPU, VF} <= numa.allocatable().keys(), "the Node's devices", **POLLING)
+        return found | {name: run(driver) for name, run in scenarios.items()} | {"rollout": stream(driver)}
+
+
+@pytest.fixture(scope="module")
+def static(twin):
+    return twin["seeds"]
 
 
 @pytest.fixture(scope="module")
@@ -105,6 +125,7 @@ class TestWithoutThePlugin:
         guide.run([check.replace("daemonset/pinfold", DAEMONSET).strip() + " || true"])  # the machine is simulated
         assert f"NUMA-local devices: 8 {GPU}, 16 {VF}" in guide.output("doctor")
         assert "devicePlugin.enabled" in guide.output("doctor")
+        assert "up to half of the pods" in guide.output("doctor")
 
         with numa.agent_down():  # the new agent must not place the pod before it knows the device
             pass
@@ -123,23 +144,60 @@ class TestWithThePlugin:
         with with_plugin(numa):
             yield
 
+    @pytest.fixture
+    def driver(self, cluster, numa):
+        driver = Driver(numa, has_tokens=True)
+        yield driver
+        driver.clear()
+
     def test_pods_are_aligned_as_with_the_static_kubelet(self, static, driver):
         results = run_seeds(driver, SEEDS)
         assert results[f"{VF}, one at a time"] == [{"aligned": 36}]
         assert results == static
         assert {row.measured.p50 for row in compare(static, results, results)} == {100}
 
-    def test_pods_are_aligned_across_restarts_of_the_agent_and_the_kubelet(self, numa, driver):
-        def restart(number):
-            if number == 6:
-                numa.cluster.kubectl("delete", "pod", *AGENT, f"--field-selector=spec.nodeName={numa.name}")
-                numa.wait_for_agent()
-            if number == 9:
-                numa.restart_kubelet()
-            if number in (6, 9):
-                wait_until(lambda: numa.healthy_devices().get(TOKENS), "the tokens", **POLLING)
+    @pytest.mark.parametrize(
+        ("name", "subject", "expected"),
+        [
+            ("preemption", "priority-1", {"outcome": "preempted"}),
+            ("changed pods", "init-4", {"outcome": "aligned"}),
+            ("churn", "kubelet", {"state": "never exited", "healthy devices": "constant"}),
+        ],
+    )
+    def test_scenario_ends_as_with_the_static_kubelet(self, twin, scenarios, driver, name, subject, expected):
+        assert twin[name][subject] == expected
+        assert unexplained(name, twin[name], scenarios[name](driver)) == []
 
-        assert driver.one_at_a_time(sequence(VF, 1, 16), restart).keys() == {"aligned"}
+    def test_kubelet_rejects_no_pod_during_a_rollout(self, twin, numa, driver, pytestconfig):
+        def roll_out():
+            for _ in range(6 if pytestconfig.getoption("--exhaustive") else 1):
+                wait_for_value(lambda: numa.allocatable()[TOKENS], "128", **POLLING)
+                pid = numa.status()["agent"]["pid"]
+                numa.cluster.kubectl("-n", "kube-system", "rollout", "restart", DAEMONSET)
+                numa.wait_for_agent()
+                assert numa.status()["agent"]["pid"] != pid
+
+        assert twin["rollout"] == {"short pods": {"outcomes": "admitted"}}
+        assert unexplained("rollout", twin["rollout"], stream(driver, roll_out)) == []
+
+    def test_agent_may_change_only_the_tokens_of_its_own_node(self, cluster, numa):
+        (own,) = cluster.get("pods", *AGENT, f"--field-selector=spec.nodeName={numa.name}")["items"]
+        bound = ("--bound-object-kind=Pod", f"--bound-object-name={own['metadata']['name']}")
+        token = cluster.kubectl("-n", "kube-system", "create", "token", "pinfold", *bound).strip()
+        server = cluster.kubectl("config", "view", "-o", "jsonpath={.clusters[0].cluster.server}")
+        curl = ("curl", "--silent", "--noproxy", "*", "--cacert", cluster.directory / "pki/ca.crt", "-X", "PATCH")
+        headers = ("-H", f"Authorization: Bearer {token}", "-H", "Content-Type: application/merge-patch+json")
+
+        def patch(node, **status):
+            url = f"{server}/api/v1/nodes/{node}/status?dryRun=All"
+            return json.loads(cluster.run(*curl, *headers, "-d", json.dumps({"status": status}), url)).get(
+                "message", ""
+            )
+
+        assert patch(numa.name, allocatable={TOKENS: "0"}) == ""
+        assert "its own node only" in patch(NODE, allocatable={TOKENS: "0"})
+        assert "nothing of a Node" in patch(numa.name, allocatable={TOKENS: "0", "cpu": "1"})
+        assert "nothing of a Node" in patch(numa.name, allocatable={TOKENS: "0"}, capacity={"cpu": "1"})
 
     def test_running_pod_survives_restarts_while_the_agent_is_down(self, cluster, numa, driver):
         manifest = numa.pod("router", 4, {VF: 1}, runs=True)
@@ -157,32 +215,45 @@ class TestWithThePlugin:
             assert (cluster.get("pod", "router")["status"]["phase"], cluster.pid("router")) == ("Running", pid), name
 
         assert_survives_a_kubelet_restart()
-        wait_for_value(lambda: numa.healthy_devices().get(TOKENS), 30, **POLLING)
+        wait_for_value(numa.free_tokens, [10, 16], **POLLING)
+        assert driver.one_at_a_time([Arrival("between", 12, {VF: 1}, [])]) == {"aligned": 1}
         with numa.agent_down():
             assert_survives_a_kubelet_restart()
-        wait_for_value(lambda: numa.healthy_devices().get(TOKENS), 30, **POLLING)
+        wait_for_value(numa.free_tokens, [10, 16], **POLLING)
         assert numa.agent_pods()["router"]["containers"][-1]["cpus"] == cpus
         driver.create(Arrival("next", 12, {VF: 1}, []))
         assert driver.outcome("next") == "aligned"
         assert "warning  devices" not in numa.pinfold("doctor", check=False)
 
-    def test_kubelet_rejects_a_pod_until_the_agent_has_advertised_the_cpus_of_a_deleted_pod(self, numa, driver):
+    @pytest.mark.parametrize(("is_forced", "outcome"), [(False, "aligned"), (True, "rejected")])
+    def test_kubelet_learns_of_freed_cpus_in_advance_unless_the_deletion_is_forced(
+        self, numa, driver, is_forced, outcome
+    ):
         """Only the agent can tell the kubelet that a pod without tokens has left."""
-        for arrival in (Arrival("with", 14, {VF: 1}, []), Arrival("without", 14, {}, [])):
-            driver.create(arrival)
-            assert driver.outcome(arrival.name) == "aligned"
-        wait_for_value(lambda: numa.healthy_devices().get(TOKENS), 16, **POLLING)
+        driver.wait_for_tokens()
+        driver.create(Arrival("with", 14, {VF: 1}, []))
+        assert driver.outcome("with") == "aligned"
+        without = numa.pod("without", 14, {}, runs=not is_forced)
+        without["spec"]["containers"][0]["command"] = ["sleep", "3600"]  # it ignores SIGTERM
+        driver.submit(without, terminationGracePeriodSeconds=3600)
+        wait_for_value(numa.free_tokens, [0, 2], **POLLING)
+        if not is_forced:
+            driver.wait_until_started("without")
+            numa.cluster.kubectl("delete", "pod/without", "--wait=false")
+            wait_for_value(numa.free_tokens, [0, 16], **POLLING)
+            assert numa.free_cpus() == [0, 2]
         pid = numa.status()["agent"]["pid"]
-        numa.node.run("kill", "-STOP", pid)
+        if is_forced:
+            numa.node.run("kill", "-STOP", pid)
         try:
+            if not is_forced:
+                numa.node.run("kill", "-KILL", numa.cluster.pid("without"))
             driver.delete("without", wait=False)
-            driver.create(Arrival("early", 4, {VF: 1}, []))
-            numa.cluster.wait("jsonpath={.status.reason}=TopologyAffinityError", "pod/early")
+            driver.create(Arrival("next", 4, {VF: 1}, []))
+            numa.cluster.wait("jsonpath={.status.startTime}", "pod/next")
         finally:
             numa.node.run("kill", "-CONT", pid)
-        wait_for_value(lambda: numa.healthy_devices().get(TOKENS), 30, **POLLING)
-        driver.create(Arrival("late", 4, {VF: 1}, []))
-        assert driver.outcome("late") == "aligned"
+        wait_for_value(lambda: driver.outcome("next"), outcome, **POLLING)
 
     def test_policy_adds_tokens_only_to_the_pinned_containers_of_pods_with_devices(self, numa):
         def sized(name, cpu, extra=None, **fields):
@@ -205,4 +276,38 @@ class TestWithThePlugin:
         assert added(only_gpu, resources={**whole, "requests": {"cpu": "2"}}) == {}
         assert added(sized("main", "2")) == added(main, container("logs")) == added(only_gpu) == {}
         assert added(sized("main", "2"), initContainers=[sized("setup", "2", {GPU: "1"})]) == {}
+        assert added(main, initContainers=[sized("setup", "4", {GPU: "1"})]) == {"main": "2", "setup": "2"}
         assert added(sized("main", "2", {GPU: "1", TOKENS: "1"}), sized("other", "2")) == {"main": "1"}
+
+    @pytest.mark.exhaustive
+    def test_pods_of_0_3_0_survive_the_upgrade_and_restart_long_after_the_plugin_was_disabled(self, cluster, numa):
+        def change_release(chart, *flags):
+            cluster.helm("upgrade", "pinfold", chart, "--reset-then-reuse-values", "--force-conflicts", *flags)
+            numa.wait_for_agent()
+
+        def observe():
+            pods = numa.agent_pods()
+            return {name: (cluster.pid(name), pods[name]["containers"][0]["cpus"]) for name in ("shrunk", "late")}
+
+        change_release(import_release(cluster, "0.3.0", "charts") / "charts/pinfold")
+        wait_for_value(lambda: numa.healthy_devices().get(TOKENS), 30, **POLLING)
+        cluster.start(numa.pod("shrunk", 12, {GPU: 1}, runs=True))
+        Driver(numa).resize("shrunk", "4")
+        wait_for_value(numa.free_tokens, [10, 16], **POLLING)
+        cluster.start(numa.pod("late", 10, {GPU: 1}, runs=True))  # its IDs exceed the size of the NUMA node
+        before = observe()
+
+        change_release(CHART)
+        wait_for_value(lambda: numa.healthy_devices().get(TOKENS), 128, **POLLING)
+        numa.restart_kubelet()
+        wait_for_value(numa.free_tokens, [0, 16], **POLLING)
+        cluster.start(numa.pod("new", 2, {GPU: 1}, runs=True))
+        assert observe() == before
+
+        change_release(CHART, "--set=devicePlugin.enabled=false")
+        time.sleep(FORGOTTEN_SECONDS)
+        numa.node.run("kill", "-KILL", cluster.pid("late"))
+        cluster.wait("jsonpath={.status.containerStatuses[0].restartCount}=1", "pod/late")
+        cluster.wait("condition=Ready", "pod/late")
+        assert numa.free_tokens() == [0, 0]
+        assert "default/late, default/new, default/shrunk" in cluster.helm("uninstall", "pinfold", check=False)

@@ -194,7 +194,7 @@ def test_agents_pod_holds_no_mount_of_the_node_and_has_the_weight_of_one_cpu(clu
     try:
         cluster.upgrade({"migration": {"enabled": True}})
         cluster.wait_for_agent()
-        assert cluster.in_agent("ls", "/var/lib/kubelet") == "pod-resources\n"
+        assert cluster.in_agent("ls", "/var/lib/kubelet") == "device-plugins\npod-resources\n"
     finally:
         cluster.run("umount", *places)
     for name in ("pinfold", "migration"):

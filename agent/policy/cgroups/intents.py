@@ -257,7 +257,7 @@ def _adjusted_container_quota(
     total = _compute_pod_request_and_limits(pod).cpu_limit_millis
     if total is None:
         return _quota_from_cpu_limit(container)
-    rest = total - 1000 * len(_exclusive_cpus_of_concurrent_containers(cpu_state, pod, container))
+    rest = total - 1000 * _count_concurrent_exclusive_cpus(cpu_state, pod, container)
     if pod.resources is not None and pod.resources.limits.get("cpu"):
         return quota_of(_shared_container_cpu_limit_millis(cpu_state, pod, container, rest))
     limit = container.resources.limits.get("cpu")
@@ -296,10 +296,11 @@ def _shared_container_cpu_limit_millis(
     return parts[container.name]
 
 
-def _exclusive_cpus_of_concurrent_containers(cpu_state: CPUState, pod: Pod, container: Container) -> CPUSet:
-    """Return the pod's exclusive CPUs that are in use while `container` runs.
+def _count_concurrent_exclusive_cpus(cpu_state: CPUState, pod: Pod, container: Container) -> int:
+    """Return the number of the pod's exclusive CPUs that are in use while `container` runs.
 
-    An init container runs only alongside sidecars. Other containers also run alongside the app containers.
+    An init container runs only alongside sidecars. Other containers also run alongside the app containers. CPUs beyond a
+    container's limit, which it keeps so as not to split a core, do not count: its quota keeps it from using them.
     """
     kinds = (
         {ContainerKind.SIDECAR, ContainerKind.APP}
@@ -307,7 +308,12 @@ def _exclusive_cpus_of_concurrent_containers(cpu_state: CPUState, pod: Pod, cont
         else {ContainerKind.SIDECAR}
     )
     entries = cpu_state.entries.get(pod.uid, {})
-    return union(entries[one.name] for one in pod.containers if one.kind in kinds and has_slice(cpu_state, pod, one))
+    count = 0
+    for one in pod.containers:
+        if one.kind in kinds and has_slice(cpu_state, pod, one):
+            held, limit = len(entries[one.name]), one.resources.limits.get("cpu")
+            count += min(held, limit.milli_value() // 1000) if limit else held
+    return count
 
 
 def _quota_from_cpu_limit(container: Container) -> int:

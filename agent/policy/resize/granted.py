@@ -18,6 +18,7 @@ from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, CPUState, FirstGrant, Grants
 from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.cpumanager.static import CPUManager
+from agent.policy.cpumanager.whole_cores import whole_core_counts
 from agent.policy.managers import Managers
 from agent.policy.refusal import SMTAlignmentError
 from agent.policy.resize.pinned import PinnedResize, PinnedResizeRefusal, resize_freely, resize_pinned
@@ -91,12 +92,15 @@ def _requests(managers: Managers, grants: Grants, pod: Pod) -> ExclusiveRequests
 
 def _without_increases(managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests) -> ExclusiveRequests:
     """Return the requests, limited to what the pod has. A number of CPUs that would split a core is rounded up."""
-    assert managers.cpu is not None
-    step, uid = managers.cpu.allocation_granularity, pod.uid
+    manager, uid = managers.cpu, pod.uid
+    assert manager is not None
     cpus, memory = grants.cpu.entries.get(uid, {}), grants.memory.entries.get(uid, {})
 
     def at_most(count: int, held: CPUSet) -> int:
-        return min(count + -count % step, len(held))
+        if manager.allocates_uneven_cores:
+            counts = whole_core_counts(manager.topology, held, len(held))
+            return min((each for each in counts if each >= count), default=len(held))
+        return min(count + -count % manager.allocation_granularity, len(held))
 
     def bytes_at_most(request: Mapping[str, int], held: Blocks) -> dict[str, int]:
         return {block.type: min(block.size, request.get(block.type, block.size)) for block in held}

@@ -17,6 +17,8 @@ from agent.policy.grants import fresh
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.events import PodEvents
 from agent.policy.reconcile.observation import DesiredPod, Observation
+from tests.machines import read_machine
+from tests.node.machine.sysfs_machines import FIXTURES
 from tests.nodes import PODS_ON, cpus_of, memory_of, named, node
 from tests.pods import app, guaranteed, init, sized
 from tests.policy.cpu_machines import regular
@@ -24,6 +26,7 @@ from tests.policy.resizing import capacity
 from tests.states import EPOCH
 
 GPU = "example.com/gpu"
+HYBRID = read_machine(FIXTURES / "hybrid-p-e-cores").topology  # four cores with two threads, and four with one
 
 
 class Node:
@@ -245,3 +248,21 @@ def test_pod_takes_the_room_of_a_resize_that_the_kubelet_deferred_only_if_it_fit
     here.put("second", "2")
     here.put("third", "2")
     assert here.cpus == "db/app=1 first/app=4-5 second/app=6-7 third/app=2-3 shared=0"
+
+
+def test_decrease_that_would_split_one_of_several_uneven_cores_is_rounded_up():
+    here = Node("none", HYBRID, cpu_options={"full-pcpus-only": "true"}, memory_policy="Static")
+    here.put("b", "4")
+    here.put("a", "6", "4Gi")
+    assert here.cpus == "a/app=2-7 b/app=8-11 shared=0-1"
+    here.put("a", "3", "2Gi")
+    assert (len(here.state.grants.cpu.held_by("a")), memory_of(here.state.grants, "a")) == (4, "app=2@0")
+    assert here.mark("a") == "PinsKept"
+
+
+def test_cpu_that_is_kept_for_a_whole_core_does_not_lower_the_quota_of_another_container():
+    here = Node("none", regular(16, smt=2), cpu_options={"full-pcpus-only": "true"})
+    for cpus in ("4", "3"):
+        here.put("a", cpus, "1Gi", guaranteed("1500m", name="log"))
+    assert len(here.state.grants.cpu.held) == 4
+    assert [here.cgroup(ContainerCgroup("a", name))[1] for name in ("app", "log")] == [300_000, 150_000]

@@ -33,7 +33,7 @@ from agent.policy.reconcile.observation import Refused
 from agent.policy.reconcile.preview import hint_for_infeasible_resize
 from agent.policy.repair.plan import RepairPlan
 from agent.policy.resize.state import conditions
-from agent.policy.room import reservations_in_force, waiting_target
+from agent.policy.room import describe_blocking_pods, reservations_in_force, waiting_target
 
 _NO_PROBLEMS: Mapping[str, PodProblem] = {}
 _UNVERIFIED = NodeVerification()
@@ -142,6 +142,8 @@ def _encode_pod(
     pod = record.pod
     pod_cpus = state.grants.cpu.pod_entries.get(pod.uid)
     shared = find_sharing_reasons(pod, managers, (record, state.grants))
+    blocking = describe_blocking_pods(managers, state, record)
+    is_short = waiting_target(record) is pod  # and not deferred
     return {
         "uid": pod.uid,
         "namespace": pod.namespace,
@@ -153,14 +155,14 @@ def _encode_pod(
         **encode_core_types(managers.machine, pod_cpus or CPUSet(), Isolation.POD),
         "memory": block_objects(state.grants.memory.pod_entries.get(pod.uid, ())),
         "resize": str(record.resize.state),
-        "resizeMessage": record.resize.message or record.resize.error,
+        "resizeMessage": (record.resize.message or record.resize.error) + ("" if is_short else blocking),
         "resizeHint": hint_for_infeasible_resize(record.resize),
         "conditions": [
             {"type": each.type, "status": each.status, "reason": each.reason, "message": each.message}
             for each in conditions(record.resize)
         ],
         "unplaced": record.unplaced.message if record.unplaced else "",
-        "degraded": record.degraded.message if record.degraded else "",
+        "degraded": record.degraded.message + (blocking if is_short else "") if record.degraded else "",
         "misaligned": misalignment.message if misalignment else "",
         "unbalanced": describe_missing_load_balancing(managers.cpu, state.grants.cpu, pod),
         "startedUnpinned": describe_unpinned_start(late_started_containers),

@@ -281,11 +281,14 @@ def _future_memory_nodes(
     return nodes
 
 
-def describe_blocking_pods(managers: Managers, state: State, record: PodRecord, target: Pod) -> str:
-    """Name the pods that keep a resize's memory from spanning more NUMA nodes, as the end of its message; "" if none do.
+def describe_blocking_pods(managers: Managers, state: State, record: PodRecord) -> str:
+    """Name the pods that keep a waiting resize's memory from spanning more NUMA nodes, as the end of its message; "" if none do.
 
     The memory manager groups NUMA nodes only if no other container has memory on one of them, however much is free.
+    The text is not stored, because any admission can change it.
     """
+    if (target := waiting_target(record)) is None:
+        return ""
     for unit in _units(managers, state.grants, record, target):
         group = node_mask(_future_memory_nodes(managers, state.grants, unit))
         if not group & ~nodes_of(unit.memory):
@@ -295,7 +298,7 @@ def describe_blocking_pods(managers: Managers, state: State, record: PodRecord, 
             for uid, each in state.pods.items()
             if uid != target.uid and nodes_of(charged_blocks(state.grants.memory, uid)) & group
         ]
-        if names:
+        if names and fits_alone(managers, state.grants, record, target):
             return f"; its memory can span NUMA nodes {format_list(group)} once these pods have left: {_first(names)}"
     return ""
 

@@ -6,7 +6,7 @@ import random
 from collections.abc import Iterable, Mapping
 from pathlib import PurePosixPath
 
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUSet, NodeMask
 from agent.node.cgroups.errors import CgroupGoneError
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import EVERY_SETTING, Observed, Settings
@@ -16,10 +16,11 @@ class MemoryGroups:
     """In-memory cgroups: a pod cgroup with one container for each running pod.
 
     cpus: the machine's CPUs.
+    mems: its NUMA nodes that have memory.
     """
 
-    def __init__(self, cpus: CPUSet) -> None:
-        self._cpus = cpus
+    def __init__(self, cpus: CPUSet, mems: NodeMask = 0b11) -> None:
+        self._cpus, self._mems = cpus, mems
         self._groups: dict[PurePosixPath, Settings] = {}
         self._keys: dict[CgroupKey, PurePosixPath] = {}
 
@@ -30,7 +31,9 @@ class MemoryGroups:
             path = PurePosixPath(f"kubepods/pod{uid}")
             keys[PodCgroup(uid)], keys[ContainerCgroup(uid, "app", "1")] = path, path / "1"
         self._keys = keys
-        self._groups = {path: self._groups.get(path, Settings(cpus=self._cpus, mems=3)) for path in keys.values()}
+        self._groups = {
+            path: self._groups.get(path, Settings(cpus=self._cpus, mems=self._mems)) for path in keys.values()
+        }
 
     def find(self) -> Mapping[CgroupKey, PurePosixPath]:
         return self._keys

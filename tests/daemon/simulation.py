@@ -1,7 +1,7 @@
 """The real loop, stepped by the test's thread, on a generated sysfs tree, in-memory cgroups and a disk that can fail.
 
-The machine has CPUs 0-7 on two NUMA nodes and 16 GiB of memory, 4 GiB of it in 1 GiB pages. Nothing depends on real time: a
-write times out exactly when the disk blocks it, and every step polls the manifests.
+By default, the machine has CPUs 0-7 on two NUMA nodes and 16 GiB of memory, 4 GiB of it in 1 GiB pages. Nothing depends on real
+time: a write times out exactly when the disk blocks it, and every step polls the manifests.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import shutil
 import stat
 import threading
 import time
@@ -35,10 +36,12 @@ from agent.formats.state import decode
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.tasks import TaskFinder
+from agent.node.machine.topology import read_topology
 from agent.node.state.files import FileOps
 from agent.node.state.mode import ModeFile
 from agent.node.state.store import NAME, StateStore
 from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.discovery import policy_machine
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.serve.health import HealthChecks
 from agent.serve.node_view import NodeSnapshots
@@ -46,7 +49,6 @@ from agent.serve.series import Counters
 from benchmarks.soak.memory_groups import MemoryGroups
 from tests.node.machine.sysfs_tree import regular, write_tree
 
-ALL_CPUS = CPUSet.parse("0-7")
 GIB = 1 << 30
 FAULTS = ("slow", "full", "unflushed")
 
@@ -94,20 +96,31 @@ class Calls(BoundedCalls):
 
 
 class Simulation:
-    """One node across restarts of its agent. `sources`, `inputs`, `outputs` and `observes` take effect at the next start."""
+    """One node across restarts of its agent. `sources`, `inputs`, `outputs` and `observes` take effect at the next start.
+
+    captured: the root directory of another machine.
+    """
 
     name = "spool"  # as a report target
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, captured: Path | None = None) -> None:
         self.folder, self.directory = folder, folder / "state"
-        self.disk, self.groups, self.online = Disk(), MemoryGroups(ALL_CPUS), ALL_CPUS
+        if captured is None:
+            tree = regular(nodes=2, memory_kib=8 << 20, hugepages={1 << 20: (2, 2)})
+            write_tree(folder / "root", replace(tree, cpus=tuple(replace(cpu, caches=()) for cpu in tree.cpus)))
+        else:
+            shutil.copytree(captured, folder / "root", symlinks=True)
+        self.machine = policy_machine(read_topology(folder / "root"))  # before any hotplug
+        self.online = self.machine.topology.all
+        self.disk, self.groups = Disk(), MemoryGroups(self.online, self.machine.nodes_with_memory)
+        self.memory_unit = GIB  # the bytes that `apply` requests for each `gib`
         self.now = 4e9  # Unix seconds, after any state's epoch
         self.sources, self.inputs, self.outputs, self.observes = [], {}, {}, False
         self.reports, self.events = [], []
         self.writes = []  # (applied state, new state) of every attempt to save
         self.config = {
             "cpuManagerPolicy": "static",
-            "reservedSystemCPUs": "0",
+            "reservedSystemCPUs": str(min(self.online)),
             "resize": {"exclusive": True},
             "node": {"root": str(folder / "root")},
             "sources": {"manifests": {"path": str(folder / "manifests"), "periodSeconds": 0.000001}},
@@ -115,8 +128,6 @@ class Simulation:
         }
         self._completed = threading.Semaphore(0)
         (folder / "manifests").mkdir()
-        machine = regular(nodes=2, memory_kib=8 << 20, hugepages={1 << 20: (2, 2)})
-        write_tree(folder / "root", replace(machine, cpus=tuple(replace(cpu, caches=()) for cpu in machine.cpus)))
         self.configure()
 
     # --- the agent ---
@@ -235,7 +246,7 @@ class Simulation:
         self.online = CPUSet(self.online.mask ^ 1 << cpu)
         cpus = self.folder / "root/sys/devices/system/cpu"
         (cpus / "online").write_text(f"{self.online}\n")
-        (cpus / "offline").write_text(f"{ALL_CPUS - self.online}\n")
+        (cpus / "offline").write_text(f"{self.machine.topology.all - self.online}\n")
         (cpus / f"cpu{cpu}/online").write_text(f"{int(cpu in self.online)}\n")
         if event:
             self.notify(ChangedInput.MACHINE)
@@ -243,7 +254,7 @@ class Simulation:
     def apply(self, name: str, cpu: str = "1", gib: int = 1, hugepages: int = 0) -> None:
         """Create or resize a pod, whose UID is its name. It is Guaranteed unless `cpu` is empty."""
         limits = (
-            {"memory": f"{gib}Gi"}
+            {"memory": f"{gib * self.memory_unit >> 20}Mi"}
             | ({"cpu": cpu} if cpu else {})
             | ({"hugepages-1Gi": f"{hugepages}Gi"} if hugepages else {})
         )

@@ -1,7 +1,8 @@
 """A state machine drives the real loop through every operation, on a disk that may be slow or full at any step.
 
 The model knows only what the test did: the manifests, the configuration, the online CPUs and the requested mode. It computes
-allocatable resources itself. tests/policy/reconcile/test_resize_model.py has the invariants of resizes on NUMA nodes.
+allocatable resources itself. On the captured machines, the sizes of the pods follow the machine's, and memory is pinned too.
+tests/policy/reconcile/test_resize_model.py has the invariants of resizes on NUMA nodes.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, Phase, seed, settings
+from hypothesis import HealthCheck, Phase, assume, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
     RuleBasedStateMachine,
@@ -27,16 +28,22 @@ from hypothesis.stateful import (
 
 from agent.daemon.desired import ChangePendingError
 from agent.errors import AgentError
-from agent.model.cpuset import CPUSet
-from agent.model.state import ResizeState
+from agent.model.cpuset import CPUSet, node_ids
+from agent.model.state import ResizeState, nodes_of
+from agent.node.machine.capture import open_sysroot
 from agent.node.state.mode import Mode
-from tests.daemon.simulation import FAULTS, GIB, Simulation
+from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.room import reservations_in_force
+from tests.daemon.simulation import FAULTS, Simulation
+from tests.machines import UNUSUAL, UNUSUAL_SHARED
 
 TMPFS = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # a run replaces thousands of files
 disks = st.sampled_from(["", "", "", "slow", *FAULTS])
 millis = st.sampled_from([1000, 2000, 500, 3000])
 resizes = st.sampled_from([(4, 1), (0, 9), (0, 4)])  # more CPUs, GiB of memory
 sizes = st.sampled_from([1, 2, 4, 7])
+POLICIES = ("best-effort", "single-numa-node", "restricted", "none")
 indexes = st.integers(0, 5)
 
 
@@ -50,12 +57,21 @@ def allocated_cpus(state) -> set[tuple[str, int]]:
 
 
 class NodeModel(RuleBasedStateMachine):
-    def __init__(self) -> None:
+    def __init__(self, captured: Path | None = None, policy: str = "none") -> None:
         super().__init__()
-        self.node = Simulation(Path(tempfile.mkdtemp(dir=TMPFS)))
+        self.node = Simulation(Path(tempfile.mkdtemp(dir=TMPFS)), captured)
+        machine = self.node.machine
+        self.cpus = list(machine.topology.all)
+        # by NUMA node, without hugepages
+        self.memory = {node: own["memory"] - machine.hugepage_bytes(node) for node, own in machine.numa_memory.items()}
+        self.pinned_on = max(self.memory, key=self.memory.get) if captured else None  # where memory is reserved
+        if captured:
+            self.node.memory_unit = max(self.memory.values()) >> 23 << 20  # an eighth of a NUMA node, in whole MiB
+            self.node.configure(memoryManagerPolicy="Static", topologyManagerPolicy=policy)
         self.manifests: dict[str, tuple[int, int, int]] = {}  # millicores, GiB of memory, GiB of hugepages
         self.created = 0
-        self.reserved, self.reserved_gib, self.max_pods = CPUSet.parse("0"), 0, 110
+        self.reserved, self.reserved_gib, self.max_pods = CPUSet.of(self.cpus[:1]), 0, 110
+        self.configure()
         self.mode = Mode.RUNNING
         self.possible_modes = {self.mode}  # after a crash: the last confirmed one, or any requested since
         self.node.start()
@@ -65,12 +81,33 @@ class NodeModel(RuleBasedStateMachine):
         shutil.rmtree(self.node.folder)
 
     def allocatable(self) -> dict[str, int]:
+        machine, total = self.node.machine, Counter()
+        for own in machine.numa_memory.values():
+            total.update(own)
+        pages = sum(total.values()) - total["memory"]
         return {
+            **total,
             "cpu": len(self.node.online - self.reserved),
-            "memory": (16 - 4 - self.reserved_gib) * GIB - (100 << 20),
-            "hugepages-1Gi": 4 * GIB,
+            "memory": min(total["memory"], machine.memory_bytes or total["memory"]) - pages - self.reserved_bytes(),
             "pods": self.max_pods,
         }
+
+    def reserved_bytes(self) -> int:
+        return self.reserved_gib * self.node.memory_unit + (100 << 20)  # with the eviction threshold
+
+    def configure(self) -> None:
+        self.node.configure(
+            reservedSystemCPUs=str(self.reserved),
+            kubeReserved={"memory": str(self.reserved_gib * self.node.memory_unit)},
+            node={"maxPods": self.max_pods},
+        )
+        if self.pinned_on is not None:
+            limits = {"memory": str(self.reserved_bytes())}
+            self.node.configure(reservedMemory=[{"numaNode": self.pinned_on, "limits": limits}])
+
+    def cpu(self, index: int) -> int:
+        """Return the CPU at this position among eight that are spread over the machine."""
+        return self.cpus[max(index * len(self.cpus) // 8, min(index, len(self.cpus) - 1))]
 
     def use_disk(self, fault: str) -> None:
         """Set the disk fault without running the loop, so that one iteration handles both a delayed write and the next
@@ -106,9 +143,15 @@ class NodeModel(RuleBasedStateMachine):
 
     # --- operations ---
 
-    @initialize(cpus=st.tuples(millis, millis), resize=resizes, third=st.sampled_from([(0, 7), (1000, 1)]))
-    def start_busy(self, cpus, resize, third):
+    @initialize(
+        cpus=st.tuples(millis, millis),
+        resize=resizes,
+        third=st.sampled_from([(0, 7), (1000, 1)]),
+        salt=st.integers(0, 99),
+    )
+    def start_busy(self, cpus, resize, third, salt):
         """Start with two pods, a resize of the first that may be deferred, and a third pod that competes with it."""
+        assume(salt)  # the first example of every run is the simplest one, which only restarts the agent
         for cpu in cpus:
             self.admit("", cpu, 3, 0)
         self.resize("", 0, *resize)
@@ -118,7 +161,7 @@ class NodeModel(RuleBasedStateMachine):
     def admit(self, disk, cpu, gib, hugepages):
         self.use_disk(disk)
         self.created += 1
-        self.write_manifest(f"p{self.created}", cpu, gib, hugepages)
+        self.write_manifest(f"p{self.created}", cpu * max(len(self.cpus) // 8, 1), gib, hugepages)
 
     @precondition(lambda self: self.manifests)
     @rule(disk=disks, index=indexes, more_cpus=st.sampled_from([0, 1, -1, 3]), gib=sizes | st.just(9))
@@ -138,24 +181,25 @@ class NodeModel(RuleBasedStateMachine):
 
     @rule(
         disk=disks,
-        cpus=st.sampled_from(["0-1", "0", "0,4"]),
+        cpus=st.sampled_from([(0, 1), (0,), (0, 4)]),
         gib=st.sampled_from([0, 2]),
         pods=st.sampled_from([110, 3]),
         signal=st.booleans(),
     )
     def reload(self, disk, cpus, gib, pods, signal):
         (self.use_disk if signal else self.before_request)(disk)
-        self.reserved, self.reserved_gib, self.max_pods = CPUSet.parse(cpus), gib, pods
-        self.node.configure(reservedSystemCPUs=cpus, kubeReserved={"memory": f"{gib}Gi"}, node={"maxPods": pods})
+        self.reserved, self.reserved_gib, self.max_pods = CPUSet.of(map(self.cpu, cpus)), gib, pods
+        self.configure()
         if signal:
             self.node.sighup()
         elif self.request("reload"):
             assert self.rules_applied()
 
+    @precondition(lambda self: len(self.cpus) > 5)  # on a smaller machine, the CPU could be a reserved one
     @rule(disk=disks, cpu=st.sampled_from([3, 2, 5]))
     def hotplug(self, disk, cpu):
         self.use_disk(disk)
-        self.node.hotplug(cpu)
+        self.node.hotplug(self.cpu(cpu))
 
     @rule(disk=disks, command=st.sampled_from(["pause", "release", "resume", "resume"]))
     def set_mode(self, disk, command):
@@ -217,6 +261,7 @@ class NodeModel(RuleBasedStateMachine):
         node.run_containers()
         self.check_writes()
         node.assert_reports_ordered()
+        self.check_reservations()
         if not node.disk.fault:
             self.check_converged()
         elif not self.rules_applied() or node.manager.mode is not self.mode:
@@ -264,21 +309,33 @@ class NodeModel(RuleBasedStateMachine):
         assert [problem.split(":")[0] for problem in node.health.problems()] == (
             ["repair"] if manager.repair.waiting else []
         )
-        assert [zone.resources["memory"].allocatable for zone in node.reports[-1].zones] == [6 * GIB, 6 * GIB]
+        zones = node.reports[-1].zones
+        assert [zone.resources["memory"].allocatable for zone in zones] == [
+            size - self.reserved_bytes() * (each == self.pinned_on) for each, size in sorted(self.memory.items())
+        ]
         requested = sum((requests(each.resize.desired or each.pod) for each in self.waiting_or_running()), Counter())
-        for zone in node.reports[-1].zones if self.mode is Mode.RUNNING else ():
-            assert zone.resources["cpu"].available <= max(self.allocatable()["cpu"] - requested["cpu"], 0)
+        for zone in zones if self.mode is Mode.RUNNING else ():
+            if "cpu" in zone.resources:
+                assert zone.resources["cpu"].available <= max(self.allocatable()["cpu"] - requested["cpu"], 0)
         for uid in node.state.pods:
             expected = node.state.grants.cpu.held_by(uid) & node.online or node.state.grants.cpu.default
             actual = CPUSet.parse(node.cgroup_cpus(uid)) & node.online
             assert actual == (node.online if self.mode is Mode.RELEASED else expected & node.online)
+            mems = node.groups.observe(node.groups.find()[ContainerCgroup(uid, "app", "1")]).mems
+            pinned = 0 if self.mode is Mode.RELEASED else nodes_of(charged_blocks(node.state.grants.memory, uid))
+            assert set(node_ids(mems)) == {each for each in node_ids(pinned) or self.memory if self.memory[each]}
+
+    def check_reservations(self) -> None:
+        """A deferred resize reserves no more than its pod lacks, which includes any CPU that a repair has taken."""
+        state = self.node.state
+        for each in reservations_in_force(self.node.manager.managers, state.grants, state.pods.values()):
+            record = state.pods[each.pod.removeprefix("default/")]
+            wanted, held = requests(record.resize.desired), state.grants.cpu.held_by(record.pod.uid)
+            assert len(each.cpus) <= max(wanted["cpu"] - len(held), 0)
+            assert sum(each.memory.values()) <= (wanted - requests(record.pod))["memory"]
 
 
-@pytest.mark.parametrize(
-    ("number", "examples"),
-    [(0, 20), pytest.param(1, 100, marks=pytest.mark.long), pytest.param(2, 2000, marks=pytest.mark.exhaustive)],
-)
-def test_loop_keeps_its_invariants(number: int, examples: int) -> None:
+def run(number: int, examples: int, *machine) -> None:
     budget = settings(
         max_examples=examples,
         stateful_step_count=25,
@@ -287,4 +344,26 @@ def test_loop_keeps_its_invariants(number: int, examples: int) -> None:
         phases=list(Phase) if examples > 100 else [Phase.generate],  # shrinking a failure takes minutes
         report_multiple_bugs=False,
     )
-    run_state_machine_as_test(seed(number)(NodeModel), settings=budget)
+    run_state_machine_as_test(seed(number)(lambda: NodeModel(*machine)), settings=budget)
+
+
+@pytest.mark.parametrize(
+    ("number", "examples"),
+    [(0, 20), pytest.param(1, 100, marks=pytest.mark.long), pytest.param(2, 2000, marks=pytest.mark.exhaustive)],
+)
+def test_loop_keeps_its_invariants(number: int, examples: int) -> None:
+    run(number, examples)
+
+
+@pytest.mark.parametrize(("rounds", "examples"), [(1, 1), pytest.param(4, 30, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize(
+    ("number", "captured"),
+    [
+        pytest.param(number, path, id=path.name, marks=[pytest.mark.shared] * (path in UNUSUAL_SHARED))
+        for number, path in enumerate(UNUSUAL + UNUSUAL_SHARED)
+    ],
+)
+def test_loop_keeps_its_invariants_on_unusual_machines(number: int, captured: Path, rounds: int, examples: int) -> None:
+    with open_sysroot(captured) as root:
+        for each in range(number, number + rounds):
+            run(each, examples, root, POLICIES[each % len(POLICIES)])

@@ -133,9 +133,7 @@ def _reuse_pod_if_resources_unchanged(previous: Pod | None, current: Pod | None)
     return previous if previous is not None and current is not None and same_sizes(previous, current) else current
 
 
-def pins_stay(
-    record: PodRecord, refusal: PinnedResizeRefusal, lacks: tuple[Shortfall, ...], note: str = ""
-) -> PodRecord:
+def pins_stay(record: PodRecord, refusal: PinnedResizeRefusal, lacks: tuple[Shortfall, ...]) -> PodRecord:
     """Mark a pod as degraded because the kubelet resized it, but its allocation could not be resized."""
     reason = PINS_KEPT if refusal.never else RESIZE_SHORT
     text = (
@@ -143,7 +141,7 @@ def pins_stay(
     )
     if lacks:
         text += f"; {describe(lacks)}"
-    return replace(record, degraded=PodProblem(reason, text + note))
+    return replace(record, degraded=PodProblem(reason, text))
 
 
 def pins_wait(record: PodRecord) -> PodRecord:

@@ -48,7 +48,7 @@ from agent.policy.resize.decide import ResizeResult, decide_resize, retry_order
 from agent.policy.resize.granted import resize_granted, unpin_ineligible
 from agent.policy.resize.shortfall import pinned_shortfall
 from agent.policy.resize.state import answered, edited, same_sizes
-from agent.policy.room import describe_blocking_pods, waiting_target
+from agent.policy.room import waiting_target
 
 DUPLICATE_UID = "DuplicateUID"
 OVER_QUEUE = "OverQueue"  # the reason for a resize that exceeds the limit of the pod's queue
@@ -365,8 +365,7 @@ def _apply_kubelet_resize(run: Reconciliation, record: PodRecord, previous_pod: 
         affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in found.affinities.items()}
         after = replace(pins_follow(record), affinities={**record.affinities, **affinities})
         if refusal is not None:
-            blocking = "" if refusal.never else describe_blocking_pods(managers, run.state, record, pod)
-            after = pins_stay(record, refusal, pinned_shortfall(managers, found.grants, pod), blocking)
+            after = pins_stay(record, refusal, pinned_shortfall(managers, found.grants, pod))
     after = replace(after, first=record.first.within(run.state.grants, pod.uid))
     if after != record:
         run.put(after)
@@ -383,9 +382,6 @@ def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
         verdict = replace(
             verdict, message=verdict.message + describe_resize_reservations("memory", others, pod_with_resources_in_use)
         )
-    elif verdict.state is ResizeState.DEFERRED:
-        blocking = describe_blocking_pods(run.managers, run.state, record, desired)
-        verdict = replace(verdict, message=verdict.message + blocking)
     if (why := run.seen.over_queue.get(desired.namespaced_name)) is not None:
         verdict = ResizeResult(ResizeState.INFEASIBLE, run.state.grants, OVER_QUEUE, why)
     after = answered(record, verdict)

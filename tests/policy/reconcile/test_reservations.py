@@ -64,11 +64,10 @@ def test_memory_that_outgrows_its_numa_node_reserves_only_what_it_lacks(shape, s
     here.put("log", guaranteed("100m", "1Gi"))
     put_db("66Gi")
     assert here.reserved() == [("db", "", {0: 6, 1: 4})]
-    record = here.state.pods["db"]
-    message = record.degraded.message if record.degraded else record.resize.message
-    assert message.endswith("can span NUMA nodes 0-1 once these pods have left: default/log")
     here.put("new", guaranteed("1", "60Gi"))
     assert here.is_placed("new")
+    lines = format_node_status(encode_status(here.state, here.managers, {}, (), ready=True))
+    assert "can span NUMA nodes 0-1 once these pods have left: default/log, default/new\n" in "\n".join(lines)
 
 
 @pytest.mark.parametrize(

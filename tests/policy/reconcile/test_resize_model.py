@@ -6,31 +6,37 @@ The model knows only what the test did: the size that it has requested for each 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
+from math import ceil
+from pathlib import Path
 from random import Random
 
 import pytest
 
 from agent.formats.state import decode, encode
-from agent.model.cpuset import CPUSet, node_ids, union
+from agent.model.cpuset import CPUSet, node_ids, node_mask, union
 from agent.model.pod import ContainerKind
 from agent.model.podresources import NodeDevices
 from agent.model.state import ResizeState, State, nodes_of
 from agent.policy.admission.pod import admit_pod
+from agent.policy.available import available
 from agent.policy.cgroups.intents import CgroupOptions, intent
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import quota_of
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.grants import fresh
+from agent.policy.managers import ManagerConfig, start
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.decide import decide, settle
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.resize.state import Actuation
-from agent.policy.room import free_for_new_pods, reservations_in_force
-from tests.nodes import named, node
+from agent.policy.room import describe_blocking_pods, free_for_new_pods, reservations_in_force
+from tests.machines import EVERY, UNUSUAL, UNUSUAL_SHARED, read_machine
+from tests.nodes import GIB, machine, named
 from tests.pods import amounts, app, guaranteed, init, sized
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import EXCLUSIVE, capacity
@@ -44,21 +50,40 @@ def free_bytes(grants) -> int:
 
 
 class Model:
-    def __init__(self, seed: int) -> None:
+    """captured: the machines that the seeds rotate through; by default, regular ones with 8 CPUs and 16 GiB per NUMA node.
+
+    The pods' sizes grow with the machine's NUMA nodes.
+    """
+
+    def __init__(self, seed: int, captured: Sequence[Path] = ()) -> None:
         self.random = random = Random(seed)
         self.source = random.choice(["kubelet", "kubelet", "manifests"])
-        self.numa, smt = random.choice([(2, 1), (2, 2), (4, 1)])
-        self.step = smt if random.random() < 0.5 else 1
-        self.managers = node(
-            regular(8 * self.numa, numa=self.numa, smt=smt),
-            memory_gib=16,
-            memory_policy=random.choice(["None", "Static"]),
+        numa, smt = random.choice([(2, 1), (2, 2), (4, 1)])
+        path = captured[seed % len(captured)] if captured else None
+        self.label = f"seed {seed} on {path.name if path else 'a regular machine'}"
+        here = read_machine(path) if path else machine(regular(8 * numa, numa=numa, smt=smt), 16)
+        topology, sizes = (
+            here.topology,
+            {n: here.numa_memory[n]["memory"] - here.hugepage_bytes(n) for n in here.numa_memory},
+        )
+        self.nodes, largest = list(topology.numa_masks), max(sizes, key=sizes.get)
+        self.unit = (sizes[largest] or 16 * GIB) >> 24 << 20  # a sixteenth of a NUMA node, in whole MiB
+        self.scale = max(mask.bit_count() for mask in topology.numa_masks.values()) / 8
+        whole_cores = random.random() < 0.5 and len(topology.core_masks) < topology.num_cpus
+        config = ManagerConfig(
+            cpu_policy="static",
+            reserved_cpus=CPUSet.of([min(topology.all)]),
+            memory_policy=random.choice(["None", "Static"]) if sizes[largest] else "None",
+            reserved_memory={largest: {"memory": self.unit}},
             topology_policy=random.choice(["none", "best-effort", "restricted", "single-numa-node"]),
             topology_scope=random.choice(["container", "pod"]),
-            cpu_options={"full-pcpus-only": "true"} if self.step > 1 else {},
+            cpu_options={"full-pcpus-only": "true"} if whole_cores else {},
             feature_gates=EXCLUSIVE,
         )
-        allocatable = capacity(f"cpu={8 * self.numa - 1} memory={16 * self.numa - 1}Gi")
+        self.managers = start(here, config)
+        self.step = self.managers.cpu.allocation_granularity
+        self.widest_core = max(mask.bit_count() for mask in topology.core_masks.values()) if whole_cores else 1
+        allocatable = capacity(f"cpu={topology.num_cpus - 1} memory={(sum(sizes.values()) or 16 * GIB) - self.unit}")
         self.capacity = replace(allocatable, has_kubelet=self.source == "kubelet")
         self.state, self.refused, self.now = State(EPOCH, grants=fresh(self.managers)), {}, 0.0
         self.pods, self.shapes, self.devices = {}, {}, {}
@@ -69,22 +94,24 @@ class Model:
         return other
 
     def cpus(self, most: int, fractions: float) -> str:
-        count = self.random.randint(1, most)
+        count = self.random.randint(1, ceil(most * self.scale))
         return f"{count}500m" if self.random.random() < fractions else str(count + -count % self.step)
 
     def build(self, name: str, most: int, fractions: float):
         """Return the pod with random sizes. Its shape is chosen only once."""
         shape = self.shapes.setdefault(name, self.random.choice(["one", "one", "two", "init", "pod"]))
-        cpus, gib = self.cpus(most, fractions), self.random.randint(1, 2 * most)
-        main, other = guaranteed(cpus, f"{gib}Gi"), f"cpu={self.cpus(2, fractions)} memory=1Gi"
+        cpus, units = self.cpus(most, fractions), self.random.randint(1, 2 * most)
+        main, other = guaranteed(cpus, str(units * self.unit)), f"cpu={self.cpus(2, fractions)} memory={self.unit}"
         if name in self.devices:
             sizes = {**main.resources.limits, **amounts(f"{GPU}=1")}
             main = replace(main, resources=replace(main.resources, requests=sizes, limits=sizes))
         if shape == "pod":
             count = main.resources.limits["cpu"].value() + 2
-            total = f"cpu={count + -count % self.step}{'500m' * (self.random.random() < fractions)} memory={gib + 1}Gi"
+            fraction = "500m" * (self.random.random() < fractions)
+            total = f"cpu={count + -count % self.step}{fraction} memory={(units + 1) * self.unit}"
             return named(name, main, app(name="other"), resources=sized(total, total))
-        extra = {"one": (), "two": (app(other, other, "other"),), "init": (init(*["cpu=2 memory=1Gi"] * 2),)}[shape]
+        first = f"cpu={max(self.step, 2)} memory={self.unit}"
+        extra = {"one": (), "two": (app(other, other, "other"),), "init": (init(first, first),)}[shape]
         return named(name, *extra, main)
 
     def request(self, pod) -> None:
@@ -101,7 +128,7 @@ class Model:
     def arrive(self, most: int = 3, fractions: float = 0.1) -> None:
         name = f"p{len(self.shapes)}"
         if self.source == "kubelet" and self.random.random() < 0.2:
-            self.devices[name] = {"app": {GPU: (1 << self.random.randrange(self.numa),)}}
+            self.devices[name] = {"app": {GPU: (1 << self.random.choice(self.nodes),)}}
         self.request(self.build(name, most, fractions))
 
     def leave(self, name: str) -> None:
@@ -110,22 +137,25 @@ class Model:
 
     def reconcile(self, *, retry: bool = False) -> None:
         self.now += 1
-        devices = NodeDevices(self.devices, {GPU: tuple(1 << each for each in range(self.numa))})
+        devices = NodeDevices(self.devices, {GPU: tuple(1 << each for each in self.nodes)})
         wanted = [DesiredPod(pod, self.source) for pod in self.pods.values()]
         seen = Observation(wanted, now_seconds=self.now, devices=devices)
         plan = decide(self.managers, self.capacity, self.state, seen, self.refused, retry=retry)
         self.state, self.refused = settle(plan.state, Actuation()).state, plan.refused
+        if self.state != plan.state:  # as in the agent: a finished decrease releases memory
+            self.reconcile(retry=True)
 
     def is_waiting(self, name: str) -> bool:
         record = self.state.pods[name]
         return bool(record.degraded or record.unplaced) or record.resize.state is not ResizeState.NONE
 
-    def message(self, name: str) -> str:
-        record = self.state.pods[name]
-        return record.degraded.message if record.degraded else record.resize.message
+    def blocking_pod(self, name: str) -> str:
+        """Return the first pod that the status names as blocking this pod's resize; "" if there is none."""
+        text = describe_blocking_pods(self.managers, self.state, self.state.pods[name])
+        return next(iter(re.findall(r"default/(\w+)", text)), "")
 
     def on_nodes(self, mask: int) -> CPUSet:
-        return union(CPUSet(self.managers.machine.topology.numa_masks[each]) for each in node_ids(mask))
+        return union(CPUSet(self.managers.machine.topology.numa_masks.get(each, 0)) for each in node_ids(mask))
 
     # --- invariants ---
 
@@ -137,6 +167,7 @@ class Model:
         blocks = [block for uid in grants.holders for block in charged_blocks(grants.memory, uid)]
         tables = [each.memory["memory"] for each in grants.memory.machine.values()]
         assert sum(block.size for block in blocks) == sum(table.reserved for table in tables)
+        assert all(table.reserved <= table.allocatable for table in tables), "a NUMA node has too little memory"
 
     def check_nothing_is_left_to_do(self) -> None:
         restarted = self.fork()
@@ -151,10 +182,12 @@ class Model:
         )
         for uid, pod in pods.items():
             pool = grants.cpu.pod_entries.get(uid)
+            if blocks := grants.memory.pod_entries.get(uid):
+                assert blocks[0].size <= pod.resources.requests["memory"].number, "a memory decrease is not applied"
             if pool is not None:
                 request = pod.resources.requests["cpu"]
                 assert request.number % 1 == 0, "a pod with a fractional request has exclusive CPUs"
-                assert len(pool) < request.number + self.step, "a pod holds more than its request"
+                assert len(pool) < request.number + self.widest_core, "a pod holds more than its request"
             for container in (each for each in pod.containers if each.kind is not ContainerKind.INIT):
                 wanted = intent(ContainerCgroup(uid, container.name), grants, pods, options)
                 assert wanted.settings.cpus <= intent(PodCgroup(uid), grants, pods, options).settings.cpus
@@ -162,8 +195,13 @@ class Model:
                     continue
                 is_shared = grants.cpu.default <= wanted.settings.cpus
                 assert is_shared or len(wanted.own) >= request.number, "a container cannot use its CPUs"
+                size = sum(each.size for each in grants.memory.entries.get(uid, {}).get(container.name, ()))
+                if uid not in grants.memory.pod_entries:
+                    assert size <= container.resources.requests["memory"].number, "a memory decrease is not applied"
                 if pool is None:
-                    assert len(wanted.own) < request.number + self.step, "a container holds more than its request"
+                    assert len(wanted.own) < request.number + self.widest_core, (
+                        "a container holds more than its request"
+                    )
                     assert not wanted.own or request.number % 1 == 0, "a fractional request has exclusive CPUs"
                 if is_shared and self.state.pods[uid].first.cpus.keys() >= {container.name} and pod.resources is None:
                     assert wanted.settings.quota_us == quota_of(request.milli_value()), "a quota is not restored"
@@ -171,7 +209,7 @@ class Model:
     def check_available_is_admitted(self) -> None:
         report = OccupancyMaker(NodeIdentity("node")).report(self.state, self.managers, self.capacity, 0.0)
         fit = None if self.source == "kubelet" else self.capacity
-        for zone in report.zones:
+        for zone in [each for each in report.zones if "cpu" in each.resources][:8]:
             cpus, size = zone.resources["cpu"].available, zone.resources["memory"].available
             requested = report.totals["memory"].number if "memory" in report.totals else 0
             if cpus and size != 0 and requested < self.capacity.allocatable["memory"].number:
@@ -219,6 +257,19 @@ class Model:
     def memory_nodes(self, name: str) -> int:
         return nodes_of(charged_blocks(self.state.grants.memory, name))
 
+    def check_memory_without_cpus_is_used_last(self, before: State) -> None:
+        """Without devices, pinfold follows the kubelet, which prefers the lowest ID."""
+        name, here = f"p{len(self.shapes) - 1}", self.managers.machine
+        nodes = self.memory_nodes(name)
+        if self.source != "kubelet" or not self.managers.aligned or self.shapes[name] != "one" or name in self.devices:
+            return
+        if nodes and not nodes & node_mask(self.nodes):
+            size = self.pods[name].containers[0].resources.requests["memory"].number
+            room = available(self.managers, before.grants, before.pods.values())
+            cpus = len(self.state.grants.cpu.held_by(name))
+            fitting = [n for n in here.topology.numa_masks if room[n]["memory"] >= size and room[n]["cpu"] >= cpus]
+            assert not fitting, "memory without CPUs was preferred"
+
     def check_shrink_keeps_the_closest_cpus(self, before: State, name: str) -> None:
         if self.source != "kubelet" or self.shapes[name] == "pod":
             return
@@ -237,25 +288,29 @@ class Model:
 
 def seeds(quick: int, long: int):
     return pytest.mark.parametrize(
-        "numbers",
+        ("numbers", "captured"),
         [
-            pytest.param(range(quick), id="quick"),
-            pytest.param(range(quick, long), id="long", marks=pytest.mark.long),
-            pytest.param(range(long, 20 * long), id="exhaustive", marks=pytest.mark.exhaustive),
+            pytest.param(range(quick), (), id="quick"),
+            pytest.param(range(quick, long), (), id="long", marks=pytest.mark.long),
+            pytest.param(range(long, 20 * long), (), id="exhaustive", marks=pytest.mark.exhaustive),
+            pytest.param(range(quick), UNUSUAL, id="unusual"),
+            pytest.param(range(quick), UNUSUAL_SHARED, id="unusual-shared", marks=pytest.mark.shared),
+            pytest.param(range(10 * long), EVERY, id="every-machine", marks=pytest.mark.exhaustive),
         ],
     )
 
 
 @seeds(25, 250)
-def test_resizes_keep_their_invariants(numbers) -> None:
+def test_resizes_keep_their_invariants(numbers, captured) -> None:
     for seed in numbers:
-        print("seed", seed)
-        model = Model(seed)
+        model = Model(seed, captured)
+        print(model.label)
         for _ in range(30):
             before, choice = model.state, model.random.random()
             name = model.random.choice(list(model.state.pods)) if model.state.pods else ""
             if not name or choice < 0.3:
                 model.arrive()
+                model.check_memory_without_cpus_is_used_last(before)
             elif choice < 0.45:
                 model.leave(name)
             else:
@@ -270,15 +325,16 @@ def test_resizes_keep_their_invariants(numbers) -> None:
 
 
 @seeds(120, 1000)
-def test_resize_that_fits_once_its_neighbors_have_left_completes_whatever_arrives(numbers) -> None:
+def test_resize_that_fits_once_its_neighbors_have_left_completes_whatever_arrives(numbers, captured) -> None:
     tried = 0
     for seed in numbers:
-        model = Model(seed)
-        for _ in range(2 * model.numa):
+        model = Model(seed, captured)
+        for _ in range(2 * min(len(model.nodes), 8)):
             model.arrive(fractions=0.2)
         for name in [name for name in model.pods if name not in model.state.pods or model.is_waiting(name)]:
             model.leave(name)
-        name = next(iter(model.pods))
+        if not (name := next(iter(model.pods), "")):
+            continue
         model.request(model.build(name, model.random.choice([6, 6, 12]), 0))
         neighbors, quiet = [each for each in model.pods if each != name], model.fork()
         for each in neighbors:
@@ -293,7 +349,7 @@ def test_resize_that_fits_once_its_neighbors_have_left_completes_whatever_arrive
             model.arrive(fractions=0)
         if quiet.memory_nodes(name) & ~model.memory_nodes(name):
             # Memory spans NUMA nodes only if no other pod has any there, and a reservation keeps no small pod away.
-            while model.is_waiting(name) and (blocking := model.message(name).partition("have left: default/")[2]):
-                model.leave(re.split("[, ]", blocking)[0])
-        assert not model.is_waiting(name), f"seed {seed}"
+            while blocking := model.blocking_pod(name):
+                model.leave(blocking)
+        assert not model.is_waiting(name), model.label
     assert tried >= len(numbers) // 10

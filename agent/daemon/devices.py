@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar
 
@@ -20,7 +20,6 @@ from agent.policy.reconcile.devices import (
     requests_extended_resources,
 )
 from agent.policy.reconcile.events import PodEvent, device_events
-from agent.policy.reconcile.observation import DesiredPod
 
 if TYPE_CHECKING:
     from agent.serve.podresources_upstream import UpstreamPoller
@@ -65,11 +64,11 @@ class DeviceWatch:
             self._upstream.request_poll()
 
     def get_pod_devices(
-        self, now_seconds: float, pods: Sequence[DesiredPod] = (), *, is_kubelet_silent: bool = False
+        self, now_seconds: float, finishing: frozenset[str] = frozenset(), *, is_kubelet_silent: bool = False
     ) -> NodeDevices:
         """Return the devices of the admitted pods, as the kubelet reports them.
 
-        pods: the pods as their sources report them.
+        finishing: the UIDs of the pods that will end soon.
         is_kubelet_silent: whether a pod source that the kubelet serves is unreachable.
         """
         upstream, options, before = self._upstream, self._options, self._devices
@@ -94,9 +93,7 @@ class DeviceWatch:
             passed.uids,
             error=upstream.error,
             tokens={**tokens, "": others} if others else tokens,
-            finishing=frozenset(each.pod.uid for each in pods if each.is_finishing and each.pod.uid in state.pods)
-            if options.has_tokens
-            else frozenset(),
+            finishing=frozenset(finishing & state.pods.keys()) if options.has_tokens else frozenset(),
             has_tokens=options.has_tokens,
             kubelet_policy=policy,
             kubelet_scope=scope,

@@ -53,6 +53,7 @@ class MergedPods:
     running: frozenset[str] = frozenset()  # pods whose status has a running container
     deleted: frozenset[str] = frozenset()  # pods whose deletion a source has reported
     last_response: Mapping[str, float] = field(default_factory=dict)  # by source, on the monotonic clock
+    finishing: frozenset[str] = frozenset()  # pods that any source shows as terminating, or as about to terminate
 
 
 class PodSources:
@@ -98,6 +99,7 @@ class PodSources:
         wanted: dict[str, DesiredPod] = {}
         instances: dict[str, ContainerCgroup] = {}
         ended: dict[str, DesiredPod | None] = {}
+        finishing: set[str] = set()
         watch = _find_watch(views)
         kubelet_is_reachable = any(
             not source_traits(name).is_watch and not view.is_stale for name, view in views.items()
@@ -105,6 +107,8 @@ class PodSources:
         for name, view in views.items():
             self._report_health(name, view)
             for each in view.wanted:
+                if (each.is_finishing or each.pod.terminating) and not is_static_pod(each.pod):
+                    finishing.add(each.pod.uid)
                 if each.pod.uid in wanted:
                     if each.terminal:
                         ended[each.pod.uid] = each
@@ -133,6 +137,7 @@ class PodSources:
             frozenset().union(*(view.running for view in views.values())).difference(ended),
             frozenset().union(*(view.deleted for view in views.values())),
             {name: view.heard for name, view in views.items()},
+            frozenset(finishing),
         )
 
     def _refresh_if_resized(self, watched: Sequence[DesiredPod], merged: Mapping[str, DesiredPod]) -> None:
@@ -322,7 +327,9 @@ class InputCollector:
             cgroups_seen=self._enforcement.hierarchy is not None,
             paused=is_paused,
             devices=self._devices.get_pod_devices(
-                now, wanted, is_kubelet_silent=any(not source_traits(name).is_watch for name in listed.unreachable)
+                now,
+                listed.finishing,
+                is_kubelet_silent=any(not source_traits(name).is_watch for name in listed.unreachable),
             ),
             over_queue=self._find_upsize_rejections(self._find_requested_resizes(in_scope, scope.wanted))
             if self._find_upsize_rejections

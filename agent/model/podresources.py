@@ -42,7 +42,7 @@ class NodeDevices:
     # UID -> the Unix time at which its wait for devices began, if that is later than its admission
     wait_began: Mapping[str, float] = field(default_factory=dict, compare=False)
     tokens: Mapping[str, frozenset[str]] = field(default_factory=dict)  # their IDs by UID; "" for unknown pods
-    # with tokens: the UIDs of the pods whose app containers have exited permanently
+    # with tokens: the UIDs of the pods that are being deleted, or whose app containers have exited permanently
     finishing: frozenset[str] = frozenset()
     has_tokens: bool = False  # whether the agent advertises CPU tokens
     kubelet_policy: str = ""  # the kubelet's topologyManagerPolicy; "" if unknown

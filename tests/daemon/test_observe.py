@@ -109,6 +109,17 @@ def test_resize_in_the_watch_makes_the_kubelet_source_poll_once(monkeypatch) -> 
     assert [count_polls(*each) for each in steps] == [0, 0, 1, 1]
 
 
+def test_pod_is_finishing_as_soon_as_the_watch_shows_its_deletion() -> None:
+    """A preempted pod can end, and its successor can be bound, between two polls of the kubelet."""
+    caches = [PodCache("kubelet"), PodCache("apiserver")]
+    runners = [PodSourceRunner(each.source, lambda: 1.0, lambda: None) for each in caches]
+    caches[0].replace([pod("victim"), pod("other")])
+    caches[1].replace([pod("victim", metadata={"deletionTimestamp": "2026-01-01T00:01:00Z"}), pod("other")])
+    for runner, cache in zip(runners, caches, strict=True):
+        runner.publish(cache.build_source_view(1.0))
+    assert PodSources(runners, HealthChecks()).poll().finishing == {"uid-victim"}
+
+
 def test_deleted_pod_does_not_return_while_a_polled_source_still_lists_it() -> None:
     watched, polled = PodCache("apiserver"), PodCache("kubelet")
     feeds = [PodSourceRunner(name, lambda: 3600.0, lambda: None) for name in ("kubelet", "apiserver")]

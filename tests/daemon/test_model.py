@@ -326,13 +326,14 @@ class NodeModel(RuleBasedStateMachine):
             assert set(node_ids(mems)) == {each for each in node_ids(pinned) or self.memory if self.memory[each]}
 
     def check_reservations(self) -> None:
-        """A deferred resize reserves no more than its pod lacks, which includes any CPU that a repair has taken."""
+        """A deferred resize reserves no more than its pod lacks, which includes what a repair has taken."""
         state = self.node.state
         for each in reservations_in_force(self.node.manager.managers, state.grants, state.pods.values()):
             record = state.pods[each.pod.removeprefix("default/")]
             wanted, held = requests(record.resize.desired), state.grants.cpu.held_by(record.pod.uid)
             assert len(each.cpus) <= max(wanted["cpu"] - len(held), 0)
-            assert sum(each.memory.values()) <= (wanted - requests(record.pod))["memory"]
+            blocks = [block for block in charged_blocks(state.grants.memory, record.pod.uid) if block.type == "memory"]
+            assert sum(each.memory.values()) <= max(wanted["memory"] - sum(block.size for block in blocks), 0)
 
 
 def run(number: int, examples: int, *machine) -> None:

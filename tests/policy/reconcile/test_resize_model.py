@@ -294,7 +294,7 @@ def seeds(quick: int, long: int):
             pytest.param(range(quick, long), (), id="long", marks=pytest.mark.long),
             pytest.param(range(long, 20 * long), (), id="exhaustive", marks=pytest.mark.exhaustive),
             pytest.param(range(quick), UNUSUAL, id="unusual"),
-            pytest.param(range(quick // 2), UNUSUAL_SHARED, id="unusual-shared", marks=pytest.mark.shared),
+            pytest.param(range(quick), UNUSUAL_SHARED, id="unusual-shared", marks=pytest.mark.shared),
             pytest.param(range(2 * long), EVERY, id="every-machine", marks=pytest.mark.exhaustive),
         ],
     )

@@ -75,7 +75,12 @@ if command -v systemd-sysusers > /dev/null; then
     systemd-tmpfiles --create /etc/tmpfiles.d/pinfold.conf
 fi
 [ -e /etc/pinfold/config.yaml ] || install -D -m 0644 "$units/config.yaml" /etc/pinfold/config.yaml
-[ ! -d /run/systemd/system ] || systemctl daemon-reload
+if [ -d /run/systemd/system ]; then
+    # A reload clears memory.oom.group in containers.
+    grouped=$(grep -rlsx 1 --include=memory.oom.group /sys/fs/cgroup | grep '\.scope/[^/]*$' || true)
+    systemctl daemon-reload
+    for file in $grouped; do { echo 1 > "$file"; } 2> /dev/null || true; done
+fi
 
 /usr/local/bin/pinfold --version
 echo "Next: review /etc/pinfold/config.yaml, run 'pinfold config check' and 'pinfold doctor', then 'systemctl enable --now pinfold'"

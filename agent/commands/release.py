@@ -87,3 +87,5 @@ def format_release_changes(result: Mapping[str, Any]) -> Iterator[str]:
         yield f"{change['setting']}: cpus {change['cpus']}"
     for cgroup, why in result["failed"].items():
         yield f"FAILED {cgroup}: {why}"
+    for warning in result.get("warnings", ()):
+        yield f"warning: {warning}"

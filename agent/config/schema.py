@@ -659,7 +659,7 @@ class EnforcementSection(Section):
     parent: str = "pinfold"
     """The parent cgroup, or systemd slice, of the commands that `pinfold exec` runs."""
     systemd: Literal["auto", "none"] = "auto"
-    """`auto` updates systemd-managed cgroups through their unit properties. `none` writes all cgroups directly."""
+    """`auto` also stores cgroup settings for systemd, so that they survive a daemon-reload. `none` only writes the cgroups."""
     periodSeconds: Annotated[float, Field(gt=0, le=3600)] = 10.0
     """How often the cgroups are reconciled with the allocations."""
     podQuota: Literal["kubelet", "strict"] = "kubelet"

@@ -156,7 +156,7 @@ def _log_cgroup_write_method(systemd: SystemdDetection) -> None:
     if systemd.bus is None:
         log_event(_log, level, "cgroups are written directly", why=systemd.text)
     else:
-        log_event(_log, level, "cgroups are written through unit properties", by=systemd.text)
+        log_event(_log, level, "cgroup settings are stored for systemd", by=systemd.text)
 
 
 def _build_systemd_writers(
@@ -168,7 +168,7 @@ def _build_systemd_writers(
     """
     if systemd.bus is None:
         return None, None
-    writer = UnitWriter(hierarchy, systemd.bus, files.is_migrating_memory)
+    writer = UnitWriter(hierarchy, systemd.bus, files.is_migrating_memory, files)
     return writer, ExecUnits(hierarchy, systemd.bus, writer)
 
 
@@ -226,7 +226,8 @@ def _build_cri_backend(
     from agent.node.cgroups.runtime import RuntimeWriter
 
     writer = RuntimeWriter(hierarchy, runtime, units, files.is_migrating_memory)
-    enforcer = CgroupEnforcer(writer, find, time.monotonic, name="cri", on_converged=set_slice_properties)
+    write_exclusive = None if units is None else partial(writer.write_exclusive, units)
+    enforcer = CgroupEnforcer(writer, find, time.monotonic, "cri", set_slice_properties, write_exclusive)
     enforcement = Enforcement(
         enforcer=enforcer,
         hierarchy=hierarchy,

@@ -57,6 +57,8 @@ class GateOptions:
     unplaced: str = SHARE
     # pin during CreateContainer, because the runtime writes the cgroups and must not be called from an NRI event
     in_creation: bool = False
+    # pin again after the runtime has updated a container, because systemd then applies the cpuset that it last loaded
+    after_update: bool = False
 
 
 class StartGate:
@@ -121,6 +123,8 @@ class StartGate:
         if not self.options.in_creation:
             events += [Event.START_CONTAINER, Event.POST_START_CONTAINER]
             events += [Event.UPDATE_CONTAINER] if self._sets_cpuset_in_spec else []
+        if self.options.after_update:
+            events.append(Event.POST_UPDATE_CONTAINER)
         self._validates = runtime.supports_validating_plugins and not self._skip_validation
         if self._validates:
             events.append(Event.VALIDATE_CONTAINER_ADJUSTMENT)
@@ -168,6 +172,9 @@ class StartGate:
                 self._wake()
             case Event.UPDATE_CONTAINER if container is not None:
                 return exclusive_cgroup_settings(self._get_snapshot(), _to_container_cgroup(container))
+            case Event.POST_UPDATE_CONTAINER if container and event.pod_uid in self._get_snapshot().state.pods:
+                # nothing waits for the response, because the loop itself may have requested the update
+                self._submit(StartRequest(_to_container_cgroup(container), container.pod, 0.0, needs_decision=False))
             case Event.REMOVE_CONTAINER if container is not None:
                 self.starting -= {container.id}
             case Event.STOP_CONTAINER | Event.STOP_POD_SANDBOX | Event.REMOVE_POD_SANDBOX:

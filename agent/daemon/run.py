@@ -128,7 +128,7 @@ def run(
         enforces = state_manager.frozen is None and not backend.conflicts
         enforcement = backend.open() if enforces else _build_observe_only_backend(backend, health_checks)
         gate = (
-            _build_start_gate(config, get_snapshot, counters, inbox, sources)
+            _build_start_gate(config, get_snapshot, counters, inbox, sources, has_systemd=enforcement.units is not None)
             if enforces and is_start_gate_enabled(config)
             else None
         )
@@ -273,7 +273,13 @@ def _connect_event_sources_to_inbox(inbox: Inbox, sources: PodSources, stack: Ex
 
 
 def _build_start_gate(
-    config: Config, get_snapshot: Callable[[], Snapshot], counters: Counters, inbox: Inbox, sources: PodSources
+    config: Config,
+    get_snapshot: Callable[[], Snapshot],
+    counters: Counters,
+    inbox: Inbox,
+    sources: PodSources,
+    *,
+    has_systemd: bool,
 ) -> StartGate:
     """Build the NRI plugin that delays containers until they are pinned."""
     from agent.daemon.gate import GateOptions, StartGate
@@ -291,6 +297,7 @@ def _build_start_gate(
         required=section.nri.required,
         unplaced=section.unplaced,
         in_creation=section.backend_traits.through_runtime,
+        after_update=has_systemd and section.backend_traits.writes_directly,
     )
     return StartGate(options, get_snapshot, counters, inbox.submit, on_containers_changed, sources.find_pod)
 

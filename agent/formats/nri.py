@@ -223,6 +223,7 @@ class Event(enum.IntEnum):
     START_CONTAINER = 6
     POST_START_CONTAINER = 7
     UPDATE_CONTAINER = 8
+    POST_UPDATE_CONTAINER = 9
     STOP_CONTAINER = 10
     REMOVE_CONTAINER = 11
     # a runtime that lacks this event closes the connection if a plugin subscribes to it
@@ -380,6 +381,7 @@ _REQUESTS: Mapping[str, tuple[Event, type[_ContainerRequest]]] = {
     "StartContainer": (Event.START_CONTAINER, nri.StartContainerRequest),
     "PostStartContainer": (Event.POST_START_CONTAINER, nri.StartContainerRequest),
     "UpdateContainer": (Event.UPDATE_CONTAINER, nri.UpdateContainerRequest),
+    "PostUpdateContainer": (Event.POST_UPDATE_CONTAINER, nri.StartContainerRequest),
     "StopContainer": (Event.STOP_CONTAINER, nri.StopContainerRequest),
     "RemoveContainer": (Event.REMOVE_CONTAINER, nri.StopContainerRequest),
     "RunPodSandbox": (Event.RUN_POD_SANDBOX, nri.StopContainerRequest),  # pod events have no container

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from agent.errors import AgentError
+from agent.node.cgroups.preserve import preserve_oom_groups
 from agent.node.other_managers import find_agent_pids
 
 UNIT = "pinfold.service"
@@ -92,7 +93,8 @@ class Host:
     def reload_systemd(self) -> None:
         """Make systemd read the unit files again, if it is running. Raises SystemctlError."""
         if self.runs_systemd:
-            self.systemctl("daemon-reload")
+            with preserve_oom_groups(self.root):
+                self.systemctl("daemon-reload")
 
     def list_agents(self) -> dict[int, bool]:
         """Return the PID of each running agent, and whether that agent runs in a Kubernetes pod."""

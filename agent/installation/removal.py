@@ -38,6 +38,7 @@ from agent.installation.host import (
     deletions,
 )
 from agent.migration.unpin import unpin_cgroups
+from agent.model.state import State
 from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.exec import PARENT
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
@@ -181,10 +182,12 @@ class Removal:
             sources = config.sources.model_copy(update={"pods": PodsSourceSection()})
             config = config.model_copy(update={"sources": sources})
         if self.host.is_booted and config.sources.has_kubelet_source:
-            yield Step(
-                "unpin the kubelet's containers",
-                lambda: _raise_failures(unpin_cgroups(config, state, apply=True)["failed"]),
-            )
+            yield Step("unpin the kubelet's containers", partial(self._unpin_containers, config, state))
+
+    def _unpin_containers(self, config: Config, state: State) -> None:
+        result = unpin_cgroups(config, state, apply=True)
+        self.notes.extend(result.get("warnings", ()))
+        _raise_failures(result["failed"])
 
     def _remove_pins(self, *, keep_host_services: bool) -> Iterator[Step]:
         host, hierarchy, parent = self.host, self._open_hierarchy(), self._parent_cgroup()

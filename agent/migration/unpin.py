@@ -9,7 +9,7 @@ also resets the container cgroups to all CPUs.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
@@ -19,7 +19,7 @@ from agent.bounded_calls import BoundedCalls
 from agent.config.schema import Config
 from agent.daemon.backends import build_backend, probe_systemd
 from agent.daemon.control import encode_cgroup_write
-from agent.daemon.enforcement import EnforcementTarget
+from agent.daemon.enforcement import Enforcement, EnforcementTarget
 from agent.daemon.host_isolation import restore_host
 from agent.daemon.kubelet_policy import detect_kubelet_policy
 from agent.daemon.node_kubelet import apply_kubelet_defaults, discover_kubelet, kubelet_cgroup_root
@@ -31,7 +31,7 @@ from agent.node.cgroups.enforcer import CgroupOperations
 from agent.node.cgroups.errors import CgroupGoneError
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.kubepods import locate_kubepods, scan_kubepods_cgroups
-from agent.node.cgroups.units import UnitWriter
+from agent.node.cgroups.units import UnitWriter, is_runtime_scope
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, KubepodsCgroup, PodCgroup, QOSCgroup, parse_cgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 
@@ -112,34 +112,56 @@ def unpin_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str, 
         )
         changes = [encode_cgroup_write(pin, state.pods) for pin in enforcement.plan_writes(target)]
         failed = enforcement.apply(target).faults if apply else {}
-        if apply and enforcement.units is not None:
-            enforcement.units.clear_cpuset_properties(machine.topology.all)
-        if apply and config.enforcement.runtimeEndpoint:
-            failed = {
-                **failed,
-                **_update_runtime_cpusets(config.enforcement.runtimeEndpoint, containers, machine.topology.all),
-            }
-        return {"applied": apply, "changes": changes, "failed": {str(key): str(why) for key, why in failed.items()}}
+        warnings: list[str] = []
+        if apply:
+            stale, errors = _clear_stored_cpusets(config, enforcement, containers, machine.topology.all)
+            failed = {**failed, **errors}
+            warnings += _describe_stale_cpusets({containers[each].pod for each in stale}, state)
+        result = {"applied": apply, "changes": changes, "failed": {str(key): str(why) for key, why in failed.items()}}
+        return {**result, "warnings": warnings} if warnings else result
 
 
-def _update_runtime_cpusets(
-    endpoint: str, containers: Mapping[str, ContainerCgroup], cpus: CPUSet
-) -> Mapping[CgroupKey, AgentError]:
-    """Overwrite the cpusets stored in the container runtime, so that a later resize does not restore stale values."""
+def _clear_stored_cpusets(
+    config: Config, enforcement: Enforcement, containers: Mapping[str, ContainerCgroup], cpus: CPUSet
+) -> tuple[set[str], Mapping[CgroupKey, AgentError]]:
+    """Clear the cpusets that systemd and the runtime have stored, so that a later resize does not restore them.
+
+    Only an update of a container's systemd scope would clear all of them, and that revokes the devices that a hook
+    added. Return the IDs of the containers that therefore keep a stored cpuset, and the errors.
+    """
+    scopes: set[str] = set()
+    stale: set[str] = set()
+    if (units := enforcement.units) is not None:
+        units.clear_cpuset_properties(cpus)
+        for key, group in enforcement.located[0].paths.items():
+            if isinstance(key, ContainerCgroup) and key.instance in containers and is_runtime_scope(group):
+                scopes.add(key.instance)
+                if not cpus <= (units.read_loaded_cpus(group) or cpus):
+                    stale.add(key.instance)
+    failed: dict[CgroupKey, AgentError] = {}
+    if not (endpoint := config.enforcement.runtimeEndpoint):
+        return stale, failed
     from agent.node.cgroups.runtime import CRIClient, RuntimeCpusetSyncer
 
-    failed: dict[CgroupKey, AgentError] = {}
     # a long timeout is safe, because the call blocks this command and not the agent
     with closing(CRIClient(endpoint, calls=BoundedCalls(30.0))) as client:
-        sets = RuntimeCpusetSyncer(client)
         for container_id, key in containers.items():
             try:
-                sets.replace_stored_cpuset(container_id, cpus)
+                if container_id not in scopes:
+                    RuntimeCpusetSyncer(client).replace_stored_cpuset(container_id, cpus)
+                elif not cpus <= (client.get_container_cpuset(container_id) or cpus):
+                    stale.add(container_id)
             except CgroupGoneError:
                 continue
             except AgentError as error:
                 failed[replace(key, instance=container_id)] = error
-    return failed
+    return stale, failed
+
+
+def _describe_stale_cpusets(uids: Collection[str], state: State) -> list[str]:
+    names = sorted(state.pods[uid].pod.namespaced_name if uid in state.pods else uid for uid in uids)
+    text = "an in-place resize would restore the old cpuset, which systemd or the runtime stores"
+    return [f"{text}; restart these pods before you resize them: {', '.join(names)}"] if names else []
 
 
 def _find_container_cgroups(

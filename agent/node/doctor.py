@@ -133,7 +133,9 @@ def check_cgroup_hierarchy(mount: Path, parent_cgroup: PurePosixPath) -> Iterato
 def check_systemd_integration(systemd: SystemdDetection) -> Iterator[CheckResult]:
     """Check whether cgroup settings are stored in systemd, so that they survive a daemon-reload."""
     if systemd.bus is not None:
-        text = f"cgroup settings are stored as unit properties in {systemd.text}; pinfold exec creates scopes"
+        text = (
+            f"cgroup settings are stored for {systemd.text}, and survive a daemon-reload; pinfold exec creates scopes"
+        )
         yield CheckResult("systemd", Severity.OK, text)
         return
     text = f"cgroups are written directly: {systemd.text}"

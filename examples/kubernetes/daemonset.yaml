@@ -113,6 +113,7 @@ spec:
             - {name: run, mountPath: "/run/pinfold", mountPropagation: HostToContainer}
             - {name: cgroup, mountPath: "/sys/fs/cgroup", mountPropagation: HostToContainer}
             - {name: systemd, mountPath: "/run/systemd", mountPropagation: HostToContainer, readOnly: true}
+            - {name: systemd-transient, mountPath: "/run/systemd/transient", mountPropagation: HostToContainer}
             - {name: containerd, mountPath: "/run/containerd", mountPropagation: HostToContainer}
             - {name: kubelet-0, mountPath: "/var/lib/kubelet/pod-resources", mountPropagation: HostToContainer, readOnly: true}
             - {name: device-plugins, mountPath: "/var/lib/kubelet/device-plugins", mountPropagation: HostToContainer}
@@ -128,5 +129,6 @@ spec:
         - {name: run, hostPath: {path: /run/pinfold, type: DirectoryOrCreate}}
         - {name: cgroup, hostPath: {path: /sys/fs/cgroup}}
         - {name: systemd, hostPath: {path: /run/systemd, type: DirectoryOrCreate}} # empty without systemd
+        - {name: systemd-transient, hostPath: {path: /run/systemd/transient, type: DirectoryOrCreate}} # drop-ins of containers
         - {name: containerd, hostPath: {path: "/run/containerd", type: Directory}}
         - {name: kubelet-0, hostPath: {path: "/var/lib/kubelet/pod-resources", type: DirectoryOrCreate}}

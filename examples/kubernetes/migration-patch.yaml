@@ -54,6 +54,7 @@ spec:
         - {name: run, mountPath: /run/pinfold, mountPropagation: HostToContainer}
         - {name: cgroup, mountPath: /sys/fs/cgroup, mountPropagation: HostToContainer}
         - {name: systemd, mountPath: /run/systemd, mountPropagation: HostToContainer, readOnly: true}
+        - {name: systemd-transient, mountPath: /run/systemd/transient, mountPropagation: HostToContainer}
         - {name: containerd, mountPath: /run/containerd, mountPropagation: HostToContainer}
         - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: HostToContainer}
       volumes:

@@ -18,7 +18,7 @@ from agent.daemon.inbox import Inbox
 from agent.daemon.observe import PodSources
 from agent.daemon.starts import StartRequest
 from agent.daemon.state import StateManager
-from agent.formats.nri import NRIError
+from agent.formats.nri import Event, NRIError
 from agent.kube.sources.source import SourceView
 from agent.model.pod import QOSClass
 from agent.node.cgroups.enforcer import CgroupEnforcer
@@ -179,6 +179,20 @@ def test_an_exclusive_container_starts_once_it_is_pinned(node: Node) -> None:
     assert node.cgroups.pinned == ["db/app"]
     assert node.started() == {"pinned": 1}
     assert node.gate.instances == {ID: ContainerCgroup("db", "app", ID)}
+
+
+def test_container_is_pinned_again_after_the_runtime_has_updated_it(tmp_path):
+    with gated(tmp_path, after_update=True) as node:
+        assert node.runtime.events & 1 << (Event.POST_UPDATE_CONTAINER - 1)
+        group = node.create_cgroup("db")
+        node.runtime.call("StartContainer", request("db"))
+        node.block_loop()
+        node.kernel.write(group / "cpuset.cpus", "0-7")
+        for uid in ("unlisted", "db"):
+            node.runtime.call("PostUpdateContainer", request(uid))  # answered although the loop is blocked
+        node.kubelet.free.set()
+        wait_until(lambda: node.cgroups.pinned == ["db/app"] * 2)
+        assert (node.kernel.read(group / "cpuset.cpus"), node.started()) == ("1", {"pinned": 1})
 
 
 def test_shared_containers_start_without_waiting_if_no_cpu_is_exclusive(node: Node) -> None:

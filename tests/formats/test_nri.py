@@ -96,7 +96,9 @@ def test_state_change_call_and_per_event_call_decode_identically() -> None:
     assert stop is not None
     assert stop.event is Event.STOP_CONTAINER
     assert nri.read_event(recorded_call("post start")).event is Event.POST_START_CONTAINER
-    change.event = 9  # POST_UPDATE_CONTAINER, which pinfold does not subscribe to
+    updated = nri.read_event(Call(1, "PostUpdateContainer", own_call.SerializeToString()))
+    assert (updated.event, updated.container) == (Event.POST_UPDATE_CONTAINER, web)
+    change.event = 5  # POST_CREATE_CONTAINER, which pinfold does not subscribe to
     assert nri.read_event(Call(1, "StateChange", change.SerializeToString())) is None
     run = nri.read_event(recorded_call("run pod"))
     assert run == nri.ContainerEvent(

@@ -150,6 +150,7 @@ class CgroupEnforcer:
     find_cgroups: returns the cgroups to enforce; called for every observation.
     clock: returns monotonic seconds.
     on_converged: an optional callback, called with the cgroups that already have their desired settings.
+    write_exclusive: writes the cgroups that have exclusive CPUs, instead of `hierarchy.write`.
     """
 
     def __init__(
@@ -159,7 +160,9 @@ class CgroupEnforcer:
         clock: Callable[[], float],
         name: str = "cgroup",
         on_converged: Callable[[Mapping[PurePosixPath, Settings]], None] | None = None,
+        write_exclusive: Callable[[PurePosixPath, Settings], None] | None = None,
     ) -> None:
+        self._write_exclusive = write_exclusive
         self.name = name
         self._on_settled = on_converged
         self._hierarchy = hierarchy
@@ -217,7 +220,8 @@ class CgroupEnforcer:
             group = self._groups.get(pin.key)
             try:
                 if group is not None:
-                    self._hierarchy.write(group, pin.settings)
+                    write = self._write_exclusive if pin.own and self._write_exclusive else self._hierarchy.write
+                    write(group, pin.settings)
             except CgroupGoneError:
                 group = None
             except CgroupError as error:

@@ -27,6 +27,7 @@ from agent.node.cgroups.errors import (
 )
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.kubepods import has_crun_subgroup
+from agent.node.cgroups.units import UnitWriter, is_runtime_scope
 from agent.policy.cgroups.names import ContainerCgroup, parse_cgroup
 from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, Observed, Settings, lacking
 from agent.proto import cri_runtime_v1_pb2 as cri
@@ -164,7 +165,7 @@ class RuntimeWriter:
 
     def observe(self, group: PurePosixPath, settings_to_read: Settings = EVERY_SETTING) -> Observed:
         """Read the container's actual settings from its cgroup, not from the runtime."""
-        return self._hierarchy.observe(group, settings_to_read)
+        return self._around.observe(group, settings_to_read)
 
     def prepare_memory_limit(self, group: PurePosixPath, limit_bytes: int) -> int | None:
         return self._hierarchy.prepare_memory_limit(group, limit_bytes)
@@ -194,6 +195,21 @@ class RuntimeWriter:
         except NotEffectiveError:  # containerd applies the previous settings to a container that it is still starting
             self._send_updates(group, parsed.container_id, settings)
             self._verify_applied(group, settings)
+
+    def write_exclusive(self, units: UnitWriter, group: PurePosixPath, settings: Settings) -> None:
+        """Write a cgroup that has exclusive CPUs. Raises the same errors as `write`.
+
+        The static kubelet never updates such a container, so it keeps the devices that a hook added, which an update
+        of its systemd scope would revoke. The runtime is therefore called only if it stores other CPUs, or if the
+        cgroup file system is read-only.
+        """
+        if is_runtime_scope(group) and (parsed := parse_cgroup(group)) is not None:
+            stored = self._client.get_container_cpuset(parsed.container_id)
+            if not stored or settings.cpus in (None, stored):
+                with suppress(CgroupPermissionError):
+                    units.write_scope(group, settings)
+                    return
+        self.write(group, settings)
 
     def _send_updates(self, group: PurePosixPath, container_id: str, settings: Settings) -> None:
         """Send one update request per setting. If any fail, raise the first error after all have been sent."""

@@ -20,6 +20,7 @@ from jeepney import DBusAddress, HeaderFields, Message, MessageType, Parser, new
 from jeepney.auth import BEGIN, AuthenticationError, Authenticator
 
 from agent.node.cgroups.errors import CgroupError
+from agent.node.cgroups.preserve import preserve_oom_groups
 from agent.policy.cgroups.systemd_units import Property
 from agent.policy.pods.host_workloads import uid_of_workload_slice
 
@@ -93,6 +94,7 @@ class SystemdBus:
         timeout_seconds: float = TIMEOUT_SECONDS,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        self.root = root
         self._sockets = tuple(root / name for name in (PRIVATE_SOCKET, SYSTEM_BUS))
         self._timeout = timeout_seconds
         self._clock = clock
@@ -183,7 +185,8 @@ class SystemdBus:
 
     def reload(self) -> None:
         """Reload all unit files, like `systemctl daemon-reload`, and wait for completion. Raises SystemdError."""
-        self._call("the manager", _MANAGER, "Reload", "", ())
+        with preserve_oom_groups(self.root):
+            self._call("the manager", _MANAGER, "Reload", "", ())
 
     def stop(self, unit: str) -> None:
         """Request that a unit and all its processes be stopped. Raises SystemdError."""

@@ -1,42 +1,76 @@
-"""Writes cgroup settings as systemd unit properties, so that they survive a daemon-reload.
+"""Writes the cgroups of systemd units so that the settings survive a daemon-reload, and no other setting changes.
 
-Cgroups that systemd does not manage are written directly. If systemd fails to apply a setting, that setting is also
-written directly. A daemon-reload would revert it, so the agent warns until systemd has stored the setting.
+- A container's scope belongs to the runtime. It is written directly, and the settings are stored in drop-in files.
+- A slice, or a scope of `pinfold exec`, is written through unit properties. The kubelet updates its slices through systemd,
+  which would otherwise revert the cpuset each time.
+- A cgroup that systemd does not manage is written directly.
+
+If a setting cannot be stored, it is still written directly. A daemon-reload would revert it, so the agent warns meanwhile.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path, PurePosixPath
 
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
-from agent.node.cgroups.errors import CgroupError, CgroupGoneError, NoControllerError
+from agent.node.cgroups.drop_ins import DropInError, DropIns
+from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CgroupPermissionError, NoControllerError
+from agent.node.cgroups.files import CgroupFiles, KernelCgroupFiles
 from agent.node.cgroups.hierarchy import Hierarchy
+from agent.node.cgroups.preserve import preserve_other_settings
 from agent.node.cgroups.systemd import PRIVATE_SOCKET, SystemdBus, SystemdError
+from agent.policy.cgroups.names import parse_cgroup
 from agent.policy.cgroups.settings import EVERY_SETTING, Observed, Settings, lacking
-from agent.policy.cgroups.systemd_units import NO_SETS, OLDEST_VERSION, properties_of, unit_of, whole_percents
+from agent.policy.cgroups.systemd_units import (
+    NO_SET_ASSIGNMENTS,
+    NO_SETS,
+    OLDEST_VERSION,
+    Property,
+    assignments_of,
+    properties_of,
+    unit_of,
+    whole_percents,
+)
+
+
+def is_runtime_scope(group: PurePosixPath) -> bool:
+    """Return whether the cgroup is the systemd scope that the runtime has started for a container."""
+    return group.suffix == ".scope" and unit_of(group) is not None and parse_cgroup(group) is not None
 
 
 class UnitWriter:
-    """Writes cgroup settings through systemd unit properties.
+    """Writes cgroup settings, and stores them for systemd.
 
-    `cpuset.mems` is first written directly, because systemd (PID 1) would hang while the kernel migrates pages.
+    `cpuset.mems` is always written directly first, because systemd (PID 1) would hang while the kernel migrates pages.
 
     hierarchy: the cgroup v2 hierarchy that contains systemd's slices and scopes.
     is_migrating: returns whether a `cpuset.mems` write is in progress. If so, all files are written directly, and
         the unit properties are set later.
+    files: those of `hierarchy`.
     """
 
-    def __init__(self, hierarchy: Hierarchy, bus: SystemdBus, is_migrating: Callable[[], bool] = lambda: False) -> None:
+    def __init__(
+        self,
+        hierarchy: Hierarchy,
+        bus: SystemdBus,
+        is_migrating: Callable[[], bool] = lambda: False,
+        files: CgroupFiles | None = None,
+    ) -> None:
         self._hierarchy = hierarchy
         self._bus = bus
         self._is_migrating = is_migrating
-        self._properties: dict[PurePosixPath, Settings] = {}
-        self._fresh: set[PurePosixPath] = set()  # the cgroups written since the properties were last persisted
-        self._not_persisted: dict[PurePosixPath, SystemdError] = {}
+        self._files = files or KernelCgroupFiles()
+        self._drop_ins = DropIns(bus.root)
+        self._stored: dict[PurePosixPath, Settings] = {}
+        self._fresh: set[PurePosixPath] = set()  # the cgroups written since the settings were last persisted
+        self._not_persisted: dict[PurePosixPath, CgroupError] = {}
+        self._reset: dict[PurePosixPath, CgroupError] = {}  # the containers that only systemd could write
 
     def observe(self, group: PurePosixPath, settings_to_read: Settings = EVERY_SETTING) -> Observed:
         try:
@@ -51,20 +85,94 @@ class UnitWriter:
         return self._hierarchy.prepare_memory_limit(group, limit_bytes)
 
     def write(self, group: PurePosixPath, settings: Settings) -> None:
-        """Apply the settings through systemd, and fall back to writing the cgroup directly.
+        """Apply the settings, and store them for systemd.
 
-        Raises CgroupError if the direct write fails too, and ValueError for an empty cpuset.
+        Raises CgroupError if the cgroup cannot be written, and ValueError for an empty cpuset.
         """
+        if not is_runtime_scope(group):
+            self._write_through_systemd(group, settings)
+            return
+        try:
+            self.write_scope(group, settings)
+        except CgroupPermissionError as error:
+            # The agent's pod cannot write the root of its own cgroup namespace, and needs no device.
+            if os.getpid() not in self._hierarchy.list_pids(group):
+                self._reset[group] = error
+            self._write_through_systemd(group, settings)
+
+    def write_scope(self, group: PurePosixPath, settings: Settings) -> None:
+        """Write a container's scope and its drop-ins without calling systemd. Raises the same errors as `write`."""
+        self._store(group, settings, self._write_drop_ins)  # first, so that a reload in between reverts nothing
+        self._hierarchy.write(group, settings)
+
+    def persist_as_properties(self, settings: Mapping[PurePosixPath, Settings]) -> None:
+        """Store the current settings of these cgroups for systemd, unless they are already stored."""
+        for group, exact in settings.items():
+            stored = self._stored.get(group, Settings())
+            if stored.overlaid(exact) == stored:
+                continue
+            if is_runtime_scope(group):
+                self._store(group, exact, self._write_drop_ins)
+            elif unit_of(group) and stored.overlaid(whole_percents(exact)) != stored and not self._is_migrating():
+                self._store(group, whole_percents(exact), self._set_properties)
+        here = settings.keys() | self._fresh
+        self._fresh.clear()
+        self._stored = {group: stored for group, stored in self._stored.items() if group in here}
+        self._not_persisted = {group: error for group, error in self._not_persisted.items() if group in here}
+        self._reset = {group: error for group, error in self._reset.items() if group in here}
+        self._drop_ins.remove_orphans({group.name for group in here})
+
+    def clear_cpuset_properties(self, cpus: CPUSet, leftover_cgroups: Iterable[PurePosixPath] = ()) -> None:
+        """Clear the CPUs and memory nodes that pinfold has stored for systemd units.
+
+        cpus: the CPUs that each cgroup must have afterwards. If a cgroup lacks any of them, its cpuset is written directly.
+        leftover_cgroups: cgroups whose settings a previous agent process may have stored.
+
+        Raises CgroupError.
+        """
+        for group in dict.fromkeys((*leftover_cgroups, *self._stored)):
+            if unit_of(group) is None:
+                continue
+            with suppress(SystemdError, DropInError):  # the unit has stopped, or nothing could be stored either
+                if is_runtime_scope(group):
+                    self._drop_ins.store(group.name, NO_SET_ASSIGNMENTS)
+                else:
+                    self._call_systemd(group, NO_SETS, Settings(cpus=cpus, mems=0))
+            with suppress(CgroupGoneError, NoControllerError):  # systemd disables the controller with its last user
+                if not cpus <= self._hierarchy.observe(group).effective:
+                    self._hierarchy.write(group, Settings(cpus=cpus))
+        self._stored = {}
+        self._drop_ins.remove_orphans(())
+
+    def read_loaded_cpus(self, group: PurePosixPath) -> CPUSet:
+        """Return the CPUs that systemd would apply to a scope when the runtime updates it; empty if it has none."""
+        try:
+            return CPUSet(int.from_bytes(self._bus.get_unit_property(group.name, "Scope", "AllowedCPUs"), "little"))
+        except SystemdError:
+            return CPUSet()
+
+    def list_warnings(self) -> tuple[str, ...]:
+        """Return a warning if settings are not stored for systemd, and one if systemd had to write a container."""
+        unstored = "written directly, bypassing systemd, so a daemon-reload briefly reverts the settings"
+        reset = "written through systemd, which resets memory.oom.group and revokes devices that a hook added"
+        return tuple(
+            f"{format_count(len(errors), 'cgroup was', 'cgroups were')} {text}: {error} ({error.hint})"
+            for errors, text in ((self._not_persisted, unstored), (self._reset, reset))
+            if (error := next(iter(errors.values()), None)) is not None
+        )
+
+    def _write_through_systemd(self, group: PurePosixPath, settings: Settings) -> None:
+        """Set the unit's properties, and write directly whatever the cgroup still lacks."""
         unit = unit_of(group)
         if unit is not None and settings.mems is not None:
             # the write below reports the error, unless systemd only had to enable the controller
             with suppress(CgroupError):
                 self._hierarchy.write(group, Settings(mems=settings.mems))
         if self._is_migrating():
-            self._properties.pop(group, None)
+            self._stored.pop(group, None)
             settings = lacking(self.observe(group), settings)
         elif unit is not None:
-            self._set_properties(group, unit, settings)
+            self._store(group, settings, self._set_properties)
             seen = self._hierarchy.observe(group)
             left = lacking(seen, settings)
             # a value that is configured but not effective is caused by the parent or an offline CPU, not by systemd
@@ -79,56 +187,31 @@ class UnitWriter:
             settings = left
         self._hierarchy.write(group, settings)
 
-    def persist_as_properties(self, settings: Mapping[PurePosixPath, Settings]) -> None:
-        """Store the current settings of these cgroups as systemd unit properties, unless they are already stored."""
-        for group, exact in settings.items():
-            unit, wanted = unit_of(group), whole_percents(exact)
-            stored = self._properties.get(group, Settings())
-            if unit is not None and stored.overlaid(wanted) != stored and not self._is_migrating():
-                self._set_properties(group, unit, wanted)
-        here = settings.keys() | self._fresh
-        self._fresh.clear()
-        self._properties = {group: stored for group, stored in self._properties.items() if group in here}
-        self._not_persisted = {group: error for group, error in self._not_persisted.items() if group in here}
-
-    def clear_cpuset_properties(self, cpus: CPUSet, leftover_cgroups: Iterable[PurePosixPath] = ()) -> None:
-        """Clear the CPU and memory node properties that pinfold has set on systemd units.
-
-        cpus: the CPUs that each cgroup must have afterwards. If a cgroup lacks any of them, its cpuset is written directly.
-        leftover_cgroups: cgroups whose properties a previous agent process may have set.
-
-        Raises CgroupError.
-        """
-        for group in dict.fromkeys((*leftover_cgroups, *self._properties)):
-            unit = unit_of(group)
-            if unit is None:
-                continue
-            with suppress(SystemdError):  # the unit has stopped or never existed, so it has no properties
-                self._bus.set_properties(unit, NO_SETS)
-            with suppress(CgroupGoneError, NoControllerError):  # systemd disables the controller with its last user
-                if not cpus <= self._hierarchy.observe(group).effective:
-                    self._hierarchy.write(group, Settings(cpus=cpus))
-        self._properties = {}
-
-    def list_warnings(self) -> tuple[str, ...]:
-        """Return a warning if any cgroup settings bypassed systemd, because a daemon-reload would briefly revert them."""
-        if not self._not_persisted:
-            return ()
-        error = next(iter(self._not_persisted.values()))
-        subject = format_count(len(self._not_persisted), "cgroup was", "cgroups were")
-        text = f"{subject} written directly, bypassing systemd, so a daemon-reload briefly reverts the settings"
-        return (f"{text}: {error} ({error.hint})",)
-
-    def _set_properties(self, group: PurePosixPath, unit: str, settings: Settings) -> None:
+    def _store(self, group: PurePosixPath, settings: Settings, save: Callable[[PurePosixPath, Settings], None]) -> None:
         self._fresh.add(group)
         try:
-            self._bus.set_properties(unit, properties_of(settings))
-        except SystemdError as error:
-            self._properties.pop(group, None)
+            save(group, settings)
+        except (SystemdError, DropInError) as error:
+            self._stored.pop(group, None)
             self._not_persisted[group] = error
         else:
-            self._properties[group] = self._properties.get(group, Settings()).overlaid(settings)
+            self._stored[group] = self._stored.get(group, Settings()).overlaid(settings)
             self._not_persisted.pop(group, None)
+
+    def _write_drop_ins(self, group: PurePosixPath, settings: Settings) -> None:
+        self._drop_ins.store(group.name, assignments_of(settings))
+
+    def _set_properties(self, group: PurePosixPath, settings: Settings) -> None:
+        self._call_systemd(group, properties_of(settings), settings)
+
+    def _call_systemd(self, group: PurePosixPath, properties: Sequence[Property], changing: Settings) -> None:
+        if parse_cgroup(group) is None:  # pinfold's own unit, whose properties are all its settings
+            self._bus.set_properties(group.name, properties)
+            return
+        (directory,) = self._hierarchy.directories(group)
+        has_other_writer = partial(self._drop_ins.has_other_writer, group.name)
+        with preserve_other_settings(self._files, str(directory), changing, has_other_writer):
+            self._bus.set_properties(group.name, properties)
 
 
 @dataclass(frozen=True, slots=True)

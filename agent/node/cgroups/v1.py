@@ -29,7 +29,7 @@ from agent.node.cgroups.files import (
     parse_cpuset_cached,
 )
 from agent.policy.cgroups.limits import CPU_QUOTA, MEMORY_MAX, Limits
-from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, NO_LIMIT, Observed, Settings
+from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, NO_LIMIT, Observed, Settings, quota_and_period
 
 _NO_MEMORY_LIMIT = 1 << 62  # the kernel reports no limit as 2^63 rounded down to a page; real limits are far lower
 
@@ -238,11 +238,13 @@ class CgroupV1:
         period = self._read_int("cpu", group, "cpu.cfs_period_us") or CFS_PERIOD_US
         return quota * CFS_PERIOD_US // period
 
-    def _write_quota(self, group: PurePosixPath, quota: int) -> None:
-        if quota != NO_LIMIT and self._read_int("cpu", group, "cpu.cfs_period_us") != CFS_PERIOD_US:
+    def _write_quota(self, group: PurePosixPath, quota_us: int) -> None:
+        current = self._read_int("cpu", group, "cpu.cfs_period_us") or CFS_PERIOD_US
+        quota, period = quota_and_period(quota_us, current)
+        if period != current:
             # the kernel may reject a new period under the old quota
             self._write("cpu", group, "cpu.cfs_quota_us", str(NO_LIMIT), CgroupAction.QUOTA)
-            self._write("cpu", group, "cpu.cfs_period_us", str(CFS_PERIOD_US), CgroupAction.QUOTA)
+            self._write("cpu", group, "cpu.cfs_period_us", str(period), CgroupAction.QUOTA)
         self._write("cpu", group, "cpu.cfs_quota_us", str(quota), CgroupAction.QUOTA)
 
     def _read_memory_limit(self, group: PurePosixPath) -> int | None:

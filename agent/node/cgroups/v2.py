@@ -39,7 +39,15 @@ from agent.node.cgroups.files import (
     parse_cpuset_cached,
 )
 from agent.policy.cgroups.limits import CPU_QUOTA, MEMORY_HIGH, MEMORY_MAX, Limits
-from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, NO_LIMIT, Observed, Settings, weight_of
+from agent.policy.cgroups.settings import (
+    CFS_PERIOD_US,
+    EVERY_SETTING,
+    NO_LIMIT,
+    Observed,
+    Settings,
+    quota_and_period,
+    weight_of,
+)
 
 _MAX = "max"
 _NO_CPUS = CPUSet()
@@ -197,10 +205,14 @@ class CgroupV2:
             if settings.shares is not None:
                 weight = str(weight_of(settings.shares))
                 writes.append(lambda: self._write(group, "cpu.weight", weight, CgroupAction.SHARES))
-            if settings.quota_us is not None:
-                quota = _MAX if settings.quota_us == NO_LIMIT else str(settings.quota_us)
-                writes.append(lambda: self._write(group, "cpu.max", f"{quota} {CFS_PERIOD_US}", CgroupAction.QUOTA))
+            if (quota_us := settings.quota_us) is not None:
+                writes.append(lambda: self._write_quota(group, quota_us))
         return writes
+
+    def _write_quota(self, group: PurePosixPath, quota_us: int) -> None:
+        current = (self._read_optional(group, "cpu.max") or "").partition(" ")[2]
+        quota, period = quota_and_period(quota_us, int(current or CFS_PERIOD_US))
+        self._write(group, "cpu.max", f"{_MAX if quota == NO_LIMIT else quota} {period}", CgroupAction.QUOTA)
 
     def create(self, group: PurePosixPath) -> None:
         for level in cgroup_and_ancestors(group):

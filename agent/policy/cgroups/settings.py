@@ -48,6 +48,17 @@ def quota_of(cpu_millis: int) -> int:
     return max(cpu_millis * CFS_PERIOD_US // 1000, MIN_QUOTA_US)
 
 
+def quota_and_period(quota_us: int, period_us: int) -> tuple[int, int]:
+    """Convert a quota per CFS_PERIOD_US to a cgroup's current period, such as the kubelet's `cpuCFSQuotaPeriod`.
+
+    The period is replaced with CFS_PERIOD_US only if it cannot express the quota exactly.
+    """
+    if quota_us == NO_LIMIT:
+        return NO_LIMIT, period_us
+    scaled, rest = divmod(quota_us * period_us, CFS_PERIOD_US)
+    return (scaled, period_us) if not rest and scaled >= MIN_QUOTA_US else (quota_us, CFS_PERIOD_US)
+
+
 @dataclass(frozen=True, slots=True)
 class Settings:
     """The cgroup settings to write. A field that is None leaves that setting unchanged. A cpuset must not be empty."""

@@ -8,6 +8,7 @@ Sources: org.freedesktop.systemd1(5) for the properties and their types, systemd
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import lru_cache
 from pathlib import PurePosixPath
@@ -23,10 +24,19 @@ NO_SETS: tuple[Property, ...] = (
     ("AllowedMemoryNodes", ("ay", b"")),
     ("AllowedCPUs", ("ay", b"")),
 )  # empty sets inherit from the parent
+NO_SET_ASSIGNMENTS: Mapping[str, str] = {name: f"{name}=" for name, _ in NO_SETS}
 MAX_UNIT_NAME = 255  # characters
 _INFINITY = (1 << 64) - 1
 # CPUQuota= is persisted in whole percents: finer values are lost on the next daemon-reload
 _PERCENT_US = CFS_PERIOD_US // 100
+# cpu.weight comes first, because the kernel rejects a weight for an idle cgroup
+_MANAGED_FILES = (
+    *("cpu.weight", "cpu.idle", "cpu.max", "cpuset.cpus", "cpuset.mems", "io.weight", "io.bfq.weight", "pids.max"),
+    *(
+        f"memory.{name}"
+        for name in ("min", "low", "high", "max", "swap.max", "zswap.max", "zswap.writeback", "oom.group")
+    ),
+)
 _UNIT = re.compile(r"[A-Za-z0-9:_.\\-]+\.(?:slice|scope)", re.ASCII)
 _POD_SLICE = re.compile(r"(?P<root>.+)-pod(?P<uid>[^-]+)\.slice", re.ASCII)
 _DASH = r"\x2d"  # systemd-escape(1): a '-' would separate the slice from its parent
@@ -53,6 +63,49 @@ def properties_of(settings: Settings) -> tuple[Property, ...]:
     if settings.quota_us is not None:
         found.append(("CPUQuotaPerSecUSec", ("t", _quota_per_second(settings.quota_us))))
     return tuple(found)
+
+
+def assignments_of(settings: Settings) -> dict[str, str]:
+    """Convert a cpuset and a quota to the lines of a unit file, by the name of the setting."""
+    found = {}
+    for name, ids in (("AllowedMemoryNodes", CPUSet(settings.mems or 0)), ("AllowedCPUs", settings.cpus)):
+        if ids:
+            found[name] = f"{name}=\n{name}={ids}"  # without the empty assignment, systemd would merge the sets
+    if settings.quota_us is not None:
+        percents = "" if settings.quota_us == NO_LIMIT else f"{-(-settings.quota_us // _PERCENT_US)}%"
+        found["CPUQuota"] = f"CPUQuota={percents}"
+    return found
+
+
+def other_managed_files(changing: Settings) -> list[str]:
+    """Return the cgroup files that systemd rewrites with any property, except those of the settings that are changing."""
+    values = {
+        "cpuset.cpus": changing.cpus,
+        "cpuset.mems": changing.mems,
+        "cpu.max": changing.quota_us,
+        "cpu.weight": changing.shares,
+        "memory.max": changing.memory_bytes,
+    }
+    return [name for name in _MANAGED_FILES if values.get(name) is None]
+
+
+def files_to_restore(before: Mapping[str, str], after: Mapping[str, str], *, has_other_writer: bool) -> dict[str, str]:
+    """Return the previous content of each cgroup file that systemd has reset.
+
+    has_other_writer: another program has just set properties too, so a new value may be intended. Only a quota that
+        was merely rounded is then restored.
+    """
+    changed = {name: text for name, text in before.items() if after.get(name, text) != text}
+    if has_other_writer:
+        return {name: text for name, text in changed.items() if name == "cpu.max" and _is_rounded(text, after[name])}
+    return changed
+
+
+def _is_rounded(exact_cpu_max: str, cpu_max: str) -> bool:
+    (exact, period), (quota, new_period) = exact_cpu_max.split(), cpu_max.split()
+    if period != new_period or not (exact + quota).isdecimal():
+        return False
+    return int(quota) * 100 % int(period) == 0 and abs(int(quota) - int(exact)) * 100 < int(period)
 
 
 def cpuset_reset_properties(settings: Settings, *, keep_cpus: bool) -> tuple[Property, ...]:

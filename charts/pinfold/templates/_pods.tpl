@@ -59,6 +59,7 @@ env:
 - {name: run, hostPath: {path: /run/pinfold, type: DirectoryOrCreate}}
 - {name: cgroup, hostPath: {path: /sys/fs/cgroup}}
 - {name: systemd, hostPath: {path: /run/systemd, type: DirectoryOrCreate}} # empty without systemd
+- {name: systemd-transient, hostPath: {path: /run/systemd/transient, type: DirectoryOrCreate}} # drop-ins of containers
 - {name: containerd, hostPath: {path: {{ dir .paths.runtimeSocket | quote }}, type: Directory}}
 {{- range $number, $path := .kubeletPaths }}
 - {name: kubelet-{{ $number }}, hostPath: {path: {{ quote $path }}, type: {{ regexMatch `\.(ya?ml|json|conf|crt|key|pem)$` $path | ternary "File" "DirectoryOrCreate" }}}}
@@ -80,6 +81,7 @@ follows the node's unmounts cannot be recursively read-only, so only those witho
 {{ include "pinfold.hostMount" (list "run" "/run/pinfold" false) }}
 {{ include "pinfold.hostMount" (list "cgroup" "/sys/fs/cgroup" false) }}
 {{ include "pinfold.hostMount" (list "systemd" "/run/systemd" true) }}
+{{ include "pinfold.hostMount" (list "systemd-transient" "/run/systemd/transient" false) }}
 {{ include "pinfold.hostMount" (list "containerd" (dir $pool.paths.runtimeSocket) false) }}
 {{- range $number, $path := ternary $pool.kubeletPaths list (last .) }}
 {{ include "pinfold.hostMount" (list (printf "kubelet-%d" $number) $path true) }}

@@ -15,7 +15,7 @@ CONTROLLERS = ("cpu", "cpuset", "io", "memory", "pids")
 _FILES = {
     "cpuset": {"cpuset.cpus": "", "cpuset.mems": "", "cpuset.cpus.effective": "", "cpuset.mems.effective": ""},
     "cpu": {"cpu.max": "max 100000", "cpu.weight": "100"},
-    "memory": {"memory.max": "max"},
+    "memory": {"memory.max": "max", "memory.high": "max", "memory.oom.group": "0", "io.weight": "default 100"},
 }
 
 
@@ -80,7 +80,7 @@ class ScriptedV2:
                 if not 1 <= int(value) <= 10_000:
                     raise _os_error(errno.ERANGE)
                 self._put(path, value)
-            case "memory.max":
+            case "memory.max" | "memory.high" | "memory.oom.group" | "io.weight":
                 self._put(path, value)
             case "memory.reclaim":
                 pass

@@ -34,7 +34,7 @@ MAIN = ContainerCgroup("u-1", "main")
 
 
 class Subtree:
-    """A fake systemd that applies properties to the simulated kernel.
+    """A fake systemd that applies properties to the simulated kernel. Like the real one, it then resets all other settings.
 
     lost: the properties that it accepts but does not apply.
     refuses: reject every call.
@@ -45,7 +45,8 @@ class Subtree:
         self.hierarchy: Hierarchy = detect_hierarchy(self.kernel.root, self.kernel)
         self.manager = ScriptedManager(root, act=self.act)
         self.bus = SystemdBus(root)
-        self.writer = UnitWriter(self.hierarchy, self.bus)
+        self.writer = UnitWriter(self.hierarchy, self.bus, files=self.kernel)
+        self.properties: dict[PurePosixPath, dict[str, Any]] = {}
         self.exec = ExecCgroups(self.hierarchy, units=ExecUnits(self.hierarchy, self.bus, self.writer))
         self.lost: set[str] = set()
         self.refuses = ""
@@ -77,10 +78,14 @@ class Subtree:
         for name, file in (("AllowedCPUs", "cpuset.cpus"), ("AllowedMemoryNodes", "cpuset.mems")):
             if name in said and name not in self.lost:
                 self.kernel.write(self.kernel.root / group / file, str(CPUSet(int.from_bytes(said[name][1], "little"))))
-        if "CPUWeight" in said:
-            self.kernel.write(self.kernel.root / group / "cpu.weight", str(said["CPUWeight"][1]))
-        if "CPUQuotaPerSecUSec" in said:
-            self.kernel.write(self.kernel.root / group / "cpu.max", f"{said['CPUQuotaPerSecUSec'][1] // 10} 100000")
+        known = self.properties.setdefault(group, {})
+        known |= {name: value for name, (_, value) in said.items()}
+        quota = known["CPUQuotaPerSecUSec"] // 10 if "CPUQuotaPerSecUSec" in known else "max"
+        files = {"cpu.weight": known.get("CPUWeight", 100), "cpu.max": f"{quota} 100000", "io.weight": "default 100"}
+        files |= {"memory.max": known.get("MemoryMax", "max"), "memory.high": "max", "memory.oom.group": 0}
+        for file, value in files.items():
+            if (path := self.kernel.root / group / file).exists() and self.kernel.read(path) != str(value):
+                self.kernel.write(path, str(value))
 
     def group(self, unit: str) -> PurePosixPath:
         (found,) = self.kernel.root.rglob(unit.replace("\\", "[\\]"))

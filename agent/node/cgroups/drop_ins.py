@@ -1,0 +1,90 @@
+"""Stores the cgroup settings of a container's scope as drop-in files, which systemd reads at its next daemon-reload.
+
+Setting a property would make systemd rewrite the whole cgroup from the unit. That clears `memory.oom.group`, and revokes
+the devices that a hook or a hotplug agent added to the device filter.
+
+The files have the names that `systemctl set-property` uses, so the last writer wins: pinfold, or the runtime in a resize.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from agent.node.cgroups.errors import CgroupError
+from agent.node.state.files import FileOps, replace_file
+
+TRANSIENT_UNITS = "run/systemd/transient"
+_HEADER = "# Written by pinfold, so that the setting survives `systemctl daemon-reload`.\n[Scope]\n"
+_OWN_FILES = ("50-AllowedCPUs.conf", "50-AllowedMemoryNodes.conf", "50-CPUQuota.conf")
+_RECENT_SECONDS = 2.0  # systemd writes a drop-in first, and the cgroup later in the same call
+
+
+class DropInError(CgroupError):
+    """A drop-in file could not be written."""
+
+    hint = f"make /{TRANSIENT_UNITS} writable for the agent, as the shipped unit and the chart do"
+
+
+class DropIns:
+    """The drop-in files of transient units.
+
+    root: the root of the file system that contains systemd's runtime directory.
+    """
+
+    def __init__(self, root: Path) -> None:
+        self._directory = root / TRANSIENT_UNITS
+        self._units: set[str] = set()  # the scopes that may have files of pinfold
+        self._is_listed = False  # whether `_units` includes those of previous agent processes
+
+    def store(self, unit: str, assignments: Mapping[str, str]) -> None:
+        """Write one drop-in for each setting. Do nothing if the scope has stopped. Raises DropInError.
+
+        assignments: the lines of each setting, by its name.
+        """
+        if not (self._directory / unit).exists():
+            return
+        self._units.add(unit)
+        directory = self._directory / f"{unit}.d"
+        try:
+            directory.mkdir(0o755, exist_ok=True)
+            for name, lines in assignments.items():
+                replace_file(
+                    FileOps(), directory / f"50-{name}.conf", f"{_HEADER}{lines}\n".encode(), 0o644, sync=False
+                )
+        except OSError as error:
+            if (self._directory / unit).exists():
+                raise DropInError(directory, f"cannot write a drop-in: {error.strerror}") from error
+
+    def remove_orphans(self, running: Collection[str]) -> None:
+        """Remove pinfold's files of scopes that have stopped. systemd removes only the drop-ins that it has loaded.
+
+        running: scopes that need not be checked.
+        """
+        if not self._is_listed:
+            self._is_listed = True
+            self._units.update(each.name.removesuffix(".d") for each in self._directory.glob("*.scope.d"))
+        for unit in self._units.difference(running):
+            if (self._directory / unit).exists():
+                continue
+            self._units.remove(unit)
+            for path in (self._directory / f"{unit}.d" / name for name in _OWN_FILES):
+                with suppress(OSError):
+                    if path.read_bytes().startswith(_HEADER.encode()):
+                        path.unlink()
+            with suppress(OSError):
+                (self._directory / f"{unit}.d").rmdir()
+
+    def has_other_writer(self, unit: str) -> bool:
+        """Return whether another program, such as the kubelet in a resize, has just set a property of the unit."""
+        since = time.time() - _RECENT_SECONDS
+        try:
+            with os.scandir(self._directory / f"{unit}.d") as entries:
+                return any(each.name not in _OWN_FILES and each.stat().st_mtime > since for each in entries)
+        except FileNotFoundError as error:
+            return not str(error.filename).endswith(".d")  # a file that vanished was being written
+        except OSError:
+            return True

@@ -40,7 +40,7 @@ def pinfold_job(tmp_path_factory: pytest.TempPathFactory) -> Path:
     job, wheel = tmp_path_factory.mktemp("job"), build_wheel(tmp_path_factory.mktemp("wheel"))
     install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-index", f"--find-links={dependency_wheels()}"]
     run([*install, f"--python-version={PYTHON}", "--only-binary=:all:", f"--target={job / 'site'}", str(wheel)])
-    for name in ("systemd", "tests/node_vm"):
+    for name in ("systemd", "tests/node_vm", "tests/twin"):
         shutil.copytree(REPOSITORY / name, job / name)
     shutil.copy(REPOSITORY / "tests/waiting.py", job / "tests")
     return job

@@ -133,8 +133,9 @@ def guaranteed(cpu: str, memory: str = "64Mi") -> dict[str, Any]:
     return {"requests": {"cpu": cpu, "memory": memory}, "limits": {"cpu": cpu, "memory": memory}}
 
 
-def create_pod(name: str, pod_level: dict[str, Any] | None = None, /, **resources: dict[str, Any]) -> None:
-    """Create a pod with one container for each keyword argument, and wait until all containers are running."""
+def write_manifest(
+    name: str, pod_level: dict[str, Any] | None, resources: dict[str, dict[str, Any]], labels: dict[str, str]
+) -> None:
     containers = [
         {
             "name": container,
@@ -148,8 +149,15 @@ def create_pod(name: str, pod_level: dict[str, Any] | None = None, /, **resource
     ]
     spec = {"hostNetwork": True, "terminationGracePeriodSeconds": 1, "containers": containers, "resources": pod_level}
     hidden = MANIFESTS / f".{name}"
-    hidden.write_text(json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}))
+    hidden.write_text(
+        json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": labels}, "spec": spec})
+    )
     hidden.rename(MANIFESTS / f"{name}.json")
+
+
+def create_pod(name: str, pod_level: dict[str, Any] | None = None, /, **resources: dict[str, Any]) -> None:
+    """Create a pod with one container for each keyword argument, and wait until all containers are running."""
+    write_manifest(name, pod_level, resources, {})
     until(lambda: printed().keys() >= resources.keys(), f"the output of {name}", interval=1)
 
 
@@ -288,17 +296,18 @@ def migration() -> Any:
             with suppress(OSError):  # the thread has exited
                 if "flush_workqueue" in (task / "stack").read_text():
                     waiting[{"1": "systemd", agent: "loop"}.get(task.name, "worker")] += 1
-        return any(Path(f"/run/systemd/transient/{scope}.d").glob("*AllowedMemoryNodes*"))
+        has_moved = pages(1) < before / 10
+        return has_moved and any(Path(f"/run/systemd/transient/{scope}.d").glob("*AllowedMemoryNodes*"))
 
     before = pages(1)
     run("systemctl", "kill", "--signal=STOP", "kubelet")  # or its periodic update of the slices could make systemd wait
     resume = threading.Thread(target=change_mode, args=("pause", {"on": False}))
     resume.start()
-    until(is_bound, "the unit's property", interval=0.02)
+    until(is_bound, "the migration", interval=0.02)
     resume.join()
     run("systemctl", "kill", "--signal=CONT", "kubelet")
     seen = {"waiting": waiting, "on node 1 before": before, "on node 0 after": pages(0)}
-    seen |= properties(scope, "AllowedMemoryNodes", "AllowedCPUs")
+    seen["running"] = running_when(lambda now: now["late"]["cpus"] != "0-7", "the pinned container")["late"]
     remove_pod("late")
     return seen
 
@@ -466,7 +475,9 @@ def after_reboot() -> Any:
 
 
 if __name__ == "__main__":
+    from tests.node_vm.inside_twin import twin_cri, twin_kubelet, twin_pinfold
+
     run_steps(
         [start, pods, restarts, delete, pod_pool, migration],
-        [after_reboot, daemonset, roll_back, migrate, crun, broken_agent],
+        [after_reboot, daemonset, roll_back, migrate, crun, broken_agent, twin_kubelet, twin_cri, twin_pinfold],
     )

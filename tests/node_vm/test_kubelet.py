@@ -11,6 +11,8 @@ CPUs 0-3 are NUMA node 0, CPUs 4-7 node 1, and 0-1 are reserved. `inside_kubelet
     new    after the reboot, while the chart's pod replaces the unit: 2 exclusive CPUs; deleted at once
     native after the reboot, pinned by the kubelet between a rollback and a migration: 2 exclusive CPUs; then deleted
     crun   after the reboot, with crun: 1 exclusive CPU, and a container `beside` with a fraction of a CPU
+
+Then `inside_twin.py` runs the same seeded pods under the static kubelet and under pinfold.
 """
 
 from __future__ import annotations
@@ -26,14 +28,23 @@ from tests.e2e import packages
 from tests.e2e.images import PAUSE, busybox_archive
 from tests.node_vm.daemonset import write_static_pod
 from tests.node_vm.inside_kubelet import IMAGE
+from tests.node_vm.inside_twin import TUNED
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.document import bash_blocks
+from tests.twin.allowed import ALLOWED, side_effects
+from tests.twin.compare import Allowed, unexplained
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
 EXCLUSIVE = {"db": {"cpus": "2-3", "mems": "0", "quota": "max"}, "cache": {"cpus": "4-5", "mems": "1", "quota": "max"}}
 SHARED = ("web", "proxy", "batch")
 SHARED_POOL = "0-1,6-7"
+AGENT_STEPS = ("agent start", "pinning", "drift repair", "release", "release without an agent", "uninstall")
+SETTINGS_STAY = [
+    Allowed("settings-stay", subject, setting, lambda each, value=value: each.pinfold == value)
+    for subject in ("burstable/burst", "guaranteed/fraction")
+    for setting, value in {**TUNED, "device": "opens"}.items()
+]
 
 
 @pytest.fixture(scope="module")
@@ -185,7 +196,7 @@ def test_non_exclusive_container_starts_in_the_pod_shared_pool(everything: Seen)
 def test_memory_page_migration_blocks_neither_systemd_nor_the_agent_loop(everything: Seen) -> None:
     seen = step(everything, "migration")
     assert min(seen["on node 1 before"], seen["on node 0 after"]) > 50_000
-    assert (seen["AllowedMemoryNodes"], seen["AllowedCPUs"]) == ("0", "2-3")
+    assert placement(seen["running"]) == EXCLUSIVE["db"]
     waiting = Counter(seen["waiting"])  # any write to a cpuset can be sampled once
     assert waiting["worker"] > 1 >= max(waiting["systemd"], waiting["loop"])
 
@@ -200,6 +211,41 @@ def test_cpuset_changes_apply_to_nested_crun_cgroups(everything: Seen) -> None:
         {},
         {"cpus": "0-7", "mems": "0-1", "quota": "100000"},
     )
+
+
+@pytest.mark.parametrize("event", [*AGENT_STEPS, "daemon-reload", "resize"])
+def test_cgroups_equal_those_of_the_static_kubelet(everything: Seen, event: str) -> None:
+    kubelet, pinfold = (step(everything, side)[event] for side in ("twin_kubelet", "twin_pinfold"))
+    assert unexplained(event, kubelet, pinfold, [*ALLOWED, *SETTINGS_STAY]) == []
+
+
+@pytest.mark.parametrize("event", ["agent start", "pinning", "daemon-reload", "resize"])
+def test_cri_backend_is_no_worse_than_the_static_kubelet(everything: Seen, event: str) -> None:
+    kubelet, pinfold = (step(everything, side)[event] for side in ("twin_kubelet", "twin_cri"))
+    assert unexplained(event, kubelet, pinfold, [*ALLOWED, *SETTINGS_STAY]) == []
+
+
+@pytest.mark.parametrize("event", AGENT_STEPS)
+def test_agent_changes_only_cpusets_and_quotas(everything: Seen, event: str) -> None:
+    seen = step(everything, "twin_pinfold")
+    assert side_effects({name: seen[name] for name in seen["order"]}, event) == []
+    containers = [each for each in seen[event].values() if "device" in each]
+    assert {(each["device"], each["memory.oom.group"]) for each in containers} == {("opens", "1")}
+
+
+def test_daemon_reload_by_pinfold_keeps_the_oom_group(everything: Seen) -> None:
+    seen = step(everything, "twin_pinfold")
+    assert "reload systemd" in seen["output"]["purge"]["said"]
+    assert {each["memory.oom.group"] for each in seen["purge"].values() if "device" in each} == {"1"}
+
+
+def test_release_without_an_agent_names_the_pods_whose_cpusets_stay_stored(everything: Seen) -> None:
+    said = step(everything, "twin_pinfold")["output"]["release"]["said"]
+    assert "before you resize them: default/burstable-node, default/guaranteed-node" in said
+
+
+def test_no_drop_in_outlives_its_container(everything: Seen) -> None:
+    assert step(everything, "twin_pinfold")["orphans"] == []
 
 
 def test_agent_logs_no_traceback(everything: Seen) -> None:

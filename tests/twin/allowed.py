@@ -1,0 +1,35 @@
+"""The deliberate differences between a node with the static kubelet and a node with pinfold."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from itertools import pairwise
+
+from tests.twin.compare import Allowed, Difference, Snapshot, differences
+
+CPUS = ("cpuset.cpus", "cpuset.cpus.effective", "cpuset.effective_cpus", "task CPUs")
+NODES = ("cpuset.mems", "cpuset.mems.effective", "cpuset.effective_mems", "task NUMA nodes")
+QUOTAS = ("cpu.max", "cpu.cfs_quota_us")
+RELEASED = ("release", "release without an agent", "uninstall")
+
+
+def _is_pod_or_sandbox(difference: Difference) -> bool:
+    return re.fullmatch("[^/]+(/sandbox)?", difference.subject) is not None
+
+
+ALLOWED = (
+    *(Allowed("parent-cpusets", "*", setting, _is_pod_or_sandbox) for setting in CPUS),
+    *(Allowed("release", "*", setting, lambda each: each.step in RELEASED) for setting in (*CPUS, *NODES)),
+    *(Allowed("release", "guaranteed*", setting, lambda each: each.step in RELEASED) for setting in QUOTAS),
+)
+
+
+def side_effects(snapshots: Mapping[str, Snapshot], step: str) -> list[str]:
+    """Describe what a step changed in the cgroups that existed before it, other than cpusets and quotas."""
+    ((before, after),) = ((snapshots[one], snapshots[two]) for one, two in pairwise(snapshots) if two == step)
+    return [
+        f"{step} changed {each.setting} of {each.subject} from {each.kubelet!r} to {each.pinfold!r}"
+        for each in differences(step, before, {subject: after.get(subject, {}) for subject in before})
+        if each.setting not in (*CPUS, *NODES, *QUOTAS) or (each.setting in QUOTAS and "guaranteed" not in each.subject)
+    ]

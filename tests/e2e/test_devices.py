@@ -168,18 +168,6 @@ class TestWithThePlugin:
         assert twin[name][subject] == expected
         assert unexplained(name, twin[name], scenarios[name](driver)) == []
 
-    def test_kubelet_rejects_no_pod_during_a_rollout(self, twin, numa, driver, pytestconfig):
-        def roll_out():
-            for _ in range(6 if pytestconfig.getoption("--exhaustive") else 1):
-                wait_for_value(lambda: numa.allocatable()[TOKENS], "128", **POLLING)
-                pid = numa.status()["agent"]["pid"]
-                numa.cluster.kubectl("-n", "kube-system", "rollout", "restart", DAEMONSET)
-                numa.wait_for_agent()
-                assert numa.status()["agent"]["pid"] != pid
-
-        assert twin["rollout"] == {"short pods": {"outcomes": "admitted"}}
-        assert unexplained("rollout", twin["rollout"], stream(driver, roll_out)) == []
-
     def test_agent_may_change_only_the_tokens_of_its_own_node(self, cluster, numa):
         (own,) = cluster.get("pods", *AGENT, f"--field-selector=spec.nodeName={numa.name}")["items"]
         bound = ("--bound-object-kind=Pod", f"--bound-object-name={own['metadata']['name']}")
@@ -278,6 +266,21 @@ class TestWithThePlugin:
         assert added(sized("main", "2"), initContainers=[sized("setup", "2", {GPU: "1"})]) == {}
         assert added(main, initContainers=[sized("setup", "4", {GPU: "1"})]) == {"main": "2", "setup": "2"}
         assert added(sized("main", "2", {GPU: "1", TOKENS: "1"}), sized("other", "2")) == {"main": "1"}
+
+    def test_kubelet_rejects_no_pod_during_a_rollout(self, twin, numa, driver, pytestconfig):
+        """It is last, because an agent without cgroups keeps the pods that were deleted during its restart for 20 s."""
+
+        def roll_out():
+            for _ in range(6 if pytestconfig.getoption("--exhaustive") else 1):
+                wait_for_value(lambda: numa.allocatable()[TOKENS], "128", **POLLING)
+                wait_until(lambda: sum(numa.free_cpus()) >= 22, "the release of deleted pods", **POLLING)
+                pid = numa.status()["agent"]["pid"]
+                numa.cluster.kubectl("-n", "kube-system", "rollout", "restart", DAEMONSET)
+                numa.wait_for_agent()
+                assert numa.status()["agent"]["pid"] != pid
+
+        assert twin["rollout"] == {"short pods": {"outcomes": "admitted"}}
+        assert unexplained("rollout", twin["rollout"], stream(driver, roll_out)) == []
 
     @pytest.mark.exhaustive
     def test_pods_of_0_3_0_survive_the_upgrade_and_restart_long_after_the_plugin_was_disabled(self, cluster, numa):

@@ -86,7 +86,8 @@ def count_free_tokens(managers: Managers, state: State, devices: NodeDevices = N
     * The tokens of a pod that is about to get its CPUs, or has just lost them, are subtracted. So the count needs no update
       when the kubelet assigns tokens, nor when it takes them back.
     * The CPUs of a terminating or finishing pod are free, because a scheduler binds the next pod as soon as that pod has ended.
-      This needs a topology policy under which an early pod waits for these CPUs, and does not take remote ones.
+      Under `best-effort`, an earlier pod would take remote CPUs instead of waiting. They then count only if the kubelet,
+      which prefers the lowest ID, would not overlook a NUMA node with more room.
     """
     if managers.cpu is None:
         return count_cpus(managers)
@@ -96,11 +97,16 @@ def count_free_tokens(managers: Managers, state: State, devices: NodeDevices = N
         for uid, each in state.pods.items()
         if (each.phase is PodPhase.TERMINATING or uid in devices.finishing) and not lacks_tokens(each.pod, devices)
     }
-    if ending and managers.topology.name in (TopologyPolicyName.RESTRICTED, TopologyPolicyName.SINGLE_NUMA_NODE):
+    if ending:
         grants, staying = state.grants, {uid: each for uid, each in state.pods.items() if uid not in ending}
         for uid in ending:
             grants = remove(managers, grants, uid)
         later = free_cpus(managers, replace(state, grants=grants, pods=staying))
+        if managers.topology.name is TopologyPolicyName.BEST_EFFORT:
+            later = {
+                node: free if any(other > node and now[other] > free for other in now) else later[node]
+                for node, free in now.items()
+            }
     pending, promised = Counter[int | None](), Counter[int | None]()
     for uid, ids in devices.tokens.items():
         if _is_pending(record := state.pods.get(uid)):

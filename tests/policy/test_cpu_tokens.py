@@ -137,10 +137,14 @@ def test_cpus_of_an_ending_pod_are_offered_only_once():
     assert (here.cpus, available(here, replace(ASSIGNED, finishing=frozenset({"plain"})))[1]) == (CPUSet(), 4)
 
 
-def test_cpus_of_an_ending_pod_do_not_count_if_the_next_pod_would_not_wait_for_them():
+@pytest.mark.parametrize(
+    ("ending", "expected"),
+    [({"high"}, {0: 1, 1: 8}), ({"low"}, {0: 1, 1: 2})],
+)
+def test_cpus_of_an_ending_pod_draw_no_best_effort_pod_from_a_numa_node_with_more_room(ending, expected):
     here = Node(node(regular(16, numa=2), topology_policy="best-effort"))
-    here.reconcile(EMPTY, named("plain", guaranteed(6)))
-    assert available(here, replace(EMPTY, finishing=frozenset({"plain"}))) == {0: 7, 1: 2}
+    here.reconcile(EMPTY, named("high", guaranteed(6)), named("low", guaranteed(6)))
+    assert available(here, replace(EMPTY, finishing=frozenset(ending))) == expected
 
 
 def test_list_grows_for_the_ids_of_0_3_0_and_for_many_shrunk_pods_and_never_shrinks():

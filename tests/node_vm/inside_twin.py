@@ -26,7 +26,6 @@ from tests.node_vm.inside_kubelet import (
     write_manifest,
 )
 from tests.twin.kernel import find_cgroups, read_pods
-from tests.twin.pods import seeded_pods
 
 STATIC = {
     "cpuManagerPolicy": "static",
@@ -82,7 +81,8 @@ def tune(*, as_at_start: bool = False) -> None:
 
 
 def start_pod(name: str) -> None:
-    write_manifest(name, None, seeded_pods()[name], {"run": str(time.monotonic())})  # a new UID on each side
+    resources = json.loads((JOB / "twin_pods.json").read_text())[name]
+    write_manifest(name, None, resources, {"run": str(time.monotonic())})  # a new UID on each side
     until(lambda: all(each["ready"] for each in list_pods()[name]["status"]["containerStatuses"]), name, interval=1)
 
 
@@ -158,12 +158,19 @@ def start_agent() -> None:
     until(lambda: status()["ready"] and log_count("NRI is connected") > connected, "the agent", interval=2)
 
 
-def run_pod_events() -> Snapshots:
+def wait_for_first_update(subject: str) -> None:
+    """Wait until the static kubelet has updated a new container in the shared pool, which it does once in any case."""
+    until(lambda: snapshot()[subject]["device"] == "denied", f"the kubelet's update of {subject}", interval=1)
+
+
+def run_pod_events(*, has_pinfold: bool = True) -> Snapshots:
     """Pin a second pod, reload systemd, and resize both pods."""
     wait_for_cpus("burstable/burst", "0-7")
     seen = {"agent start": snapshot()}
 
     start_pod("guaranteed")
+    if not has_pinfold:
+        wait_for_first_update("guaranteed/fraction")
     for subject in ("burstable/burst", "guaranteed/fraction"):
         wait_for_cpus(subject, "0-1,3-7")
     wait_for_no_quota("guaranteed")
@@ -223,9 +230,10 @@ def twin_kubelet() -> Any:
     install_hook()
     reset_node(STATIC)
     start_pod("burstable")
-    until(lambda: snapshot()["burstable/burst"]["device"] == "denied", "the kubelet's first update", interval=1)
+    wait_for_first_update("burstable/burst")
+    wait_for_cpus("burstable/burst", "0-7")
     tune()
-    return run_pod_events() | run_agent_events(has_pinfold=False)
+    return run_pod_events(has_pinfold=False) | run_agent_events(has_pinfold=False)
 
 
 def twin_cri() -> Any:

@@ -17,6 +17,7 @@ Then `inside_twin.py` runs the same seeded pods under the static kubelet and und
 
 from __future__ import annotations
 
+import json
 import os
 from collections import Counter
 from pathlib import Path
@@ -33,6 +34,7 @@ from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.document import bash_blocks
 from tests.twin.allowed import ALLOWED, side_effects
 from tests.twin.compare import Allowed, unexplained
+from tests.twin.pods import seeded_pods
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
@@ -50,8 +52,10 @@ SETTINGS_STAY = [
 @pytest.fixture(scope="module")
 def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
     directory = tmp_path_factory.mktemp("kubelet")
+    (twin_pods := directory / "twin_pods.json").write_text(json.dumps(seeded_pods()))
     try:
         files = [
+            twin_pods,
             packages.kubernetes() / "kubelet",
             *(packages.containerd() / name for name in ("containerd", "containerd-shim-runc-v2", "ctr")),
             busybox_archive(directory / "busybox.tar", IMAGE, PAUSE),

@@ -1,4 +1,4 @@
-"""The seeded pods that both sides of a twin test run. Uses only the standard library."""
+"""The seeded pods that both sides of a twin test run."""
 
 from __future__ import annotations
 

@@ -69,7 +69,7 @@ def test_written_settings_are_read_back(subtree: tuple[Hierarchy, PurePosixPath]
     assert hierarchy.observe(group).quota_us == NO_LIMIT
 
 
-def test_cpu_quota_is_normalized_to_default_period(
+def test_cpu_quota_is_converted_to_the_period_of_the_cgroup(
     subtree: tuple[Hierarchy, PurePosixPath],
 ) -> None:
     hierarchy, parent = subtree
@@ -78,7 +78,10 @@ def test_cpu_quota_is_normalized_to_default_period(
     (directory / "cpu.cfs_quota_us").write_text("10000")
     assert hierarchy.observe(parent).quota_us == 20_000
     hierarchy.write(parent, Settings(quota_us=150_000))
-    assert (directory / "cpu.cfs_quota_us").read_text() == "150000\n"
+    assert (directory / "cpu.cfs_quota_us").read_text() == "75000\n"
+    assert (directory / "cpu.cfs_period_us").read_text() == "50000\n"
+    hierarchy.write(parent, Settings(quota_us=1_000))  # half of it is below the kernel's minimum
+    assert (directory / "cpu.cfs_quota_us").read_text() == "1000\n"
     assert (directory / "cpu.cfs_period_us").read_text() == "100000\n"
 
 

@@ -385,6 +385,7 @@ def beside() -> Any:
     )
     groups = {"container": container, "besteffort": besteffort, "burstable": burstable, "pod": container.parent}
     first = {name: cgroup_settings(group) for name, group in groups.items()}
+    reloaded = reload_systemd(groups)  # only now does systemd read the drop-ins of the container's scope
     kept = {unit.name: properties(unit.name, "AllowedCPUs")["AllowedCPUs"] for unit in groups.values()}
     return {
         **done,
@@ -392,7 +393,7 @@ def beside() -> Any:
         "shared": status()["cpus"]["shared"],
         **first,
         "kept": kept,
-        "reloaded": reload_systemd(groups),
+        "reloaded": reloaded,
         "problems": status()["problems"],
     }
 

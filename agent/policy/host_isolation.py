@@ -21,7 +21,7 @@ from pathlib import PurePosixPath
 from agent.model.cpuset import CPUSet, union
 from agent.policy.cgroups.names import CgroupNameError, Driver, KubepodsCgroup
 from agent.policy.cgroups.systemd_units import exec_slice
-from agent.policy.confinement import AFFINITY, Confinement, is_narrow, parent_cgroup
+from agent.policy.confinement import AFFINITY, ALLOWED_CPUS, Confinement, is_narrow, parent_cgroup
 
 DEFAULT_IRQ = "default"
 # A runtime whose cgroup driver differs from the kubelet's puts containers outside kubepods, with "kubepods" in their names.
@@ -223,6 +223,7 @@ def _plan_cpusets(
     """Plan the cpusets of the host's cgroups, parents first. A cgroup that inherits suitable CPUs is not written."""
     needs = find_needed_cpus(units.confinements, desired)
     affinities = {each.cgroup: each.cpus for each in units.confinements if each.setting == AFFINITY}
+    configured = {each.cgroup: each.cpus for each in units.confinements if each.setting == ALLOWED_CPUS}
     free = union(desired.nodes.values()) - desired.exclusive
     is_on = IsolationTarget.SERVICES in desired.parts
 
@@ -242,6 +243,9 @@ def _plan_cpusets(
         name, original = setting.key[1], _original_affinity(originals, setting)
         parent = planned.get(parent_cgroup(name)) or _PlannedCgroup(setting.inherited, setting.inherited)
         wanted, result = plan(setting, original, parent)
+        if wanted and not original and name in configured:  # the unit is starting, and systemd is about to write this
+            original = configured[name]
+            wanted, result = plan(setting, original, parent)
         if units.resets_affinity and result.is_written and result.effective != setting.effective and not setting.exempt:
             # The tasks are about to get the cgroup's CPUs as their affinity, so CPUAffinity= becomes its cpuset. That
             # cannot be undone without the same effect, and ends when the unit stops.

@@ -335,6 +335,14 @@ class Isolator:
         Return whether the affinity changed. Raises HostSettingError.
         """
         setting = write.setting
+        if (
+            setting.key[0] is _SERVICES
+            and (now := self.settings.read_setting(setting.key))
+            and now.cpus != setting.cpus
+        ):
+            # systemd has written the cpuset of a starting unit since it was read; the next pass plans with that value
+            settings[setting.key] = replace(now, exempt=setting.exempt)
+            return False
         try:
             self.settings.write(setting, write.cpus)
         except UnmovableIRQError:

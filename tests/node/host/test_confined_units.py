@@ -152,6 +152,32 @@ def test_conflict_lets_only_the_confined_unit_onto_an_exclusive_cpu(host):
     assert (host.values(), (host.state / NAME).exists()) == (before, False)
 
 
+@pytest.mark.parametrize(("own", "expected"), [("3", "3"), ("3-4", "4")])
+def test_starting_unit_whose_cpuset_is_still_empty_stays_within_its_allowed_cpus(host, own, expected):
+    host.unit("aff.service", "CPUAffinity=2")
+    host.unit("allowed.service", f"AllowedCPUs={own}")
+    host.cgroup(allowed := "system.slice/allowed.service")
+    isolate(host, "2-3")
+    assert cpus(host, allowed) == [expected]
+    host.isolator().apply(DesiredIsolation())
+    assert cpus(host, allowed) == [own]
+
+
+def test_cpuset_that_systemd_writes_during_a_pass_is_not_overwritten(host):
+    host.unit("aff.service", "CPUAffinity=2")
+    host.cgroup(late := "system.slice/late.service")
+    write = host.write
+
+    def write_after_systemd(path, text):
+        host.write = write
+        host.cgroup(late, "5")
+        write(path, text)
+
+    host.write = write_after_systemd  # the first write is that of a top-level cgroup
+    isolate(host, "2-3")
+    assert cpus(host, late, CRON) == ["5", "0-1,4-7"]
+
+
 def test_unit_that_keeps_another_cpu_is_no_conflict(host):
     host.unit("aff.service", "CPUAffinity=0-6")
     host.cgroup(allowed := "system.slice/allowed.service", "3-4")

@@ -49,6 +49,15 @@ SETTINGS_STAY = [
 ]
 
 
+def exact_quota(everything: Seen) -> list[Allowed]:
+    """The agent may have repaired the rounded quota already. If it calls the runtime, that restores the OOM group too."""
+    before = step(everything, "twin_kubelet")["pinning"]["guaranteed/fraction"]
+    return [
+        Allowed("exact-quota", "guaranteed/fraction", setting, lambda each: each.pinfold == before[each.setting])
+        for setting in ("cpu.max", "memory.oom.group")
+    ]
+
+
 @pytest.fixture(scope="module")
 def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
     directory = tmp_path_factory.mktemp("kubelet")
@@ -220,13 +229,13 @@ def test_cpuset_changes_apply_to_nested_crun_cgroups(everything: Seen) -> None:
 @pytest.mark.parametrize("event", [*AGENT_STEPS, "daemon-reload", "resize"])
 def test_cgroups_equal_those_of_the_static_kubelet(everything: Seen, event: str) -> None:
     kubelet, pinfold = (step(everything, side)[event] for side in ("twin_kubelet", "twin_pinfold"))
-    assert unexplained(event, kubelet, pinfold, [*ALLOWED, *SETTINGS_STAY]) == []
+    assert unexplained(event, kubelet, pinfold, [*ALLOWED, *SETTINGS_STAY, *exact_quota(everything)]) == []
 
 
 @pytest.mark.parametrize("event", ["agent start", "pinning", "daemon-reload", "resize"])
 def test_cri_backend_is_no_worse_than_the_static_kubelet(everything: Seen, event: str) -> None:
     kubelet, pinfold = (step(everything, side)[event] for side in ("twin_kubelet", "twin_cri"))
-    assert unexplained(event, kubelet, pinfold, [*ALLOWED, *SETTINGS_STAY]) == []
+    assert unexplained(event, kubelet, pinfold, [*ALLOWED, *SETTINGS_STAY, *exact_quota(everything)]) == []
 
 
 @pytest.mark.parametrize("event", AGENT_STEPS)

@@ -67,6 +67,7 @@ def full(machine, guide):
     with ExitStack() as stack:
         for name in ("node2", "node3"):
             stack.enter_context(cluster.worker(name, GUIDE_SETTING))
+        cluster.kubectl("delete", "events", "-A", "--field-selector=reason=Preempted")  # those of earlier tests
         chart = import_release(cluster, "0.2.0", "charts") / "charts/pinfold"
         cluster.helm("uninstall", "pinfold", "--no-hooks")
         cluster.wait("delete", "pod", *AGENT)

@@ -32,7 +32,7 @@ from tests.node_vm.inside_kubelet import IMAGE
 from tests.node_vm.inside_twin import TUNED
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.document import bash_blocks
-from tests.twin.allowed import ALLOWED, side_effects
+from tests.twin.allowed import ALLOWED, RELEASED, side_effects
 from tests.twin.compare import Allowed, unexplained
 from tests.twin.pods import seeded_pods
 
@@ -49,12 +49,13 @@ SETTINGS_STAY = [
 ]
 
 
-def exact_quota(everything: Seen) -> list[Allowed]:
+def exact_quota(everything: Seen, event: str) -> list[Allowed]:
     """The agent may have repaired the rounded quota already. If it calls the runtime, that restores the OOM group too."""
     before = step(everything, "twin_kubelet")["pinning"]["guaranteed/fraction"]
     return [
         Allowed("exact-quota", "guaranteed/fraction", setting, lambda each: each.pinfold == before[each.setting])
         for setting in ("cpu.max", "memory.oom.group")
+        if event == "daemon-reload"
     ]
 
 
@@ -229,13 +230,13 @@ def test_cpuset_changes_apply_to_nested_crun_cgroups(everything: Seen) -> None:
 @pytest.mark.parametrize("event", [*AGENT_STEPS, "daemon-reload", "resize"])
 def test_cgroups_equal_those_of_the_static_kubelet(everything: Seen, event: str) -> None:
     kubelet, pinfold = (step(everything, side)[event] for side in ("twin_kubelet", "twin_pinfold"))
-    assert unexplained(event, kubelet, pinfold, [*ALLOWED, *SETTINGS_STAY, *exact_quota(everything)]) == []
+    assert unexplained(event, kubelet, pinfold, [*ALLOWED, *SETTINGS_STAY, *exact_quota(everything, event)]) == []
 
 
 @pytest.mark.parametrize("event", ["agent start", "pinning", "daemon-reload", "resize"])
 def test_cri_backend_is_no_worse_than_the_static_kubelet(everything: Seen, event: str) -> None:
     kubelet, pinfold = (step(everything, side)[event] for side in ("twin_kubelet", "twin_cri"))
-    assert unexplained(event, kubelet, pinfold, [*ALLOWED, *SETTINGS_STAY, *exact_quota(everything)]) == []
+    assert unexplained(event, kubelet, pinfold, [*ALLOWED, *SETTINGS_STAY, *exact_quota(everything, event)]) == []
 
 
 @pytest.mark.parametrize("event", AGENT_STEPS)
@@ -244,6 +245,15 @@ def test_agent_changes_only_cpusets_and_quotas(everything: Seen, event: str) -> 
     assert side_effects({name: seen[name] for name in seen["order"]}, event) == []
     containers = [each for each in seen[event].values() if "device" in each]
     assert {(each["device"], each["memory.oom.group"]) for each in containers} == {("opens", "1")}
+
+
+@pytest.mark.parametrize("event", RELEASED)
+def test_released_containers_have_all_cpus_and_their_quota(everything: Seen, event: str) -> None:
+    """The comparison with the kubelet allows any cpuset after these events."""
+    seen = step(everything, "twin_pinfold")[event]
+    containers = [each for each in seen.values() if "device" in each]
+    assert {(each["task CPUs"], each["task NUMA nodes"]) for each in containers} == {("0-7", "0-1")}
+    assert seen["guaranteed/exclusive"]["cpu.max"] == "100000 100000"
 
 
 def test_daemon_reload_by_pinfold_keeps_the_oom_group(everything: Seen) -> None:

@@ -20,7 +20,7 @@ help:
 venv: .venv/installed ## Create .venv with the locked dependencies
 .venv/installed: requirements.lock pyproject.toml
 	test -x $(BIN)/pip || $(PYTHON) -m venv .venv
-	$(BIN)/pip install -q -r requirements.lock
+	$(BIN)/pip install -q --no-deps -r requirements.lock
 	$(BIN)/pip install -q -e '.[dev]'
 	touch $@
 

@@ -65,7 +65,7 @@ stage_wheel() {
     .venv/bin/python -m build --wheel --no-isolation --outdir "$work/dist" > /dev/null
     cp -a "$(.venv/bin/python -m tests.e2e.packages python)/.." "$work/python" # only root can read the cache
     "$work/python/bin/python3" -m venv "$work/venv"
-    "$work/venv/bin/pip" install -q -r requirements.lock
+    "$work/venv/bin/pip" install -q --no-deps -r requirements.lock
     "$work/venv/bin/pip" install -q --no-deps "$work"/dist/*.whl
     copy_checkout wheel ':!agent' ':!pinfold'
     copy_test_vectors

@@ -38,14 +38,14 @@ def requirements() -> tuple[str, ...]:
 
 
 def download(wanted: Sequence[str], directory: Path, python: str, machine: str) -> None:
-    """Download the wheels of `wanted` and their dependencies for CPython `python` ("3.11") on `machine` ("x86_64")."""
+    """Download the wheels of the locked requirements `wanted` for CPython `python` ("3.11") on `machine` ("x86_64")."""
     abi = f"cp{python.replace('.', '')}"
     target = [f"--python-version={python}", "--implementation=cp", f"--abi={abi}", "--abi=abi3", "--abi=none"]
     platforms = [f"--platform={name}_{machine}" for name in PLATFORMS]
     pip = [sys.executable, "-m", "pip", "download", "--quiet", "--only-binary=:all:", f"--dest={directory}"]
     with tempfile.NamedTemporaryFile("w", encoding="utf-8") as listing:  # pip accepts hashes only in a file
         print(*wanted, sep="\n", file=listing, flush=True)
-        run([*pip, *target, *platforms, f"--requirement={listing.name}"])
+        run([*pip, *target, *platforms, "--no-deps", f"--requirement={listing.name}"])
 
 
 def build_wheel(directory: Path, source: Path = CHECKOUT) -> Path:

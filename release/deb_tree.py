@@ -67,6 +67,7 @@ def _build_wheel(work: Path) -> Path:
             "install",
             "--quiet",
             "--no-compile",
+            "--no-deps",
             "--require-hashes",
             f"--requirement={listing}",
         ]

@@ -2,6 +2,9 @@
 
 `python -m release.lock [--upgrade]` rewrites it from pyproject.toml with uv. It is a pip requirements file in three
 sections, so that the image and the bundle can omit the development tools. A package is in the first section that needs it.
+
+Install from it with `--no-deps`. Before 23.3, pip resolves a dependency with an extra, such as `coverage[toml]`, to its
+newest version instead of the locked one, and then rejects it for having no hash.
 """
 
 from __future__ import annotations

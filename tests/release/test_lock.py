@@ -8,7 +8,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from release.lock import LOCK, declared, locked
+from release.lock import CHECKOUT, LOCK, declared, locked
 
 SECTIONS = list(declared())
 
@@ -31,3 +31,10 @@ def test_lock_file_contains_only_pinned_versions_with_hashes():
 def test_runtime_lock_section_includes_transitive_dependencies_but_no_dev_tools():
     assert {"pydantic-core", "pysocks"} <= locked("runtime").keys()
     assert not {"pytest", "hatchling", "ruff"} & locked("runtime").keys()
+
+
+@pytest.mark.parametrize("name", ["README.md", "Makefile", ".ci/stages.sh", "examples/kubernetes/Containerfile"])
+def test_installations_from_the_lock_file_do_not_resolve_dependencies(name):
+    commands = re.findall(r'pip"? install [^&\n]* -r [^&\n]*', (CHECKOUT / name).read_text())
+    assert commands
+    assert [command for command in commands if "--no-deps" not in command] == []

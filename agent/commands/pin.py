@@ -23,6 +23,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count, format_cpus
 from agent.model.pod import CPU, MEMORY, Pod
 from agent.model.quantity import Quantity, QuantityError
+from agent.model.queue import QUEUE_LABEL, Preemptibility
 from agent.node import host_services, services
 from agent.node.cgroups.realtime import forbids_realtime_in_cgroups
 from agent.node.cgroups.slices import UNIT_DIRECTORY
@@ -39,6 +40,7 @@ from agent.policy.pods.host_workloads import (
     pod_uid,
     systemd_service_for_pod,
 )
+from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
 from agent.serve.control_client import AgentNotRunningError, ControlClient, PinRejectedError
 
 MARK = "# Written by `pinfold pin`; `pinfold unpin` removes it."
@@ -47,6 +49,7 @@ _RECLAIM_SECONDS, _RECLAIM_POLL_SECONDS = 300.0, 0.5  # the wait for the kernel 
 # systemd 252 disables the controllers of a slice that no unit is configured to use, even if a service still runs in it.
 _KEEPS_LIMITS_VERSION = 257
 _MIN_MEMORY_BYTES = 6 << 20  # Docker's minimum memory limit; a smaller value usually lacks its unit suffix
+_LABEL_VALUE = re.compile(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +82,15 @@ def _parse_quantity(context: click.Context, option: click.Parameter, text: str |
     return amount
 
 
+def _parse_queue(context: click.Context, option: click.Parameter, text: str | None) -> str | None:
+    if text is not None and not _LABEL_VALUE.fullmatch(text):
+        raise click.BadParameter(
+            f"{text[:80]!r} is not a valid label value; use at most 63 letters, digits, '-', '_' and '.', "
+            "and begin and end with a letter or digit"
+        )
+    return text
+
+
 _container_option = click.option(
     "--container", is_flag=True, help="Treat NAME as a Podman or Docker container instead of a service."
 )
@@ -93,14 +105,30 @@ _container_option = click.option(
     help="Number of CPUs. An integer count is allocated as exclusive CPUs.",
 )
 @click.option("--memory", metavar="SIZE", callback=_parse_quantity, help="Memory limit, such as 512Mi or 4Gi.")
+@click.option(
+    "--queue", metavar="NAME", callback=_parse_queue, help="The queue to charge. An empty name removes the queue."
+)
+@click.option(
+    "--preemptible/--no-preemptible",
+    default=None,
+    help="Whether the workload may exceed its queue's quota, and be stopped for another queue. A new pin may not.",
+)
 @_container_option
 @add_socket_option
-def pin(name: str, cpu: Quantity | None, memory: Quantity | None, container: bool, socket: Path) -> int:
+def pin(
+    name: str,
+    cpu: Quantity | None,
+    memory: Quantity | None,
+    queue: str | None,
+    preemptible: bool | None,
+    container: bool,
+    socket: Path,
+) -> int:
     """Pin the systemd service NAME to exclusive CPUs. This takes effect at the service's next start and persists across reboots.
 
     With --container, allocate the CPUs for a Podman or Docker container, and print the --cgroup-parent option that the
-    container needs. To resize a running workload, run the command again. If you omit --cpu or --memory, that resource is
-    unchanged. The exit status is 1 if the request does not fit. On error, all changes are rolled back. Requires root, cgroup
+    container needs. To resize a running workload, run the command again. An option that you omit keeps its
+    value. The exit status is 1 if the request does not fit. On error, all changes are rolled back. Requires root, cgroup
     v2 and systemd.
 
     \b
@@ -112,7 +140,8 @@ def pin(name: str, cpu: Quantity | None, memory: Quantity | None, container: boo
     if container and not name.strip():
         raise click.BadParameter("the container name is empty", param_hint="NAME")
     sizes = {resource: amount for resource, amount in ((CPU, cpu), (MEMORY, memory)) if amount is not None}
-    for line in pin_workload(_create_host_clients(socket), name, sizes, container=container):
+    clients = _create_host_clients(socket)
+    for line in pin_workload(clients, name, sizes, container=container, queue=queue, preemptible=preemptible):
         print_line(line)
     return 0
 
@@ -141,10 +170,17 @@ def _create_host_clients(socket: Path) -> HostClients:
 
 
 def pin_workload(
-    clients: HostClients, name: str, resource_limits: Mapping[str, Quantity], *, container: bool
+    clients: HostClients,
+    name: str,
+    resource_limits: Mapping[str, Quantity],
+    *,
+    container: bool,
+    queue: str | None = None,
+    preemptible: bool | None = None,
 ) -> list[str]:
     """Pin or resize a workload, and return the lines to print.
 
+    queue, preemptible: None keeps the earlier value. An empty queue removes it.
     Raises AgentError on failure, after rolling back the changed files.
     """
     clients.agent.call("pin-slice", {})  # fail early if the node does not support pinning
@@ -156,9 +192,8 @@ def pin_workload(
         services.check_pinnable(clients.systemd, service, unit)
     path = _resolve_manifest_path(clients, pod)
     before = _read_pinned_pod(path, service)
-    text = _build_pod_manifest(
-        pod, service, {**(before.containers[0].resources.limits if before else {}), **resource_limits}
-    )
+    limits = {**(before.containers[0].resources.limits if before else {}), **resource_limits}
+    text = _build_pod_manifest(pod, service, limits, _merge_labels(before.labels if before else {}, queue, preemptible))
     _check_settings(clients, service, unit, path, text)
     # Pins without a unit make room, but only once the manifest is written.
     holders = (
@@ -287,7 +322,24 @@ def _read_pinned_pod(path: Path, service: str) -> Pod | None:
     return pods[0].pod if pods else None
 
 
-def _build_pod_manifest(pod: str, service: str, resource_limits: Mapping[str, Quantity]) -> str:
+def _merge_labels(earlier: Mapping[str, str], queue: str | None, preemptible: bool | None) -> dict[str, str]:
+    labels = dict(earlier)
+    if queue is not None:
+        labels[QUEUE_LABEL] = queue
+    if preemptible is not None:
+        labels[PREEMPTIBILITY_LABEL] = str(
+            Preemptibility.PREEMPTIBLE if preemptible else Preemptibility.NON_PREEMPTIBLE
+        )
+    if labels.get(QUEUE_LABEL):  # KAI treats a pod without this label as preemptible
+        labels.setdefault(PREEMPTIBILITY_LABEL, str(Preemptibility.NON_PREEMPTIBLE))
+    else:
+        labels.pop(QUEUE_LABEL, None)
+    return labels
+
+
+def _build_pod_manifest(
+    pod: str, service: str, resource_limits: Mapping[str, Quantity], labels: Mapping[str, str]
+) -> str:
     if missing := [f"--{resource}" for resource in (CPU, MEMORY) if resource not in resource_limits]:
         raise BadInputError(
             f"missing {' and '.join(missing)}",
@@ -298,7 +350,7 @@ def _build_pod_manifest(pod: str, service: str, resource_limits: Mapping[str, Qu
     manifest = {
         "apiVersion": "v1",
         "kind": "Pod",
-        "metadata": {"name": pod, "uid": pod_uid(pod), **annotations},
+        "metadata": {"name": pod, "uid": pod_uid(pod), **({"labels": dict(labels)} if labels else {}), **annotations},
         "spec": {"containers": [{"name": CONTAINER, "image": "none", "resources": {"limits": limits}}]},
     }
     return f"{MARK}\n{yaml.safe_dump(manifest, sort_keys=False)}"

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 
 import click
 import pytest
+import yaml
 from click.testing import CliRunner
 
 from agent.commands.pin import HostClients, pin, pin_workload, unpin_workload
@@ -164,9 +165,9 @@ class Node:
         ):
             yield
 
-    def pin(self, name="db", *, container=False, **sizes):
+    def pin(self, name="db", *, container=False, queue=None, preemptible=None, **sizes):
         amounts = {resource: Quantity.parse(text) for resource, text in sizes.items()}
-        return pin_workload(self.host, name, amounts, container=container)
+        return pin_workload(self.host, name, amounts, container=container, queue=queue, preemptible=preemptible)
 
     def unpin(self, name="db", *, container=False):
         return unpin_workload(self.host, name, container=container)
@@ -222,6 +223,34 @@ def test_running_service_is_pinned_only_after_its_restart(node):
     assert (node.cpus(), node.pods()["db"]["enforcement"]) == ("0-7", "not applied")
     node.restart()
     assert (node.cpus(), node.pods()["db"]["enforcement"], node.pods()["db"]["phase"]) == ("1-2", "applied", "running")
+
+
+@pytest.mark.parametrize(
+    ("commands", "queue", "preemptibility"),
+    [
+        ([{}], None, None),
+        ([{"queue": "123"}], "123", "non-preemptible"),
+        ([{"queue": "a", "preemptible": True}, {"cpu": "3"}], "a", "preemptible"),
+        ([{"queue": "a", "preemptible": True}, {"queue": "no"}], "no", "preemptible"),
+        ([{"queue": "a", "preemptible": True}, {"preemptible": False}], "a", "non-preemptible"),
+        ([{"queue": "a"}, {"queue": ""}], None, "non-preemptible"),
+    ],
+)
+def test_the_queue_and_preemptibility_become_labels_and_keep_their_values(pinned, commands, queue, preemptibility):
+    for options in commands:
+        pinned.pin(**options)
+    labels = {"kai.scheduler/queue": queue, "kai.scheduler/preemptibility": preemptibility}
+    written = yaml.safe_load((pinned.manifests / "pin-db.yaml").read_text())["metadata"].get("labels", {})
+    assert written == {key: each for key, each in labels.items() if each}
+    assert pinned.pods()["db"]["enforcement"] == "applied"
+
+
+@pytest.mark.parametrize("queue", ["team a", "-a", "a/b", "a\n", "é", "a" * 64])
+def test_an_invalid_queue_is_a_usage_error(node, queue):
+    arguments = ["db", "--cpu=1", "--memory=1Gi", f"--queue={queue}", f"--socket={node.folder / 'control.sock'}"]
+    result = CliRunner().invoke(pin, arguments)
+    assert (result.exit_code, node.files()) == (2, {})
+    assert "is not a valid label value" in result.output
 
 
 def test_stopped_service_has_no_enforcement_status(pinned):

@@ -14,6 +14,7 @@ from agent.errors import AgentError, BadInputError
 from agent.extender.cluster import LiveCluster, NoRoomError
 from agent.extender.metrics import ExtenderMetrics
 from agent.fleet.placement import PendingPod, decode_pending_pod
+from agent.fleet.preemptions import Victims
 from agent.formats.fields import Field
 from agent.formats.json_text import compact, has_more_values
 from agent.kube.objects import MAX_VALUES, without_managed_fields
@@ -74,13 +75,22 @@ def _decode_node_names(arguments: Field) -> list[str]:
     return names
 
 
+def _decode_nominated_node(arguments: Field) -> str:
+    return arguments["Pod"].get("status").get("nominatedNodeName").text()
+
+
 def _filter(cluster: LiveCluster, arguments: Field) -> object:
     pod, names = _decode_pod(arguments), _decode_node_names(arguments)
     if pod is None:
         return {"NodeNames": names}
     passed, failed = cluster.filter(pod, names)
     # These nodes have passed the scheduler's own filters, so it would find no victim on them, and report that as an error.
-    return {"NodeNames": passed, "FailedAndUnresolvableNodes": failed}
+    answer = {"NodeNames": passed, "FailedAndUnresolvableNodes": failed}
+    if not passed and (nominated := _decode_nominated_node(arguments)) in failed:
+        with cluster.locked() as placement:  # the scheduler waits for its victims only on a node that is resolvable
+            if placement.awaits_room(pod, nominated, time.time()):
+                answer["FailedNodes"] = {nominated: failed.pop(nominated)}
+    return answer
 
 
 def _prioritize(cluster: LiveCluster, arguments: Field) -> object:
@@ -95,10 +105,12 @@ def _preempt(cluster: LiveCluster, arguments: Field) -> object:
     pod, proposed = _decode_pod(arguments), arguments.get("NodeNameToMetaVictims")
     if not proposed.present:
         raise proposed.error(f"is missing; {_CACHE_HINT}")
-    victims = {name: [each["UID"].text() for each in node.get("Pods").elements()] for name, node in proposed.entries()}
+    victims: Victims = {
+        name: [each["UID"].text() for each in node.get("Pods").elements()] for name, node in proposed.entries()
+    }
     if pod is not None:
         with cluster.synced() as placement:
-            victims = {name: uids for name, uids in victims.items() if placement.is_worth_preempting(pod, name, uids)}
+            victims = placement.select_victims(pod, _decode_nominated_node(arguments), victims, time.time())
     return {"NodeNameToMetaVictims": {name: proposed.get(name).value for name, uids in victims.items() if uids}}
 
 

@@ -8,6 +8,7 @@ This package is the pure half of the kubectl plugin and of the scheduler extende
 | status.py | agent and pod status, and their annotations |
 | admission_inputs.py | the annotation that contains the inputs of pod admission |
 | allocations.py | the annotation that lists the allocations by pod |
+| allocation_details.py | the annotation with each pod's devices, the reservations and the waiting pods |
 | publish.py | builds these annotations from the agent's state |
 | nodes.py | a node's health and free resources, from its Node, NodeResourceTopology object and agent pod |
 | pods.py | whether a pod is pinned, from the Pod and the health of its node |
@@ -16,6 +17,9 @@ This package is the pure half of the kubectl plugin and of the scheduler extende
 | fit.py | runs the agent's admission logic for a workload on each node |
 | output.py | formats results as objects and table rows |
 | shapes.py | the fields of a pod that determine its allocation |
+| room.py | rejects a node by counts alone |
+| replica.py | an agent's state as its report shows it, on which the agent's own decisions run |
 | forecast.py | a node's report plus the pod events that it does not reflect yet, and admission on the result |
+| preemptions.py | the preemptions that the extender has allowed |
 | placement.py | the scheduler extender's nodes and pods, and its answers |
 """

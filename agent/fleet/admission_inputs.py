@@ -118,7 +118,7 @@ def decode_admission_inputs(annotation: str) -> AdmissionInputs:
 
 
 def _encode_inventory(inventory: DeviceInventory, *, counted: bool) -> dict[str, object]:
-    encode = _encode_device_counts if counted else encode_device_nodes
+    encode = encode_device_counts if counted else encode_device_nodes
     return {
         "allocatable": encode(inventory.allocatable),
         "free": encode(inventory.free),
@@ -128,7 +128,7 @@ def _encode_inventory(inventory: DeviceInventory, *, counted: bool) -> dict[str,
     }
 
 
-def _encode_device_counts(devices: DeviceNodes) -> dict[str, dict[str, int]]:
+def encode_device_counts(devices: DeviceNodes) -> dict[str, dict[str, int]]:
     """Encode the number of devices by resource and list of NUMA nodes. The list is "" for devices without a NUMA node."""
     return {
         resource: {str(CPUSet(mask)): count for mask, count in sorted(count_by_nodes(masks).items())}
@@ -136,7 +136,8 @@ def _encode_device_counts(devices: DeviceNodes) -> dict[str, dict[str, int]]:
     }
 
 
-def _decode_device_counts(root: Field) -> DeviceNodes:
+def decode_device_counts(root: Field) -> DeviceNodes:
+    """Decode the output of `encode_device_counts`. Raises FieldError."""
     devices, total = {}, 0
     for resource, counts in root.entries():
         masks: Counter[NodeMask] = Counter()
@@ -152,7 +153,7 @@ def _decode_device_counts(root: Field) -> DeviceNodes:
 
 def _decode_inventory(root: Field, *, counted: bool) -> DeviceInventory:
     allocatable, free = (
-        _decode_device_counts(root[name]) if counted else root[name].decoded(decode_device_nodes)
+        decode_device_counts(root[name]) if counted else root[name].decoded(decode_device_nodes)
         for name in ("allocatable", "free")
     )
     if (policy := root["kubeletPolicy"].text()) not in ("", *TopologyPolicyName):

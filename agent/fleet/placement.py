@@ -9,9 +9,10 @@ from itertools import count
 from math import inf
 
 from agent.errors import BadInputError
+from agent.fleet.allocation_details import ALLOCATION_DETAILS, decode_allocation_details
 from agent.fleet.allocations import ALLOCATIONS, decode_allocations
 from agent.fleet.fit import get_admission_inputs
-from agent.fleet.forecast import BoundPod, Forecast, Report, Verdict
+from agent.fleet.forecast import Change, Forecast, Report, Stage, Verdict, WatchedPod
 from agent.fleet.nodes import (
     AGENT_LABEL,
     FOREIGN_OBJECT,
@@ -23,6 +24,7 @@ from agent.fleet.nodes import (
     decode_published_topology,
     index_agent_pods_by_node,
 )
+from agent.fleet.preemptions import Preemptions, Victims
 from agent.fleet.shapes import Shape, decode_shape, needs_key
 from agent.fleet.status import AgentMode
 from agent.formats.fields import Field
@@ -81,7 +83,7 @@ class _Node:
     report_hash: int = 0
     agents: dict[str, tuple[AgentPod, float]] = field(default_factory=dict)  # by UID, with the Unix time of its start
     unavailable: str = ""  # why it can pin no pod
-    pods: dict[str, BoundPod] = field(default_factory=dict)
+    pods: dict[str, WatchedPod] = field(default_factory=dict)
     preemptors: dict[str, PendingPod] = field(default_factory=dict)
     recheck_at: float = inf
     forecast: Forecast | None = None
@@ -103,6 +105,7 @@ class Placement:
         self._node_of: dict[str, str] = {}  # by UID: the node on which a pod is bound or nominated
         self._rejected: dict[str, tuple[PendingPod, int, float]] = {}  # by UID, with the nodes and the time
         self._missed: dict[str, PendingPod] = {}  # by UID: pods that an earlier process may have rejected
+        self._preemptions: Preemptions[PendingPod] = Preemptions()
         self._changed: set[str] = set()  # the nodes on which a rejected pod may fit now
 
     @property
@@ -155,25 +158,28 @@ class Placement:
         before = node.published.error if node.published is not None else ""
         try:
             if not published.error:
-                self._read_report(
-                    name, published, Field(document)["metadata"].get("annotations").get(ALLOCATIONS).text()
-                )
+                self._read_report(name, published, Field(document)["metadata"].get("annotations"), now)
         except BadInputError as error:
             published = replace(published, error=str(error))
         node.published = replace(published, zones={}, admission="")
         self._check_health(name, now)
         return published.error if published.error != before else ""
 
-    def _read_report(self, name: str, published: PublishedTopology, allocations: str) -> None:
+    def _read_report(self, name: str, published: PublishedTopology, annotations: Field, now: float) -> None:
         node = self._nodes[name]
-        if (digest := hash((published.admission, allocations, str(published.zones)))) == node.report_hash:
+        allocations, details = (annotations.get(key).text() for key in (ALLOCATIONS, ALLOCATION_DETAILS))
+        if (digest := hash((published.admission, allocations, details, str(published.zones)))) == node.report_hash:
             return  # a heartbeat
         inputs = get_admission_inputs(published)[0]
-        report = Report(inputs, decode_allocations(allocations) if allocations else None, needs_key(inputs.managers))
-        for uid in (node.report.allocations or ()) if node.report and report.allocations is not None else ():
-            pod = node.pods.get(uid)
-            if pod is not None and uid not in (report.allocations or ()) and (pod.ended or pod.is_terminating):
-                node.pods[uid] = replace(pod, is_released=True)
+        report = Report(
+            inputs,
+            decode_allocations(allocations) if allocations else None,
+            needs_key(inputs.managers),
+            decode_allocation_details(details) if allocations and details else None,
+        )
+        for uid in node.report.uids - report.uids if node.report and report.allocations is not None else ():
+            if (pod := node.pods.get(uid)) is not None and (pod.is_ending or pod.stage is Stage.ENDED):
+                node.pods[uid] = replace(pod, stage=Stage.RELEASED, expires=now + UNREPORTED_SECONDS)
         node.report, node.report_hash = report, digest
         self._invalidate(name)
 
@@ -208,7 +214,7 @@ class Placement:
         if name and metadata.get("labels").get(AGENT_LABEL[0]).value == AGENT_LABEL[1]:
             self._put_agent_pod(name, uid, document, now, is_deleted=is_deleted)
             return
-        if (shape := decode_shape(document)) is None or MIRROR in metadata.get("annotations"):
+        if (shape := decode_shape(document, or_devices=bool(name))) is None or MIRROR in metadata.get("annotations"):
             return  # the UID of a static pod differs from its mirror's, and its allocation is in the report
         if not name:
             self._put_pending_pod(uid, document, is_deleted=is_deleted, is_initial=is_initial)
@@ -221,21 +227,23 @@ class Placement:
         if before is None and (is_finished or is_deleted):
             return
         soon = now + UNREPORTED_SECONDS
-        pod = before or BoundPod(shape, next(self._events), is_new=not is_initial, expires=inf if is_initial else soon)
+        if before is not None and before.stage in (Stage.ENDED, Stage.RELEASED):
+            return
+        pod = before or WatchedPod(shape, next(self._events))
+        if before is None and not is_initial:
+            pod = replace(pod, change=Change.BOUND, expires=soon)
         if shape.pod != pod.shape.pod:
-            pod = replace(pod, shape=shape, is_resized=True, expires=soon)
-        pod = replace(pod, is_terminating=is_deleted or metadata.get("deletionTimestamp").present)
+            pod = replace(pod, shape=shape, change=Change.RESIZED, expires=soon)
         if is_finished or is_deleted:
             # The containers of a force-deleted pod can still run. Its room is free once the report says so.
             runs = any(each.get("state").get("running").present for each in status.get("containerStatuses").elements())
-            ended = pod.ended or (0 if runs and not is_finished else next(self._events))
-            self.released_at = now if ended != pod.ended else self.released_at
-            pod = replace(pod, ended=ended, is_listed=False, expires=pod.expires if pod.ended else soon)
+            pod = replace(pod, stage=Stage.DELETED if runs and not is_finished else Stage.ENDED, expires=soon)
+            self.released_at = now if pod.stage is Stage.ENDED else self.released_at
         else:
-            pod = replace(pod, is_listed=True)
+            pod = replace(pod, stage=Stage.TERMINATING if metadata.get("deletionTimestamp").present else Stage.BOUND)
         self._store_pod(name, uid, pod)
 
-    def _store_pod(self, name: str, uid: str, pod: BoundPod) -> None:
+    def _store_pod(self, name: str, uid: str, pod: WatchedPod) -> None:
         node = self._nodes[name]
         if pod != node.pods.get(uid):
             node.pods[uid], self._node_of[uid], node.recheck_at = pod, name, min(node.recheck_at, pod.expires)
@@ -263,6 +271,8 @@ class Placement:
         nominated, before = root.get("status").get("nominatedNodeName").text(), self._node_of.get(uid, "")
         if nominated == before or (before and uid in self._nodes[before].pods):
             return
+        if not nominated and self._preemptions.victims_of(uid):
+            return  # the scheduler drops a nomination if a retry finds no victims, also while the room is on the way
         self._forget_nomination(uid)
         if nominated:
             self._get_node(nominated).preemptors[uid], self._node_of[uid] = pod, nominated
@@ -270,6 +280,7 @@ class Placement:
     def _forget_pending_pod(self, uid: str) -> None:
         self._rejected.pop(uid, None)
         self._missed.pop(uid, None)
+        self._preemptions.forget(uid)
         self._forget_nomination(uid)
 
     def _forget_nomination(self, uid: str) -> None:
@@ -292,26 +303,25 @@ class Placement:
         self.forget_binding(pod.uid)
         if pod.uid not in self._node_of:
             self._get_node(name)
-            assumed = BoundPod(
-                pod.shape, next(self._events), is_new=True, is_listed=False, expires=now + UNREPORTED_SECONDS
-            )
+            assumed = WatchedPod(pod.shape, next(self._events), Stage.ASSUMED, Change.BOUND, now + UNREPORTED_SECONDS)
             self._store_pod(name, pod.uid, assumed)
 
     def forget_binding(self, uid: str) -> None:
         """Undo `assume_binding`, unless the watch has shown the binding."""
         name = self._node_of.get(uid, "")
-        if name and (pod := self._nodes[name].pods.get(uid)) and not (pod.is_listed or pod.is_terminating or pod.ended):
+        if name and (pod := self._nodes[name].pods.get(uid)) and pod.stage is Stage.ASSUMED:
             del self._nodes[name].pods[uid], self._node_of[uid]
             self._invalidate(name)
 
     def expire(self, now: float) -> None:
         """Apply the passage of time: to heartbeats, and to events that no report has shown."""
+        self._missed |= self._preemptions.pop_due(now)
         self._rejected = {uid: each for uid, each in self._rejected.items() if now - each[2] < _RETRY_SECONDS}
         for name, node in list(self._nodes.items()):
             if node.recheck_at < now:
                 for uid, pod in [each for each in node.pods.items() if each[1].expires < now]:
                     if pod.is_listed:
-                        self._store_pod(name, uid, replace(pod, is_new=False, is_resized=False, expires=inf))
+                        self._store_pod(name, uid, replace(pod, change=Change.NONE, expires=inf))
                     else:
                         del node.pods[uid], self._node_of[uid]
                         self._invalidate(name)
@@ -395,6 +405,38 @@ class Placement:
         return not node.unavailable and self._forecast(node).fits_without(
             victims, pod.shape, _preemptors_before(pod, node)
         )
+
+    def awaits_room(self, pod: PendingPod, nominated: str, now: float, proposed: Collection[str] = ()) -> bool:
+        """Return whether an earlier preemption is about to make room for a pod.
+
+        nominated: the pod's nominated node, as the scheduler sees it.
+        proposed: the nodes on which the scheduler still finds victims.
+        """
+        allowed, nominated = self._preemptions.victims_of(pod.uid), nominated or self._node_of.get(pod.uid, "")
+        for name in [nominated] if nominated in allowed else [nominated, *allowed]:
+            if (node := self._nodes.get(name)) is None or node.report is None or node.unavailable:
+                continue
+            forecast, victims = self._forecast(node), allowed.get(name, ())
+            is_ending = forecast.is_ending(victims) or (name == nominated and forecast.has_ending_pods)
+            has_begun = is_ending or (name in allowed and (name == nominated or name not in proposed))
+            if has_begun and (forecast.awaits_report or self.is_worth_preempting(pod, name, victims)):
+                if is_ending:
+                    self._preemptions.allow(pod.uid, pod, {name: victims}, now)
+                return True
+        return False
+
+    def select_victims(self, pod: PendingPod, nominated: str, proposed: Victims, now: float) -> Victims:
+        """Return those of the scheduler's proposals that make room; none while the pod awaits room. See `awaits_room`."""
+        if self.awaits_room(pod, nominated, now, proposed):
+            self._preemptions.postpone(pod.uid, pod, now)
+            return {}
+        if kept := {
+            name: uids for name, uids in proposed.items() if uids and self.is_worth_preempting(pod, name, uids)
+        }:
+            self._preemptions.allow(pod.uid, pod, kept, now)
+        elif any(node and node.forecast and node.forecast.awaits_report for node in map(self._nodes.get, proposed)):
+            self._preemptions.postpone(pod.uid, pod, now)
+        return kept
 
     def pop_pod_with_room(self) -> PendingPod | None:
         """Return a pod that all nodes had rejected and that fits now, highest priority first."""

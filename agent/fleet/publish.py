@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from agent import __version__
 from agent.fleet.admission_inputs import ADMISSION, OMITTED_INPUTS, AdmissionInputs, encode_admission_inputs
+from agent.fleet.allocation_details import ALLOCATION_DETAILS, encode_allocation_details
 from agent.fleet.allocations import ALLOCATIONS, AllocationsEncoder
 from agent.fleet.status import (
     AgentMode,
@@ -101,15 +102,18 @@ class StatusBuilder:
         devices = DeviceInventory.of(agent_status.devices)
         inputs = AdmissionInputs(managers, free, total_requests, len(state.pods), agent_status.hugepages, devices)
         node = limit_node_annotations(
-            status, encode_admission_inputs(inputs), self._allocations.encode(managers, state)
+            status,
+            encode_admission_inputs(inputs),
+            self._allocations.encode(managers, state),
+            encode_allocation_details(managers, state, agent_status.devices),
         )
         return StatusAnnotations(node, texts)
 
 
-def limit_node_annotations(status: AgentStatus, admission: str, allocations: str) -> dict[str, str]:
-    """Return the node's annotations, without the details that would exceed `MAX_NODE_BYTES`.
+def limit_node_annotations(status: AgentStatus, admission: str, allocations: str, details: str = "") -> dict[str, str]:
+    """Return the node's annotations, without those that would exceed `MAX_NODE_BYTES`.
 
-    The status is kept first, then the admission inputs, and then the allocations, which are useless without the inputs.
+    They are kept in the order of the arguments, because each is useless without the previous one.
     """
     text = encode_agent_status(status)
     if len(text.encode()) > MAX_NODE_BYTES - len(OMITTED_INPUTS):
@@ -119,7 +123,11 @@ def limit_node_annotations(status: AgentStatus, admission: str, allocations: str
     if room < 0:
         return {STATUS_ANNOTATION: text, ADMISSION: OMITTED_INPUTS}
     node = {STATUS_ANNOTATION: text, ADMISSION: admission}
-    return {**node, ALLOCATIONS: allocations} if 0 < len(allocations.encode()) <= room else node
+    for key, value in ((ALLOCATIONS, allocations), (ALLOCATION_DETAILS, details)):
+        if not value or (room := room - len(value.encode())) < 0:
+            break
+        node[key] = value
+    return node
 
 
 def _build_pod_status_if_needed(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple
@@ -11,15 +12,16 @@ from agent.formats.fields import Field
 from agent.formats.json_text import compact
 from agent.formats.pods import JSONObject, decode_pod
 from agent.model.pod import LOAD_BALANCING, MEMORY, PREFER_ISOLATED, Pod, QOSClass, most_at_once
+from agent.model.podresources import CPU_TOKENS
 from agent.policy.admission.eligibility import exclusive_requests_in_scope
 from agent.policy.managers import Managers
-from agent.policy.reconcile.devices import asks_for_a_place
+from agent.policy.reconcile.devices import asks_for_a_place, requested_device_resources, requested_tokens
 from agent.policy.topologymanager.options import TopologyScope
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Shape:
-    """A nameless Guaranteed pod. Shapes are compared by identity, which makes them fast as keys."""
+    """A nameless pod. Shapes are compared by identity, which makes them fast as keys."""
 
     pod: Pod
     needs: dict[str, Needs | None] = field(default_factory=dict)  # the results of `find_needs`, by `needs_key`
@@ -32,18 +34,31 @@ class Amount(NamedTuple):
     memory: int
 
 
+class DeviceNeeds(NamedTuple):
+    """The devices of the first container that has any."""
+
+    counts: tuple[tuple[str, int], ...]  # by resource
+    beside: Amount  # what is aligned with them
+    is_alone: bool  # no other container has devices
+    has_tokens: bool  # the pod requests CPU tokens
+
+
 class Needs(NamedTuple):
     """What a shape needs under one node's policies."""
 
     total: Amount
     unit: Amount  # the largest part that is aligned together: a container, or the pod in scope pod
+    devices: DeviceNeeds | None = None
 
 
-def decode_shape(document: JSONObject) -> Shape | None:
-    """Return a pod's shape; None if its QoS class rules out an allocation. Raises BadInputError."""
+def decode_shape(document: JSONObject, *, or_devices: bool = False) -> Shape | None:
+    """Return a pod's shape; None if its QoS class rules out an allocation. Raises BadInputError.
+
+    or_devices: also return the shape of such a pod if it may have devices.
+    """
     root = Field(document)
     qos = root.get("status").get("qosClass").text()
-    if qos in (QOSClass.BURSTABLE, QOSClass.BEST_EFFORT):
+    if qos in (QOSClass.BURSTABLE, QOSClass.BEST_EFFORT) and not (or_devices and _may_have_devices(root["spec"])):
         return None
     spec, annotations = root["spec"], root["metadata"].get("annotations").entries()
     containers = {
@@ -63,6 +78,11 @@ def decode_shape(document: JSONObject) -> Shape | None:
             }
         )
     )
+
+
+def _may_have_devices(spec: Field) -> bool:
+    containers = (each for kind in ("initContainers", "containers") for each in spec.get(kind).elements())
+    return any("/" in name for each in containers for name, _ in each.get("resources").get("limits").entries())
 
 
 @lru_cache(maxsize=4096)
@@ -88,7 +108,17 @@ def find_needs(managers: Managers, shape: Shape) -> Needs | None:
         (asked.pod_memory or {}).get(MEMORY, 0) or most_at_once((kind, each.memory) for kind, each in parts),
     )
     is_pod_scope = managers.effective_scope is TopologyScope.POD
-    return Needs(total, total if is_pod_scope else max(each for _, each in parts))
+    devices = _find_device_needs(shape.pod, [total if is_pod_scope else each for _, each in parts])
+    return Needs(total, total if is_pod_scope else max(each for _, each in parts), devices)
+
+
+def _find_device_needs(pod: Pod, aligned: Sequence[Amount]) -> DeviceNeeds | None:
+    """aligned: what is aligned with the devices of each container."""
+    found = []
+    for container, beside in zip(pod.containers, aligned, strict=True):
+        if names := [name for name in requested_device_resources(container) if name != CPU_TOKENS]:
+            found.append((tuple((name, container.resources.limits[name].value()) for name in names), beside))
+    return DeviceNeeds(*found[0], len(found) == 1, bool(requested_tokens(pod))) if found else None
 
 
 def needs_key(managers: Managers) -> str:

@@ -1,4 +1,4 @@
-"""Predicts which devices the kubelet will assign to a new pod, and admits the pod with them, for `explain` and `fit`.
+"""Predicts which devices the kubelet will assign to a new pod, and admits the pod with them.
 
 With a topology policy, the kubelet merges the hints of the free devices, and takes devices from the resulting NUMA nodes. Its
 choice within those nodes is arbitrary, and so is its whole choice under the policy none. Every possible choice is then tried.
@@ -8,7 +8,7 @@ Source: kubelet cm/devicemanager, generateDeviceTopologyHints and devicesToAlloc
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import NamedTuple
@@ -55,7 +55,7 @@ class DeviceInventory:
         empty = cls(allocatable, allocatable, devices.kubelet_policy, devices.kubelet_scope, devices.has_tokens)
         return empty.without([held for containers in devices.pods.values() for held in containers.values()])
 
-    def without(self, assigned: Sequence[DeviceNodes]) -> DeviceInventory:
+    def without(self, assigned: Collection[DeviceNodes]) -> DeviceInventory:
         """Return the inventory after these devices have been assigned."""
         free = {
             resource: subtract_devices(masks, combine_devices(held.get(resource, ()) for held in assigned))
@@ -77,12 +77,41 @@ class Prediction:
     caveat: str = ""  # why the result can differ; "" if it is certain
     misaligned: str = ""  # how the pod's devices would be misaligned with its CPUs
     is_rejected_by_kubelet: bool = False
+    may_not_fit: bool = False  # another choice of the kubelet would not admit the pod
+
+    @property
+    def is_certain(self) -> bool:
+        """Whether the pod is admitted with every choice that was tried."""
+        return self.verdict.admitted and not self.may_not_fit
 
 
-class _Request(NamedTuple):
+class DeviceRequest(NamedTuple):
+    """One container's request for one device resource."""
+
     container: str
     resource: str
     amount: int
+
+
+def list_device_requests(pod: Pod, inventory: DeviceInventory) -> list[DeviceRequest]:
+    """Return the requests of a pod's sidecars and app containers for the node's devices."""
+    return [
+        DeviceRequest(each.name, resource, amount.value())
+        for each in pod.containers
+        if each.kind is not ContainerKind.INIT
+        for resource, amount in each.resources.limits.items()
+        if resource in inventory.allocatable and amount.number > 0
+    ]
+
+
+def list_kubelet_choices(
+    managers: Managers, state: State, pod: Pod, inventory: DeviceInventory
+) -> list[Mapping[str, DeviceNodes]]:
+    """Return the devices that the kubelet may assign to a stored pod, by container; none if it has none or is rejected."""
+    if not (requests := list_device_requests(pod, inventory)) or _describe_lacking_devices(requests, inventory):
+        return []
+    (seen,) = _requests_with_and_without_tokens(managers, pod, requests, inventory, is_stored=True)
+    return list(islice(_kubelet_choices(managers, state, seen, inventory), _MAX_CHOICES))
 
 
 def predict_admission(
@@ -91,38 +120,34 @@ def predict_admission(
     pod: Pod,
     inventory: DeviceInventory,
     admit: Callable[[PodDevices | None], AdmissionResult],
+    *,
+    is_stored: bool = False,
 ) -> Prediction:
     """Admit a pod with the devices that the kubelet would choose. If it has several choices, return the best outcome.
 
     admit: admits the pod with the given devices.
+    is_stored: the pod is from the API server, so no admission policy will add CPU tokens to it.
     """
-    requests = [
-        _Request(each.name, resource, amount.value())
-        for each in pod.containers
-        if each.kind is not ContainerKind.INIT
-        for resource, amount in each.resources.limits.items()
-        if resource in inventory.allocatable and amount.number > 0
-    ]
-    if not requests:
+    if not (requests := list_device_requests(pod, inventory)):
         devices = with_local_devices({}, inventory.allocatable) if inventory.leaves_room else None
         return Prediction(admit(devices), devices, inventory)
     if lacking := _describe_lacking_devices(requests, inventory):
         return _rejected_by_kubelet(managers, state, pod, inventory, "UnexpectedAdmissionError", lacking)
-    variants = _requests_with_and_without_tokens(managers, pod, requests, inventory)
+    variants = _requests_with_and_without_tokens(managers, pod, requests, inventory, is_stored=is_stored)
     found = [list(islice(_kubelet_choices(managers, state, each, inventory), _MAX_CHOICES + 1)) for each in variants]
     outcomes = [_try(managers, pod, choice, inventory, admit) for choices in found for choice in choices]
     if not outcomes:
         why = _describe_kubelet_rejection(managers, state, variants[0], inventory)
         return _rejected_by_kubelet(managers, state, pod, inventory, "TopologyAffinityError", why)
     best = min(outcomes, key=lambda each: (not each.verdict.admitted, bool(each.misaligned)))
+    best = replace(best, may_not_fit=not (all(found) and all(each.verdict.admitted for each in outcomes)))
     names = ", ".join(sorted({each.resource for each in requests}))
     if any(len(choices) > _MAX_CHOICES for choices in found) or _has_init_container_devices(pod, inventory):
         return replace(best, caveat=f"the kubelet's choice of {names} is not predicted exactly")
     if best.verdict.admitted and (
         not all(found) or any(each.verdict.grants != best.verdict.grants for each in outcomes)
     ):
-        certain = all(found) and all(each.verdict.admitted for each in outcomes)
-        effect = "which CPUs the pod gets" if certain else "whether the pod fits"
+        effect = "whether the pod fits" if best.may_not_fit else "which CPUs the pod gets"
         unless = f", and on whether {CPU_TOKENS} is added to the pod" if len(variants) > 1 else ""
         return replace(
             best, caveat=f"{effect} depends on the NUMA nodes from which the kubelet assigns {names}{unless}"
@@ -155,11 +180,11 @@ def _rejected_by_kubelet(
     return Prediction(verdict, None, inventory, is_rejected_by_kubelet=True)
 
 
-def _totals(requests: Sequence[_Request]) -> Counter[str]:
+def _totals(requests: Sequence[DeviceRequest]) -> Counter[str]:
     return sum((Counter({each.resource: each.amount}) for each in requests), Counter[str]())
 
 
-def _describe_lacking_devices(requests: Sequence[_Request], inventory: DeviceInventory) -> str:
+def _describe_lacking_devices(requests: Sequence[DeviceRequest], inventory: DeviceInventory) -> str:
     return "; ".join(
         f"{resource}: requested {amount}, but the node has {len(inventory.free[resource])} free"
         for resource, amount in _totals(requests).items()
@@ -168,7 +193,7 @@ def _describe_lacking_devices(requests: Sequence[_Request], inventory: DeviceInv
 
 
 def _describe_kubelet_rejection(
-    managers: Managers, state: State, requests: Sequence[_Request], inventory: DeviceInventory
+    managers: Managers, state: State, requests: Sequence[DeviceRequest], inventory: DeviceInventory
 ) -> str:
     free = _with_tokens(managers, state, inventory).free
     amounts = (
@@ -189,10 +214,10 @@ def _has_init_container_devices(pod: Pod, inventory: DeviceInventory) -> bool:
 
 
 def _requests_with_and_without_tokens(
-    managers: Managers, pod: Pod, requests: Sequence[_Request], inventory: DeviceInventory
-) -> list[Sequence[_Request]]:
+    managers: Managers, pod: Pod, requests: Sequence[DeviceRequest], inventory: DeviceInventory, *, is_stored: bool
+) -> list[Sequence[DeviceRequest]]:
     """Return the requests that the kubelet may see. The chart's admission policy adds tokens only in some namespaces."""
-    if not inventory.has_tokens:
+    if not inventory.has_tokens or (is_stored and not requested_tokens(pod)):
         return [requests]
     if is_requested := bool(requested_tokens(pod)):
         counts = {each.name: n.value() for each in pod.containers if (n := each.resources.limits.get(CPU_TOKENS))}
@@ -200,7 +225,7 @@ def _requests_with_and_without_tokens(
         asked = exclusive_requests_in_scope(managers, pod)
         counts = {requests[0].container: asked.pod_cpus} if asked.pod_cpus else dict(asked.cpus)
     names = [each.name for each in pod.containers if each.kind is not ContainerKind.INIT]
-    tokens = [_Request(name, CPU_TOKENS, counts[name]) for name in names if counts.get(name)]
+    tokens = [DeviceRequest(name, CPU_TOKENS, counts[name]) for name in names if counts.get(name)]
     both = sorted((*requests, *tokens), key=lambda each: names.index(each.container))
     return [both] if is_requested or not tokens else [both, requests]
 
@@ -220,7 +245,7 @@ def _with_tokens(managers: Managers, state: State, inventory: DeviceInventory) -
 
 
 def _kubelet_choices(
-    managers: Managers, state: State, requests: Sequence[_Request], inventory: DeviceInventory
+    managers: Managers, state: State, requests: Sequence[DeviceRequest], inventory: DeviceInventory
 ) -> Iterator[Mapping[str, DeviceNodes]]:
     """Yield each assignment that the kubelet may make, by container and without the tokens; none if it rejects the pod."""
     machine = managers.machine

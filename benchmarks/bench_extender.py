@@ -106,8 +106,11 @@ class _APIServer:
         kind = "Pod" if asked.path.startswith("/api/v1") else "NodeResourceTopology"
         if asked.watch:
             answer.open()
-            while (event := self.events[kind].get()) is not None:
-                answer.send(event)
+            end = time.monotonic() + int(asked.query["timeoutSeconds"])
+            with suppress(queue.Empty):
+                while (event := self.events[kind].get(timeout=max(end - time.monotonic(), 0))) is not None:
+                    answer.send(event)
+            answer.end()
         elif "limit" in asked.query:
             first = int(asked.query.get("continue", 0))
             end = min(first + 500 // (_PODS_PER_NODE if kind == "Pod" else 1), len(self.names))

@@ -19,8 +19,9 @@ import pytest
 from benchmarks.figure import Figure, Scale
 from benchmarks.placement.control_plane import PINFOLD, PODS, STOCK, ControlPlane, running_control_plane
 from benchmarks.placement.nodes import NodeSettings, pod_manifest, simulated_nodes
+from benchmarks.placement.side_effects import LOADS, count_resizes, time_pods_behind_backlog
 from benchmarks.problems import CannotRunError
-from benchmarks.row import Reference, Row
+from benchmarks.row import Reference, Row, Target
 
 _MIXED = {1: 15, 2: 25, 4: 30, 6: 10, 8: 15, 12: 5}  # exclusive CPUs of a pod -> weight
 _LARGE = {4: 30, 6: 20, 8: 25, 10: 15, 12: 10}
@@ -111,8 +112,28 @@ def rows(scale: Scale) -> Iterator[Row]:
         with running_control_plane() as plane:
             for name, scenario in SCENARIOS.items():
                 yield from compare(plane, name, scenario, range(1, scale.pick(5, 1) + 1))
+            yield from compare_resizes(plane, range(1, scale.pick(5, 1) + 1))
+            yield compare_backlog(plane, scale.pick(400, 8), scale.pick(600, 20))
     except pytest.skip.Exception as reason:
         raise CannotRunError(str(reason)) from reason
+
+
+def compare_resizes(plane: ControlPlane, seeds: range) -> Iterator[Row]:
+    """Return a row for each load. A sample is one seed."""
+    runs = [[list(count_resizes(plane, scheduler, seed)) for seed in seeds] for scheduler in (PINFOLD, STOCK)]
+    for index, load in enumerate(LOADS):
+        counts = [[each[index] for each in results] for results in runs]
+        own, stock = (Figure.of(100 * grown / pods for grown, pods in each) for each in counts)
+        totals = [" of ".join(str(sum(column)) for column in zip(*each, strict=True)) for each in counts]
+        reference = Reference(f"stock, {totals[1]}", stock)
+        yield Row(f"{load:.0%} in use: {totals[0]} pods can grow by 2 CPUs", own, "%", reference, compared="p50")
+
+
+def compare_backlog(plane: ControlPlane, nodes: int, backlog: int) -> Row:
+    """Return the row of the backlog. A sample is one pod."""
+    own, stock = (Figure.of(time_pods_behind_backlog(plane, each, nodes, backlog)) for each in (PINFOLD, STOCK))
+    what, target = f"wait of a pod behind {backlog} that do not fit, {nodes} nodes", Target("at most 3 s", "most", 3)
+    return Row(what, own, "s", Reference("stock", stock), target, compared="p50")
 
 
 def compare(plane: ControlPlane, name: str, scenario: Scenario, seeds: range) -> Iterator[Row]:

@@ -61,6 +61,7 @@ def values_schema(distributions: Iterable[str]) -> Schema:
             enabled=_FLAG,
             replicas=_POSITIVE,
             image=image,
+            featureGates={**_OBJECT, "additionalProperties": _FLAG},
             weight={**_POSITIVE, "maximum": 100},
             namespacePolicy=_FLAG,
             resources=_OBJECT,

@@ -6,9 +6,7 @@ server is unreachable, the last known objects stay in use.
 
 from __future__ import annotations
 
-import logging
 import threading
-import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from http import HTTPStatus
@@ -27,23 +25,16 @@ from agent.formats.queue_objects import (
     with_usable_parts,
 )
 from agent.kube.access import AccessError, ConnectionSettings
-from agent.kube.client import HTTPClient, StatusError
-from agent.kube.list_watch import ListLimits, ListWatch, WatchTimeouts
+from agent.kube.client import StatusError
+from agent.kube.list_watch import ListLimits
 from agent.kube.objects import get_metadata_string, uid_of
-from agent.log import log_event
+from agent.kube.supervised_watch import SupervisedWatch
 from agent.model.pod import Pod
 from agent.model.queue import QUEUE_LABEL, PodGroup
 from agent.queues.accounting.watched_pods import WatchedPodDecoder
 from agent.queues.rules.workloads import kept_once
-from agent.worker import RetryLoop
-
-log = logging.getLogger("pinfold")
 
 LIST_BOUNDS = ListLimits(page=100, page_bytes=128 << 20, pages=10_000)
-# A stalled watch is found within 20 s. If it has not recovered 5 s later, growth cannot be checked.
-TIMEOUTS = WatchTimeouts(watch_seconds=8, late_seconds=4)
-_RECOVERY_SECONDS = 5.0
-_NOT_LISTED = "not listed yet"
 _MAX_BACKOFF_SECONDS = 10.0  # maximum backoff; short because resizes are checked against these objects
 
 
@@ -106,21 +97,6 @@ class KindWatch:
             QueueObjects(),
         )  # the result of `cached_objects`, with its version
         self.last_event = 0  # the resourceVersion of the last event; 0 if there was none or it is not a number
-        self.problem = _NOT_LISTED
-        server = HTTPClient(connection)
-        self._where = f"{connection.url.rstrip('/')}{kind.path}"
-        self._source = ListWatch(
-            server,
-            self._where,
-            kind.path,
-            f"{kind.name}List",
-            LIST_BOUNDS,
-            self._replace_cache,
-            self._apply_watch_event,
-            self._on_success,
-            timeouts=TIMEOUTS,
-            on_sync=on_sync,
-        )
         self._lock = threading.Lock()
         self._objects: dict[str, _Decoded] = {}
         self._dirty: set[str] = set()  # UIDs added, changed or deleted since the last `pop_pod_changes`
@@ -128,15 +104,25 @@ class KindWatch:
         self._changes = 0
         self._listed = False
         self._is_absent = False  # the last request showed that the cluster does not have this kind
-        self._follower = RetryLoop(
-            f"watch {kind.name}",
-            self._source.list_and_watch,
-            self._on_failure,
-            server.abort,
+        self._watch = SupervisedWatch(
+            connection,
+            kind.name,
+            kind.path,
+            LIST_BOUNDS,
+            self._replace_cache,
+            self._apply_watch_event,
+            hint="the last known objects stay in use",
             max_backoff_seconds=_MAX_BACKOFF_SECONDS,
-            eager=True,
+            on_contact=self._on_success,
+            on_sync=on_sync,
+            on_failure=self._on_failure,
         )
-        self.worker = self._follower.worker
+        self._source, self.worker = self._watch.source, self._watch.worker
+
+    @property
+    def problem(self) -> str:
+        """Why the last request failed; "" if it did not."""
+        return self._watch.problem
 
     def sync_progress(self) -> tuple[bool, int]:
         """Return whether the initial list is complete, and the number of changes so far."""
@@ -149,12 +135,11 @@ class KindWatch:
 
     def is_stalled(self) -> bool:
         """Return whether the watch has stalled, and a new connection has not helped."""
-        return time.monotonic() - self._source.stalled_at > _RECOVERY_SECONDS
+        return self._watch.is_stalled()
 
     def request_sync(self) -> None:
         """Catch up with the API server on a new connection."""
-        self._source.request_sync()
-        self._follower.run_now()
+        self._watch.request_sync()
 
     def synced_at(self) -> float:
         """Return the time on the monotonic clock up to which the cache is proven to have every change."""
@@ -194,19 +179,15 @@ class KindWatch:
         with self._lock:
             self._dirty.update(uids)
 
-    def _on_failure(self, error: Exception) -> None:
+    def _on_failure(self, error: Exception) -> bool:
         if self.kind.optional and isinstance(error, StatusError) and error.status == HTTPStatus.NOT_FOUND:
             self._source.record_empty()
             self._is_absent = True
-            return
+            return True
         self._is_absent = False
         if self.kind.optional and self._source.synced_at == -inf:
             self._record_failed_list(error)
-        if str(error) != self.problem:
-            defect = None if isinstance(error, AgentError) else error
-            facts = {"kind": self.kind.name, "error": error, "hint": "the last known objects stay in use"}
-            log.error("watch failed", exc_info=defect, extra={"facts": facts})
-        self.problem = str(error) or type(error).__name__
+        return False
 
     def _record_failed_list(self, error: Exception) -> None:
         """Report an optional kind as unknown, so that the other kinds need not wait for it."""
@@ -217,11 +198,7 @@ class KindWatch:
             self._listed = True
 
     def _on_success(self) -> None:
-        self._follower.record_response()
         self._is_absent &= not self._source.resource_version
-        if self.problem not in ("", _NOT_LISTED):
-            log_event(log, logging.INFO, "watch recovered", kind=self.kind.name)
-        self.problem = ""
 
     def _replace_cache(self, items: Iterator[object]) -> None:
         """Replace the cache with a full list. Unchanged objects are reused to save memory."""

@@ -13,7 +13,7 @@ from http import HTTPStatus
 from agent.errors import AgentError, BadInputError
 from agent.extender.cluster import LiveCluster, NoRoomError
 from agent.extender.metrics import ExtenderMetrics
-from agent.fleet.placement import PendingPod, decode_pending_pod
+from agent.fleet.pending import PendingPod, decode_pending_pod
 from agent.fleet.preemptions import Victims
 from agent.formats.fields import Field
 from agent.formats.json_text import compact, has_more_values

@@ -1,4 +1,4 @@
-"""Keeps a `Placement` up to date from the API server, and makes the extender's two writes: bindings and wake-ups."""
+"""Keeps a `Placement` up to date from the API server, and makes the extender's writes: bindings, wake-ups and Events."""
 
 from __future__ import annotations
 
@@ -6,21 +6,27 @@ import json
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from http import HTTPStatus
+from itertools import chain, islice
 from math import inf
 from typing import Any
+from urllib.parse import quote
 from weakref import WeakValueDictionary
 
 from agent.errors import AgentError, BadInputError
-from agent.fleet.placement import PendingPod, Placement, decode_pending_pod
+from agent.fleet.pending import PendingPod, build_not_pinned_event, decode_pending_pod, decode_selected_node
+from agent.fleet.placement import BINDING_VOLUMES, Placement
 from agent.formats.node_resource_topology import API_VERSION, KIND, PLURAL
 from agent.formats.pods import describe
 from agent.kube.access import AccessError, ConnectionSettings
 from agent.kube.client import HTTPClient, StatusError
-from agent.kube.list_watch import ListLimits, ListWatch, Object
+from agent.kube.events import EventWriter
+from agent.kube.list_watch import ListLimits, Object
 from agent.kube.objects import MAX_OBJECT_BYTES, decode_json, get_metadata_string, uid_of
+from agent.kube.supervised_watch import SupervisedWatch
 from agent.log import log_event
 from agent.worker import RetryLoop
 
@@ -29,7 +35,10 @@ OUTDATED_SECONDS = 30.0  # without contact to the API server
 _LIMITS = ListLimits(page=500, page_bytes=256 << 20, pages=100_000)
 _MAX_BACKOFF_SECONDS = 5.0
 _EXPIRY_SECONDS = 1.0
-_BIND_WAIT_SECONDS = 0.1
+_BIND_WAIT_SECONDS = 0.5
+_CLAIM_SECONDS = 0.1  # between two reads of a claim
+_CHOICE_WAIT_SECONDS = 2.0  # the scheduler looks at the claims of a pod once a second
+_IDLE_RETRY_SECONDS = 0.05
 _QUIET_SECONDS = 0.2  # a burst of releases is over after this time without one
 _BURST_SECONDS = 1.0  # the longest wait for that
 _BURST_SHARE = 0.2  # of its time, the scheduler spends at most this much on those waits
@@ -46,40 +55,20 @@ class NoRoomError(AgentError):
     """The node that the scheduler chose cannot pin the pod any more."""
 
 
-class _Watch:
-    """One kind of object, watched in its own thread."""
+def _find_problem(watch: SupervisedWatch) -> str:
+    """Return why the objects of a watch may be incomplete or outdated; "" if they are current."""
+    if watch.is_stalled():
+        cause = watch.problem or "its watch has stalled"
+    elif watch.source.synced_at == -inf or watch.source.seconds_since_contact() >= OUTDATED_SECONDS:
+        cause = watch.problem or "the API server does not respond"
+    else:
+        return ""
+    return f"the extender has no current list of {watch.kind} objects: {cause}"
 
-    def __init__(
-        self,
-        settings: ConnectionSettings,
-        path: str,
-        kind: str,
-        on_list: Callable[[Iterator[Any]], None],
-        on_event: Callable[[str, Object], None],
-    ) -> None:
-        server, self._kind, self._error = HTTPClient(settings), kind, ""
-        self.source = ListWatch(server, path, path, f"{kind}List", _LIMITS, on_list, on_event, self._on_contact)
-        self.loop = RetryLoop(
-            f"watch {kind}", self.source.list_and_watch, self._on_error, server.abort, None, _MAX_BACKOFF_SECONDS
-        )
 
-    def _on_contact(self) -> None:
-        self._error = ""
-        self.loop.record_response()
-
-    def _on_error(self, error: Exception) -> None:
-        if str(error) != self._error:
-            facts = {"kind": self._kind, "error": error, "hint": NotSyncedError.hint}
-            _log.error(
-                "watch failed", exc_info=None if isinstance(error, AgentError) else error, extra={"facts": facts}
-            )
-        self._error = str(error)
-
-    @property
-    def problem(self) -> str:
-        if self.source.synced_at > -inf and self.source.seconds_since_contact() < OUTDATED_SECONDS:
-            return ""
-        return f"the extender has no current list of {self._kind} objects" + (self._error and f": {self._error}")
+def _read_first_page(documents: Iterator[Any]) -> Iterator[Any]:
+    """Read a list's first page before any of it is applied. A sync ends there with an error, and older events follow."""
+    return chain(list(islice(documents, _LIMITS.page + 1)), documents)
 
 
 class LiveCluster:
@@ -93,28 +82,34 @@ class LiveCluster:
         self._lock = threading.Lock()  # never held during I/O
         self._node_locks: WeakValueDictionary[str, threading.Semaphore] = WeakValueDictionary()
         self._local = threading.local()
-        self._reports = _Watch(settings, f"/apis/{API_VERSION}/{PLURAL}", KIND, self._list_reports, self._on_report)
-        self._pods = _Watch(settings, "/api/v1/pods", "Pod", self._list_pods, self._on_pod)
+        watch = partial(SupervisedWatch, settings, hint=NotSyncedError.hint, max_backoff_seconds=_MAX_BACKOFF_SECONDS)
+        self._reports = watch(KIND, f"/apis/{API_VERSION}/{PLURAL}", _LIMITS, self._list_reports, self._on_report)
+        self._pods = watch("Pod", "/api/v1/pods", _LIMITS, self._list_pods, self._on_pod)
         self._waker = RetryLoop("wake", self._wake_pods, self._on_wake_error, lambda: None, None, _MAX_BACKOFF_SECONDS)
+        self._claims = RetryLoop(
+            "claims", self._read_claims, self._on_claim_error, lambda: None, None, _MAX_BACKOFF_SECONDS
+        )
+        self._events = EventWriter(HTTPClient(settings), "", self._on_event_result)
+        self._threads = (self._reports, self._pods, self._waker, self._claims, self._events)
         self._to_wake: PendingPod | None = None
-        self._expired_at = self._next_burst_wait = -inf
+        self._expired_at = self._next_burst_wait = self._bind_due = self._choice_due = -inf
         self._unbound = ""  # the UID of the last pod that passed `filter`, until `bind` has checked it
         self._checked = threading.Condition(self._lock)
 
     def start(self) -> None:
         """Start the watches."""
-        for each in (self._reports.loop, self._pods.loop, self._waker):
+        for each in self._threads:
             each.worker.start()
 
     def stop(self) -> None:
         """Stop the watches."""
-        for each in (self._reports.loop, self._pods.loop, self._waker):
+        for each in self._threads:
             each.worker.stop()
 
     @property
     def problem(self) -> str:
         """Why no Guaranteed pod can be scheduled; "" if they can."""
-        return self._reports.problem or self._pods.problem
+        return _find_problem(self._reports) or _find_problem(self._pods)
 
     @contextmanager
     def locked(self) -> Iterator[Placement]:
@@ -135,7 +130,7 @@ class LiveCluster:
     def _list_reports(self, documents: Iterator[Any]) -> None:
         with self.locked() as placement:
             missing = placement.report_names
-        for each in documents:
+        for each in _read_first_page(documents):
             missing.discard(get_metadata_string(each, "name"))
             self._on_report("ADDED", each)
         with self.locked() as placement:
@@ -155,7 +150,7 @@ class LiveCluster:
     def _list_pods(self, documents: Iterator[Any]) -> None:
         with self.locked() as placement:
             missing = placement.pod_uids
-        for each in documents:
+        for each in _read_first_page(documents):
             missing.discard(uid_of(each))
             self._on_pod("ADDED", each)
         with self.locked() as placement:
@@ -170,11 +165,14 @@ class LiveCluster:
         except BadInputError as error:  # the agent ignores such a pod too
             log_event(_log, logging.WARNING, "pod ignored", pod=describe(document), problem=error)
 
-    def _send(self, method: str, namespace: str, name: str, subresource: str, body: object = None) -> bytes:
+    def _get_server(self) -> HTTPClient:
         if not hasattr(self._local, "server"):
             self._local.server = HTTPClient(self._settings)
         server: HTTPClient = self._local.server
-        path = f"/api/v1/namespaces/{namespace}/pods/{name}{subresource}"
+        return server
+
+    def _send(self, method: str, namespace: str, name: str, subresource: str, body: object = None) -> bytes:
+        server, path = self._get_server(), f"/api/v1/namespaces/{namespace}/pods/{name}{subresource}"
         if method == "GET":
             return server.get(path, limit=MAX_OBJECT_BYTES)
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
@@ -189,10 +187,58 @@ class LiveCluster:
         if pod.has_waited:
             self._wait_for_releases()
         with self.synced() as placement:
-            self._checked.wait_for(lambda: self._unbound in ("", pod.uid), _BIND_WAIT_SECONDS)
-            passed, failed = placement.filter(pod, names, time.time())
+            self._checked.wait_for(lambda: self._unbound in ("", pod.uid), self._bind_due - time.monotonic())
+            is_idle = placement.is_idle_retry(pod, time.time())
+            passed, failed = self._filter_after_choices(placement, pod, names)
             self._unbound = pod.uid if passed else ""
-            return passed, failed
+            self._bind_due = time.monotonic() + (_CLAIM_SECONDS if pod.claims else _BIND_WAIT_SECONDS)
+            if passed and pod.claims:
+                self._choice_due = time.monotonic() + _CHOICE_WAIT_SECONDS
+                self._claims.run_now()
+        if is_idle and not passed:  # an idle scheduler would retry the rejected pods without a pause
+            time.sleep(_IDLE_RETRY_SECONDS)
+        return passed, failed
+
+    def _filter_after_choices(
+        self, placement: Placement, pod: PendingPod, names: Sequence[str]
+    ) -> tuple[list[str], dict[str, str]]:
+        """Before a pod is rejected, and may preempt, wait to learn where the pods with volumes have gone."""
+        while True:
+            passed, failed = placement.filter(pod, names, time.time())
+            seconds = self._choice_due - time.monotonic()
+            if passed or seconds <= 0 or not placement.unconfirmed_pods or BINDING_VOLUMES not in failed.values():
+                return passed, failed
+            self._checked.wait(seconds)
+
+    def _read_claims(self) -> float:
+        """Find the nodes that the scheduler has chosen for pods whose volumes are being created."""
+        with self.locked() as placement:
+            pods = placement.unconfirmed_pods
+        for pod in pods:
+            if node := next(filter(None, (self._read_selected_node(pod.namespace, each) for each in pod.claims)), ""):
+                with self.locked() as placement:
+                    placement.confirm_choice(pod, node, time.time())
+                    self._checked.notify_all()
+        return _CLAIM_SECONDS * len(pods) or _EXPIRY_SECONDS
+
+    def _read_selected_node(self, namespace: str, claim: str) -> str:
+        path = f"/api/v1/namespaces/{quote(namespace, safe='')}/persistentvolumeclaims/{quote(claim, safe='')}"
+        try:
+            return decode_selected_node(decode_json(self._get_server().get(path, limit=MAX_OBJECT_BYTES), path))
+        except StatusError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            return ""
+
+    def _on_claim_error(self, error: Exception) -> None:
+        facts = {"error": error, "hint": "allow the extender to get persistentvolumeclaims"}
+        _log.error(
+            "cannot read a claim", exc_info=None if isinstance(error, AgentError) else error, extra={"facts": facts}
+        )
+
+    def _on_event_result(self, error: AgentError | None) -> None:
+        if error is not None:
+            log_event(_log, logging.WARNING, "cannot write an Event", error=error)
 
     def _wait_for_releases(self) -> None:
         """Wait while pods end in a burst. Otherwise small pods would take each piece of room before a large one can form."""
@@ -223,10 +269,12 @@ class LiveCluster:
             with self.synced() as placement:
                 if self._unbound == pod.uid:
                     self._unbound = ""
-                    self._checked.notify_all()
+                self._checked.notify_all()
                 if not pod.may_share and (reason := placement.check(pod, node).reason):
+                    placement.forget_choice(pod.uid)
                     raise NoRoomError(f"node {node} has changed, so the pod is scheduled again: {reason}")
                 placement.assume_binding(pod, node, time.time())
+                has_agent = placement.has_agent(node)
             try:
                 self._send("POST", namespace, name, "/binding", binding)
             except StatusError as error:  # after any other error, the binding may exist
@@ -234,6 +282,8 @@ class LiveCluster:
                     with self.locked() as placement:
                         placement.forget_binding(pod.uid)
                 raise
+        if not has_agent and not pod.may_share and pod.requests_exclusive_cpus:
+            self._events.enqueue(build_not_pinned_event(pod, node))
 
     def _wake_pods(self) -> float:
         """Update one pending pod that has room now. The scheduler retries a pod when it changes, but not when a report does."""

@@ -21,5 +21,7 @@ This package is the pure half of the kubectl plugin and of the scheduler extende
 | replica.py | an agent's state as its report shows it, on which the agent's own decisions run |
 | forecast.py | a node's report plus the pod events that it does not reflect yet, and admission on the result |
 | preemptions.py | the preemptions that the extender has allowed |
+| pending.py | pods that need a node: their requirements and volumes, and the extender's records about them |
+| ranking.py | whether the extender spreads or packs pods |
 | placement.py | the scheduler extender's nodes and pods, and its answers |
 """

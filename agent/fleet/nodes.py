@@ -83,6 +83,11 @@ class FleetNode:
         )
 
     @property
+    def has_current_pod_annotations(self) -> bool:
+        """Whether the status annotations of the node's pods are known to be up to date."""
+        return self.has_current_data and not (self.published.heartbeat and self.published.heartbeat.pod_problem)
+
+    @property
     def health_summary(self) -> str:
         """The agent's health, followed by its mode unless that is Enforcing. Examples: "Ready" and "Ready,Paused"."""
         status = self.published.status
@@ -209,7 +214,7 @@ class Fleet:
             return AgentHealth.NOT_READY, "; ".join(status.problems)
         if pod is not None and not pod.ready:  # the node may be unreachable, which the agent cannot report
             return AgentHealth.STALE, f"pod {pod.name} is not ready"
-        problems = list(status.problems)
+        problems = list(status.problems or filter(None, [heartbeat.pod_problem]))  # the status follows with details
         if count := status.pod_counts.get(PodState.NOT_APPLIED):
             problems.append(f"the kernel does not enforce the allocation of {format_count(count, 'pod')}")
         # an observing agent also lists the cause of its mode as a problem

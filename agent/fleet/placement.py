@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from itertools import count
+from functools import cache, partial
+from itertools import count, islice
 from math import inf
 
 from agent.errors import BadInputError
@@ -24,55 +25,31 @@ from agent.fleet.nodes import (
     decode_published_topology,
     index_agent_pods_by_node,
 )
+from agent.fleet.pending import Choice, PendingPod, Rejection, decode_pending_pod, find_daemon_node, list_orders
 from agent.fleet.preemptions import Preemptions, Victims
+from agent.fleet.ranking import Strategy, choose_strategy, rank
 from agent.fleet.shapes import Shape, decode_shape, needs_key
 from agent.fleet.status import AgentMode
 from agent.formats.fields import Field
 from agent.formats.node_pods import MIRROR
 from agent.formats.pods import JSONObject
-from agent.policy.admission.eligibility import exclusive_requests
-from agent.policy.feature_gates import FeatureGates
-from agent.policy.reconcile.holding import ANNOTATION, SHARE
 
 SCHEDULER_NAME = "pinfold"
 MAX_FEASIBLE = 50  # `filter` stops after this many nodes that can pin the pod, because an admission takes about 0.3 ms
 MAX_SCORE = 10  # MaxExtenderPriority of the extender API
 UNREPORTED_SECONDS = 30.0  # how long an event is expected to reach the watch and the node's report
 UNREADABLE = "pinfold: the agent's report cannot be read"
+NO_REPORT = "pinfold: the agent publishes no report"
+BINDING_VOLUMES = "pinfold: the room is kept for a pod whose volumes are being bound"
+HIGHER_PRIORITY = "pinfold: the room is kept for a pod of higher priority"
+PRIORITY_SECONDS = 10.0  # how long a woken pod keeps its room from pods of lower priority
+VOLUME_SECONDS = 630.0  # the scheduler waits up to ten minutes for a volume
+_REPEAT_SECONDS = 8.0  # less than the chart's podInitialBackoffSeconds
+_MAX_ORDERS = 6  # in which the pods that wait for volumes can arrive on a node
+_MAX_RIVALS = 8  # pods of higher priority for which a node keeps room
 _RETRY_SECONDS = 600.0  # the scheduler retries every pending pod within five minutes
 _CACHED_VERDICTS = 16  # per node
-_GATES = FeatureGates.of({"PodLevelResourceManagers": True})
 _PASSED = Verdict()
-
-
-@dataclass(frozen=True, slots=True)
-class PendingPod:
-    """A Guaranteed pod that needs a node."""
-
-    uid: str
-    namespace: str
-    name: str
-    shape: Shape
-    priority: int
-    may_share: bool  # its annotation lets it run in the shared pool
-    has_waited: bool  # the scheduler has found no node for it before
-
-
-def decode_pending_pod(document: JSONObject) -> PendingPod | None:
-    """Return None if the pod's QoS class rules out an allocation. Raises BadInputError."""
-    if (shape := decode_shape(document)) is None:
-        return None
-    root = Field(document)
-    metadata, conditions = root["metadata"], root.get("status").get("conditions").elements()
-    return PendingPod(
-        metadata["uid"].text(),
-        metadata["namespace"].text(),
-        metadata["name"].text(),
-        shape,
-        root["spec"].get("priority").integer() or 0,
-        may_share=metadata.get("annotations").get(ANNOTATION).value == SHARE,
-        has_waited=any(each.get("reason").value == "Unschedulable" for each in conditions),
-    )
 
 
 @dataclass(slots=True)
@@ -85,9 +62,14 @@ class _Node:
     unavailable: str = ""  # why it can pin no pod
     pods: dict[str, WatchedPod] = field(default_factory=dict)
     preemptors: dict[str, PendingPod] = field(default_factory=dict)
+    chosen: dict[str, PendingPod] = field(default_factory=dict)  # pods with a `Choice` that includes this node
     recheck_at: float = inf
+    kept_until: float = -inf  # a `Rejection` may have its bit until then
     forecast: Forecast | None = None
+    cpus: int = 0  # exclusive CPUs, free or not; valid while there is a forecast
+    free_cpus: int = 0
     verdicts: dict[Shape, Verdict] = field(default_factory=dict)
+    orders: dict[tuple[Shape, ...], bool] = field(default_factory=dict)  # whether the last pod fits after the others
 
 
 class Placement:
@@ -103,10 +85,15 @@ class Placement:
         self._events = count(1)
         self.released_at = -inf  # when a Guaranteed pod last ended
         self._node_of: dict[str, str] = {}  # by UID: the node on which a pod is bound or nominated
-        self._rejected: dict[str, tuple[PendingPod, int, float]] = {}  # by UID, with the nodes and the time
+        self._rejected: dict[str, Rejection] = {}  # by UID
+        self._with_room: list[Rejection] = []  # those that fit now, highest priority first
+        self._choices: dict[str, Choice] = {}  # by UID
+        self._untried: set[str] = set()  # the UIDs of the pods, of any QoS class, that no scheduler has tried yet
+        self._strategy = "", Strategy.SPREAD  # that of the last `filter`, with the pod's UID
         self._missed: dict[str, PendingPod] = {}  # by UID: pods that an earlier process may have rejected
         self._preemptions: Preemptions[PendingPod] = Preemptions()
         self._changed: set[str] = set()  # the nodes on which a rejected pod may fit now
+        self._unfinished: set[str] = set()  # changed nodes on which only the first rejected pods have been checked
 
     @property
     def report_names(self) -> set[str]:
@@ -116,15 +103,20 @@ class Placement:
     def pod_uids(self) -> set[str]:
         """The pods that the watch has shown, as far as they matter."""
         assumed = (uid for node in self._nodes.values() for uid, each in node.pods.items() if not each.is_listed)
-        return {*self._node_of, *self._rejected}.difference(assumed)
+        return {*self._node_of, *self._rejected, *self._choices, *self._untried}.difference(assumed)
 
     @property
     def rejected_count(self) -> int:
-        return len(self._rejected)
+        return sum(not each.is_woken for each in self._rejected.values())
 
     @property
     def has_pods_to_check(self) -> bool:
-        return bool(self._changed or self._missed)
+        return bool(self._changed or self._unfinished or self._missed or self._find_unwoken())
+
+    @property
+    def unconfirmed_pods(self) -> list[PendingPod]:
+        """The pods that have passed `filter`, and whose claims may name the chosen node."""
+        return [each.pod for each in self._choices.values() if not each.is_confirmed]
 
     def count_nodes(self) -> Mapping[str, int]:
         """Return the number of nodes with an agent, by state."""
@@ -145,8 +137,12 @@ class Placement:
         node = self._nodes[name]
         node.forecast = None
         node.verdicts.clear()
+        node.orders.clear()
+        self._mark_changed([name])
+
+    def _mark_changed(self, names: Iterable[str]) -> None:
         if self._rejected:
-            self._changed.add(name)
+            self._changed.update(names)
 
     def put_report(self, document: JSONObject, now: float) -> str:
         """Apply a NodeResourceTopology object. Return why it cannot be read, if that is new. Raises FieldError without a name."""
@@ -211,8 +207,14 @@ class Placement:
         root = Field(document)
         metadata, spec, status = root["metadata"], root["spec"], root.get("status")
         uid, name = metadata["uid"].text(), spec.get("nodeName").text()
-        if name and metadata.get("labels").get(AGENT_LABEL[0]).value == AGENT_LABEL[1]:
-            self._put_agent_pod(name, uid, document, now, is_deleted=is_deleted)
+        if name or is_deleted or status.get("conditions").value:
+            self._untried.discard(uid)
+        else:
+            self._untried.add(uid)
+        if metadata.get("labels").get(AGENT_LABEL[0]).value == AGENT_LABEL[1] and (
+            target := name or find_daemon_node(spec)
+        ):
+            self._put_agent_pod(target, uid, document, now, is_deleted=is_deleted)
             return
         if (shape := decode_shape(document, or_devices=bool(name))) is None or MIRROR in metadata.get("annotations"):
             return  # the UID of a static pod differs from its mirror's, and its allocation is in the report
@@ -253,7 +255,7 @@ class Placement:
         if self._agent_namespace not in ("", Field(document)["metadata"].get("namespace").text()):
             return
         node = self._get_node(name)
-        if is_deleted or (pod := index_agent_pods_by_node([document]).get(name)) is None:
+        if is_deleted or (pod := next(iter(index_agent_pods_by_node([document]).values()), None)) is None:
             node.agents.pop(uid, None)
             self._node_of.pop(uid, None)
         else:
@@ -278,10 +280,35 @@ class Placement:
             self._get_node(nominated).preemptors[uid], self._node_of[uid] = pod, nominated
 
     def _forget_pending_pod(self, uid: str) -> None:
-        self._rejected.pop(uid, None)
+        self._forget_rejection(uid)
         self._missed.pop(uid, None)
         self._preemptions.forget(uid)
         self._forget_nomination(uid)
+        self.forget_choice(uid)
+
+    def _forget_rejection(self, uid: str) -> None:
+        if (found := self._rejected.pop(uid, None)) is not None and found.rooms:
+            self._with_room = [each for each in self._with_room if each is not found]
+            self._mark_changed(found.rooms)
+
+    def _store_choice(self, choice: Choice) -> None:
+        self._choices[choice.pod.uid] = choice
+        for name in choice.nodes:
+            self._nodes[name].chosen[choice.pod.uid] = choice.pod
+        self._mark_changed(name for each in self._with_room for name in each.rooms & choice.nodes)
+
+    def forget_choice(self, uid: str) -> None:
+        """Stop keeping room for a pod that has waited for its volumes."""
+        if (choice := self._choices.pop(uid, None)) is not None:
+            for name in choice.nodes:
+                del self._nodes[name].chosen[uid]
+            self._mark_changed(choice.nodes)
+
+    def confirm_choice(self, pod: PendingPod, name: str, now: float) -> None:
+        """Keep room for one of the `unconfirmed_pods` only on the node that its claim names."""
+        if (choice := self._choices.get(pod.uid)) is not None and choice.pod is pod:
+            self.forget_choice(pod.uid)
+            self._store_choice(Choice(pod, choice.nodes & {name}, now + VOLUME_SECONDS, is_confirmed=True))
 
     def _forget_nomination(self, uid: str) -> None:
         if (name := self._node_of.get(uid)) and self._nodes[name].preemptors.pop(uid, None):
@@ -291,6 +318,7 @@ class Placement:
     def remove_pod(self, uid: str, now: float) -> None:
         """Forget a pod that is missing from a new list. Its room is free once the report says so."""
         self._forget_pending_pod(uid)
+        self._untried.discard(uid)
         if name := self._node_of.pop(uid, ""):
             self._nodes[name].pods.pop(uid, None)
             self._nodes[name].agents.pop(uid, None)
@@ -303,8 +331,10 @@ class Placement:
         self.forget_binding(pod.uid)
         if pod.uid not in self._node_of:
             self._get_node(name)
-            assumed = WatchedPod(pod.shape, next(self._events), Stage.ASSUMED, Change.BOUND, now + UNREPORTED_SECONDS)
-            self._store_pod(name, pod.uid, assumed)
+            self._store_pod(name, pod.uid, self._assume(pod.shape, now + UNREPORTED_SECONDS))
+
+    def _assume(self, shape: Shape, expires: float) -> WatchedPod:
+        return WatchedPod(shape, next(self._events), Stage.ASSUMED, Change.BOUND, expires)
 
     def forget_binding(self, uid: str) -> None:
         """Undo `assume_binding`, unless the watch has shown the binding."""
@@ -316,7 +346,14 @@ class Placement:
     def expire(self, now: float) -> None:
         """Apply the passage of time: to heartbeats, and to events that no report has shown."""
         self._missed |= self._preemptions.pop_due(now)
-        self._rejected = {uid: each for uid, each in self._rejected.items() if now - each[2] < _RETRY_SECONDS}
+        for each in list(self._rejected.values()):
+            if each.is_woken:
+                each.expires = min(each.expires, now + PRIORITY_SECONDS)
+            if each.expires <= now:
+                self._forget_rejection(each.pod.uid)
+        for uid in [uid for uid, choice in self._choices.items() if choice.expires < now]:
+            self.forget_choice(uid)
+        self._find_rooms()
         for name, node in list(self._nodes.items()):
             if node.recheck_at < now:
                 for uid, pod in [each for each in node.pods.items() if each[1].expires < now]:
@@ -326,22 +363,24 @@ class Placement:
                         del node.pods[uid], self._node_of[uid]
                         self._invalidate(name)
                 self._check_health(name, now)
-            if node.published is None and not (node.pods or node.agents or node.preemptors or name in self._changed):
+            is_used = node.pods or node.agents or node.preemptors or node.chosen or node.kept_until > now
+            if node.published is None and not is_used:
                 self._spare_bits.append(self._nodes.pop(name).bit)
 
     def _forecast(self, node: _Node) -> Forecast:
         assert node.report is not None
         if node.forecast is None:
-            node.forecast = Forecast(node.report, node.pods)
+            node.forecast, manager = Forecast(node.report, node.pods), node.report.inputs.managers.cpu
+            node.cpus = len(manager.allocatable) if manager is not None else 0
+            node.free_cpus = sum(each.cpus for each in node.forecast.room)
         return node.forecast
 
     def _estimate(self, pod: PendingPod, node: _Node | None) -> Verdict:
         """Judge a node without running an admission."""
-        if node is None:
-            return _PASSED
-        if node.report is None:
-            asked = exclusive_requests(pod.shape.pod, _GATES) if node.unavailable else None
-            return Verdict(node.unavailable) if asked and (asked.cpus or asked.pod_cpus) else _PASSED
+        if node is None or node.report is None:
+            # A node gets its label before it gets its agent.
+            reason = (node.unavailable if node is not None else "") or (NO_REPORT if pod.selects_agents else "")
+            return Verdict(reason) if reason and pod.requests_exclusive_cpus else _PASSED
         if (needed := node.report.needs_of(pod.shape)) is None:
             return _PASSED
         return (
@@ -351,23 +390,81 @@ class Placement:
     def _admit(self, pod: PendingPod, node: _Node) -> Verdict:
         if preemptors := _preemptors_before(pod, node):
             return self._forecast(node).check(pod.shape, preemptors)
-        if pod.shape not in node.verdicts:
+        return self._admit_shape(pod.shape, node)
+
+    def _admit_shape(self, shape: Shape, node: _Node) -> Verdict:
+        if shape not in node.verdicts:
             if len(node.verdicts) >= _CACHED_VERDICTS:
                 node.verdicts.clear()
-            node.verdicts[pod.shape] = self._forecast(node).check(pod.shape)
-        return node.verdicts[pod.shape]
+            node.verdicts[shape] = self._forecast(node).check(shape)
+        return node.verdicts[shape]
+
+    def _admit_beside_waiting_pods(self, pod: PendingPod, name: str) -> Verdict:
+        """As `_admit`, but leave their room to the pods that wait for volumes, and to woken pods of higher priority."""
+        node = self._nodes[name]
+        if (verdict := self._admit(pod, node)).reason or pod.uid in node.chosen:
+            return verdict
+        if node.chosen and not self._fits_beside_chosen_pods(pod, node):
+            return Verdict(BINDING_VOLUMES)
+        rivals = (each.pod.shape for each in self._with_room if each.pod.priority > pod.priority and name in each.rooms)
+        if (shapes := list(islice(rivals, _MAX_RIVALS))) and self._forecast(node).check(pod.shape, shapes).reason:
+            return Verdict(HIGHER_PRIORITY)
+        return verdict
+
+    def _fits_beside_chosen_pods(self, pod: PendingPod, node: _Node) -> bool:
+        """Return whether all of them fit, whichever volumes are ready first. A pod without volumes is bound at once."""
+        if not (
+            shapes := [each.shape for each in node.chosen.values() if not self._admit_shape(each.shape, node).reason]
+        ):
+            return True
+        first, rest = ((), [*shapes, pod.shape]) if pod.claims else ((pod.shape,), shapes)
+        orders = list(islice(list_orders(rest), _MAX_ORDERS + 1))
+        return len(orders) <= _MAX_ORDERS and all(self._fits_in_order((*first, *each), node) for each in orders)
+
+    def _fits_in_order(self, shapes: tuple[Shape, ...], node: _Node) -> bool:
+        assert node.report is not None
+        if shapes not in node.orders:
+            if len(node.orders) >= _CACHED_VERDICTS:
+                node.orders.clear()
+            earlier = {f"chosen-{index}": self._assume(each, inf) for index, each in enumerate(shapes[:-1])}
+            node.orders[shapes] = not Forecast(node.report, node.pods | earlier).check(shapes[-1]).reason
+        return node.orders[shapes]
 
     def check(self, pod: PendingPod, name: str) -> Verdict:
         """Return whether a node can pin a pod. A node passes if the pod gets no allocation there."""
         estimate = self._estimate(pod, self._nodes.get(name))
-        return estimate if estimate.reason or estimate.waste is None else self._admit(pod, self._nodes[name])
+        return estimate if estimate.reason or estimate.waste is None else self._admit_beside_waiting_pods(pod, name)
+
+    def has_agent(self, name: str) -> bool:
+        """Return whether a node has an agent's report or pod."""
+        return (node := self._nodes.get(name)) is not None and (node.published is not None or bool(node.agents))
+
+    def _measure_load(self, names: Iterable[str]) -> float:
+        """Return the share of these nodes' exclusive CPUs that are in use."""
+        total = free = 0
+        for node in map(self._nodes.get, names):
+            if node is not None and node.report is not None and not node.unavailable:
+                if node.forecast is None:
+                    self._forecast(node)
+                total, free = total + node.cpus, free + node.free_cpus
+        return 1 - free / total if total else 0.0
+
+    def _choose_strategy(self, names: Sequence[str]) -> Strategy:
+        return choose_strategy(self._measure_load(names), lambda: self._measure_load(self._nodes))
+
+    def _sort(self, wastes: Mapping[str, int], strategy: Strategy) -> list[str]:
+        """Return these nodes with the best first. Of equal ones, the scheduler prefers the emptiest."""
+        rank_of, nodes = cache(partial(rank, strategy)), self._nodes
+        return sorted(wastes, key=lambda name: (rank_of(wastes[name]), -nodes[name].free_cpus))
 
     def filter(self, pod: PendingPod, names: Sequence[str], now: float) -> tuple[list[str], dict[str, str]]:
-        """Return the nodes that pass, and the reasons of those that fail. The tightest fits are tried first."""
+        """Return the nodes that pass, and the reasons of those that fail. The nodes that rank best are tried first."""
         self.forget_binding(pod.uid)  # from an attempt that timed out
+        self.forget_choice(pod.uid)
         if pod.may_share:
             return list(names), {}
-        passed, failed, candidates = [], {}, []
+        self._find_rooms()
+        passed, failed, wastes = [], {}, {}
         for name in names:
             reason, waste = self._estimate(pod, self._nodes.get(name))
             if reason:
@@ -375,35 +472,56 @@ class Placement:
             elif waste is None:
                 passed.append(name)
             else:
-                candidates.append((waste, name))
-        limit = len(passed) + MAX_FEASIBLE
-        for _, name in sorted(candidates, key=lambda each: each[0]):
-            if reason := self._admit(pod, self._nodes[name]).reason:
+                wastes[name] = waste
+        pinning = []
+        if wastes:
+            self._strategy = pod.uid, self._choose_strategy(names)
+        for name in self._sort(wastes, self._strategy[1]):
+            if reason := self._admit_beside_waiting_pods(pod, name).reason:
                 failed[name] = reason
             else:
-                passed.append(name)
-                if len(passed) == limit:
+                pinning.append(name)
+                if len(pinning) == MAX_FEASIBLE:
                     break
-        self._rejected.pop(pod.uid, None)
-        if not passed:
-            self._rejected[pod.uid] = pod, sum(1 << self._nodes[name].bit for name in failed), now
-        return passed, failed
+        if not passed and not pinning:
+            self._reject(pod, failed, now)
+        elif pod.claims and pinning:
+            self._forget_rejection(pod.uid)
+            self._store_choice(Choice(pod, frozenset(pinning), now + UNREPORTED_SECONDS))
+        elif (rejection := self._rejected.get(pod.uid)) is not None:
+            rejection.is_woken = True  # it keeps its precedence until it is bound
+        return passed + pinning, failed
+
+    def _reject(self, pod: PendingPod, names: Collection[str], now: float) -> None:
+        self._forget_rejection(pod.uid)
+        bits, expires = 0, now + _RETRY_SECONDS
+        for node in map(self._get_node, names):
+            bits, node.kept_until = bits | 1 << node.bit, expires
+        self._rejected[pod.uid] = Rejection(pod, bits, now, expires)
+
+    def is_idle_retry(self, pod: PendingPod, now: float) -> bool:
+        """Return whether the scheduler repeats an attempt before its backoff has ended, while no pod is known to have room."""
+        before, since = self._rejected.get(pod.uid), now - _REPEAT_SECONDS
+        return before is not None and self.released_at < since < before.time and not (self._untried or self._with_room)
 
     def score(self, pod: PendingPod, names: Sequence[str]) -> dict[str, int]:
-        """Score the nodes: MAX_SCORE for the tightest fit, and 0 where the pod is not pinned. Other nodes are omitted."""
+        """Score the nodes: MAX_SCORE for those that rank best. Nodes on which the pod is not pinned are omitted."""
+        strategy = self._strategy[1] if self._strategy[0] == pod.uid else self._choose_strategy(names)
         estimates = ((self._estimate(pod, self._nodes.get(name)), name) for name in names)
-        likely = sorted((each.waste, name) for each, name in estimates if each.waste is not None)[:MAX_FEASIBLE]
-        wastes = {name: waste for _, name in likely if (waste := self._admit(pod, self._nodes[name]).waste) is not None}
-        ranks = {waste: rank for rank, waste in enumerate(sorted(set(wastes.values())))}
-        return {name: max(MAX_SCORE - ranks[waste], 1) for name, waste in wastes.items()}
+        likely = self._sort({name: each.waste for each, name in estimates if each.waste is not None}, strategy)
+        verdicts = ((self._admit(pod, self._nodes[name]), name) for name in likely[:MAX_FEASIBLE])
+        keys = {name: rank(strategy, each.waste) for each, name in verdicts if each.waste is not None}
+        places = {key: place for place, key in enumerate(sorted(set(keys.values())))}
+        return {name: max(MAX_SCORE - places[key], 1) for name, key in keys.items()}
 
     def is_worth_preempting(self, pod: PendingPod, name: str, victims: Collection[str]) -> bool:
         """Return whether a pod will pass on a node once these pods, given by UID, have ended."""
         node = self._nodes.get(name)
         if pod.may_share or node is None or self._estimate(pod, node) is _PASSED:
             return True
+        earlier = [each.shape for uid, each in node.chosen.items() if uid not in (pod.uid, *node.preemptors)]
         return not node.unavailable and self._forecast(node).fits_without(
-            victims, pod.shape, _preemptors_before(pod, node)
+            victims, pod.shape, [*earlier, *_preemptors_before(pod, node)]
         )
 
     def awaits_room(self, pod: PendingPod, nominated: str, now: float, proposed: Collection[str] = ()) -> bool:
@@ -442,12 +560,37 @@ class Placement:
         """Return a pod that all nodes had rejected and that fits now, highest priority first."""
         if self._missed:
             return self._missed.popitem()[1]
-        nodes = [(name, node.bit) for name in self._changed if (node := self._nodes.get(name))]
-        for pod, rejected_by, _ in sorted(self._rejected.values() if nodes else (), key=lambda each: -each[0].priority):
-            if any(rejected_by >> bit & 1 and not self.check(pod, name).reason for name, bit in nodes):
-                return self._rejected.pop(pod.uid)[0]
-        self._changed.clear()
-        return None
+        self._find_rooms()
+        if (found := self._find_unwoken()) is None:
+            return None
+        found.is_woken = True
+        return found.pod
+
+    def _find_unwoken(self) -> Rejection | None:
+        return next((each for each in self._with_room if not each.is_woken), None)
+
+    def _find_rooms(self) -> None:
+        """Check the rejected pods on the nodes that have changed. Most of a backlog can wait until the first pods are woken."""
+        if not self._changed and (not self._unfinished or self._find_unwoken()):
+            return
+        changed, unchecked, unwoken = self._changed, self._changed | self._unfinished, 0
+        self._changed, self._with_room = set(), []
+        results: dict[object, set[str]] = {}  # for equal pods
+        for each in sorted(self._rejected.values(), key=lambda each: -each.pod.priority):
+            pod, names = each.pod, changed if each.rooms else unchecked
+            if each.rooms or unwoken < _MAX_RIVALS:
+                traits = pod.shape, pod.priority, pod.selects_agents, bool(pod.claims), self._node_of.get(pod.uid)
+                if (key := (*traits, each.nodes, names is changed)) not in results:
+                    results[key] = self._list_rooms(each, names)
+                each.rooms = (each.rooms - changed) | results[key]
+            if each.rooms:
+                self._with_room.append(each)
+                unwoken += not each.is_woken
+        self._unfinished = unchecked if unwoken >= _MAX_RIVALS else set()
+
+    def _list_rooms(self, rejection: Rejection, names: Iterable[str]) -> set[str]:
+        rejecting = (name for name in names if (node := self._nodes.get(name)) and rejection.nodes >> node.bit & 1)
+        return set(islice((name for name in rejecting if not self.check(rejection.pod, name).reason), MAX_FEASIBLE))
 
 
 def _preemptors_before(pod: PendingPod, node: _Node) -> list[Shape]:
@@ -476,6 +619,6 @@ def _find_unavailability(name: str, node: _Node, now: float) -> str:
     if found.health in (AgentHealth.DOWN, AgentHealth.NOT_READY, AgentHealth.STALE):
         return f"pinfold: the agent is {found.health}"
     if published is None:
-        return "pinfold: the agent publishes no report" if agents else ""
+        return NO_REPORT if agents else ""
     mode = published.status.mode if published.status is not None else AgentMode.ENFORCING
     return "" if mode is AgentMode.ENFORCING else f"pinfold: the agent is {mode}"

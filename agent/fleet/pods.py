@@ -60,7 +60,7 @@ def _determine_pinning_status(pod_object: Field, node: FleetNode | None) -> PodP
         )
         return PodPinning(PodState.PENDING, ": ".join(filter(None, ("not scheduled", *why))))
     reported, agent = _read_pinning_annotation(pod_object["metadata"], node), node.published.status
-    if reported is not None and node.has_current_data and agent is not None:
+    if reported is not None and node.has_current_pod_annotations and agent is not None:
         # the agent updates the node's annotation first, so the pod's annotation may be outdated
         if agent.mode is AgentMode.RELEASED and (reported.cpus or reported.memory_nodes):
             return PodPinning(PodState.NOT_PINNED, agent.not_enforced)
@@ -71,7 +71,7 @@ def _determine_pinning_status(pod_object: Field, node: FleetNode | None) -> PodP
         return PodPinning(PodState.SHARED, _OWN_POD if _is_own_pod(pod_object["metadata"], node) else shared)
     if node.health is AgentHealth.NO_AGENT:
         return PodPinning(PodState.UNKNOWN, f"node {node.name} has no agent")
-    if node.has_current_data and agent is not None:
+    if node.has_current_pod_annotations and agent is not None:
         return PodPinning(PodState.UNKNOWN, "the agent has not reported this pod yet")
     return PodPinning(
         PodState.UNKNOWN,

@@ -21,6 +21,7 @@ class Heartbeat:
     unix_seconds: float
     period_seconds: float  # the maximum time until the next update
     problems: tuple[str, ...] = ()  # why the other annotations may be outdated, although the agent is running
+    pod_problem: str = ""  # why the annotations of pods may be outdated; the node's own object is not affected
 
     @property
     def max_age_seconds(self) -> float:
@@ -31,9 +32,8 @@ class Heartbeat:
 def encode_heartbeat(heartbeat: Heartbeat) -> str:
     """Encode the value of the heartbeat annotation."""
     time = datetime.fromtimestamp(heartbeat.unix_seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    return compact(
-        {"time": time, "periodSeconds": ceil(heartbeat.period_seconds), "problems": list(heartbeat.problems)}
-    )
+    value = {"time": time, "periodSeconds": ceil(heartbeat.period_seconds), "problems": list(heartbeat.problems)}
+    return compact(value | ({"podProblem": heartbeat.pod_problem} if heartbeat.pod_problem else {}))
 
 
 def decode_heartbeat(text: str) -> Heartbeat:
@@ -43,4 +43,5 @@ def decode_heartbeat(text: str) -> Heartbeat:
         time = datetime.fromisoformat(root["time"].text()).timestamp()
     except (ValueError, RecursionError) as error:
         raise FieldError("", "is not JSON with an RFC 3339 time") from error
-    return Heartbeat(time, root["periodSeconds"].count(), tuple(each.text() for each in root["problems"].elements()))
+    problems = tuple(each.text() for each in root["problems"].elements())
+    return Heartbeat(time, root["periodSeconds"].count(), problems, root.get("podProblem").text())

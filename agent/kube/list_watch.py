@@ -92,7 +92,8 @@ class ListWatch:
 
     list_kind: the kind of the list, such as "PodList".
     on_list: called with an iterator over all listed objects, which are decoded one at a time to save memory. If the
-        iterator raises an error, it must change nothing.
+        iterator raises an error, it must change nothing, because older events can follow. After an error beyond the first
+        page, only another list follows.
     on_event: called with the type (ADDED, MODIFIED or DELETED) and the object of each event.
     on_contact: called after each response or event from the server has been processed.
     extra_query: additional query parameters, such as a field selector.

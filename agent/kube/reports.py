@@ -80,7 +80,8 @@ class ReportWriter:
                 on_skipped=on_skipped,
                 on_conflict=on_conflict,
                 on_restored=on_restored,
-                get_staleness_reasons=self._staleness_reasons,
+                get_staleness_reasons=lambda: tuple(get_stall_reasons()),
+                get_pod_problem=self._find_pod_problem,
             )
             self._parts.append(_ReportPart(parts))
         for annotation, enabled in ((PLACEMENT, options.placement), (NOT_PINNED, options.unplaced)):
@@ -88,7 +89,6 @@ class ReportWriter:
                 self._parts.append(
                     _ReportPart(PodAnnotationWriter(annotation, server, options, reports, clock, on_conflict))
                 )
-        self._get_stall_reasons = get_stall_reasons
         self._pod_statuses = PodAnnotationWriter(STATUS, server, options, reports, clock, on_conflict)
         self._status_part = _ReportPart(self._pod_statuses)
         if options.status:
@@ -99,10 +99,10 @@ class ReportWriter:
         """Set the report to write next, replacing any unwritten one. Never blocks."""
         self._reports.submit(report)
 
-    def _staleness_reasons(self) -> tuple[str, ...]:
-        """Return the reasons why the status that was written to the API server may be outdated."""
+    def _find_pod_problem(self) -> str:
+        """Return why the status annotations of pods may be outdated; "" if they are current."""
         error = self._status_part.error or self._pod_statuses.policy_denial_message
-        return (*self._get_stall_reasons(), *([f"cannot annotate pods: {error}"] if error else []))
+        return error and f"cannot annotate pods: {error}"
 
     def _interrupt_worker(self) -> None:
         """Interrupt the worker for shutdown. Pending writes are dropped."""

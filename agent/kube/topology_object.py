@@ -57,7 +57,7 @@ class TopologyObjectWriter:
     on_skipped: called with the reason why no object is written for this machine.
     on_conflict: called if another exporter owns the object.
     on_restored: called when the object has been restored.
-    get_staleness_reasons: returns the problems to include in the heartbeat.
+    get_staleness_reasons, get_pod_problem: return the problems to include in the heartbeat.
     """
 
     def __init__(
@@ -72,6 +72,7 @@ class TopologyObjectWriter:
         on_restored: Callable[[AgentError], None],
         get_staleness_reasons: Callable[[], tuple[str, ...]] = tuple,
         unix_clock: Callable[[], float] = time.time,
+        get_pod_problem: Callable[[], str] = str,
     ) -> None:
         self._server = server
         self._options = options
@@ -84,6 +85,7 @@ class TopologyObjectWriter:
         if options.status:  # every check writes a heartbeat
             self.check_seconds = min(self.check_seconds, _CHECK_SECONDS)
         self._get_staleness_reasons = get_staleness_reasons
+        self._get_pod_problem = get_pod_problem
         self._unix_clock = unix_clock
         self._written: Mapping[str, Any] | None = None
         self._last_report: Occupancy | None = None  # the report that was last written
@@ -176,7 +178,9 @@ class TopologyObjectWriter:
     def _send(self, node: str, desired_object: Mapping[str, Any], *, force: bool) -> None:
         if self._options.status:
             heartbeat = encode_heartbeat(
-                Heartbeat(self._unix_clock(), self.check_seconds, self._get_staleness_reasons())
+                Heartbeat(
+                    self._unix_clock(), self.check_seconds, self._get_staleness_reasons(), self._get_pod_problem()
+                )
             )
             annotations = {**desired_object["metadata"].get("annotations", {}), HEARTBEAT: heartbeat}
             desired_object = {**desired_object, "metadata": {**desired_object["metadata"], "annotations": annotations}}

@@ -32,6 +32,7 @@ PODS = "/api/v1/namespaces/default/pods"
 TOPOLOGIES = "/apis/topology.node.k8s.io/v1alpha2/noderesourcetopologies"
 MERGE, APPLY = "application/merge-patch+json", "application/apply-patch+yaml"
 _LIMIT = 64 << 20
+_DELETE_SECONDS = 120.0  # one request deletes hundreds of pods, one after the other
 
 
 class ControlPlane:
@@ -50,7 +51,7 @@ class ControlPlane:
     def call(self, method: str, path: str, body: object = None, kind: str = "application/json", **query: str) -> Any:
         """Send a request to the API server as an administrator, and return the decoded response. Raises AccessError."""
         if not hasattr(self._local, "server"):
-            self._local.server = HTTPClient(self.access)
+            self._local.server = HTTPClient(replace(self.access, timeout_seconds=_DELETE_SECONDS))
         if method == "GET":
             return json.loads(self._local.server.get(path, query, limit=_LIMIT))
         return json.loads(
@@ -61,6 +62,12 @@ class ControlPlane:
         """Return the number of pods in a scheduler's active and backoff queues."""
         text = self._get_from_scheduler(scheduler, "/metrics").decode()
         return sum(map(int, re.findall(r'^scheduler_pending_pods\{queue="(?:active|backoff)"\} (\d+)$', text, re.M)))
+
+    def count_activated_pods(self, scheduler: str) -> int:
+        """Return how often a pod has entered a scheduler's active queue, other than by being taken early from its backoff."""
+        text = self._get_from_scheduler(scheduler, "/metrics").decode()
+        series = re.findall(r'^scheduler_queue_incoming_pods_total\{event="(\w+)",queue="active"\} (\d+)$', text, re.M)
+        return sum(int(count) for event, count in series if event != "PopFromBackoffQ")
 
     def log(self, program: str) -> str:
         """Return what a program has printed."""

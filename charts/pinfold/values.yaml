@@ -122,8 +122,10 @@ scheduler:
     repository: registry.k8s.io/kube-scheduler
     tag: "" # defaults to the cluster's version, so run `helm upgrade` after you upgrade the cluster
     pullPolicy: IfNotPresent
-  # How strongly the tightest NUMA node is preferred. Spreading and preferred affinity have a weight of 2 each.
-  # A lower weight favors them, and leaves more CPUs unusable.
+  # kube-scheduler's feature gates. Use those of the cluster's own scheduler, as in {DynamicResourceAllocation: true}.
+  featureGates: {}
+  # How strongly the extender's ranking counts. Spreading and preferred affinity have a weight of 2 each.
+  # A lower weight favors them in a busy pool, and leaves more CPUs unusable.
   weight: 20
   # Sets schedulerName for new pods in namespaces with the label pinfold/scheduler=true. Needs MutatingAdmissionPolicy.
   namespacePolicy: false

@@ -8,10 +8,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from agent.accountant import kind_watch
 from agent.accountant.objects import ClusterObjectCache, QueueObjectPoller
 from agent.accountant.service import AccountantService
 from agent.formats.pods import decode_pod
+from agent.kube import supervised_watch
 from agent.kube.access import ConnectionSettings
 from agent.kube.list_watch import WatchTimeouts
 from agent.queues.accounting.accountant import AccountantOptions
@@ -80,8 +80,8 @@ def test_failed_list_of_an_optional_kind_is_not_an_empty_list(tmp_path, kind, st
 
 @pytest.mark.parametrize("pods", [2, 150], ids=["one page", "two pages"])
 def test_leader_notices_that_its_watch_has_stalled(tmp_path, monkeypatch, pods):
-    monkeypatch.setattr(kind_watch, "TIMEOUTS", WatchTimeouts(watch_seconds=0.6, late_seconds=1.0))
-    monkeypatch.setattr(kind_watch, "_RECOVERY_SECONDS", 0.5)
+    monkeypatch.setattr(supervised_watch, "TIMEOUTS", WatchTimeouts(watch_seconds=0.6, late_seconds=1.0))
+    monkeypatch.setattr(supervised_watch, "RECOVERY_SECONDS", 0.5)
     with deployed(tmp_path, pods=pods, limit=pods + 8) as site, ExitStack() as stack:
         cluster = ClusterObjectCache(ConnectionSettings(site.api.part.url))
         stack.callback(cluster.stop)

@@ -315,9 +315,28 @@ def test_scheduler_is_off_by_default_and_changes_no_other_object(rendered):
     assert {name: each for name, each in enabled.items() if "scheduler" not in name} == default
 
 
-def test_scheduler_image_follows_the_clusters_version_without_the_vendors_suffix(rendered):
-    spec = rendered(SCHEDULER, "--kube-version=v1.35.2-eks-1234")["Deployment/pinfold-scheduler"]["spec"]
-    assert spec["template"]["spec"]["containers"][0]["image"].endswith("/kube-scheduler:v1.35.2")
+def scheduler_pod(objects):
+    return objects["Deployment/pinfold-scheduler"]["spec"]["template"]["spec"]
+
+
+@pytest.mark.parametrize(
+    ("version", "tag"),
+    [("v1.35.2-eks-1234", "v1.35.2"), ("1.34.3+k3s1", "v1.34.3"), ("1.34", "v1.34.0"), ("v1.34", "v1.34.0")],
+)
+def test_scheduler_image_follows_the_clusters_version_without_the_vendors_suffix(rendered, version, tag):
+    (container,) = scheduler_pod(rendered(SCHEDULER, f"--kube-version={version}"))["containers"]
+    assert container["image"].endswith(f"/kube-scheduler:{tag}")
+
+
+def test_scheduler_gets_its_feature_gates(rendered):
+    values = {"scheduler": {"enabled": True, "featureGates": {"B": False, "A": True}}}
+    assert scheduler_pod(rendered(values))["containers"][0]["args"] == ["--feature-gates=A=true,B=false"]
+    assert "args" not in scheduler_pod(rendered(SCHEDULER))["containers"][0]
+
+
+def test_scheduler_is_stopped_if_its_extender_is_down(rendered):
+    spec = scheduler_pod(rendered(SCHEDULER))
+    assert spec["containers"][0]["livenessProbe"]["httpGet"] == spec["initContainers"][0]["livenessProbe"]["httpGet"]
 
 
 @pytest.mark.parametrize(

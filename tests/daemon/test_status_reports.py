@@ -109,10 +109,11 @@ def test_denied_pod_annotation_does_not_delay_other_pods(denial, denied, other) 
     with writing(cluster, status=True, placement=False, resync_seconds=0.05) as running:
         running.writer.submit(worker().reports[-1])
         wait_until(lambda: status(cluster, other))
-        (problem,) = wait_until(lambda: published(cluster).heartbeat.problems)
+        problem = wait_until(lambda: published(cluster).heartbeat.pod_problem)
         assert problem.startswith("cannot annotate pods")
+        assert published(cluster).heartbeat.problems == ()
         cluster.denied = ()
-        wait_until(lambda: status(cluster, denied) and not published(cluster).heartbeat.problems)
+        wait_until(lambda: status(cluster, denied) and not published(cluster).heartbeat.pod_problem)
         (error,) = running.errors
         assert denial[1] in str(error)
 

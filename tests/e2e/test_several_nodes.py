@@ -96,12 +96,20 @@ def test_scheduler_sends_pods_only_to_nodes_that_can_pin_them(cluster, worker, s
         return cluster.get("-n", "kube-system", "lease/pinfold-scheduler")["spec"]["holderIdentity"].partition("_")[0]
 
     first, freed = leader(), node_of(cluster, "a")
-    cluster.kubectl("-n", "kube-system", "delete", f"pod/{first}", "--wait=false")
+
+    def has_failed_over():
+        """Kill the leader's extender whenever it runs, as in a crash loop."""
+        found = cluster.get("-n", "kube-system", f"pod/{first}")
+        container = found["status"]["initContainerStatuses"][0].get("containerID", "").removeprefix("containerd://")
+        node = cluster.workers.get(found["spec"]["nodeName"], cluster)
+        node.run("ctr", "-n", "k8s.io", "tasks", "kill", "--signal=KILL", container, check=False)
+        return leader() not in ("", first)
+
+    wait_until(has_failed_over, "the other replica's Lease", **POLLING)
     cluster.kubectl("delete", "pod/a")
     cluster.wait("condition=Ready", "pod/waits")
     assert node_of(cluster, "waits") == freed
     assert_pinned(cluster.first_cpus("waits"))
-    assert leader() != first
     assert "forbidden" not in cluster.kubectl("logs", *SCHEDULER, "--all-containers", "--tail=-1", "--ignore-errors")
 
 

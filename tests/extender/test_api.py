@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 from click.testing import CliRunner
@@ -50,10 +50,12 @@ class Cluster:
             answer.json({"message": "the server could not find the requested resource"}, 404)
         elif asked.watch:
             answer.open()
-            while kind == "Pod" and (each := self.events.get()):
-                answer.send(each)
-                if each["type"] == "ERROR":
-                    break
+            end = time.monotonic() + int(asked.query["timeoutSeconds"])
+            with suppress(queue.Empty):
+                while kind == "Pod" and (each := self.events.get(timeout=max(end - time.monotonic(), 0))):
+                    answer.send(each)
+                    if each["type"] == "ERROR":
+                        break
             answer.end()
         elif "limit" in asked.query:
             items = self.listed if kind == "Pod" else [self.report]

@@ -7,11 +7,13 @@ from dataclasses import replace
 import pytest
 
 from benchmarks.bench_placement import SCENARIOS, compare
-from benchmarks.placement.control_plane import PINFOLD, PODS, STOCK, running_control_plane
+from benchmarks.placement.control_plane import MERGE, PINFOLD, PODS, STOCK, running_control_plane
 from benchmarks.placement.nodes import NodeSettings, pod_manifest, simulated_nodes
+from benchmarks.placement.side_effects import count_resizes, start_pod
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.real
+CLAIMS = "/api/v1/namespaces/default/persistentvolumeclaims"
 
 
 @pytest.fixture(scope="module")
@@ -35,8 +37,7 @@ def is_bound(nodes, name):
 
 
 def start(plane, nodes, name, cpus, scheduler=PINFOLD, **spec):
-    plane.call("POST", PODS, pod_manifest(name, scheduler, cpus, **spec))
-    wait_until(lambda: is_bound(nodes, name), f"the binding of {name}")
+    return start_pod(plane, nodes, pod_manifest(name, scheduler, cpus, **spec))
 
 
 def leave_pending(plane, name, cpus, **spec):
@@ -87,6 +88,63 @@ def test_pods_are_preempted_only_if_that_makes_room(plane, nodes):
     ]
     start(plane, nodes, "fits", 6, priorityClassName="urgent")
     assert len(nodes.pods.keys() & {"low-a", "low-b"}) == 1
+
+
+def test_replicas_in_an_empty_pool_get_a_node_each(plane):
+    with simulated_nodes(plane, 3, NodeSettings()) as nodes:
+        nodes.wait_until_quiet(PINFOLD)
+        assert len({start(plane, nodes, f"web-{number}", 2) for number in range(3)}) == 3
+
+
+def test_at_least_as_many_pods_can_grow_as_with_the_stock_scheduler(plane):
+    own, stock = (sum(grown for grown, _ in count_resizes(plane, each, seed=1)) for each in (PINFOLD, STOCK))
+    assert own >= stock > 0
+
+
+def test_pod_keeps_its_room_while_its_volume_is_created(plane):
+    """The pool is busy, so both pods prefer the node with 8 + 4 free CPUs. Only one of them fits there."""
+    storage = {
+        "metadata": {"name": "local"},
+        "provisioner": "example.com/a",
+        "volumeBindingMode": "WaitForFirstConsumer",
+    }
+    plane.call("POST", "/apis/storage.k8s.io/v1/storageclasses", storage)
+    size = {
+        "storageClassName": "local",
+        "accessModes": ["ReadWriteOnce"],
+        "resources": {"requests": {"storage": "1Gi"}},
+    }
+
+    def selected_node(claim):
+        annotations = plane.call("GET", f"{CLAIMS}/{claim}")["metadata"].get("annotations", {})
+        return annotations.get("volume.kubernetes.io/selected-node")
+
+    with simulated_nodes(plane, 2, NodeSettings()) as nodes:
+        for name in ("db-0", "db-1"):
+            plane.call("POST", CLAIMS, {"metadata": {"name": name}, "spec": size})
+        for name, cpus, node in (("a", 6, "00"), ("b", 12, "00"), ("c", 14, "01"), ("d", 5, "01")):
+            start(plane, nodes, name, cpus, nodeName=f"node-{node}")
+        nodes.wait_until_quiet(PINFOLD)
+        for name in ("db-0", "db-1"):
+            volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]
+            plane.call("POST", PODS, pod_manifest(name, PINFOLD, 6, volumes=volumes))
+        chosen = [wait_until(lambda name=name: selected_node(name), name, interval=0.2) for name in ("db-0", "db-1")]
+        assert chosen == ["node-00", "node-01"]
+        assert start(plane, nodes, "beside", 4) in chosen
+
+
+def test_backlog_is_not_retried_before_a_new_pod(plane, nodes):
+    """The scheduler takes the pods of its active queue by priority, and those of its backoff queue only when it is idle."""
+    start(plane, nodes, "other", 1)
+    for number in range(20):
+        plane.call("POST", PODS, pod_manifest(f"job-{number}", PINFOLD, 17, priorityClassName="urgent"))
+    start(plane, nodes, "first", 1)
+    for _ in range(3):  # each takes a second, and a backoff as short as that would end
+        nodes.wait_until_quiet(PINFOLD)
+    before = plane.count_activated_pods(PINFOLD)
+    plane.call("PATCH", f"{PODS}/other", {"metadata": {"labels": {"changed": "true"}}}, MERGE)
+    start(plane, nodes, "small", 1)
+    assert plane.count_activated_pods(PINFOLD) - before == 1
 
 
 def test_benchmark_finds_no_rejected_or_overlooked_pod_in_a_burst(plane):

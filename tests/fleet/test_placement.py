@@ -13,7 +13,7 @@ from agent.fleet import allocations
 from agent.fleet.admission_inputs import ADMISSION
 from agent.fleet.allocations import ALLOCATIONS, decode_allocations
 from agent.fleet.forecast import AWAITS_REPORT, NO_CPUS, NO_NUMA_NODE, PREEMPTING
-from agent.fleet.placement import MAX_FEASIBLE, UNREADABLE, UNREPORTED_SECONDS, Placement, decode_pending_pod
+from agent.fleet.placement import UNREADABLE, UNREPORTED_SECONDS, Placement, decode_pending_pod
 from agent.formats.heartbeat import Heartbeat
 from agent.formats.pods import encode_pod
 from agent.model.cpuset import CPUSet
@@ -369,17 +369,6 @@ def test_annotation_lists_allocated_and_unplaced_pods_only():
     assert {uid: str(each.cpus) for uid, each in found.items()} == {"a": "4-7", "b": ""}
 
 
-def test_tightest_numa_node_scores_highest_and_is_among_the_nodes_that_are_tried():
-    placement, names = Placement(), [f"n{number}" for number in range(MAX_FEASIBLE + 5)]
-    for name in names:
-        placement.put_report(
-            Worker(None, *[pinned("a", 1)] * (name == names[-1]), name=name, in_pod=False).topology(), NOW
-        )
-    passed, failed = placement.filter(pod := pending(pinned("new", 2)), names, NOW)
-    scores = placement.score(pod, passed)
-    assert (len(passed), failed, scores.pop(names[-1]), set(scores.values())) == (MAX_FEASIBLE, {}, 10, {9})
-
-
 def test_victims_must_free_one_numa_node():
     cluster = Cluster(pinned("a", 2), pinned("b", 2), pinned("c", 2))
     worth = [cluster.placement.is_worth_preempting(pending(pinned("new", 4)), "n1", uids) for uids in ("ab", "bc", "")]
@@ -404,7 +393,9 @@ def test_pods_are_woken_by_priority_and_only_for_nodes_that_rejected_them():
     cluster.report(Worker(name="not-selected", in_pod=False).topology())
     assert cluster.woken() == []
     cluster.show(first, is_deleted=True)
-    assert cluster.woken() == ["high", "low"]
+    assert cluster.woken() == ["high"]
+    cluster.show(pinned("high", 4), node_name="", is_deleted=True)
+    assert cluster.woken() == ["low"]
 
 
 def test_new_process_wakes_the_pending_pods_of_its_scheduler():

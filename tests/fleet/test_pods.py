@@ -141,6 +141,13 @@ def test_pod_row_shows_last_known_status_when_agent_is_down() -> None:
     assert row(worker.pod("db"), node_view(None, []))["REASON"] == "node n1 has no agent"
 
 
+def test_pods_are_unknown_on_a_degraded_node_whose_agent_cannot_annotate_them() -> None:
+    worker = Worker(small(), DB)
+    node = worker.node_view(worker.topology(Heartbeat(NOW, 60, pod_problem="cannot annotate pods: denied")))
+    assert (node.health, node.reason, node.has_current_data) == ("Degraded", "cannot annotate pods: denied", True)
+    assert row(worker.pod("db"), node)["STATUS"] == "Unknown"
+
+
 def test_released_node_status_overrides_a_stale_pod_annotation() -> None:
     worker = Worker(small(), DB)
     before = worker.pod("db")

@@ -4,8 +4,10 @@ apiVersion: kubescheduler.config.k8s.io/v1
 kind: KubeSchedulerConfiguration
 leaderElection: {leaderElect: true, resourceName: pinfold-scheduler, resourceNamespace: {{ quote .Release.Namespace }}}
 percentageOfNodesToScore: 100 # a sample could miss the only node that can pin the pod
-podInitialBackoffSeconds: 1
-podMaxBackoffSeconds: 2 # a pod is bound within seconds after room appears, however long it has waited
+# An idle scheduler ignores the backoff of a rejected pod (SchedulerPopFromBackoffQ). With a shorter one, a backlog would
+# delay new pods, because every event in the cluster retries the pods that an extender has rejected.
+podInitialBackoffSeconds: 10
+podMaxBackoffSeconds: 30
 profiles:
   - schedulerName: pinfold
 extenders:

@@ -107,16 +107,23 @@ spec:
       containers:
         - name: scheduler
           {{- with .Values.scheduler.image }}
-          image: {{ printf "%s:%s" .repository (.tag | default (regexFind `^v\d+\.\d+\.\d+` $.Capabilities.KubeVersion.Version)) | quote }}
+          {{- $version := semver $.Capabilities.KubeVersion.Version }}
+          image: {{ printf "%s:%s" .repository (.tag | default (printf "v%d.%d.%d" $version.Major $version.Minor $version.Patch)) | quote }}
           imagePullPolicy: {{ .pullPolicy }}
           {{- end }}
           # Its own /metrics needs a token. Without the lookup, it needs no role in kube-system.
           command: [kube-scheduler, --config=/etc/pinfold-scheduler/config.yaml, --authentication-skip-lookup]
+          {{- with .Values.scheduler.featureGates }}
+          {{- $gates := list }}
+          {{- range $name, $enabled := . }}{{ $gates = append $gates (printf "%s=%t" $name $enabled) }}{{ end }}
+          args: [{{ printf "--feature-gates=%s" (join "," $gates) | quote }}]
+          {{- end }}
           ports:
             - {name: https, containerPort: 10259}
           startupProbe: {httpGet: {path: /livez, port: https, scheme: HTTPS}, periodSeconds: 2, failureThreshold: 60}
           readinessProbe: {httpGet: {path: /readyz, port: https, scheme: HTTPS}, periodSeconds: 5, timeoutSeconds: 5}
-          livenessProbe: {httpGet: {path: /livez, port: https, scheme: HTTPS}, timeoutSeconds: 5, failureThreshold: 6}
+          # This probes the extender. Without it, the scheduler is stopped, so that the other replica gets the Lease.
+          livenessProbe: {httpGet: {path: /livez, port: 9562}, periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 3}
           resources: {{ toJson (.Values.scheduler.resources | default dict) }}
           {{- include "pinfold.restricted" . | nindent 10 }}
           volumeMounts:

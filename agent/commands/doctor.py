@@ -33,7 +33,7 @@ from agent.daemon.rules import read_machine
 from agent.daemon.settings import manager_config
 from agent.daemon.source_settings import probe_sources
 from agent.errors import AgentError
-from agent.formats.node_resource_topology import SparseNUMAIdsError, check_numa_ids
+from agent.formats.node_resource_topology import SparseNUMAIdsError, check_numa_layout
 from agent.formats.status import CONFIG_DIFFERS, IGNORED_SETTING, UNDELIVERED
 from agent.formats.table import Tone, toned
 from agent.formats.terminal_text import labelled
@@ -223,9 +223,13 @@ def _check_machine_topology(config: Config, root: Path, kubelet: Kubelet) -> Ite
     yield CheckResult("machine", Severity.OK, f"{machine.topology.num_cpus} CPUs, {format_count(nodes, 'NUMA node')}")
     for note in topology.notes:
         yield CheckResult("machine", Severity.WARNING, note, "run `pinfold topology` to see the detected topology")
-    if config.reports.kubernetes is not None and config.reports.kubernetes.nodeResourceTopology:
+    if (
+        (reports := config.reports.kubernetes) is not None
+        and reports.nodeResourceTopology
+        and not reports.sparseNUMAIds
+    ):
         try:
-            check_numa_ids(machine.numa_nodes)
+            check_numa_layout(machine.numa_nodes, managers.topology.name)
         except SparseNUMAIdsError as reason:
             yield CheckResult("reports", Severity.WARNING, str(reason), reason.hint)
     if warning := isolcpus_warning(managers):

@@ -24,12 +24,14 @@ from agent.fleet.room import NO_DEVICES, SPLIT_WASTE, Room, find_free_cpus
 from agent.fleet.room import NO_NUMA_NODE as NO_NUMA_NODE
 from agent.fleet.room import Verdict as Verdict
 from agent.fleet.shapes import Needs, Shape, find_needs
-from agent.model.cpuset import node_mask
+from agent.model.cpuset import node_mask, union
 from agent.model.device_counts import CountedDevices, count_by_nodes
 from agent.model.pod import MEMORY, Pod
 from agent.model.state import PodProblem, PodRecord, nodes_of
+from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.reconcile.device_choice import Prediction, list_device_requests
+from agent.policy.reconcile.devices import requested_tokens
 from agent.policy.refusal import TopologyAffinityError
 
 AWAITS_REPORT = "pinfold: the node's next report is needed"
@@ -142,7 +144,12 @@ class Forecast:
     def _has_grown(self, uid: str, pod: WatchedPod) -> bool:
         """Return whether the pod has grown, and the report shows neither its new allocation nor why it has none."""
         held, needs = self._held.get(uid), self._report.needs_of(pod.shape)
-        if held is None or needs is None or held.resize or held.is_unplaced:
+        if held is None or needs is None:
+            return False
+        if self._report.details and (record := self._report.details.waiting.get(uid)):
+            known = find_needs(self._inputs.managers, Shape(record.resize.desired or record.pod))
+            return known is None or known.total != needs.total
+        if held.resize or held.is_unplaced:
             return False
         memory = sum(block.size for block in held.memory if block.type == MEMORY)
         return needs.total.cpus > len(held.cpus) or needs.total.memory > memory
@@ -277,6 +284,8 @@ class Forecast:
             return Verdict(_describe_rejection(rejected))
         if not self._has_devices(shape) and any(_displaces(pod, each) for each in self._replayed if each.late):
             return Verdict(AWAITS_REPORT)
+        if requested_tokens(pod) and self._may_have_outdated_tokens(results[0]):
+            return Verdict(AWAITS_REPORT)
         if preemptors:
             expected = min(_add_fitting(each, preemptors)[1] for each in self._eventual)
             beside = (
@@ -285,6 +294,13 @@ class Forecast:
             if any(_add_fitting(each, preemptors)[1] < expected for each in beside):
                 return Verdict(PREEMPTING)
         return Verdict("", self._measure_waste(results[0]))
+
+    def _may_have_outdated_tokens(self, found: Prediction) -> bool:
+        """Return whether the kubelet may prefer a NUMA node whose CPUs have just gone to a pod without tokens."""
+        topology, cpus = self._inputs.managers.machine.topology, found.verdict.grants.cpu
+        taken = union(cpus.held_by(uid) for uid in self._new if not requested_tokens(self._pods[uid].shape.pod))
+        own = numa_nodes_of(topology, cpus.held_by(_NEW)) or 0
+        return bool((numa_nodes_of(topology, taken) or 0) & max((own & -own) - 1, 0))  # it prefers the lowest ID
 
     def fits_without(self, victims: Iterable[str], shape: Shape, preemptors: Sequence[Shape] = ()) -> bool:
         """Return whether a pod is certain to fit once these pods and the terminating ones have ended."""

@@ -32,9 +32,6 @@ class Preemptions(Generic[_P]):
     def __init__(self) -> None:
         self._attempts: dict[str, _Attempt[_P]] = {}
 
-    def __len__(self) -> int:
-        return len(self._attempts)
-
     def victims_of(self, uid: str) -> Victims:
         """Return the victims that a pod was last allowed to preempt."""
         return self._attempts[uid].victims if uid in self._attempts else {}

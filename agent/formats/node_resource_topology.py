@@ -45,8 +45,8 @@ class SparseNUMAIdsError(AgentError):
     """The machine's NUMA IDs would crash schedulers that read its NodeResourceTopology object."""
 
     hint = (
-        "without a NodeResourceTopology object, schedulers skip NUMA filtering for this node; "
-        "set reports.kubernetes.sparseNUMAIds to publish it anyway"
+        "without a NodeResourceTopology object, pinfold's scheduler binds no pinned pod to this node, and others skip "
+        "NUMA filtering; set reports.kubernetes.sparseNUMAIds to publish it anyway"
     )
 
 
@@ -55,16 +55,21 @@ class ManyNUMANodesError(SparseNUMAIdsError):
 
 
 def check_schedulers(report: Occupancy) -> None:
-    """Raise SparseNUMAIdsError if this node's NUMA layout would crash or stall the NodeResourceTopologyMatch plugin.
+    """Run `check_numa_layout` for the node of a report."""
+    check_numa_layout([zone.node for zone in report.zones], report.policies.topology)
+
+
+def check_numa_layout(nodes: Sequence[int], topology_policy: str) -> None:
+    """Raise SparseNUMAIdsError if these NUMA nodes would crash or stall the NodeResourceTopologyMatch plugin.
 
     With scoringStrategy LeastNUMANodes, this scheduler plugin tries all 2^n sets of NUMA nodes for a pod that does not
     fit (least_numa.go). Nodes with the single-numa-node policy are safe, because the plugin filters them out before
     scoring.
     """
-    check_numa_ids(zone.node for zone in report.zones)
-    if len(report.zones) > _MAX_SCORED_NUMA_NODES and report.policies.topology != "single-numa-node":
+    check_numa_ids(nodes)
+    if len(nodes) > _MAX_SCORED_NUMA_NODES and topology_policy != "single-numa-node":
         raise ManyNUMANodesError(
-            f"{len(report.zones)} NUMA nodes would stall schedulers that use scoringStrategy LeastNUMANodes"
+            f"{len(nodes)} NUMA nodes would stall schedulers that use scoringStrategy LeastNUMANodes"
         )
 
 

@@ -99,7 +99,7 @@ class TopologyObjectWriter:
         self._owner_attempts = 0
         # the resourceVersion that another exporter wrote, and when it was first seen
         self._foreign_version: tuple[str, float] | None = None
-        self.obstacle: AgentError | None = None  # why the object is left to another exporter
+        self.obstacle: AgentError | None = None  # why the object is withheld, or left to another exporter
         self._settled = 0  # the number of extra writes that were made to trigger a scheduler retry
         self._settle_at = inf
         self._next_write = -inf
@@ -260,7 +260,7 @@ class TopologyObjectWriter:
                     raise
             self._needs_write, self._written = False, None
         if not self._is_omitted:
-            self._is_omitted = True
+            self._is_omitted, self.obstacle = True, reason
             self._on_skipped(reason)
 
 

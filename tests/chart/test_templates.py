@@ -309,8 +309,10 @@ def test_device_plugin_is_off_by_default_and_its_policy_needs_the_api(rendered):
 SCHEDULER = {"scheduler": {"enabled": True}}
 
 
-def test_scheduler_is_off_by_default_and_changes_no_other_object(rendered):
-    default, enabled = rendered({}), rendered(SCHEDULER)
+def test_scheduler_is_off_by_default_and_only_makes_the_agents_report_on_every_machine(rendered):
+    reporting = {"config": {"reports": {"kubernetes": {"sparseNUMAIds": True}}}}
+    default, enabled = rendered(reporting), rendered(SCHEDULER)
+    assert "sparseNUMAIds" not in str(rendered({}))
     assert not [name for name in default if "scheduler" in name]
     assert {name: each for name, each in enabled.items() if "scheduler" not in name} == default
 
@@ -337,6 +339,11 @@ def test_scheduler_gets_its_feature_gates(rendered):
 def test_scheduler_is_stopped_if_its_extender_is_down(rendered):
     spec = scheduler_pod(rendered(SCHEDULER))
     assert spec["containers"][0]["livenessProbe"]["httpGet"] == spec["initContainers"][0]["livenessProbe"]["httpGet"]
+
+
+def test_scheduler_keeps_the_users_choice_to_withhold_reports(rendered):
+    withheld = {"config": {"reports": {"kubernetes": {"sparseNUMAIds": False}}}}
+    assert rendered(SCHEDULER | withheld)["DaemonSet/pinfold"] == rendered({})["DaemonSet/pinfold"]
 
 
 @pytest.mark.parametrize(

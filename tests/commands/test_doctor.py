@@ -50,6 +50,22 @@ def test_failure_is_reported_with_a_hint_and_exit_status(tmp_path: Path) -> None
     assert "2 failures" in result.output
 
 
+@pytest.mark.parametrize("is_published", [False, True])
+def test_doctor_says_why_a_machine_with_sparse_numa_ids_gets_no_pods(tmp_path: Path, is_published: bool) -> None:
+    root = tmp_path / "machine"
+    shutil.copytree(TWO_SOCKETS, root)
+    nodes = root / "sys/devices/system/node"
+    (nodes / "node1").rename(nodes / "node8")
+    for each in (*nodes.glob("has_*"), nodes / "online", nodes / "possible"):
+        each.write_text("0,8\n")
+    with served(lambda asked, to: to.json(pod_list())) as server:
+        reports, sources = {"kubernetes": {"sparseNUMAIds": is_published}}, {"apiserver": {"url": server.url}}
+        flags = config(tmp_path, node={"root": str(root)}, reports=reports, sources=sources)
+        findings = json.loads(CliRunner().invoke(command, [*flags, "-o", "json"], standalone_mode=False).output)
+    hints = [each["hint"] for each in findings["findings"] if "NUMA IDs 0, 8 have gaps" in each["text"]]
+    assert ["pinfold's scheduler binds no pinned pod" in each for each in hints] == [True] * (not is_published)
+
+
 def test_doctor_supports_json_output(tmp_path: Path) -> None:
     with served(lambda asked, to: to.json(pod_list())) as server:
         sources = {"kubelet": {"url": server.url}, "apiserver": {"url": server.url}}

@@ -67,7 +67,8 @@ def scheduler(cluster, guide, worker):
     archive.unlink()
     nothing = {"requests": {"cpu": "0"}}  # otherwise the scheduler's own filter would find the nodes full
     try:
-        cluster.upgrade({"scheduler": {"resources": nothing, "extenderResources": nothing}})
+        unchanged = {"reports": {"kubernetes": {"sparseNUMAIds": False}}}  # saves two rollouts of the agents
+        cluster.upgrade({"scheduler": {"resources": nothing, "extenderResources": nothing}, "config": unchanged})
         guide.follow("1. Enable the scheduler")
         guide.follow("2. Opt in")
         dry_run = ("run", "probe", "--image=busybox:1", "--dry-run=server", "--output=jsonpath={.spec.schedulerName}")

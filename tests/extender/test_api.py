@@ -126,6 +126,17 @@ def test_each_verb_answers_in_the_schedulers_format(idle):
     assert b'pinfold_extender_nodes{state="exact"} 1.0' in idle.request("GET", "/metrics").body
 
 
+def test_nominated_node_is_resolvable_while_its_victim_terminates(cluster):
+    victim = pod("victim", 2, "4", metadata={"deletionTimestamp": "2027-01-01T00:00:00Z"})
+    cluster.events.put(event("ADDED", victim))
+    wait_until(lambda: not cluster.passing("a-4"))
+    urgent = unbound("urgent", "4")
+    urgent["status"]["nominatedNodeName"] = "n1"
+    assert cluster.call("filter", Pod=urgent, NodeNames=["n1"])["FailedNodes"] == {"n1": NO_CPUS}
+    elsewhere = {"n2": {"Pods": [{"UID": "other"}]}}
+    assert cluster.call("preempt", Pod=urgent, NodeNameToMetaVictims=elsewhere) == {"NodeNameToMetaVictims": {}}
+
+
 @pytest.mark.parametrize("verb", ["filter", "prioritize", "preempt", "bind"])
 def test_malformed_requests_get_an_error(idle, verb):
     bad_pod = unbound("a", "many")

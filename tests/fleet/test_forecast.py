@@ -87,6 +87,43 @@ def test_pod_does_not_overtake_one_that_waits_for_its_devices():
     assert node.reason(job("new", 2)) == ""
 
 
+def test_pod_with_tokens_waits_until_the_kubelet_knows_the_cpus_of_an_earlier_pod():
+    node = Node(gpus=(2, 2), has_tokens=True).run(job("right", 2))
+    node.bind(job("left", 3))
+    assert node.reason(new := job("new", 2, 1, tokens=2)) == AWAITS_REPORT
+    node.reconcile()
+    node.report()
+    assert node.reason(new) == ""
+
+
+def test_second_resize_of_a_waiting_pod_is_awaited():
+    node = Node().run(job("left", 2), job("grows", 2), job("other", 2))
+    for cpus in (3, 4):
+        node.resize(job("grows", cpus))
+        assert node.reason(job("new", 1)) == AWAITS_REPORT
+        node.reconcile()
+        node.report()
+        assert node.reason(job("new", 1)) == ""
+
+
+@pytest.mark.parametrize("scope", ["container", "pod"])
+@pytest.mark.parametrize(
+    ("policy", "gpus", "held", "sizes"),
+    [("single-numa-node", (1, 0), (1,), (4, 4, 4)), ("restricted", (2, 2), (1, 2), (0, 6, 5))],
+    ids=["deferred, beside too few CPUs", "with needlessly split devices"],
+)
+def test_resize_of_an_unplaced_pod_reserves_nothing_if_its_devices_rule_it_out(scope, policy, gpus, held, sizes):
+    node = Node(small(topology_policy=policy, topology_scope=scope, memory_policy="None"), gpus)
+    node.pods["burstable"] = job("burstable", sizes[0], burstable=True)
+    node.pods["stuck"], node.assigned["stuck"] = job("stuck", sizes[1], len(held)), held
+    node.reconcile()
+    node.resize(job("stuck", sizes[2], len(held), memory=2))
+    node.reconcile()
+    node.report()
+    assert not node.is_placed("stuck")
+    assert node.reason(job("new", 4)) == ""
+
+
 def without_details(node):
     published = node.publish()
     del published["metadata"]["annotations"][ALLOCATION_DETAILS]

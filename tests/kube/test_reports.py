@@ -170,6 +170,7 @@ class RunningWriter:
     def __init__(self, cluster: Cluster, options: WriterOptions, omitted: Callable[[AgentError], None]) -> None:
         self.errors: list[AgentError] = []
         self.mended: list[str] = []
+        self.obstacles: list[AgentError | None] = []
         self.done = 0
         self.past = 0.0
         server = HTTPClient(ConnectionSettings(cluster.url))
@@ -180,6 +181,7 @@ class RunningWriter:
             self._written,
             clock=lambda: time.monotonic() + self.past,
             on_skipped=omitted,
+            on_obstacle=self.obstacles.append,
             on_restored=lambda what: self.mended.append(str(what)),
         )
 
@@ -379,6 +381,7 @@ def test_topology_object_is_not_written_for_sparse_numa_ids(manager: str, left: 
     assert len(cluster.topologies) == left
     assert cluster.placement("db") == VALUE
     assert [type(reason) for reason in said] == [SparseNUMAIdsError]
+    assert running.obstacles[-1] is said[0]  # `pinfold status` shows it
     with writing(cluster, sparse_numa_ids=True) as running:
         running.writer.submit(report)
         wait_until(lambda: running.done == 1, lambda: running.errors)

@@ -9,9 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import chain
 
-from agent.model.cpuset import union_of
 from agent.model.derived import without_key
 from agent.model.plurals import format_cpus
 from agent.model.pod import Pod
@@ -45,6 +43,7 @@ from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPo
 from agent.policy.reconcile.resize_events import resize_decisions
 from agent.policy.repair.replacement import awaits_replacement, replace_allocation
 from agent.policy.resize.decide import ResizeResult, decide_resize, retry_order
+from agent.policy.resize.feasibility import find_device_affinities
 from agent.policy.resize.granted import resize_granted, unpin_ineligible
 from agent.policy.resize.shortfall import pinned_shortfall
 from agent.policy.resize.state import answered, edited, same_sizes
@@ -252,7 +251,7 @@ def _record_kubelet_resize(run: Reconciliation, record: PodRecord, desired: Desi
     if record.unplaced is None:
         run.decisions += resize_decisions(record, after)
     run.resized = run.resized or after.pod is not record.pod or after.resize.actual is not record.resize.actual
-    run.resized |= record.resize.state is ResizeState.DEFERRED
+    run.resized |= record.resize.state is ResizeState.DEFERRED or record.unplaced is not None
     if after.pod is not record.pod:
         run.accepted[after.pod.uid] = record.pod
 
@@ -433,8 +432,7 @@ def _still_unplaced(run: Reconciliation, record: PodRecord, verdict: AdmissionRe
     after = replace(record, unplaced=unplaced(verdict))
     if waiting_target(record) is None or (devices := run.devices_of(record.pod)) is None:
         return after
-    nodes = {name: union_of(chain(*held.values())) for name, held in devices.containers.items()}
-    return replace(after, affinities={name: Affinity(mask, False) for name, mask in nodes.items() if mask})
+    return replace(after, affinities=find_device_affinities(run.managers, devices))
 
 
 def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping[str, Refused], *, retry: bool) -> None:

@@ -2,24 +2,45 @@
 
 from __future__ import annotations
 
-from agent.model.cpuset import node_ids
+from agent.model.cpuset import node_ids, union_of
+from agent.model.device_counts import count_by_nodes
 from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
-from agent.model.state import Grants, PodRecord
+from agent.model.state import Affinity, Grants, PodRecord
 from agent.policy.admission.scopes import admit
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.resize.granted import resize_granted, unpin_ineligible
 from agent.policy.resize.pinned import alone
 from agent.policy.topologymanager.devices import device_hints
+from agent.policy.topologymanager.merge import merge
+from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 
 
 def fits_alone(managers: Managers, grants: Grants, record: PodRecord, target: Pod) -> bool:
     """Return whether the pod would get its whole allocation at the size of `target` if it were the node's only pod."""
     own, devices = unpin_ineligible(managers, alone(managers, grants, target.uid), target), _devices(record)
     if not holds(own, target.uid):
+        if (
+            record.unplaced is not None
+            and managers.topology.name is TopologyPolicyName.RESTRICTED
+            and not all(each.preferred for each in record.affinities.values())
+        ):
+            return False  # its devices are on more NUMA nodes than necessary
         return admit(managers, own, target, device_hints(managers.machine.numa_mask, devices)).admitted
     return resize_granted(managers, own, record.first, record.pod, target, devices)[1] is None
+
+
+def find_device_affinities(managers: Managers, devices: PodDevices) -> dict[str, Affinity]:
+    """Return what an unplaced pod's record stores for `fits_alone`: the NUMA nodes of each container's devices."""
+    machine, found = managers.machine, {}
+    hints = device_hints(machine.numa_mask, devices)
+    for name, held in devices.containers.items():
+        if nodes := union_of(mask for masks in held.values() for mask in count_by_nodes(masks)):
+            own = hints.pod if managers.effective_scope is TopologyScope.POD else hints.containers.get(name)
+            best = merge(machine.numa_mask, machine.distances, managers.topology, [own]).best
+            found[name] = Affinity(nodes, best.preferred)
+    return found
 
 
 def _devices(record: PodRecord) -> PodDevices:

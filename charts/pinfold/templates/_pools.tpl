@@ -54,6 +54,12 @@ mountsHost (whether its pods mount the files of host isolation), and kubeletPath
 {{- end }}
 {{- with ($config.reports).kubernetes }}
   {{- if not (dig "nodeResourceTopology" true .) }}{{ $_ := unset . "status" }}{{ end }}
+  {{- /* The extender uses no node without a NodeResourceTopology object. */}}
+  {{- if dig "sparseNUMAIds" $root.Values.scheduler.enabled . }}
+    {{- $_ := set . "sparseNUMAIds" true }}
+  {{- else }}
+    {{- $_ := unset . "sparseNUMAIds" }}
+  {{- end }}
 {{- end }}
 {{- /* Helm parses --set config.reservedSystemCPUs=0 as a number, and the agent requires a string. */}}
 {{- if not (kindIs "invalid" $config.reservedSystemCPUs) }}

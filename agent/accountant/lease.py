@@ -36,11 +36,12 @@ _CONFLICT = 409  # another process updated or created the Lease first
 _REFRESH_SECONDS = 0.1  # the minimum interval between two reads
 _RELEASE_TIMEOUT_SECONDS = 1.0  # at shutdown; a Lease that is not released expires
 _RELEASE_ATTEMPTS = 3
+_CLOCK_BOOTTIME = 7  # linux/time.h; a Python that was built for an old C library lacks time.CLOCK_BOOTTIME
 
 
 def seconds_since_boot() -> float:
     """Return the seconds since boot, including suspended time, so that leadership expires during a suspend."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return time.clock_gettime(_CLOCK_BOOTTIME)
 
 
 @dataclass(frozen=True, slots=True)

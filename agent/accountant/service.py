@@ -15,6 +15,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
 
+from agent.accountant.lease import seconds_since_boot
 from agent.accountant.store import SLOW_SECONDS, AccountantStore, JournalStatus, LedgerJournal, StoreError
 from agent.bounded_calls import BoundedCalls
 from agent.formats.queue_objects import QueueObjects
@@ -410,7 +411,7 @@ class AccountantService:
 
 def monotonic_unix_clock(
     wall_clock: Callable[[], float] = time.time,
-    boot_clock: Callable[[], float] = lambda: time.clock_gettime(time.CLOCK_BOOTTIME),
+    boot_clock: Callable[[], float] = seconds_since_boot,
 ) -> Callable[[], float]:
     """Return a clock of Unix seconds that never goes backward and keeps counting during a suspend.
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import time
 
 import pytest
@@ -23,3 +25,12 @@ def test_steady_clock_is_monotonic_unix_time() -> None:
     assert clock() == pytest.approx(time.time(), abs=60)
     seen = [clock() for _ in range(100)]
     assert seen == sorted(seen)
+
+
+def test_boot_clock_works_on_a_python_that_lacks_its_name() -> None:
+    program = (
+        "import time; boot = vars(time).pop('CLOCK_BOOTTIME', 7); before = time.clock_gettime(boot)\n"
+        "from agent.accountant import lease, service\n"
+        "service.monotonic_unix_clock()(); print(before <= lease.seconds_since_boot() <= time.clock_gettime(boot))"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "True\n"

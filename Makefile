@@ -19,6 +19,8 @@ help:
 
 venv: .venv/installed ## Create .venv with the locked dependencies
 .venv/installed: requirements.lock pyproject.toml
+	@test -x $(BIN)/pip || $(PYTHON) -B -c 'import release, importlib.util as util, sys; \
+		util.find_spec("ensurepip") or sys.exit("ensurepip is missing; as root, run: apt-get install python3-venv")'
 	test -x $(BIN)/pip || $(PYTHON) -m venv .venv
 	$(BIN)/pip install -q --no-deps -r requirements.lock
 	$(BIN)/pip install -q -e '.[dev]'

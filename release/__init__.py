@@ -1,1 +1,14 @@
-"""Release tooling: generated documentation, the Helm chart's generated files, the lock file, and the offline bundle."""
+"""Release tooling: generated documentation, the Helm chart's generated files, the lock file, and the offline bundle.
+
+Every build imports this module first, so it rejects an old Python. It must therefore use no recent syntax.
+"""
+
+import sys
+
+OLDEST_PYTHON = (3, 11)  # as requires-python in pyproject.toml
+
+if sys.version_info < OLDEST_PYTHON:
+    sys.exit(
+        f"pinfold needs Python {OLDEST_PYTHON[0]}.{OLDEST_PYTHON[1]} or later, but {sys.executable} is "
+        f"{sys.version.split()[0]}; build on another machine, or see docs/guides/install.md"
+    )

@@ -10,22 +10,27 @@ from __future__ import annotations
 import argparse
 import gzip
 import hashlib
+import os
 import platform
+import re
 import shutil
 import subprocess
 import sys
 import tarfile
 import tempfile
 from collections.abc import Mapping, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 
 from agent import __version__
 from agent.version import build_commit
+from release import OLDEST_PYTHON
 from release.lock import CHECKOUT, locked
 
 SCRIPTS = [Path(__file__).with_name(name) for name in ("install.sh", "uninstall.sh")]
 # manylinux tags that run on glibc 2.34 and later (Debian 12, RHEL 9); pip does not accept a range
 PLATFORMS = ("manylinux2014", "manylinux_2_17", "manylinux_2_28", "manylinux_2_34")
+_DEBIAN_ARCHITECTURES = {"amd64": "x86_64", "arm64": "aarch64"}
 
 
 class BuildError(Exception):
@@ -57,13 +62,15 @@ def build_wheel(directory: Path, source: Path = CHECKOUT) -> Path:
 
 def make(output: Path, python: str, machine: str) -> Path:
     """Build the archive and its checksum file in `output`, and return the archive's path. Raises BuildError."""
+    _check_requirements(python, machine)
+    check_output_directory(output)
     name = f"pinfold-{__version__}-offline-cp{python.replace('.', '')}-linux_{machine}"
     with tempfile.TemporaryDirectory() as temporary:
         root = Path(temporary) / name
         wheels = root / "wheels"
         wheels.mkdir(parents=True)
-        own = build_wheel(wheels)
         download([*requirements(), locked("build")["pip"]], wheels, python, machine)
+        own = build_wheel(wheels)
         for script in SCRIPTS:
             shutil.copy(script, root)
         (root / "BUNDLE.txt").write_text(_about(own, python, machine), encoding="utf-8")
@@ -73,6 +80,23 @@ def make(output: Path, python: str, machine: str) -> Path:
         pack(root, archive)
     archive.with_name(f"{archive.name}.sha256").write_text(f"{_sha256(archive)}  {archive.name}\n", encoding="ascii")
     return archive
+
+
+def _check_requirements(python: str, machine: str) -> None:
+    version, oldest = re.fullmatch(r"(\d+)\.(\d+)", python, re.ASCII), ".".join(map(str, OLDEST_PYTHON))
+    if version is None or tuple(map(int, version.groups())) < OLDEST_PYTHON:
+        raise BuildError(f"--python {python}: must be {oldest} or later, without a patch version")
+    if machine in _DEBIAN_ARCHITECTURES:
+        raise BuildError(f"--machine {machine}: use the name that uname -m prints, {_DEBIAN_ARCHITECTURES[machine]}")
+    if missing := [name for name in ("pip", "build", "hatchling") if find_spec(name) is None]:
+        raise BuildError(f"{sys.executable} lacks {', '.join(missing)}; run `make venv`, and use .venv/bin/python")
+
+
+def check_output_directory(output: Path) -> None:
+    """Raise BuildError unless `output` is a writable directory, or can be created."""
+    existing = next(each for each in (output, *output.absolute().parents) if os.path.lexists(each))
+    if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
+        raise BuildError(f"--output {output}: {existing} is not a writable directory")
 
 
 def _about(own: Path, python: str, machine: str) -> str:

@@ -19,7 +19,7 @@ from pathlib import Path
 from agent import __version__
 from agent.manual import ATTACHMENTS
 from agent.version import NOTE, build_commit
-from release.bundle import BuildError, run
+from release.bundle import BuildError, check_output_directory, run
 from release.lock import CHECKOUT
 
 SOURCE = (
@@ -27,17 +27,18 @@ SOURCE = (
     *("LICENSE", "README.md", "hatch_build.py", "pyproject.toml", "requirements.lock"),
     *ATTACHMENTS.values(),
 )
-_INSTALL_TOOLS = "as root, run: apt-get install debhelper python3-venv"
+_INSTALL_TOOLS = "on Debian 12, Ubuntu 24.04 or later, run as root: apt-get install debhelper python3-venv"
 
 
 def make(output: Path, source: Path = CHECKOUT) -> Path:
     """Build the package in `output`, in place of any earlier one, and return its path. Raises BuildError."""
     if shutil.which("dpkg-buildpackage") is None:
-        raise BuildError(f"dpkg-buildpackage is missing; on Debian 12 or 13, {_INSTALL_TOOLS}")
+        raise BuildError(f"dpkg-buildpackage is missing; {_INSTALL_TOOLS}")
     try:
         run(["dpkg-checkbuilddeps", "-I"], source)
     except BuildError as error:
         raise BuildError(f"{str(error).splitlines()[-1]}; {_INSTALL_TOOLS}") from error
+    check_output_directory(output)
     with tempfile.TemporaryDirectory() as temporary:
         tree = Path(temporary) / "pinfold"
         copy_source(source, tree)

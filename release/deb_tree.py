@@ -1,6 +1,6 @@
 """Installs pinfold and its locked dependencies for the Debian package. debian/rules runs `python -m release.deb_tree`.
 
-The result is a virtual environment of Debian's python3 that works with every version in PYTHONS. Their site-packages are
+The result is a virtual environment of the system's python3 that works with every version in PYTHONS. Their site-packages are
 one directory, in which the extension modules differ by their file names.
 """
 
@@ -20,7 +20,7 @@ from pathlib import Path
 from release.bundle import BuildError, download, requirements, run
 from release.lock import CHECKOUT, locked
 
-PYTHONS = ("3.11", "3.13")  # Debian 12 and 13; debian/control depends on one of them
+PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")  # as in debian/control and the classifiers in pyproject.toml
 PREFIX = "usr/lib/pinfold"
 COMMANDS = {"pinfold": "agent.__main__", "kubectl-pinfold": "agent.kubectl.cli"}
 # -I ignores PYTHONPATH and the user's site-packages.

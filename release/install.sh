@@ -10,15 +10,26 @@ Installs or upgrades pinfold from this directory. Needs root and no network.
 
   --prefix DIR  installation directory (default: /opt/pinfold)
 
-The script verifies SHA256SUMS and creates a virtual environment. It installs the wheels, the systemd unit, the group, the
-directories, the man page, shell completion and, if there is no configuration yet, an example. It does not start or restart
-the agent, and running pods are not affected. Set PYTHON, such as PYTHON=python3.11, to choose the interpreter.
+The script verifies SHA256SUMS and the requirements in BUNDLE.txt, and then creates a virtual environment. It installs the
+wheels, the systemd unit, the group, the directories, the man page, shell completion and, the first time, a configuration. It
+does not start or restart the agent, and running pods are not affected. Set PYTHON, such as PYTHON=python3.11, to choose the
+interpreter.
 END
 }
 
 die() {
-    echo "install.sh: $1" >&2
+    printf 'install.sh: %s\n' "$1" >&2
     exit "${2:-3}"
+}
+
+version_of() {
+    "$1" -c 'import sys; print("%d.%d" % sys.version_info[:2])'
+}
+
+install_wheels() { # the interpreter, options of pip
+    interpreter=$1
+    shift
+    PYTHONPATH=$(echo wheels/pip-*.whl) "$interpreter" -m pip install --quiet --no-index --find-links wheels "$@" pinfold
 }
 
 prefix=/opt/pinfold
@@ -37,6 +48,7 @@ while [ $# -gt 0 ]; do
     esac
 done
 case $prefix in
+    *[\#\&:\\]*) die "--prefix $prefix: must not contain #, &, a colon or a backslash" 2 ;;
     /*) ;;
     *) die "--prefix $prefix: must be an absolute path" 2 ;;
 esac
@@ -47,11 +59,31 @@ sha256sum --check --quiet SHA256SUMS || die "the bundle is damaged: download it 
 wanted=$(sed -n 's/^needs Python \([0-9.]*\) .*/\1/p' BUNDLE.txt)
 python=${PYTHON:-$(command -v "python$wanted" || command -v python3 || true)}
 [ -n "$python" ] || die "needs Python $wanted: install it, or set PYTHON to its path"
-found=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])') || die "$python is not a Python interpreter"
+found=$(version_of "$python") || die "$python is not a Python interpreter"
 [ "$found" = "$wanted" ] || die "this bundle is for Python $wanted, but $python is $found: set PYTHON to another interpreter, or build a bundle for $found"
+"$python" -c 'import venv' 2> /dev/null || die "$python lacks the module venv: install the complete standard library"
+if [ -e "$prefix/bin/python" ] || [ -L "$prefix/bin/python" ]; then
+    [ "$(version_of "$prefix/bin/python" 2> /dev/null)" = "$wanted" ] ||
+        die "$prefix has an environment for another Python: delete it, and run this script again; the configuration and the state are elsewhere"
+fi
+machine=$(sed -n 's/^needs Python [0-9.]* and \([^,]*\),.*/\1/p' BUNDLE.txt)
+[ "$(uname -m)" = "$machine" ] || die "this bundle is for $machine: build one with --machine $(uname -m)"
+if command -v systemd-sysusers > /dev/null; then
+    systemd=$(systemd-sysusers --version | sed -n '1s/^systemd \([0-9]*\).*/\1/p')
+    [ "${systemd:-0}" -ge 252 ] || die "needs systemd 252 or later, but this host has ${systemd:-an unknown version}: upgrade the host, or use the Helm chart"
+    case $prefix in
+        *[[:space:]\"\'%]*) die "--prefix $prefix: a path in a unit must not contain spaces, quotes or %" 2 ;;
+    esac
+fi
+for directory in "$prefix" /etc/pinfold /etc/systemd/system /etc/sysusers.d /etc/tmpfiles.d /usr/local/bin /usr/local/share; do
+    while [ ! -e "$directory" ] && [ ! -L "$directory" ]; do directory=$(dirname "$directory"); done
+    if [ ! -d "$directory" ] || [ ! -w "$directory" ]; then die "$directory is not a writable directory"; fi
+done
+install_wheels "$python" --dry-run --ignore-installed --report /dev/null ||
+    die "the wheels do not fit this host; the bundle $(grep '^needs' BUNDLE.txt)"
 
 "$python" -m venv --without-pip "$prefix"
-PYTHONPATH=$(echo wheels/pip-*.whl) "$prefix/bin/python" -m pip install --quiet --no-index --find-links wheels --upgrade --force-reinstall pinfold
+install_wheels "$prefix/bin/python" --upgrade --force-reinstall
 share=$prefix/share
 
 link() {
@@ -65,6 +97,11 @@ link "$share/zsh/site-functions/_pinfold" /usr/local/share/zsh/site-functions/_p
 link "$share/fish/vendor_completions.d/pinfold.fish" /usr/local/share/fish/vendor_completions.d/pinfold.fish
 
 units=$share/pinfold/systemd
+# An agent that has run without a configuration file keeps the defaults.
+if [ ! -f /etc/systemd/system/pinfold.service ] && [ ! -e /etc/pinfold/config.yaml ] && [ ! -L /etc/pinfold/config.yaml ]; then
+    config=$("$prefix/bin/python" -I -m agent.installation.first_config < "$units/config.yaml")
+    (umask 022 && mkdir -p /etc/pinfold && printf '%s\n' "$config" > /etc/pinfold/config.yaml)
+fi
 mkdir -p /etc/systemd/system
 sed "s#/opt/pinfold/#$prefix/#g" "$units/pinfold.service" > /etc/systemd/system/pinfold.service.new
 mv /etc/systemd/system/pinfold.service.new /etc/systemd/system/pinfold.service
@@ -74,7 +111,6 @@ if command -v systemd-sysusers > /dev/null; then
     systemd-sysusers
     systemd-tmpfiles --create /etc/tmpfiles.d/pinfold.conf
 fi
-[ -e /etc/pinfold/config.yaml ] || install -D -m 0644 "$units/config.yaml" /etc/pinfold/config.yaml
 if [ -d /run/systemd/system ]; then
     # A reload clears memory.oom.group in containers.
     grouped=$(grep -rlsx 1 --include=memory.oom.group /sys/fs/cgroup | grep '\.scope/[^/]*$' || true)

@@ -6,6 +6,7 @@
     affinities     keeps the CPU affinities of other programs meanwhile
     settings       the configuration, also if it is invalid
     package        what the Debian package does after it is unpacked
+    first_config   the configuration of a new installation
     host           the host's files, systemd and running agents, and the type of a step
 
 No step stops a unit other than pinfold's own.

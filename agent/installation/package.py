@@ -14,13 +14,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
-from agent.config.schema import Config
 from agent.daemon.foreign_state import is_state_foreign
 from agent.daemon.kubelet_policy import detect_kubelet_policy
-from agent.daemon.rules import read_machine
 from agent.errors import AgentError
 from agent.installation.affinities import preserving_affinities
 from agent.installation.environment import COMMAND_LINK, COPIES, find_environment
+from agent.installation.first_config import adapt_example
 from agent.installation.host import CONFIG_DIRECTORY, ONLY_THIS_UNIT, UNIT, Host, SystemctlError, read_link
 from agent.installation.settings import find_config_file, read_config
 
@@ -44,7 +43,7 @@ def configure(host: Host, *, is_first: bool) -> Iterator[str]:
     config, is_valid = read_config(find_config_file(host), {"node.root": str(host.root)})
     kubelet = locate_kubelet(config)
     if is_first and not was_in_use:  # an agent that has run without a configuration file keeps the defaults
-        _install_config(host, config, kubelet)
+        _install_config(host, kubelet)
     if any(host.list_agents().values()) or (is_valid and is_state_foreign(config, host.path(config.state.directory))):
         yield "Another agent, such as the chart's, manages this node, so pinfold.service was not started."
         yield "Run only one of them; see `pinfold docs install`."
@@ -75,15 +74,11 @@ def _pins(kubelet: Kubelet) -> bool:
     return any(detect_kubelet_policy(kubelet).conflicts())
 
 
-def _install_config(host: Host, config: Config, kubelet: Kubelet) -> None:
+def _install_config(host: Host, kubelet: Kubelet) -> None:
     path = host.path(CONFIG_DIRECTORY) / "config.yaml"
     if os.path.lexists(path):
         return
-    text = host.path(_EXAMPLE).read_text(encoding="utf-8")
-    with suppress(AgentError):  # CPU 0 may be offline
-        text = text.replace(
-            'reservedSystemCPUs: "0"', f'reservedSystemCPUs: "{min(read_machine(config).topology.all)}"'
-        )
+    text = adapt_example(host.path(_EXAMPLE).read_text(encoding="utf-8"), host)
     path.parent.mkdir(parents=True, exist_ok=True)
     # A migration copies the kubelet's policies only if pinfold's configuration does not set them.
     path.write_text(_POLICY_KEYS.sub("#", text) if _pins(kubelet) else text, encoding="utf-8")

@@ -240,9 +240,9 @@ def _list_marked_pods(
 
 
 def check_reserved_cpus(topology: CPUTopology, reserved: CPUSet) -> Iterator[CheckResult]:
-    """Check that the reserved CPUs are whole physical cores."""
+    """Check that the reserved CPUs are whole physical cores, unless the machine has only one."""
     cores = (CPUSet(mask) for mask in topology.core_masks.values())
-    halves = union(core for core in cores if core & reserved) - reserved
+    halves = union(core for core in cores if core & reserved and core != topology.all) - reserved
     if halves:
         text = f"the reserved set {reserved} splits a core: system tasks slow down pods on its SMT siblings ({halves})"
         yield CheckResult("reserved", Severity.WARNING, text, f"reserve whole cores: {reserved | halves}")

@@ -11,6 +11,8 @@ from agent.config.load import load
 from agent.daemon.rules import build_local_rules
 from agent.installation.host import PACKAGED_UNIT
 from agent.installation.package import configure
+from agent.model.cpuset import CPUSet
+from agent.node.doctor import Severity, check_reserved_cpus
 from tests.agents import TWO_SOCKETS
 from tests.installation.hosts import ENABLEMENT, FakeHost
 
@@ -37,7 +39,15 @@ def test_first_installation_configures_enables_and_starts_the_agent(host: FakeHo
 
 @pytest.mark.parametrize(
     ("machine", "online", "reserved"),
-    [("q-cpu0-offline-k61", None, "2"), ("q-no-l3", "0", "0"), ("s390-books", None, "0")],
+    [
+        ("two-socket-smt", None, "0,16"),
+        ("q-cpu0-offline-k61", None, "2-3"),
+        ("q-ppc64le-smt8-gaps", None, "0-3"),
+        ("q-smt-control-off", None, "0"),
+        pytest.param("q-no-l3", "0", "0", id="one CPU"),
+        pytest.param("q-no-l3", "0-1", "0", id="one core"),
+        pytest.param("q-no-l3", "0-2", "0-1", id="two cores"),
+    ],
 )
 def test_default_configuration_fits_the_machine(
     host: FakeHost, machine: str, online: str | None, reserved: str
@@ -46,9 +56,27 @@ def test_default_configuration_fits_the_machine(
     if online is not None:
         host.write("/sys/devices/system/cpu/online", online)
         for switch in host.path("/sys/devices/system/cpu").glob("cpu[1-9]*/online"):
-            switch.write_text("0")
+            switch.write_text(str(int(int(switch.parent.name[3:]) in CPUSet.parse(online))))
     install(host)
-    assert str(build_local_rules(load(host.path(CONFIG)).config, host.root).managers.cpu.reserved) == reserved
+    manager = build_local_rules(load(host.path(CONFIG)).config, host.root).managers.cpu
+    assert str(manager.reserved) == reserved
+    assert [each.level for each in check_reserved_cpus(manager.topology, manager.reserved)] == [Severity.OK]
+
+
+def test_installation_in_a_chroot_reserves_only_cpu_0(host: FakeHost) -> None:
+    shutil.copytree(TWO_SOCKETS / "sys", host.path("/sys"), symlinks=True)
+    host.path("/proc/1/root").unlink()
+    install(host)
+    assert host.files()[CONFIG] == host.files()["/usr/share/pinfold/config.yaml"]
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_existing_configuration_keeps_its_split_core(host: FakeHost, is_first: bool) -> None:
+    shutil.copytree(TWO_SOCKETS / "sys", host.path("/sys"), symlinks=True)
+    text = host.path("/usr/share/pinfold/config.yaml").read_text()
+    host.write(CONFIG, text)
+    install(host, is_first=is_first)
+    assert host.path(CONFIG).read_text() == text
 
 
 @pytest.mark.parametrize(

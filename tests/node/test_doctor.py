@@ -102,6 +102,10 @@ def test_checks_that_reserved_cpus_are_whole_cores(reserved: str, expected: list
         assert found[0].hint == "reserve whole cores: 0,4"
 
 
+def test_accepts_a_reserved_thread_of_the_only_core() -> None:
+    assert levels(list(doctor.check_reserved_cpus(regular(2, smt=2), CPUSet.parse("0")))) == [OK]
+
+
 def test_checks_the_clock(tmp_path: Path) -> None:
     write_file(tmp_path, "state", "")
     now = (tmp_path / "state").stat().st_mtime

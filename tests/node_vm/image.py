@@ -14,7 +14,7 @@ from tests.systemd.cache import OPTIONS, SUITE, kept, run
 
 PACKAGES = (
     *("systemd", "systemd-sysv", "udev", "dbus", "kmod", "linux-image-cloud-amd64", "initramfs-tools"),
-    *("python3", "procps", "util-linux", "runc", "crun"),
+    *("python3", "procps", "util-linux", "numactl", "runc", "crun"),
     *("irqbalance", "redis-server", "podman", "docker.io", "busybox-static"),
     *(() if SUITE == "bookworm" else ("docker-cli",)),  # part of docker.io in Debian 12
 )

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from release.bundle import BuildError, download, pack, requirements
+from release.bundle import BuildError, download, make, pack, requirements
 
 
 def tree(root: Path, mode: int, when: int) -> Path:
@@ -45,3 +45,23 @@ def test_build_error_contains_the_command_output(tmp_path: Path) -> None:
 
 def test_bundle_includes_every_runtime_dependency() -> None:
     assert {"grpcio", "pydantic", "pyudev"} <= {name.split("==")[0] for name in requirements()}
+
+
+@pytest.mark.parametrize(
+    ("python", "machine", "output", "message"),
+    [
+        ("3.10", "x86_64", "dist", "--python 3.10: must be 3.11 or later"),
+        ("3.9", "x86_64", "dist", "--python 3.9: must be 3.11 or later"),
+        ("3.12.3", "x86_64", "dist", "without a patch version"),
+        ("python3.12", "x86_64", "dist", "--python python3.12"),
+        ("3.12", "arm64", "dist", "uname -m prints, aarch64"),
+        ("3.12", "x86_64", "file/dist", "file is not a writable directory"),
+    ],
+)
+def test_unusable_target_is_rejected_before_the_build(
+    tmp_path: Path, python: str, machine: str, output: str, message: str
+) -> None:
+    (tmp_path / "file").touch()
+    with pytest.raises(BuildError, match=message):
+        make(tmp_path / output, python, machine)
+    assert [path.name for path in tmp_path.iterdir()] == ["file"]

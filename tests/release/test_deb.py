@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import re
+import shutil
+import subprocess
+import sys
+import tomllib
 import zipfile
 from pathlib import Path
 
 import pytest
 
 from agent import __version__
+from release import OLDEST_PYTHON
 from release.bundle import BuildError
 from release.deb import make
-from release.deb_tree import move_licenses, unpack
+from release.deb_tree import PYTHONS, move_licenses, unpack
 from release.lock import CHECKOUT
 
 
@@ -24,6 +29,29 @@ def wheel(path: Path, files: dict[str, str]) -> Path:
 
 def test_debian_changelog_has_the_version() -> None:
     assert (CHECKOUT / "debian/changelog").read_text().startswith(f"pinfold ({__version__}) ")
+
+
+def test_package_has_the_libraries_for_every_supported_python() -> None:
+    project = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]
+    assert tuple(re.findall(r"Python :: (3\.\d+)", " ".join(project["classifiers"]))) == PYTHONS
+    assert project["requires-python"] == f">={PYTHONS[0]}" == ">={}.{}".format(*OLDEST_PYTHON)
+    bounds = re.findall(r"python3 \((\S+) 3\.(\d+)\)", (CHECKOUT / "debian/control").read_text())
+    assert [operator for operator, _ in bounds] == [">=", "<<"]
+    assert tuple(f"3.{minor}" for minor in range(*(int(minor) for _, minor in bounds))) == PYTHONS
+
+
+@pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
+@pytest.mark.parametrize("target", ["deb", "venv"])
+def test_build_with_an_old_python_says_so_and_creates_nothing(tmp_path: Path, target: str) -> None:
+    shutil.copytree(CHECKOUT / "release", tmp_path / "release", ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("Makefile", "requirements.lock", "pyproject.toml"):
+        shutil.copy(CHECKOUT / name, tmp_path)
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.version_info = (3, 10, 12)")
+    before = set(tmp_path.rglob("*"))
+    command = ["make", target, f"PYTHON={sys.executable}", f"PYTHONPATH={tmp_path}"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr.partition(",")[0]) == (2, "pinfold needs Python 3.11 or later")
+    assert set(tmp_path.rglob("*")) == before
 
 
 def test_missing_tool_is_named_with_the_command_that_installs_it(

@@ -42,6 +42,7 @@ systemd-analyze verify --man=no pinfold.service
 test -s /usr/local/share/man/man1/pinfold.1
 bash -ec '. /usr/local/share/bash-completion/completions/pinfold'
 pinfold config check
+pinfold doctor | grep '^ok *reserved'
 pinfold demo > /dev/null
 echo reservedSystemCPUs: '"0-1"' > /etc/pinfold/config.yaml
 ./pinfold-*-offline-*/install.sh > /dev/null
@@ -59,6 +60,17 @@ code=0; ./install.sh || code=$?
 echo exit $code
 test ! -e /opt/pinfold
 """
+UNSUITABLE = """
+cd /tmp && tar xf /bundle/pinfold-*.tar.gz && cd pinfold-*
+fake() {{ printf '#!/bin/sh\\necho "%s"\\n' "$2" > "/usr/local/bin/$1" && chmod +x "/usr/local/bin/$1"; }}
+list() {{ find /etc /opt /run /usr/local /var/lib -xdev | sort; }}
+{preparation}
+list > ../before
+code=0; ./install.sh {options} || code=$?
+echo exit $code
+list | diff ../before -
+"""
+OLD_GLIBC = f"echo 'def manylinux_compatible(*tag): return False' > /usr/lib/python{PYTHON}/_manylinux.py"  # PEP 600
 
 
 @pytest.fixture(scope="module")
@@ -66,7 +78,7 @@ def bundle(clone: Path) -> Path:
     for tool, package in (("systemd-nspawn", "systemd-container"), ("mmdebstrap", "mmdebstrap")):
         if shutil.which(tool) is None:
             pytest.skip(f"needs {tool}: apt-get install {package}")
-    run_in_clone(BUILD_BUNDLE.replace("x86_64", platform.machine()).replace("3.11", PYTHON), clone)
+    run_in_clone(BUILD_BUNDLE.replace("x86_64", platform.machine()).replace("3.12", PYTHON), clone)
     return clone / "dist"
 
 
@@ -111,3 +123,26 @@ def test_a_damaged_bundle_installs_nothing(bundle: Path) -> None:
     assert done.returncode == 0, done.stdout
     assert "the bundle is damaged: download it again; nothing has been installed" in done.stdout
     assert "exit 3" in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("preparation", "options", "message"),
+    [
+        ("fake systemd-sysusers 'systemd 249 (249.11-0ubuntu3)'", "", "systemd 252 or later, but this host has 249"),
+        ("fake uname s390x", "", "build one with --machine s390x"),
+        (f"fake python{PYTHON} 3.10", "", "is 3.10"),
+        (OLD_GLIBC, "", "the wheels do not fit this host"),
+        ("mkdir -p /opt/pinfold/bin; ln -s /gone /opt/pinfold/bin/python", "", "an environment for another Python"),
+        ("mount -t tmpfs -o ro tmpfs /usr/local", "", "/usr/local is not a writable directory"),
+        ("", "--prefix '/opt/a b'", "must not contain spaces"),
+        ("", "--prefix '/opt/a#b'", "must not contain #"),
+    ],
+    ids=["systemd", "architecture", "Python", "glibc", "other environment", "read-only", "space", "number sign"],
+)
+def test_installer_changes_nothing_on_an_unsuitable_host(
+    bundle: Path, preparation: str, options: str, message: str
+) -> None:
+    done = inside(UNSUITABLE.format(preparation=preparation, options=options), bundle)
+    assert done.returncode == 0, done.stdout
+    assert message in done.stdout
+    assert f"exit {2 if options else 3}" in done.stdout

@@ -1,7 +1,8 @@
-"""Preserves the CPU affinities of running threads while pinfold is installed or removed.
+"""Gives running threads the CPU affinities that they would have without pinfold's installation or removal. Needs cgroup v2.
 
-Both operations make systemd enable or disable the cpuset controller. Before Linux 6.2, the kernel then replaces the affinity
-of every thread with all CPUs of its cgroup. The agent cannot undo that, because it lacks CAP_SYS_NICE.
+Both operations make systemd enable or disable the cpuset controller, and a removal also widens cpusets. The kernel then gives
+each thread all CPUs of its cgroup, including those of `isolcpus=`. Since Linux 6.2, it makes an exception for a thread that has
+requested an affinity. The agent cannot undo any of this, because it lacks CAP_SYS_NICE.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path, PurePosixPath
 
@@ -18,41 +20,97 @@ from agent.model.cpuset import CPUSet
 from agent.policy.confinement import AFFINITY, Confinement
 
 
-@contextmanager
-def preserving_affinities(host: Host, unit_settings: Sequence[Confinement] = ()) -> Iterator[None]:
-    """Restore the affinities that the block has widened, unless they only reflected a cpuset.
+@dataclass(frozen=True, slots=True)
+class ThreadCPUs:
+    """The CPUs of a thread at one time.
 
-    unit_settings: tell a unit's `CPUAffinity=` from a cpuset with the same CPUs.
+    cpuset: the effective CPUs of its cgroup.
+    own_cpuset: the `cpuset.cpus` of its cgroup; None without the controller.
     """
-    before = dict(_read_own_affinities(host, unit_settings)) if host.runs_systemd else {}
+
+    affinity: CPUSet
+    cpuset: CPUSet
+    own_cpuset: CPUSet | None = None
+
+
+def decide_affinity(
+    before: ThreadCPUs, after: ThreadCPUs, configured: CPUSet, default: CPUSet, *, lifts_cpusets: bool
+) -> CPUSet:
+    """Return the affinity that a thread should have after its cgroup has changed.
+
+    configured: the `CPUAffinity=` of its unit, or an empty set.
+    default: its affinity if it has never requested one.
+    lifts_cpusets: False if the change was not meant to widen any cpuset.
+    """
+    if after.affinity != after.cpuset or after.affinity <= before.affinity:
+        return after.affinity  # the kernel has kept the thread's request, or has not widened anything
+    if configured and before.affinity == (configured & before.cpuset or before.cpuset):
+        wanted = configured
+    elif before.affinity != before.cpuset:
+        wanted = before.affinity
+    elif not lifts_cpusets and before.own_cpuset and after.own_cpuset is None:
+        wanted = before.affinity  # host isolation had stored the affinity as a cpuset
+    else:
+        wanted = default
+    return wanted & after.cpuset or after.cpuset
+
+
+@contextmanager
+def preserving_affinities(
+    host: Host, unit_settings: Sequence[Confinement] = (), *, lifts_cpusets: bool = False
+) -> Iterator[None]:
+    """Correct the affinities that the kernel has reset during the block."""
+    before = dict(_read_threads(host)) if host.runs_systemd else {}
     try:
         yield
     finally:
         if before:
             with suppress(AgentError):  # systemd answers after it has updated the cgroups
                 host.is_active(UNIT)
-        for thread, cpus in before.items():
-            with suppress(OSError):  # the thread has exited, or its cgroup no longer has these CPUs
-                if cpus < os.sched_getaffinity(thread):
-                    os.sched_setaffinity(thread, cpus)
+            online = _read_cpus(host.path("/sys/fs/cgroup/cpuset.cpus.effective"))
+            ordinary = online - _read_cpus(host.path("/sys/devices/system/cpu/isolated"))
+            for (group, thread), after in _read_threads(host):
+                # Containers get their CPUs from a cpuset. Only the host's own processes inherit the affinity of PID 1.
+                default = ordinary if after.cpuset == online and _is_host_unit(group) else online
+                configured = _find_configured_affinity(group, unit_settings)
+                earlier = before.get((group, thread), after)
+                wanted = decide_affinity(earlier, after, configured, default, lifts_cpusets=lifts_cpusets)
+                if wanted != after.affinity:
+                    with suppress(OSError):  # the thread has exited
+                        os.sched_setaffinity(thread, wanted)
 
 
-def _read_own_affinities(host: Host, unit_settings: Sequence[Confinement]) -> Iterator[tuple[int, set[int]]]:
-    """Yield the ID and the CPUs of each thread whose affinity does not come from its cpuset. Needs cgroup v2."""
+def _is_host_unit(group: PurePosixPath) -> bool:
+    return group.suffix == ".service" or group.parts[0] in ("init.scope", "user.slice")
+
+
+def _find_configured_affinity(group: PurePosixPath, unit_settings: Sequence[Confinement]) -> CPUSet:
+    """Return the `CPUAffinity=` of a cgroup's unit, or else the manager's."""
+    found = [each for each in unit_settings if each.setting == AFFINITY and each.concerns(str(group))]
+    found = [each for each in found if each.cgroup or _is_host_unit(group)]
+    return max(found, key=lambda each: len(each.cgroup)).cpus if found else CPUSet()
+
+
+def _read_cpus(path: Path) -> CPUSet:
+    with suppress(AgentError):  # such as "(null)", which some kernels show for no isolated CPUs
+        return CPUSet.parse(read_text(path).strip())
+    return CPUSet()
+
+
+def _read_threads(host: Host) -> Iterator[tuple[tuple[PurePosixPath, int], ThreadCPUs]]:
+    """Yield the cgroup and the ID of each thread, with its CPUs."""
     mount = host.path("/sys/fs/cgroup")
-    configured = [each for each in unit_settings if each.setting == AFFINITY and each.cgroup]
 
     @cache
-    def read_cpuset(group: PurePosixPath) -> set[int]:
-        cpus = set(CPUSet.parse(read_text(mount / group / "cpuset.cpus.effective").strip()))
-        return cpus or (read_cpuset(group.parent) if group.parts else set())
+    def read_cpuset(group: PurePosixPath) -> CPUSet:
+        cpus = _read_cpus(mount / group / "cpuset.cpus.effective")
+        return cpus or (read_cpuset(group.parent) if group.parts else CPUSet())
 
-    for directory, _, _ in os.walk(mount) if read_cpuset(PurePosixPath()) else ():
+    for directory, _, files in os.walk(mount) if read_cpuset(PurePosixPath()) else ():
         group = PurePosixPath(Path(directory).relative_to(mount))
+        own = _read_cpus(Path(directory, "cpuset.cpus")) if "cpuset.cpus" in files else None
         # The root cgroup is never changed, and has the kernel's threads.
         for thread in map(int, read_text(Path(directory, "cgroup.threads")).split() if group.parts else ()):
-            with suppress(OSError):  # the thread has exited
-                cpus = os.sched_getaffinity(thread) if thread else set()  # 0 stands for another PID namespace
-                settings = (set(each.cpus) for each in configured if each.concerns(str(group)))
-                if cpus and (cpus < read_cpuset(group) or any(cpus <= each for each in settings)):
-                    yield thread, cpus
+            if thread:  # 0 stands for another PID namespace
+                with suppress(OSError):  # the thread has exited
+                    yield (group, thread), ThreadCPUs(CPUSet.of(os.sched_getaffinity(thread)), read_cpuset(group), own)

@@ -87,15 +87,22 @@ class Removal:
 
     def run(self) -> None:
         """Plan or apply all steps. Raises StateLockedError if an agent cannot be stopped."""
-        with preserving_affinities(self.host, self._read_unit_settings()) if self.apply else nullcontext():
-            self._run_all_steps()
+        settings = self._read_unit_settings() if self.apply else ()
+        with preserving_affinities(self.host, settings, lifts_cpusets=True) if self.apply else nullcontext():
+            self._undo_changes()
+        if self.failed and not self.force:
+            return
+        with preserving_affinities(self.host, settings) if self.apply else nullcontext():
+            self._run_steps(self._delete_installation())
+        for unit in pins.find_units_that_run_exec(self.host):
+            self.notes.append(f"{unit} uses `pinfold exec`; edit the unit, or it fails at its next start")
 
     def _read_unit_settings(self) -> Sequence[Confinement]:
         with suppress(AgentError):
             return read_confined_units(self._with_host_paths())[1].settings if self.host.runs_systemd else ()
         return ()
 
-    def _run_all_steps(self) -> None:
+    def _undo_changes(self) -> None:
         is_foreign = any(self.host.list_agents().values()) or (
             self.is_config_complete and is_state_foreign(self.config, self._state_directory)
         )
@@ -110,13 +117,8 @@ class Removal:
                 self._run_steps(self._restore_host())
                 self._run_steps(self._release_pods())
             self._run_steps(self._remove_pins(keep_host_services=is_foreign))
-            if self.failed and not self.force:
-                return
-            if not is_foreign:
+            if not is_foreign and (self.force or not self.failed):
                 self._run_steps(self._delete_state())
-        self._run_steps(self._delete_installation())
-        for unit in pins.find_units_that_run_exec(self.host):
-            self.notes.append(f"{unit} uses `pinfold exec`; edit the unit, or it fails at its next start")
 
     def _run_steps(self, steps: Iterator[Step]) -> None:
         try:

@@ -79,9 +79,8 @@ def test_apt_install_leaves_an_enabled_and_ready_agent(everything: Seen) -> None
 def test_packaged_agent_pins_services_and_isolates_the_host(everything: Seen) -> None:
     seen = step(everything, "package_pin")
     assert failures(seen) == []
-    assert {name: len(seen["workloads"][name]["cpus"]) for name in ("db", "box", "batch", "other")} == dict.fromkeys(
-        ("db", "box", "batch", "other"), 1
-    )
+    assert [len(seen["workloads"][name]["cpus"]) for name in ("db", "box", "batch")] == [1, 1, 1]
+    assert seen["workloads"]["other"]["cpus"] == [0, 1]
     assert seen["workloads"]["orphan"]["cpu.max"] == ["50000 100000"]
     assert seen["host"] != step(everything, "package_before")["host"]
 

@@ -38,6 +38,14 @@ def pod_text(name: str, cpu: str = "", *, uid: str = "", memory: str = "64Mi", l
     )
 
 
+def queued_pod_text(name: str, cpu: str, queue: str, labels: Mapping[str, str] | None = None, **spec: Any) -> str:
+    """Return the manifest of a Guaranteed pod in a queue, with further labels and fields of its spec."""
+    pod = yaml.safe_load(pod_text(name, cpu))
+    pod["metadata"]["labels"] = {"kai.scheduler/queue": queue, **(labels or {})}
+    pod["spec"] |= spec
+    return yaml.safe_dump(pod)
+
+
 @dataclass
 class Agent:
     """An agent process and its configuration.

@@ -130,7 +130,7 @@ def test_io_packages_do_not_import_each_other() -> None:
 
 
 def test_queue_packages_import_only_lower_layers() -> None:
-    layers = ["rules", "scheduler", "accounting", "output"]
+    layers = ["rules", "scheduler", "accounting", "host", "output"]
     for index, layer in enumerate(layers):
         assert modules(f"queues/{layer}")
         later = tuple(f"agent.queues.{each}" for each in layers[index + 1 :])

@@ -25,8 +25,10 @@ from agent.accountant.queries import (
 from agent.accountant.service import AccountantService
 from agent.errors import AgentError, BadInputError
 from agent.formats.fields import Field, FieldError
+from agent.formats.occupancy import encode_queue_answers
 from agent.formats.safe_text import visible
 from agent.formats.terminal_text import MIN_WIDTH
+from agent.model.eviction import Eviction
 from agent.queues.accounting.node_report import MAX_BYTES as MAX_REPORT_BYTES
 from agent.queues.accounting.node_report import NodeReport, ReportError, decode_report
 from agent.queues.accounting.permissions import NODE_PREFIX
@@ -36,6 +38,7 @@ from agent.queues.accounting.what_if import (
     QuestionError,
     parse_question,
 )
+from agent.queues.host.claims import QueueVerdict
 from agent.queues.output.page import HEADERS, render_page
 from agent.serve.routes import AsyncPostRoute, PooledRoute, PostRoute, Request, Response, Route
 from agent.serve.series import Counters
@@ -57,15 +60,22 @@ class QueueAPI:
     because all threads compete for the GIL. Forwarded queries wait in other threads, so a hung leader delays nothing else.
 
     forward: forwards a request from a standby replica to the leader; None if forwarding is disabled.
+    get_evictions: returns the evictions of the agent that hosts the accountant.
     """
 
     def __init__(
-        self, queries: QueueQueries, service: AccountantService, counters: Counters, forward: Forward | None = None
+        self,
+        queries: QueueQueries,
+        service: AccountantService,
+        counters: Counters,
+        forward: Forward | None = None,
+        get_evictions: Callable[[], tuple[Eviction, ...]] = tuple,
     ) -> None:
         self._queries = queries
         self._service = service
         self._counters = counters
         self._forward = forward
+        self._get_evictions = get_evictions
         self.reads = ThreadPoolExecutor(1, "reads")
         self._reports = ThreadPoolExecutor(2, "reports")
         self._forwards = ThreadPoolExecutor(_FORWARDING_THREADS, "forward-queries")
@@ -141,20 +151,22 @@ class QueueAPI:
     def _handle_queue_page(self, request: Request) -> Response:
         self._queries.require_leader()
         view = self._service.get_shard_view(_requested_shard(request))
-        return Response(render_page(view, self._service.get_activity(view.part)), HTML, headers=HEADERS)
+        activity = replace(self._service.get_activity(view.part), evictions=self._get_evictions())
+        return Response(render_page(view, activity), HTML, headers=HEADERS)
 
     async def _handle_report(self, request: Request) -> Response:
         """Handle a node report, and respond with the result in the `taken` field.
 
         The result is "applied", "old" (already applied) or "gap" (an earlier report was missed, so the node must send a
-        full report). Heartbeats are handled on the event loop to avoid waking a thread.
+        full report). The field `answers` has the verdict on each pod that awaits its queue. With `?dryRun=true`, nothing
+        is applied. Heartbeats are handled on the event loop to avoid waking a thread.
         """
-        if len(request.body) <= _MAX_HEARTBEAT_BYTES:
+        if len(request.body) <= _MAX_HEARTBEAT_BYTES and not request.query:
             with suppress(ReportError, StandbyError):
                 self._queries.require_leader()
                 report = decode_report(request.body)
                 if _can_report_for_node(request.peer, report.node) and self._service.record_heartbeat(report):
-                    return self._acknowledge_report(report, Taken.OLD)
+                    return self._acknowledge_report(report, Taken.OLD, {})
         take = convert_errors_to_responses(self._apply_report)
         return await asyncio.get_running_loop().run_in_executor(self._reports, take, request)
 
@@ -178,15 +190,18 @@ class QueueAPI:
         if (forwarded := self._forward_to_leader(request, 0, _REPORT_SECONDS)) is not None:
             return forwarded
         self._queries.require_leader()
-        return self._acknowledge_report(report, self._service.apply_node_report(report))
+        dry_run = request.query.get("dryRun") == "true"
+        return self._acknowledge_report(report, *self._service.answer_node_report(report, dry_run=dry_run))
 
-    def _acknowledge_report(self, report: NodeReport, result: Taken) -> Response:
+    def _acknowledge_report(self, report: NodeReport, result: Taken, verdicts: Mapping[str, QueueVerdict]) -> Response:
         self._counters.add(REPORTS, taken=result.value)
         document: dict[str, object] = {"taken": result.value}
         if result is not Taken.GAP:
             document |= {"epoch": str(report.stamp[0]), "generation": report.stamp[1]}
         if (seconds := int(self._service.heartbeat_seconds())) > 0:
             document["beatSeconds"] = seconds
+        if verdicts:
+            document["answers"] = encode_queue_answers(verdicts)
         return _json_response(document)
 
     def _handle_node_removal(self, request: Request) -> Response:

@@ -35,6 +35,7 @@ from agent.config.load import ConfigError
 from agent.config.schema import QueuesAPISection, QueuesGRPCSection, QueuesSection, QueuesWebhookSection
 from agent.kube.access_reviews import AccessReviewClient
 from agent.kube.accountant_client import PATH as REPORTS_PATH
+from agent.model.eviction import Eviction
 from agent.model.occupancy import Occupancy
 from agent.model.quantity import QuantityError
 from agent.model.queue import ResourceQuantities
@@ -122,7 +123,7 @@ class QueueServer:
     on_tick: called every few seconds with the number of tracked pods.
     review_client: the access review client for `auth.kubernetes`.
     forwarder: the forwarding client for `lease.forward`.
-    find_local_pod: looks up a pod of the agent that hosts the accountant.
+    local_node, find_local_pod, get_evictions: the node, pods and evictions of the agent that hosts the accountant.
 
     Entering the context raises AgentError if a component cannot be started.
     """
@@ -139,6 +140,8 @@ class QueueServer:
         review_client: AccessReviewClient | None = None,
         forwarder: Forwarder | None = None,
         find_local_pod: FindLocalPod = lambda name: None,
+        local_node: str = "",
+        get_evictions: Callable[[], tuple[Eviction, ...]] = tuple,
     ) -> None:
         self.health_checks = HealthChecks()
         self.counters = Counters(QUEUE_SERIES)
@@ -157,7 +160,8 @@ class QueueServer:
         self._authorizer = Authorizer(config.auth, review_client)
         self._stack = ExitStack()
         self._servers: list[HTTPServer | QueueGRPCServer] = []
-        self._local_node = ""  # the node name, if the accountant is embedded in an agent
+        self._local_node = local_node
+        self._get_evictions = get_evictions
 
     def __enter__(self) -> Self:
         try:
@@ -178,7 +182,7 @@ class QueueServer:
         if section.stateDirectory:
             store = self._stack.enter_context(AccountantStore(Path(section.stateDirectory)))
         self.service = AccountantService(
-            options_from_config(section), self._clock, store, configured_total_capacity(section)
+            options_from_config(section), self._clock, store, configured_total_capacity(section), self._local_node
         )
         self._stack.callback(self.service.close)
         poller = QueueObjectPoller(
@@ -230,7 +234,7 @@ class QueueServer:
     def _start_servers(self, forward: Forward | None) -> None:
         section, standby = self._section, self._replica.standby_reason
         queries = QueueQueries(self.service, standby, self._find_local_pod)
-        api = QueueAPI(queries, self.service, self.counters, forward)
+        api = QueueAPI(queries, self.service, self.counters, forward, self._get_evictions)
         self._stack.callback(api.close)
         health = health_routes(self.health_checks)
         self._serve_webhook(section.webhook, health, forward)

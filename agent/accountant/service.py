@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,11 +25,13 @@ from agent.model.queue import ResourceQuantities
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
 from agent.queues.accounting.activity import Activity, capture_activity, find_activity
 from agent.queues.accounting.known_objects import PodChanges, compare, split_into_batches
-from agent.queues.accounting.ledger import Ledger, Reservation
+from agent.queues.accounting.ledger import Reservation
 from agent.queues.accounting.node_report import NodeReport
-from agent.queues.accounting.resize_check import Unready, decide, decide_manifest_resize, is_pod_known, refuse_growth
+from agent.queues.accounting.resize_check import Unready, decide, is_pod_known, review_manifest_resizes
 from agent.queues.accounting.sources import Taken
 from agent.queues.accounting.view import AccountantView, capture, captured_jobs, jobs_of_capture, view_of
+from agent.queues.host.claims import QueueVerdict, answer_claims
+from agent.queues.host.gate import HostQueues
 from agent.queues.rules.resize_admission import ResizeAnswer
 from agent.queues.rules.tree import QueueProblem
 from agent.queues.rules.workloads import uid_of
@@ -64,6 +66,7 @@ class AccountantService:
     clock: returns Unix seconds, so that the timestamps of saved reservations remain valid after a restart.
     store: persists reservations and node reports; None disables persistence.
     total_capacity: the cluster capacity to use instead of the sum of the nodes' capacities.
+    local_node: the node of the agent that hosts the accountant, if any.
     """
 
     def __init__(
@@ -72,6 +75,7 @@ class AccountantService:
         clock: Clock,
         store: AccountantStore | None = None,
         total_capacity: ResourceQuantities | None = None,
+        local_node: str = "",
     ) -> None:
         self._clock = clock
         self._store = store
@@ -79,6 +83,8 @@ class AccountantService:
         self._lock = threading.Lock()
         self._objects_lock = threading.Lock()  # serializes object updates
         self._accountant = Accountant(options, clock())
+        self._accountant.local_node = local_node
+        self._host: tuple[int, HostQueues] | None = None
         self._save_lock = threading.Lock()
         self._calls = BoundedCalls(SLOW_SECONDS)  # a hung disk must not block the request threads
         self._changes = 0
@@ -197,14 +203,27 @@ class AccountantService:
 
     def apply_node_report(self, report: NodeReport) -> Taken:
         """Apply a node report. An accepted report is saved to disk before this returns."""
+        return self.answer_node_report(report)[0]
+
+    def answer_node_report(
+        self, report: NodeReport, *, dry_run: bool = False
+    ) -> tuple[Taken, Mapping[str, QueueVerdict]]:
+        """Apply a node report like `apply_node_report`, and also return the verdict on each of its claims, in queue order."""
+        verdicts: Mapping[str, QueueVerdict] = {}
         with self._lock:
-            was_stale = self._accountant.accounting.is_stale(report.node)
-            taken = self._accountant.take_report(report, self._clock())
+            was_stale, again = self._accountant.accounting.is_stale(report.node), False
+            stored = self._accountant.report_of(report.node)
+            if report.claims and (dry_run or stored is None or report.stamp >= stored.stamp):
+                report, verdicts = answer_claims(self._accountant, report, self._total, self._clock())
+                again = stored is not None and stored.pods != report.pods
+            if dry_run:
+                return Taken.OLD, verdicts
+            taken = self._accountant.take_report(report, self._clock(), again=again)
             if was_stale or taken is Taken.APPLIED:
                 self._mark_changed()
         if taken is Taken.APPLIED:
             self._save_node_report(report.node)
-        return taken
+        return taken, verdicts
 
     def heartbeat_seconds(self) -> float:
         """Return the heartbeat interval that agents should use. Never blocks."""
@@ -213,9 +232,10 @@ class AccountantService:
     def record_heartbeat(self, report: NodeReport) -> bool:
         """Record a node report as a heartbeat if it repeats the node's last report. Never blocks.
 
-        Returns False if the report is new, the node is stale or the lock is busy. Call `apply_node_report` in that case.
+        Returns False if the report is new or has claims, the node is stale or the lock is busy.
+        Call `apply_node_report` in that case.
         """
-        if not self._lock.acquire(blocking=False):
+        if report.claims or not self._lock.acquire(blocking=False):
             return False
         try:
             known = self._accountant.report_of(report.node)
@@ -336,15 +356,17 @@ class AccountantService:
             done.result()
         return verdict
 
-    def find_upsize_rejections(self, resizes: Iterable[tuple[Pod, Pod]]) -> Mapping[str, str]:
-        """Check upsizes of pods from the manifest directory, and return the rejection messages by "namespace/name"."""
+    def host_queues(self, queue_label: str) -> HostQueues:
+        """Return the queues for the agent that hosts the accountant. The result is the same object until something changes."""
         with self._lock:
-            return refuse_growth(self._accountant, resizes, self._clock())
+            if self._host is None or self._host[0] != self._changes:
+                self._host = self._changes, HostQueues.of(self._accountant, queue_label, self._total, self._clock())
+            return self._host[1]
 
     def review_manifest_resize(self, old: Pod, new: Pod) -> ReviewResult:
-        """Predict the result of `find_upsize_rejections` for one resize."""
+        """Predict whether the agent that hosts the accountant would allow this edit of a manifest."""
         with self._lock:
-            answer, why, _ = decide_manifest_resize(self._accountant, old, new, self._clock(), Ledger())
+            answer, why = next(review_manifest_resizes(self._accountant, [(old, new)], self._clock()))
         return ReviewResult(answer, Unready.INVALID_INPUT if why else None, why)
 
     def get_shard_view(self, shard: str | None = "") -> AccountantView:

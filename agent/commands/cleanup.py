@@ -44,7 +44,7 @@ _QUEUE_SECONDS = 30.0
 _LISTED_NODES = 20
 _LISTED_PODS = 100
 # The files to delete, in order. The state file is last, so that a repeated run can still read the pods' CPU limits.
-_STATE_FILES = ("mode", "late_starts", HANDED_BACK, f"{NAME}.previous", NAME)
+_STATE_FILES = ("mode", "late_starts", "evictions", HANDED_BACK, f"{NAME}.previous", NAME)
 
 
 class StillInstalledError(AgentError):

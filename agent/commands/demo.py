@@ -70,26 +70,24 @@ spec:
 BATCH_POD = """\
 apiVersion: v1
 kind: Pod
-metadata: {name: batch, labels: {kai.scheduler/queue: research}}
+metadata:
+  name: batch
+  labels: {kai.scheduler/queue: research, kai.scheduler/preemptibility: preemptible}
 spec:
   containers:
     - name: main
       image: example
       resources: {limits: {cpu: "14", memory: 1Gi}}
 """
-PENDING_JOB = """\
-apiVersion: scheduling.run.ai/v2alpha2
-kind: PodGroup
-metadata: {name: urgent, namespace: default}
-spec: {queue: prod, minMember: 1}
----
+URGENT_POD = """\
 apiVersion: v1
 kind: Pod
-metadata: {name: urgent, namespace: default, annotations: {pod-group-name: urgent}}
+metadata: {name: urgent, labels: {kai.scheduler/queue: prod}}
 spec:
-  schedulerName: kai-scheduler
-  containers: [{name: main, resources: {requests: {cpu: "6"}}}]
-status: {phase: Pending}
+  containers:
+    - name: main
+      image: example
+      resources: {limits: {cpu: "6", memory: 1Gi}}
 """
 NEXT_STEPS = """\
 What to try next:
@@ -219,7 +217,7 @@ def _wait_for_pid(pid_file: Path) -> int:
 def _run_demo_on_sample_machine(directory: Path) -> None:
     _print(["", "The sample machine (simulated): 2 sockets, 2 NUMA nodes, 32 CPUs with SMT"])
     root = unpack_sample_machine(directory)["node.root"]
-    _write_queue_objects(directory, _read_example("queues.yaml"))
+    (directory / "queues.yaml").write_text(_read_example("queues.yaml"), encoding="utf-8")
     settings = {
         "node": {"root": root, "name": "sample"},
         "reservedSystemCPUs": "0,16",
@@ -234,10 +232,9 @@ def _run_demo_on_sample_machine(directory: Path) -> None:
         "queues": {
             "enabled": True,
             "objects": [str(directory / "queues.yaml")],
-            "objectsPeriodSeconds": 0.1,
             "socket": str(directory / "queues.sock"),
             "api": {"port": 0},
-            "settleSeconds": 0,
+            "reclaim": True,
             "queuePriorityInQuotaReclaim": True,
         },
     }
@@ -274,25 +271,26 @@ def _demonstrate_resizes(agent: DemoAgent) -> None:
     _print_step(9, "`database` asks for 4 more again. Its queue's limit rejects that resize.")
     report = _resize_database(agent, server_cpus=12, until="infeasible")
     _print_result([_find_pod(report, "database")["resize"]["message"]])
+    _print_result(["it replaces the deferred resize, so `database` is charged its old size"])
 
 
 def _demonstrate_reclaim(agent: DemoAgent) -> None:
-    _print_step(10, "The node fills up. A higher-priority queue reclaims from one within quota.")
+    _print_step(10, "`batch` fills the node. `urgent`, in a higher-priority queue, evicts it.")
     before = _read_queue(agent, "research")
     agent.write_manifest("batch.yaml", BATCH_POD)
-    research = _read_queue_after_change(agent, before)
-    _print_result(map(_describe_queue, (_read_queue(agent, "prod"), research)))
-    _write_queue_objects(agent.directory, _read_example("queues.yaml"), PENDING_JOB)
-    request = {"job": "default/urgent"}
-    answer = agent.wait_for(lambda: json.loads(_connect_queues(agent).post("/v1/reclaim", request)), bool)
-    victims = ", ".join(each["job"] for each in answer["victims"])
-    result = f"its scheduler would evict {victims}" if victims else answer["reason"] or "no eviction is needed"
-    _print_result([f"a job in {answer['queue']} needs {answer['request']['cpu'] / 1000:g} CPUs: {result}"])
+    _print_result([_describe_queue(_read_queue_after_change(agent, before))])
+    manifest = agent.write_manifest("urgent.yaml", URGENT_POD)
+    status = agent.wait_for_status(lambda status: "urgent" in _list_exclusive_cpus(status))
+    for each in status["evictions"]:
+        _print_result([f"{each['pod']} is evicted by the rule {each['rule']}, and waits"])
+    _print_result([f"default/urgent gets {_list_exclusive_cpus(status)['urgent']}"])
+    manifest.unlink()
+    status = agent.wait_for_status(lambda status: "batch" in _list_exclusive_cpus(status))
+    _print_result([f"`urgent` is deleted, and default/batch returns to {_list_exclusive_cpus(status)['batch']}"])
 
 
-def _write_queue_objects(directory: Path, *documents: str) -> None:
-    (directory / "queues.new").write_text("---\n".join(documents), encoding="utf-8")
-    (directory / "queues.new").rename(directory / "queues.yaml")
+def _list_exclusive_cpus(status: Mapping[str, Any]) -> dict[str, str]:
+    return {pod["name"]: format_cpus(CPUSet.parse(pod["containers"][0]["cpus"])) for pod in status["pods"]}
 
 
 def _read_example(name: str) -> str:

@@ -30,6 +30,7 @@ from agent.formats.pod_templates import (
 )
 from agent.formats.table import Tone, toned
 from agent.model.plurals import format_count
+from agent.model.pod import Pod
 from agent.model.state import Epoch, State
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
@@ -39,6 +40,7 @@ from agent.policy.discovery import policy_machine
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.grants import refit
 from agent.policy.managers import start
+from agent.policy.reconcile.queue_gate import is_queued
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 from agent.replay.snapshot import AdmissionSnapshot, decode_snapshot
 from agent.serve.control_client import AgentNotRunningError, ControlClient, RemoteError
@@ -157,7 +159,8 @@ def _explain_via_agent(
         each: dict(read_manifest_files([each])) for each in dict.fromkeys(files_and_pod_names) if isinstance(each, Path)
     }
     found = _decode_manifest_files({name: data for each in files.values() for name, data in each.items()})
-    node = _fetch_snapshot(client) if found else None
+    pods = [template.desired.pod for each in found.values() for template in each.templates]
+    node = _fetch_snapshot(client, pods) if found else None
     for subject in files_and_pod_names:
         if isinstance(subject, Path):
             for name in filter(found.__contains__, files[subject]):
@@ -169,8 +172,8 @@ def _explain_via_agent(
             )
 
 
-def _fetch_snapshot(client: ControlClient) -> AdmissionSnapshot | None:
-    """Return the agent's snapshot; None if the agent has another version, whose decisions may differ from this one's."""
+def _fetch_snapshot(client: ControlClient, pods: Sequence[Pod]) -> AdmissionSnapshot | None:
+    """Return the agent's snapshot; None if only the agent can decide, because it has another version or may check a queue."""
     try:
         answer = client.call("snapshot", {})
     except AgentNotRunningError as error:
@@ -178,6 +181,8 @@ def _fetch_snapshot(client: ControlClient) -> AdmissionSnapshot | None:
     except RemoteError as error:
         if not str(error).startswith("unknown method"):
             raise
+        return None
+    if (label := answer.get("queueLabel")) and any(is_queued(pod, label) for pod in pods):
         return None
     return decode_snapshot(answer["snapshot"]) if answer["version"] == __version__ else None
 

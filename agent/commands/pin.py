@@ -45,7 +45,7 @@ from agent.serve.control_client import AgentNotRunningError, ControlClient, PinR
 
 MARK = "# Written by `pinfold pin`; `pinfold unpin` removes it."
 _SYSTEMD_TIMEOUT_SECONDS = 90.0  # daemon-reload can be slow on a busy machine
-_RECLAIM_SECONDS, _RECLAIM_POLL_SECONDS = 300.0, 0.5  # the wait for the kernel to drop a large page cache
+_RECLAIM_SECONDS, _RECLAIM_POLL_SECONDS = 300.0, 0.5  # for a large page cache to be dropped, or victims to stop
 # systemd 252 disables the controllers of a slice that no unit is configured to use, even if a service still runs in it.
 _KEEPS_LIMITS_VERSION = 257
 _MIN_MEMORY_BYTES = 6 << 20  # Docker's minimum memory limit; a smaller value usually lacks its unit suffix
@@ -193,14 +193,18 @@ def pin_workload(
     path = _resolve_manifest_path(clients, pod)
     before = _read_pinned_pod(path, service)
     limits = {**(before.containers[0].resources.limits if before else {}), **resource_limits}
-    text = _build_pod_manifest(pod, service, limits, _merge_labels(before.labels if before else {}, queue, preemptible))
+    labels = _merge_labels(before.labels if before else {}, queue, preemptible, answer.get("queueLabel", QUEUE_LABEL))
+    text = _build_pod_manifest(pod, service, limits, labels)
     _check_settings(clients, service, unit, path, text)
     # Pins without a unit make room, but only once the manifest is written.
     holders = (
         {uid: each for uid, each in _fetch_admitted_pods(clients).items() if uid in abandoned} if abandoned else {}
     )
-    if _fetch_pod_status(clients, pod) is None and not holders:
-        _check_admission(clients, pod, text)
+    is_new = _fetch_pod_status(clients, pod) is None and not holders
+    preview = clients.agent.call("explain", {"manifest": text})["pods"][0]["json"] if is_new or queue else {}
+    if is_new and not preview["admitted"] and not preview.get("queue", {}).get("victims"):
+        raise PinRejectedError(f"pod default/{pod} does not fit: {preview['message']}", hint=preview["hint"] or None)
+    started = time.time()
     with ExitStack() as undo:
         undo.callback(_request_reconcile, clients)
         _replace_file_with_rollback(path, text, undo)
@@ -215,7 +219,8 @@ def pin_workload(
         status = _fetch_pod_status(clients, pod)
         if status is None:
             raise AgentError(f"{path} was removed while the command was running", hint="run the command again")
-        conflicts = conflicts_of_pod(clients.agent.call("status", {})["problems"], f"default/{pod}")
+        node = clients.agent.call("status", {})
+        conflicts = conflicts_of_pod(node["problems"], f"default/{pod}")
         undo.pop_all()
     after = _fetch_admitted_pods(clients) if holders else {}
     displaced = [
@@ -223,6 +228,13 @@ def pin_workload(
         for uid, each in holders.items()
         if uid not in after or after[uid]["admittedSeconds"] != each["admittedSeconds"]
     ]
+    displaced += [
+        f"Evicted {each['pod']}: {each['message']}"
+        for each in node.get("evictions", ())
+        if each["reclaimer"] == f"default/{pod}" and each["decidedSeconds"] >= started
+    ]
+    if preview.get("queue", {}).get("unchecked"):
+        displaced.append(f"Warning: {preview['queue']['message']}")
     return [*_format_pin_result(service or f"container {name}", service, unit, status), *displaced, *conflicts]
 
 
@@ -244,9 +256,8 @@ def _confirm_allocation(clients: HostClients, pod: str, manifest: str) -> None:
     deadline = time.monotonic() + _RECLAIM_SECONDS
     while clients.agent.call("pin-confirm", {"manifest": manifest}).get("reclaiming"):
         if time.monotonic() > deadline:
-            raise PinRejectedError(
-                f"pod default/{pod} cannot be resized: {RECLAIM_IN_PROGRESS}", hint="run the command again"
-            )
+            why = f"{RECLAIM_IN_PROGRESS}, or evicted pods are still stopping"
+            raise PinRejectedError(f"pod default/{pod} has not got its resources: {why}", hint="run the command again")
         time.sleep(_RECLAIM_POLL_SECONDS)
 
 
@@ -322,18 +333,20 @@ def _read_pinned_pod(path: Path, service: str) -> Pod | None:
     return pods[0].pod if pods else None
 
 
-def _merge_labels(earlier: Mapping[str, str], queue: str | None, preemptible: bool | None) -> dict[str, str]:
+def _merge_labels(
+    earlier: Mapping[str, str], queue: str | None, preemptible: bool | None, queue_label: str
+) -> dict[str, str]:
     labels = dict(earlier)
     if queue is not None:
-        labels[QUEUE_LABEL] = queue
+        labels[queue_label] = queue
     if preemptible is not None:
         labels[PREEMPTIBILITY_LABEL] = str(
             Preemptibility.PREEMPTIBLE if preemptible else Preemptibility.NON_PREEMPTIBLE
         )
-    if labels.get(QUEUE_LABEL):  # KAI treats a pod without this label as preemptible
+    if labels.get(queue_label):  # KAI treats a pod without this label as preemptible
         labels.setdefault(PREEMPTIBILITY_LABEL, str(Preemptibility.NON_PREEMPTIBLE))
     else:
-        labels.pop(QUEUE_LABEL, None)
+        labels.pop(queue_label, None)
     return labels
 
 
@@ -369,12 +382,6 @@ def _fetch_pod_status(clients: HostClients, pod: str) -> Mapping[str, Any] | Non
 
 def _fetch_admitted_pods(clients: HostClients) -> Mapping[str, Mapping[str, Any]]:
     return {each["uid"]: each for each in clients.agent.call("status", {})["pods"]}
-
-
-def _check_admission(clients: HostClients, pod: str, manifest: str) -> None:
-    result = clients.agent.call("explain", {"manifest": manifest})["pods"][0]["json"]
-    if not result["admitted"]:
-        raise PinRejectedError(f"pod default/{pod} does not fit: {result['message']}", hint=result["hint"] or None)
 
 
 def _set_service_slice(clients: HostClients, service: str, slice_name: str, undo: ExitStack) -> bool:

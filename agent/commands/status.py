@@ -46,6 +46,7 @@ _COLUMNS = (
     *_INTERFERENCE_COLUMNS,
 )
 # columns that are omitted if they are empty
+_MAX_EVICTIONS = 10  # the newest are shown; -o json has all
 _OPTIONAL_COLUMNS = ("CORES", "MEMORY", "KERNEL", "AGE", *_INTERFERENCE_COLUMNS)
 _WIDE_COLUMNS = ("UID", "LOST", "OTHERS", "STEAL")
 _NAME_COLUMNS = ("POD", "CONTAINER")
@@ -362,6 +363,13 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
         yield f"{_format_namespaced_name(pod)} " + toned("rejected", Tone.BAD) + f": {pod['reason']}: {pod['message']}"
         if pod["hint"]:
             yield f"  hint: {pod['hint']}"
+    listed = set(map(_format_namespaced_name, (*status["pods"], *status["refused"])))
+    for each in [each for each in status.get("evictions", ()) if listed & {each["pod"], each["reclaimer"]}][
+        -_MAX_EVICTIONS:
+    ]:
+        verb = {"stopping": "is being evicted", "waiting": "evicted"}.get(each["phase"], "was evicted")
+        tone = Tone.PLAIN if each["phase"] == "finished" else Tone.WARNING
+        yield f"{each['pod']} " + toned(verb, tone) + f" for {each['reclaimer']}: {each['message']}"
     if status["refused"]:
         yield "rejected pods are retried automatically when resources are released"
 

@@ -205,7 +205,7 @@ class QueuesSection(Section):
     """The queue accountant, run by `pinfold queues serve` or inside the agent. See `pinfold docs accountant`."""
 
     enabled: bool = False
-    """Run a queue accountant inside the agent. That accountant tracks queue usage for this node only."""
+    """Run a queue accountant inside the agent. It tracks this node only, and limits its manifest pods and pins."""
     objects: list[str] = []
     """Files and directories that contain KAI-Scheduler objects."""
     objectsPeriodSeconds: Annotated[float, Field(gt=0, le=3600)] = 2.0
@@ -235,6 +235,9 @@ class QueuesSection(Section):
     relcaimerSaturationMultiplier: float = 1.0
     """The reclaiming queue's saturation (allocation divided by fair share) is multiplied by this value before it is compared
     with the victim queue's saturation. Values below 1 count as 1. The misspelled name comes from KAI-Scheduler."""
+    reclaim: bool = False
+    """Evict manifest pods and pins that are marked preemptible when the reclaim rules give their room to a waiting pod of
+    another queue. Requires `queues.enabled`. See `pinfold docs teams`."""
     queuePriorityInQuotaReclaim: bool = False
     """Allow a queue to reclaim from a queue of lower priority even if that queue is within its quota."""
     forbidTakeBack: bool = False
@@ -251,7 +254,8 @@ class QueuesSection(Section):
     metricsNamespace: str = "kai"
     """The prefix of the KAI-Scheduler metrics, like its `--metrics-namespace` flag."""
     failOpen: bool = True
-    """If true, a resize that cannot be checked is admitted with a warning. If false, it is rejected."""
+    """If true, a resize or a manifest pod that cannot be checked is admitted with a warning. If false, it is rejected. In an
+    agent with `reports.accountant`, this applies when the accountant does not answer."""
     ledger: bool = False
     """Reserve quota for each admitted resize until the new size is reported, so that concurrent resizes cannot claim the
     same quota. Requires `queues.stateDirectory`."""
@@ -282,6 +286,10 @@ class QueuesSection(Section):
             raise ValueError("webhook: the API server calls webhooks over https only: set certificate and key")
         if self.ledger and not self.stateDirectory:
             raise ValueError("ledger: requires a directory in which to persist quota reservations: set stateDirectory")
+        if self.reclaim and not self.enabled:
+            raise ValueError(
+                "reclaim: only an accountant inside the agent can evict pods: set enabled, or remove reclaim"
+            )
         if self.lease is not None and not self.ledger:
             raise ValueError("lease: leader election is needed only if ledger is enabled: remove lease, or set ledger")
         if self.lease is not None and self.enabled:
@@ -775,7 +783,7 @@ class KubernetesReportsSection(Section):
 
 
 class AccountantReportsSection(ServerSource):
-    """A queue accountant (`pinfold queues serve`) to which occupancy reports are sent."""
+    """A queue accountant (`pinfold queues serve`) that receives occupancy reports, and limits the manifest pods and pins."""
 
     url: str = ""
     """The URL of the accountant's API port, or `unix://` and the path of its `queues.socket`, which needs no certificates."""

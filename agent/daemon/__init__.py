@@ -1,7 +1,8 @@
 """The agent daemon. The reconcile loop makes all decisions in a single thread; `run` starts the other components.
 
 An iteration (`loop`) applies the desired rules and mode (`desired`, `rules`), observes (`observe`), decides and saves (`state`),
-writes cgroups (`enforcement`), checks them (`verification`) and publishes (`publish`, `report`, `events`, `problems`).
+writes cgroups (`enforcement`), evicts (`reclaim`), checks the cgroups (`verification`) and publishes
+(`publish`, `report`, `events`, `problems`).
 
     thread                        owns                            interaction with the loop
     main                          state, rules, mode, cgroups     runs the loop

@@ -20,15 +20,19 @@ from agent.formats.pod_names import full_names, similar_pod
 from agent.formats.status import encode_steps
 from agent.log import log_event
 from agent.model.cpuset import CPUSet
-from agent.model.pod import ContainerKind
-from agent.model.state import PodRecord, State
+from agent.model.eviction import Eviction
+from agent.model.pod import ContainerKind, Pod
+from agent.model.queue import QUEUE_LABEL
+from agent.model.state import PodRecord, ResizeState, State
 from agent.node.machine.processes import Process
+from agent.node.state.mode import Mode
 from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.intents import has_slice
 from agent.policy.cgroups.names import ContainerCgroup, QOSCgroup
 from agent.policy.cgroups.pins import RECLAIM_IN_PROGRESS, Pin
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.observation import Refused
+from agent.policy.reconcile.queue_gate import AWAITING_QUEUE
 from agent.serve.control import ControlRequestError
 from agent.serve.control_client import FINISHED, PREPARE, ExecFinished, ExecGrant, ExecRequest
 from agent.serve.health import HealthChecks
@@ -63,6 +67,8 @@ class ControlMethods:
     host: HostIsolation | None = None
     read_host_units: Callable[[float | None], None] = lambda max_age_seconds: None
     pins: PinWatch = field(default_factory=lambda: PinWatch(None, has_rebooted=False))
+    get_evictions: Callable[[], Sequence[Eviction]] = tuple
+    queue_label: str = QUEUE_LABEL
 
     def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
         """Handle one control request and return its response. Any AgentError is sent to the client unchanged."""
@@ -94,7 +100,8 @@ class ControlMethods:
                 return {"directory": str(manifest_directory(self.state_manager.rules.options.manifests))}
             case "pin-slice":
                 name = require_workload_slices(self.enforcement).slice_path(str(params.get("uid", ""))).name
-                return {"slice": name, "abandoned": list(self._find_abandoned_pins()) if "uid" in params else []}
+                abandoned = list(self._find_abandoned_pins()) if "uid" in params else []
+                return {"slice": name, "abandoned": abandoned, "queueLabel": self.queue_label}
             case "pin-confirm":
                 with self.pins.without_grace_period():
                     return {"reclaiming": not self._confirm_pin(str(params.get("manifest", "")))}
@@ -198,7 +205,8 @@ class ControlMethods:
     def _confirm_pin(self, manifest: str) -> bool:
         """Apply a manifest that `pinfold pin` has just written. Raises AgentError if it does not take effect.
 
-        Returns False if the request must be repeated, because the kernel is still reclaiming memory.
+        Returns False if the request must be repeated, because the kernel is still reclaiming memory, a separate accountant
+        has not answered, or evicted pods are still stopping.
         """
         require_workload_slices(self.enforcement).reset_backoff()
         self.reconcile(resync=True)
@@ -208,12 +216,21 @@ class ControlMethods:
             raise found.problems[0]
         for each in found.pods:
             record = self.state_manager.state.pods.get(each.pod.uid)
-            if record is not None and record.resize.error == RECLAIM_IN_PROGRESS:
+            if (record is not None and record.resize.error == RECLAIM_IN_PROGRESS) or self._awaits_queue(each.pod):
                 return False
             confirm_pod_pinned(
                 each.pod, self.state_manager, self.enforcement, [*self.health_checks.problems(), *self.problems()]
             )
         return True
+
+    def _awaits_queue(self, pod: Pod) -> bool:
+        manager = self.state_manager
+        record, refused = manager.state.pods.get(pod.uid), manager.refused.get(pod.namespaced_name)
+        if refused is None:
+            return record is not None and record.resize.state is ResizeState.PENDING and manager.mode is Mode.RUNNING
+        return refused.reason == AWAITING_QUEUE or any(
+            each.is_in_progress(manager.state) for each in self.get_evictions()
+        )
 
     # --- exec ---
 
@@ -232,6 +249,9 @@ class ControlMethods:
                 hint="set enforcement.backend to cgroup and restart the agent",
             )
         pod = find_admitted_pod(self.state_manager.state, self.state_manager.refused, name).pod
+        for eviction in self.get_evictions():
+            if eviction.uid == pod.uid and eviction.is_in_progress(self.state_manager.state):
+                raise UnknownPodError(f"pod {eviction}", hint="run the command again when the pod is admitted")
         if self.enforcement.slices is not None and is_host_workload(pod.uid):
             raise BadInputError(
                 f"pod {pod.namespaced_name} is managed by `pinfold pin`",

@@ -33,6 +33,7 @@ _log = logging.getLogger("pinfold")
 WARNINGS = (
     DecisionKind.REFUSED,
     DecisionKind.UNPLACED,
+    DecisionKind.UNCHECKED,
     DecisionKind.RESIZE_DEFERRED,
     DecisionKind.RESIZE_INFEASIBLE,
     DecisionKind.RESIZE_ERROR,

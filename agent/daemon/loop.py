@@ -34,13 +34,15 @@ from agent.daemon.observe import InputCollector, PodSources
 from agent.daemon.problems import ProblemReporter
 from agent.daemon.publish import KubeletCheckpointWriter, Publisher
 from agent.daemon.queries import QUERIES, ControlQueries
+from agent.daemon.queue_access import QueueAccess
+from agent.daemon.reclaim import HostReclaim
 from agent.daemon.starts import PendingStarts, StartRequest
 from agent.daemon.state import StateManager
 from agent.daemon.verification import ContainerVerifier
 from agent.errors import AgentError
 from agent.formats.podresources import Answers
 from agent.kube.sources.manifests import ManifestListing
-from agent.model.pod import Pod
+from agent.model.eviction import Eviction
 from agent.node.cgroups.errors import CgroupError
 from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
@@ -51,9 +53,10 @@ from agent.own_weight import raise_own_cpu_weight
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.managers import isolcpus_warning
+from agent.policy.occupancy import find_pending_pods
 from agent.policy.pods.host_workloads import CONTAINER
 from agent.policy.reconcile.events import PodEvent
-from agent.policy.reconcile.observation import Decision
+from agent.policy.reconcile.observation import Decision, Observation
 from agent.serve.control import PATIENT_CALLER, Caller
 from agent.serve.control_client import FINISHED
 from agent.serve.health import HealthCheckResult, HealthChecks, SourceHealth, check_workers
@@ -68,6 +71,7 @@ _LONGEST_WAIT_SECONDS = 10.0
 _STALLED_SECONDS = 20.0
 _ERROR_PAUSE_SECONDS = 0.1  # an error that recurs must not make the loop spin
 _RETRY_SECONDS = 1.0  # retry delay after a change could not be saved or applied
+_RECLAIM_SECONDS = 0.25  # how often to check whether evicted pods have stopped
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,8 +85,7 @@ class LoopInputs:
     gate: StartGate | None = None
     units: ConfinedUnits | None = None
     meter: InterferenceMeter | None = None  # by default, measures the local machine
-    # takes (current, desired) pods; returns the reason for each scale-up that its queue rejects, by "namespace/name"
-    refuse_growth: Callable[[Sequence[tuple[Pod, Pod]]], Mapping[str, str]] | None = None
+    queues: QueueAccess = field(default_factory=QueueAccess)
     unix_clock: Callable[[], float] = time.time
 
 
@@ -98,6 +101,7 @@ class LoopOutputs:
     decision_log: DecisionLog | None = None
     announce: Callable[[PodEvent], None] = lambda event: None  # writes a Kubernetes Event
     evictions: EvictionScheduler | None = None
+    reclaim: HostReclaim | None = None
     host: HostIsolation | None = None
     restart: Callable[[ContainerCgroup], None] | None = None  # stops a container that started unpinned
     recreate_sockets: Callable[[], str] = lambda: ""  # recreates removed socket files; returns the error, if any
@@ -124,6 +128,8 @@ class Daemon:
         self._check_config = inputs.check_config
         self._gate = gate = inputs.gate
         self._units = inputs.units
+        self._queues = inputs.queues
+        self._seen = Observation()  # the inputs of the last decision
         self._devices = inputs.devices or DeviceWatch(state_manager)
         self._calls = calls = state_manager.calls or BoundedCalls(on_late_completion=inbox.notify)
         self._problems = problems = ProblemReporter(state_manager, health_checks, outputs.counters, outputs.service)
@@ -141,7 +147,7 @@ class Daemon:
             inputs.unix_clock,
             calls,
             get_runtime_containers=lambda: gate.instances if gate is not None else {},
-            find_upsize_rejections=inputs.refuse_growth,
+            get_queues=inputs.queues.read,
         )
         self._starts = PendingStarts(state_manager, enforcement, outputs.host)
         self._late = UnpinnedStartTracker(
@@ -160,6 +166,8 @@ class Daemon:
             host=outputs.host,
             read_host_units=self._read_host_units,
             pins=self._observer.pins,
+            get_evictions=self._get_evictions,
+            queue_label=inputs.queues.label,
         )
         self._queries = ControlQueries(
             inbox,
@@ -170,6 +178,7 @@ class Daemon:
             outputs.host,
             inputs.units,
             outputs.page,
+            inputs.queues,
         )
         self._warnings: tuple[str, ...] = ()
         self._failed_steps: set[str] = set()
@@ -248,6 +257,8 @@ class Daemon:
         poll = options.poll_seconds
         if self._state_manager.needs_save or self._desired.pending_description:
             poll = min(poll, _RETRY_SECONDS)
+        if self._outputs.reclaim is not None and self._outputs.reclaim.is_busy:
+            poll = min(poll, _RECLAIM_SECONDS)
         return self._last_poll + poll, self._last_resync + options.resync_seconds
 
     def _check_liveness(self) -> HealthCheckResult:
@@ -311,6 +322,9 @@ class Daemon:
             # skip enforcement until running containers are adopted, or they would be unpinned
             if self._recovered or decisions is not None:
                 self._enforce_cgroups(resync=resync)
+            if decisions is not None and self._outputs.reclaim is not None:
+                with self._step("reclaim"):
+                    self._outputs.reclaim.update(self._seen, self._queues.read_for_reclaim)
             self._update_container_statuses(resync=resync)
             self._publish()
             if decisions is not None:
@@ -353,14 +367,19 @@ class Daemon:
 
     def _can_skip_iteration(self, listing: ManifestListing) -> bool:
         enforced = not self._enforcement.needs_apply(self._state_manager.snapshot.enforcement_target)
-        return self._recovered and enforced and self._observer.is_unchanged(listing)
+        is_reclaiming = self._outputs.reclaim is not None and self._outputs.reclaim.is_busy
+        return self._recovered and enforced and not is_reclaiming and self._observer.is_unchanged(listing)
+
+    def _get_evictions(self) -> tuple[Eviction, ...]:
+        return () if self._outputs.reclaim is None else self._outputs.reclaim.evictions
 
     def _decide_allocations(self, listing: ManifestListing, *, config_applied: bool) -> tuple[Decision, ...] | None:
         """Collect the inputs, make the allocation decisions and save them. On failure, report the cause and return None."""
         before, started = self._state_manager.state, time.perf_counter()
         decisions = None
         with self._catch_and_report_errors():
-            seen = self._observer.collect_inputs(listing)  # also while changes are pending, to pin restarted containers
+            # also while changes are pending, to pin restarted containers
+            self._seen = seen = self._observer.collect_inputs(listing, self._get_evictions())
             if not config_applied:
                 return None
             allocates = asks_for_new_cpus(self._state_manager.snapshot, seen)
@@ -459,6 +478,11 @@ class Daemon:
                 late_starts=self._late.containers_by_pod(),
                 verification=self._verifier.verification,
                 hugepages=manager.rules.options.reported_hugepages(),
+                pending=find_pending_pods(
+                    manager.state, manager.refused, self._queues.label, asks_accountant=self._queues.is_remote
+                ),
+                evictions=self._get_evictions(),
+                preview_queues=self._queues.preview,
             )
             self._outputs.publisher.publish(view, has_pending_changes=bool(self._desired.pending_description))
 
@@ -491,5 +515,6 @@ class Daemon:
         host = self._outputs.host.problems() if self._outputs.host is not None else ()
         host += self._units.problems(self._state_manager.snapshot) if self._units is not None else ()
         isolcpus = filter(None, [isolcpus_warning(self._state_manager.managers)])
+        host += self._outputs.reclaim.problems() if self._outputs.reclaim is not None else ()
         servers = self._outputs.server_problems()
         return (*self._observer.problems(), *self._enforcement.problems(), *host, *gate, *servers, *isolcpus)

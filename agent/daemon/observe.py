@@ -17,21 +17,21 @@ from agent.kube.sources.manifests import ManifestDirectory, ManifestListing
 from agent.kube.sources.source import PodSourceRunner, SourceView
 from agent.log import log_event
 from agent.model.derived import find_changed_slices
-from agent.model.pod import Pod
-from agent.model.state import ResizeState, State
+from agent.model.eviction import Eviction
+from agent.model.state import State
 from agent.node.cgroups.kubepods import Instances
 from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.memorymanager.hugepages import asks_for_hugepages
 from agent.policy.pod_sources import source_traits
-from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
+from agent.policy.reconcile.beside_kubelet import is_static_pod
 from agent.policy.reconcile.completeness import UnconfirmedPods
 from agent.policy.reconcile.desired import MissingPods, ending
 from agent.policy.reconcile.edits import keep_running
-from agent.policy.reconcile.observation import DesiredPod, Observation
+from agent.policy.reconcile.observation import DesiredPod, Observation, ReconciliationScope
+from agent.policy.reconcile.queue_gate import QueueGate
 from agent.policy.reconcile.steady import UnchangedPodTracker
 from agent.policy.repair.replacement import awaits_replacement
-from agent.policy.resize.queue_check import with_deferred_sizes
 from agent.policy.resize.state import same_sizes
 from agent.serve.health import HealthCheckResult, HealthChecks, SourceHealth
 
@@ -207,7 +207,7 @@ class InputCollector:
 
     calls: applies a timeout to reading the manifests, whose disk may hang.
     get_runtime_containers: returns the containers that the runtime has reported.
-    find_upsize_rejections: returns the reason for each pod scale-up that its queue rejects; see `LoopInputs.refuse_growth`.
+    get_queues: returns the queues that limit the manifest pods, if any.
     """
 
     def __init__(
@@ -221,7 +221,7 @@ class InputCollector:
         calls: BoundedCalls,
         *,
         get_runtime_containers: Callable[[], Instances] = dict,
-        find_upsize_rejections: Callable[[Sequence[tuple[Pod, Pod]]], Mapping[str, str]] | None = None,
+        get_queues: Callable[[], QueueGate | None] = lambda: None,
     ) -> None:
         self._state_manager = state_manager
         self._enforcement = enforcement
@@ -233,7 +233,8 @@ class InputCollector:
         self._unix_clock = unix_clock
         self._calls = calls
         self._get_runtime_containers = get_runtime_containers
-        self._find_upsize_rejections = find_upsize_rejections
+        self._get_queues = get_queues
+        self._queues: QueueGate | None = None  # those of the last iteration, if a pod may have waited for them
         self._listing = ManifestListing()
         self._rejected_edits: tuple[str, ...] = ()  # rejected manifest edits; their pods keep running unchanged
         self._manifests_read: float | None = None
@@ -281,14 +282,19 @@ class InputCollector:
             return False
         if self._idle_inputs[0] is not listing or self._idle_inputs[1] is not self._state_manager.state:
             return False
+        if self._queues is not None and self._queues != self._get_queues():
+            return False
         self._manifests_read = time.monotonic()
         return True
 
     def end_iteration(self, *, made_decisions: bool) -> None:
         """Record the end of a reconcile iteration. If it made no decisions, later ones are skipped until an input changes."""
         self._idle_inputs = None if made_decisions or self._terminating else (self._listing, self._state_manager.state)
+        manager = self._state_manager
+        if self._queues is not None and not manager.refused and not self._rejected_edits:
+            self._queues = self._queues if any(each.resize.desired for each in manager.state.pods.values()) else None
 
-    def collect_inputs(self, listing: ManifestListing) -> Observation:
+    def collect_inputs(self, listing: ManifestListing, evictions: Sequence[Eviction] = ()) -> Observation:
         """Return the current inputs for the allocation decisions. Raises CgroupError."""
         self._idle_inputs = None  # set again when this iteration ends
         self._listing = listing
@@ -299,8 +305,14 @@ class InputCollector:
         self._enforcement.running_containers = [key for each in listed.wanted for key in each.running_containers]
         self.unreachable = listed.unreachable
         manager, is_paused = self._state_manager, self._state_manager.mode is not Mode.RUNNING
+        self._queues = self._get_queues() if listing.pods else None
         pods, self._rejected_edits = keep_running(
-            manager.managers, manager.node_capacity, manager.state, listing.pods, is_paused=is_paused
+            manager.managers,
+            manager.node_capacity,
+            manager.state,
+            listing.pods,
+            is_paused=is_paused,
+            queues=self._queues,
         )
         self._report_manifest_problems(listing)
         self.pins.update(listing)
@@ -308,8 +320,10 @@ class InputCollector:
         wanted += self._pods_of_unreadable_manifests(listing, wanted)
         unreachable = listed.unreachable if listing.readable else listed.unreachable | {"manifests"}
         scope = self._steady.select_pods_to_reconcile(manager.managers, manager.state, wanted)
+        if victims := [each.uid for each in evictions if each.is_in_progress(manager.state)]:
+            scope = ReconciliationScope.for_all_pods(manager.managers, manager.state, wanted)
         in_scope = replace(manager.state, pods={uid: manager.state.pods[uid] for uid in scope.uids})
-        self._terminating = ending(manager.state, scope.wanted, unreachable, uids=scope.uids)
+        self._terminating = ending(manager.state, scope.wanted, unreachable, uids=scope.uids).union(victims)
         fresh = [str(uuid.uuid4()) for each in scope.wanted if not each.pod.uid]
         admitted = {record.pod.namespaced_name for record in in_scope.pods.values()}
         new = [
@@ -331,31 +345,11 @@ class InputCollector:
                 listed.finishing,
                 is_kubelet_silent=any(not source_traits(name).is_watch for name in listed.unreachable),
             ),
-            over_queue=self._find_upsize_rejections(self._find_requested_resizes(in_scope, scope.wanted))
-            if self._find_upsize_rejections
-            else {},
             scope=scope,
             abandoned=self.pins.abandoned(),
+            queues=self._queues,
+            evictions=evictions,
         )
-
-    def _find_requested_resizes(self, state: State, desired_pods: Sequence[DesiredPod]) -> Sequence[tuple[Pod, Pod]]:
-        """Return the current and the desired pod spec for each requested resize.
-
-        Resizes that are already deferred are skipped, as are pods whose admission is handled by the kubelet.
-        """
-        records = {record.pod.namespaced_name: record for record in state.pods.values()}
-        found: list[tuple[Pod, Pod]] = []
-        for each in desired_pods:
-            record = records.get(each.pod.namespaced_name)
-            if record is None or admitted_by_kubelet(each.source) or same_sizes(record.pod, each.pod):
-                continue
-            desired = record.resize.desired
-            waits = (
-                record.resize.state is ResizeState.DEFERRED and desired is not None and same_sizes(desired, each.pod)
-            )
-            if not waits:
-                found.append((with_deferred_sizes(record), each.pod))
-        return found
 
     def refresh_sources(self) -> None:
         """Make every pod source that uses polling fetch its pods now, and request the devices that pods wait for."""

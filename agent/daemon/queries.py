@@ -16,6 +16,7 @@ from agent.daemon.control import REFRESH, find_admitted_pod
 from agent.daemon.host_isolation import HostIsolation
 from agent.daemon.inbox import Inbox, RequestCancelledError
 from agent.daemon.interference import InterferenceMeter
+from agent.daemon.queue_access import QueueAccess
 from agent.daemon.state import Snapshot
 from agent.formats.explanation import Explanation
 from agent.formats.pod_names import full_names
@@ -43,6 +44,7 @@ class ControlQueries:
     host: HostIsolation | None
     units: ConfinedUnits | None
     page: str  # the URL of the status page; empty if disabled
+    queues: QueueAccess = field(default_factory=QueueAccess)
     started_seconds: float = field(default_factory=time.time)
     _calls: BoundedCalls = field(default_factory=BoundedCalls)
     _refreshing: threading.Lock = field(default_factory=threading.Lock)
@@ -63,7 +65,11 @@ class ControlQueries:
         if method == "snapshot":
             from agent.replay.snapshot import encode_snapshot
 
-            return {"version": __version__, "snapshot": encode_snapshot(self._take_snapshot(view))}
+            snapshot, has_queues = (
+                encode_snapshot(self._take_snapshot(view)),
+                self.queues.read_for_preview() is not None,
+            )
+            return {"version": __version__, "snapshot": snapshot, "queueLabel": self.queues.label if has_queues else ""}
         found = self._explain_manifest(view, params, caller) if is_new_pod else [_explain_pod(view, params)]
         return {"pods": [each.encode_all_forms() for each in found]}
 
@@ -106,7 +112,7 @@ class ControlQueries:
         found = []
         with self._explaining:
             decoded = decode_templates(text, str(params.get("file", "manifest")), gates=view.managers.gates)
-            for each in self._take_snapshot(view).explain(decoded.templates):
+            for each in self._take_snapshot(view).explain(decoded.templates, view.preview_queues(view)):
                 if caller.is_gone():
                     raise RequestCancelledError("the client has disconnected")
                 found.append(each)

@@ -268,7 +268,10 @@ def build_remote_sinks(
     health_checks: HealthChecks,
     on_problems_changed: Callable[[], None] = lambda: None,
 ) -> Sequence[RemoteSink]:
-    """Build the report sinks for the API server and the accountant. Raises ConfigError if no API server is configured."""
+    """Build the report sinks for the API server and the accountant. Raises ConfigError if no API server is configured.
+
+    on_problems_changed: also called when the accountant has answered about a pod.
+    """
     found: list[RemoteSink] = []
     if (kubernetes := config.reports.kubernetes) is not None:
         status = DeliveryStatus(_KUBERNETES, counters, on_change=on_problems_changed)
@@ -283,6 +286,8 @@ def build_remote_sinks(
             status.record_failure,
             status.record_delivery,
             accountant.beatSeconds,
+            fail_open=config.queues.failOpen,
+            on_answers=on_problems_changed,
         )
         found.append(RemoteSink(status, client))
     return found

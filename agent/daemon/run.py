@@ -47,9 +47,12 @@ from agent.daemon.node_kubelet import (
 from agent.daemon.observe import PodSources
 from agent.daemon.preflight import build_sources_and_backend, config_warnings, is_start_gate_enabled
 from agent.daemon.publish import Publisher
+from agent.daemon.queue_access import build_queue_access
+from agent.daemon.reclaim import HostReclaim
 from agent.daemon.report import build_remote_sinks, build_reporter, start_event_writer
 from agent.daemon.server_settings import configured_sockets, status_page_url
 from agent.daemon.servers import AgentServers, bind_http
+from agent.daemon.source_settings import node_name
 from agent.daemon.state import NodeRules, Snapshot, StateManager
 from agent.log import log_event
 from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource
@@ -133,7 +136,8 @@ def run(
             else None
         )
         serving = AgentServers(config, loop, get_snapshot, counters, health_checks, inbox, gate, lambda: watch.kubelet)
-        queues = _start_queue_server(config, loop, get_snapshot, stack)
+        reclaim = HostReclaim(state_manager, enforcement, counters) if enforces else None
+        queues = _start_queue_server(config, loop, get_snapshot, reclaim, stack)
         announce = start_event_writer(config, stack)
         evictions = None
         if enforces and config.enforcement.eviction is not None:
@@ -143,6 +147,7 @@ def run(
         restarts = gate is not None and config.enforcement.restartUnpinned
         senders = build_remote_sinks(config, counters, health_checks, inbox.notify)
         reporter = build_reporter(config, counters, senders, queues, inbox.notify)
+        queue_access = build_queue_access(config, queues, senders, reporter)
         host, units = _build_host_isolation(config, enforcement, watch, stack)
         inputs = LoopInputs(
             sources=sources,
@@ -152,7 +157,7 @@ def run(
             gate=gate,
             units=units if enforcement.hierarchy is not None else None,
             meter=InterferenceMeter(enforcement, Path(config.node.root), Path(config.enforcement.cgroupRoot)),
-            refuse_growth=queues.service.find_upsize_rejections if queues is not None else None,
+            queues=queue_access,
         )
         outputs = LoopOutputs(
             publisher=Publisher(
@@ -172,6 +177,7 @@ def run(
             decision_log=_build_decision_log(config),
             announce=announce,
             evictions=evictions,
+            reclaim=reclaim,
             host=host if state_manager.frozen is None else None,
             restart=start_restart_worker(config.enforcement.runtimeEndpoint, stack) if restarts else None,
             recreate_sockets=serving.recreate_sockets,
@@ -239,7 +245,11 @@ def _build_host_isolation(
 
 
 def _start_queue_server(
-    config: Config, loop: ServingLoop, get_snapshot: Callable[[], Snapshot], stack: ExitStack
+    config: Config,
+    loop: ServingLoop,
+    get_snapshot: Callable[[], Snapshot],
+    reclaim: HostReclaim | None,
+    stack: ExitStack,
 ) -> QueueServer | None:
     """Start the accountant inside the agent's process, if `queues.enabled` is set."""
     if not config.queues.enabled:
@@ -248,7 +258,13 @@ def _start_queue_server(
     from agent.policy.resize.queue_check import find_local_pod
 
     return stack.enter_context(
-        QueueServer(config.queues, loop, find_local_pod=lambda name: find_local_pod(get_snapshot().state, name))
+        QueueServer(
+            config.queues,
+            loop,
+            find_local_pod=lambda name: find_local_pod(get_snapshot().state, name),
+            local_node=node_name(config),
+            get_evictions=lambda: reclaim.evictions if reclaim is not None else (),
+        )
     )
 
 

@@ -7,12 +7,12 @@ Every function is pure: the caller reads and writes. A module belongs to one of 
 | parsing any input | documents.py, kubectl_yaml.py, fields.py, json_text.py, invisible.py, go_durations.py |
 | pods | pods.py, resource_lists.py, pod_fields.py, pod_names.py |
 | pods, by origin | manifests.py, pod_templates.py, node_pods.py, pod_messages.py |
-| stored files | state.py, kubelet_files/, decision_record.py, redaction.py |
+| stored files | state.py, kubelet_files/, decision_record.py, evictions.py, redaction.py |
 | what the agent serves | podresources.py, node_messages.py, occupancy.py, node_resource_topology.py, heartbeat.py |
 | other programs' protocols | nri.py, admission_review.py, access_review.py, lease.py, unit_files.py |
 | queue objects | queue_objects.py, queue_pods.py, queue_usage.py, kai_settings.py, other_schedulers.py, invalid_objects.py |
 | jobs | workload_manifests.py, pod_constraints.py |
-| results of commands | status.py, explanation.py, interference.py, topology_json.py |
+| results of commands | status.py, explanation.py, queue_finding.py, interference.py, topology_json.py |
 | terminal text | terminal_text.py, table.py, safe_text.py, and `*_text.py` for each command |
 | the status page | status_page.py, `status_page_*.py`, topology_map.py, topology_svg.py, cpu_owners.py, html_text.py |
 

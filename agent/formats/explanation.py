@@ -10,11 +10,14 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+from agent.formats.evictions import encode_eviction
 from agent.formats.explanation_text import render_explanation
 from agent.formats.pod_templates import PodTemplate
+from agent.formats.queue_finding import QueueFinding
 from agent.formats.safe_text import visible
 from agent.model.cpuset import CPUSet, node_ids
 from agent.model.derived import without_key
+from agent.model.eviction import Eviction
 from agent.model.isolation import Isolation
 from agent.model.machine import Machine
 from agent.model.pod import Pod
@@ -41,12 +44,22 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, paused
 from agent.policy.reconcile.device_choice import NO_INVENTORY, DeviceInventory, predict_admission
 from agent.policy.reconcile.devices import devices_for_admission
 from agent.policy.reconcile.edits import describe_misspelled_fields
-from agent.policy.reconcile.observation import DesiredPod
-from agent.policy.reconcile.preview import ResizeOutcome, hint_for_infeasible_resize, is_in_place_resize, preview_resize
+from agent.policy.reconcile.observation import DesiredPod, Refused
+from agent.policy.reconcile.preview import (
+    QueuePreview,
+    ResizeOutcome,
+    hint_for_infeasible_resize,
+    is_in_place_resize,
+    preview_resize,
+)
+from agent.policy.reconcile.queue_gate import AWAITING_QUEUE, OVER_QUEUE, ROOM_RESERVED, charged_pod, is_in_same_queue
 from agent.policy.resize.state import same_sizes
 from agent.policy.topologymanager.hints import CapacityHints, Hint, ResourceHints
 from agent.policy.topologymanager.options import TopologyScope
 
+_QUEUE_RULE = (
+    "the pod must fit the limits of its queue and the queue's ancestors, and their quotas unless it is preemptible"
+)
 _UNLIMITED = Quantity.of(2**62)
 _SEVERITY_PREFIXES = tuple(f"{severity}: " for severity in LintSeverity)  # a lint finding has its own prefix
 
@@ -86,6 +99,7 @@ def explain(
     *,
     is_paused: bool = False,
     enforcement: Iterable[str] = (),
+    queues: QueuePreview | None = None,
 ) -> Explanation:
     """Run admission for `pod` on the current node state and explain the result.
 
@@ -99,7 +113,9 @@ def explain(
     here = _find_running_pod(state, pod)
     if here is not None and (same_sizes(pod, here.pod) or same_sizes(pod, here.resize.desired or here.pod)):
         return _explain_admitted_pod(managers, capacity, state, here, devices, enforcement)
-    node = _NodeSnapshot(managers, capacity, state, hugepages, is_paused, devices, DeviceInventory.of(devices))
+    node = _NodeSnapshot(
+        managers, capacity, state, hugepages, is_paused, devices, DeviceInventory.of(devices), queues=queues
+    )
     return _explain_new_pod(node, DesiredPod(pod, findings=tuple(findings)), here)
 
 
@@ -112,6 +128,7 @@ def explain_each(
     *,
     is_paused: bool = False,
     devices: NodeDevices = NO_DEVICES,
+    queues: QueuePreview | None = None,
 ) -> Iterator[Explanation]:
     """Simulate admitting the pods in order, and explain each result.
 
@@ -121,9 +138,11 @@ def explain_each(
     """
     inventory = DeviceInventory.of(devices)
     for each in pods:
-        node = _NodeSnapshot(managers, capacity, state, hugepages, is_paused, devices, inventory)
+        node = _NodeSnapshot(managers, capacity, state, hugepages, is_paused, devices, inventory, queues=queues)
         if isinstance(each, Pod):
-            explanation = explain(managers, capacity, state, each, devices, hugepages, is_paused=is_paused)
+            explanation = explain(
+                managers, capacity, state, each, devices, hugepages, is_paused=is_paused, queues=queues
+            )
         elif isinstance(each, DesiredPod) or each.is_named_pod:
             explanation = _explain_manifest(node, each if isinstance(each, DesiredPod) else each.desired)
         else:
@@ -147,6 +166,7 @@ class _NodeSnapshot:
     devices: NodeDevices = NO_DEVICES
     inventory: DeviceInventory = NO_INVENTORY
     unchecked_devices: tuple[str, ...] = ()
+    queues: QueuePreview | None = None
 
 
 def _find_running_pod(state: State, pod: Pod) -> PodRecord | None:
@@ -174,10 +194,13 @@ def _explain_manifest(node: _NodeSnapshot, desired: DesiredPod) -> Explanation:
             _assume_unlimited_devices(node, desired.pod) if node.capacity.has_kubelet else node, desired, here
         )
     notes = _format_lint_findings(desired.findings)
-    if same_sizes(here.pod, desired.pod):
+    gate = None if node.queues is None else node.queues.gate
+    if same_sizes(here.pod, desired.pod) and (gate is None or is_in_same_queue(here.pod, desired.pod, gate.label)):
         return _explain_admitted_pod(node.managers, node.capacity, node.state, here, node.devices, notes)
     managers = node.managers
-    preview = preview_resize(managers, node.capacity, node.state, here, desired.pod, is_paused=node.is_paused)
+    preview = preview_resize(
+        managers, node.capacity, node.state, here, desired.pod, is_paused=node.is_paused, queues=gate
+    )
     accepted, record = preview.outcome is ResizeOutcome.ACCEPTED, preview.state.pods[here.pod.uid]
     pod, grants = record.resize.desired or record.pod, preview.state.grants
     rule = "a pod with this name is running, so the edit is an in-place resize"
@@ -192,10 +215,13 @@ def _explain_manifest(node: _NodeSnapshot, desired: DesiredPod) -> Explanation:
         shared=find_sharing_reasons(record.pod, managers, (record, grants)) if accepted else {},
     )
     verdict = replace(verdict, admitted=accepted, reason=preview.reason, message=preview.message, hint=preview.hint)
-    found = _build_explanation(
-        managers, verdict, derivation, [*notes, *_collect_pod_warnings(managers, pod)], resize=preview.outcome
-    )
-    return replace(found, record=record)
+    queue = QueueFinding()
+    if gate is not None and not admitted_by_kubelet(here.source):
+        held = charged_pod(here) if is_in_same_queue(here.pod, desired.pod, gate.label) else None
+        queue = QueueFinding(gate.check(node.state, replace(desired.pod, uid=here.pod.uid), held))
+    notes += [*queue.notes(), *_collect_pod_warnings(managers, pod)]
+    found = _build_explanation(managers, verdict, derivation, notes, resize=preview.outcome)
+    return replace(found, record=record, encoded={**found.encoded, **queue.encode()})
 
 
 def _explain_new_pod(
@@ -242,6 +268,16 @@ def _explain_new_pod(
         rule = "the running pod is not replaced if its new manifest has a misspelt field"
         verdict = AdmissionResult(False, node.state.grants, verdict.claims, INVALID_POD, mistakes)
         derivation = replace(derivation, admitted=False, reason=INVALID_POD, message=mistakes, rule=rule, merges=())
+    queue = _check_queue(node, state, pod, verdict)
+    if queue.verdict.allowed is False:
+        notes += (
+            [] if verdict.admitted else [f"the node would also reject the pod: {verdict.reason}: {verdict.message}"]
+        )
+        verdict = AdmissionResult(
+            False, node.state.grants, verdict.claims, OVER_QUEUE, queue.verdict.message, queue.verdict.hint
+        )
+        derivation = _as_rejected(derivation, verdict, _QUEUE_RULE)
+    notes += queue.notes()
     notes += _format_lint_findings(desired.findings)
     notes += _collect_pod_warnings(managers, pod, template)
     if node.unchecked_devices:
@@ -252,9 +288,38 @@ def _explain_new_pod(
     if hugepages is not None and verdict.admitted and hugepages.rule is FreeHugepagesRule.WARN:
         notes += [f"too few free hugepages, {each}" for each in missing_hugepages(verdict.grants, pod, hugepages.free)]
     found = _build_explanation(managers, verdict, derivation, notes, template)
+    found = replace(found, encoded={**found.encoded, **queue.encode()})
     # cannot clash with a Pod's name
     named = pod if template is None else replace(pod, name=f"{template.kind.lower()}/{pod.name}")
     return replace(found, record=PodRecord(named, fingerprint=desired.fingerprint), inventory=predicted.inventory)
+
+
+def _check_queue(node: _NodeSnapshot, state: State, pod: Pod, verdict: AdmissionResult) -> QueueFinding:
+    if node.queues is None or verdict.reason == INVALID_POD:
+        return QueueFinding()
+    queue = node.queues.gate.check(state, pod)
+    is_waiting = queue.queue and not (verdict.admitted and queue.allowed)
+    victims = node.queues.find_victims(state, pod) if is_waiting else ()
+    return QueueFinding(queue, {state.pods[each.uid].pod.namespaced_name: each.message for each in victims})
+
+
+def _as_rejected(derivation: Derivation, verdict: AdmissionResult, rule: str) -> Derivation:
+    """Return the derivation of a pod that is rejected whatever room the node has."""
+    rejected = replace(
+        derivation, admitted=False, reason=verdict.reason, message=verdict.message, hint=verdict.hint, rule=rule
+    )
+    return replace(rejected, merges=(), nearest=None, pods_in_the_way=(), all_in_the_way=())
+
+
+def with_queue_history(found: Explanation, refused: Refused | None, evictions: Sequence[Eviction]) -> Explanation:
+    """Add notes on the evictions that involve a pod of the node, and on a wait that a new admission would not show."""
+    notes = [f"{each} ({each.rule}, {each.phase})" for each in evictions]
+    encoded = {**found.encoded, "evictions": list(map(encode_eviction, evictions))} if evictions else found.encoded
+    if refused is not None and refused.reason in (AWAITING_QUEUE, ROOM_RESERVED):
+        notes.append(f"the pod is not admitted yet: {refused.message}")
+    lines = "".join(f"\n  note: {visible(note)}" for note in notes)
+    encoded = {**encoded, "notes": [*encoded["notes"], *notes]}
+    return replace(found, text=found.text + lines, brief=found.brief + lines, encoded=encoded)
 
 
 def _describe_workload(template: PodTemplate) -> Iterator[str]:

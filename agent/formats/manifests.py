@@ -27,6 +27,7 @@ from agent.formats.documents import (
 from agent.formats.pod_fields import is_invalid_resources_key, unknown_fields
 from agent.formats.pods import PodError, decode_pod, describe
 from agent.formats.safe_text import visible
+from agent.model.eviction import DEFAULT_GRACE_SECONDS
 from agent.model.pod import (
     CPU,
     MEMORY,
@@ -38,6 +39,7 @@ from agent.model.pod import (
     is_pod_level_resource,
 )
 from agent.model.quantity import Quantity
+from agent.policy.admission.lint import LintFinding, LintSeverity
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.reconcile.observation import DesiredPod
 
@@ -220,8 +222,30 @@ def decode_manifest_pod(manifest: PodManifest, source: str, gates: FeatureGates)
     except PodError as error:
         raise manifest.error(source, error.path, error.why, error.hint) from error
     defaulted = apply_defaults(pod, gates=gates)
-    findings = unknown_fields(manifest.value)
-    return DesiredPod(defaulted, fingerprint=fingerprint(manifest.value), line=manifest.lines.line, findings=findings)
+    grace_seconds, invalid_grace = _decode_grace_period(manifest.value.get("spec"))
+    return DesiredPod(
+        defaulted,
+        fingerprint=fingerprint(manifest.value),
+        line=manifest.lines.line,
+        findings=(*unknown_fields(manifest.value), *invalid_grace),
+        grace_seconds=grace_seconds,
+    )
+
+
+def _decode_grace_period(spec: Value) -> tuple[int, tuple[LintFinding, ...]]:
+    """Return the pod's grace period in seconds, and a warning if the default replaces an invalid value."""
+    value = spec.get("terminationGracePeriodSeconds") if isinstance(spec, Mapping) else None
+    if value is None:
+        return DEFAULT_GRACE_SECONDS, ()
+    if isinstance(value, int) and not isinstance(value, bool) and 0 <= value < 2**63:
+        return value, ()
+    path, advice = (
+        "spec.terminationGracePeriodSeconds",
+        f"write a number of seconds; until then, it is {DEFAULT_GRACE_SECONDS}",
+    )
+    return DEFAULT_GRACE_SECONDS, (
+        LintFinding("invalid-grace-period", LintSeverity.WARNING, path, "must be an integer of 0 or more", advice),
+    )
 
 
 def _reject_misspelt_resource_fields(manifest: PodManifest, source: str) -> None:

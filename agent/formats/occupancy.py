@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
+from agent.formats.fields import Field
 from agent.formats.json_text import compact, encode_member
 from agent.model.cpuset import NodeMask, node_ids
 from agent.model.derived import IncrementalCache, find_changed_keys
@@ -21,6 +22,7 @@ from agent.model.occupancy import (
     ContainerOccupancy,
     Holdings,
     Occupancy,
+    PendingPod,
     PodOccupancy,
     ResizeReport,
     Terms,
@@ -29,8 +31,10 @@ from agent.model.occupancy import (
 from agent.model.pod import ResourceList
 from agent.model.quantity import Quantity
 from agent.model.state import Shortfall
+from agent.policy.reconcile.queue_gate import QueueVerdict
 
 SCHEMA = 1
+PENDING_SCHEMA = 2  # adds `pending`. Other reports keep schema 1, the only one that accountants before 0.4.0 accept.
 OBSERVED = "kai.scheduler/numa-placement-observed"  # the annotation whose value `encode_placement` returns
 
 
@@ -71,7 +75,7 @@ def encode_changes(base: Occupancy, report: Occupancy) -> str:
 
 def _encode_node_fields(report: Occupancy) -> dict[str, Any]:
     return {
-        "schema": SCHEMA,
+        "schema": PENDING_SCHEMA if report.pending else SCHEMA,
         "node": report.node,
         "bootId": report.boot_id,
         "epoch": str(report.epoch),
@@ -88,6 +92,55 @@ def _encode_node_fields(report: Occupancy) -> dict[str, Any]:
         "reserved": _encode_resources(report.reserved),
         "totals": _encode_resources(report.totals),
         "zones": [_encode_zone(zone) for zone in report.zones],
+        **({"pending": [_encode_pending_pod(*each) for each in report.pending.items()]} if report.pending else {}),
+    }
+
+
+def _encode_pending_pod(uid: str, pod: PendingPod) -> dict[str, Any]:
+    gpus = pod.gpu_hundredths / 100
+    return {
+        "uid": uid,
+        "namespace": pod.namespace,
+        "name": pod.name,
+        **({} if pod.priority is None else {"priority": pod.priority}),
+        "queue": pod.queue,
+        "podGroup": pod.pod_group,
+        **({} if pod.preemptible is None else {"preemptible": pod.preemptible}),
+        "requested": _encode_resources(pod.requested),
+        "effective": _encode_resources(pod.effective),
+        **({"gpus": gpus if pod.effective else 0.0, "requestedGpus": gpus} if gpus else {}),
+        "reason": pod.reason,
+        "message": pod.message,
+        "awaitsQueue": pod.awaits_queue,
+    }
+
+
+def encode_queue_answers(verdicts: Mapping[str, QueueVerdict]) -> list[dict[str, Any]]:
+    """Encode an accountant's verdicts, by UID, on the pods of a report that await their queue."""
+    return [
+        {
+            "uid": uid,
+            "allowed": each.allowed,
+            "queue": each.queue,
+            "message": each.message,
+            "hint": each.hint,
+            "unchecked": each.is_unchecked,
+        }
+        for uid, each in verdicts.items()
+    ]
+
+
+def decode_queue_answers(answers: object) -> dict[str, QueueVerdict]:
+    """Decode the output of `encode_queue_answers`; None stands for no answers. Raises FieldError."""
+    return {
+        each["uid"].text(): QueueVerdict(
+            bool(each["allowed"].boolean()),
+            each.get("queue").text(),
+            each.get("message").text(),
+            each.get("hint").text(),
+            is_unchecked=bool(each.get("unchecked").boolean()),
+        )
+        for each in Field(answers).elements()
     }
 
 

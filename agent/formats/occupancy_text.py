@@ -29,6 +29,10 @@ def format_occupancy(report: Mapping[str, Any], *, wide: bool = False, width: in
     yield f"node {report['node']}, effective of allocatable: {totals}"
     yield ""
     yield from format_pod_sizes(report, wide=wide, width=width)
+    for pod in (pod for pod in report.get("pending", ()) if pod["uid"] not in report["pods"]):
+        amounts = ", ".join(f"{name} {_format_quantity(name, each)}" for name, each in pod["requested"].items())
+        queue = f"queue {pod['queue']}" if pod["queue"] else f"pod group {pod['podGroup']}"
+        yield f"{pod['namespace']}/{pod['name']} waits in {queue} for {amounts or 'admission'}: {pod['reason']}"
     yield ""
     rows = [
         (_numa_id(zone["name"]), name, *(_format_amount(name, amounts[each]) for each in _ZONE_AMOUNTS))

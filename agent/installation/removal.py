@@ -53,7 +53,7 @@ _DEFAULT_STATE = Config().state.directory
 # Only these are deleted from another state directory, which may contain other programs' files.
 _STATE_FILES = (
     *("pinfold_state*", ".pinfold_state.new", "mode", "host_isolation", "late_starts", "report_epoch", "handed-back"),
-    *("decisions*.jsonl", "kubelet-files"),
+    *("decisions*.jsonl", "evictions", "evictions.damaged", "kubelet-files"),
 )
 _RUNTIME_DIRECTORIES = ("/run/pinfold", "/run/pinfold-host")
 

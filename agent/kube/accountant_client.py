@@ -6,24 +6,33 @@ a report once, even if it is resent after a failure.
 
 The last report is repeated every `heartbeat_seconds`, so that the accountant can distinguish an idle node from
 an unreachable one. In a large cluster, the accountant requests a longer interval.
+
+A report also asks about the manifest pods that await their queue, and is repeated more often while one of them is not allowed.
+An answer is valid only as long as every later report asks the same, because the accountant keeps no more than the last report.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from http import HTTPStatus
 
 from agent.errors import AgentError
-from agent.formats.occupancy import encode_changes, encode_occupancy
+from agent.formats.fields import FieldError
+from agent.formats.occupancy import decode_queue_answers, encode_changes, encode_occupancy
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.newest_report import ReportMailbox
-from agent.model.occupancy import Occupancy
+from agent.model.occupancy import Occupancy, PendingPod
+from agent.policy.reconcile.queue_gate import QueueVerdict, question_of
 from agent.worker import Worker, backoff_seconds
 
 PATH = "/v1/reports"
-_MAX_ANSWER = 64 << 10
+_MAX_ANSWER = 4 << 20
+_ASK_AGAIN_SECONDS = 2.0
+_NO_ANSWER = "the accountant has not answered; check that it is not older than this agent"
 _LONGEST_BEAT_SECONDS = 3600
 _FIRST_WAIT, _LONGEST_WAIT = 0.5, 30.0  # backoff after a failure, in seconds
 _CREDENTIALS_HINT = "set tokenFile or a client certificate in reports.accountant; see `pinfold docs security`"
@@ -42,7 +51,9 @@ _UNREACHABLE_HINT = "check that `pinfold queues serve` is running and reachable 
 class AccountantClient:
     """A client that pushes occupancy reports to the accountant from a background thread, `worker`.
 
-    The thread calls `on_failure` or `on_delivered` after each attempt.
+    The thread calls `on_failure` or `on_delivered` after each attempt, and `on_answers` when `answers` has changed.
+
+    fail_open: whether a pod is allowed if the accountant does not answer.
     """
 
     def __init__(
@@ -51,7 +62,15 @@ class AccountantClient:
         on_failure: Callable[[AgentError], None],
         on_delivered: Callable[[], None],
         heartbeat_seconds: float = 20.0,
+        *,
+        fail_open: bool = True,
+        on_answers: Callable[[], None] = lambda: None,
     ) -> None:
+        self._fail_open = fail_open
+        self._on_answers = on_answers
+        self._lock = threading.Lock()  # of the next two
+        self._questions: Mapping[str, PendingPod] = {}  # those of the newest report, by UID
+        self.answers: Mapping[str, tuple[PendingPod, QueueVerdict]] = {}  # see `RemoteAnswers`
         self._server = server
         self._on_failure = on_failure
         self._on_delivered = on_delivered
@@ -63,7 +82,32 @@ class AccountantClient:
 
     def submit(self, report: Occupancy) -> None:
         """Set the report to send next, replacing any unsent one. Never blocks."""
-        self._reports.submit(report)
+        questions = find_questions(report)
+        with self._lock:
+            is_new = any(self._questions.get(uid) != each for uid, each in questions.items())
+            self._questions = questions
+            self._keep_answers(self.answers)
+            self._reports.submit(report, is_urgent=is_new)
+
+    def _keep_answers(self, answers: Mapping[str, tuple[PendingPod, QueueVerdict]]) -> bool:
+        """Store the answers to the current questions, and return whether that is a change."""
+        current = {uid: each for uid, each in answers.items() if self._questions.get(uid) == each[0]}
+        is_changed = current != self.answers
+        self.answers = current if is_changed else self.answers
+        return is_changed
+
+    def _record_answers(self, report: Occupancy, verdicts: Mapping[str, QueueVerdict], why_missing: str) -> bool:
+        """Store the verdicts on a report's questions, and return whether a pod still waits."""
+        answers = complete_answers(report, verdicts, why_missing, fail_open=self._fail_open)
+        with self._lock:
+            # A rejection stands until the accountant says otherwise, or stopping the accountant would admit the pod.
+            for uid, (question, verdict) in self.answers.items():
+                if uid in answers and uid not in verdicts and answers[uid][0] == question and not verdict.is_unchecked:
+                    answers[uid] = question, verdict
+            is_changed = self._keep_answers(answers)
+        if is_changed:
+            self._on_answers()
+        return not all(verdict.allowed for _, verdict in answers.values())
 
     def _interrupt_worker(self) -> None:
         """Interrupt the worker for shutdown. A report in flight may or may not arrive."""
@@ -78,9 +122,9 @@ class AccountantClient:
             report := self._reports.wait_for_report(self._acknowledged, backoff_seconds=wait, timeout_seconds=quiet)
         ) is not None:
             try:
-                if not self._push_report(report):
+                if (verdicts := self._push_report(report)) is None:
                     self._acknowledged = None  # the accountant lacks the base report, so send the full report
-                    self._push_report(report)
+                    verdicts = self._push_report(report)
             except AccessError as error:
                 if isinstance(error, StatusError):
                     error.hint = _HINTS.get(error.status, _REJECTED_HINT)
@@ -89,24 +133,58 @@ class AccountantClient:
                 self._on_failure(error)
                 retry_after = error.retry_after if isinstance(error, StatusError) else None
                 wait = backoff_seconds(failures, None, retry_after, _LONGEST_WAIT, _FIRST_WAIT)
+                if self._record_answers(report, {}, str(error)) and retry_after is None:
+                    wait = min(wait, _ASK_AGAIN_SECONDS)
                 failures += 1
                 continue
             if self._acknowledged is not report or failures:
                 self._acknowledged = report
                 self._on_delivered()
             wait, failures, quiet = 0.0, 0, max(self._heartbeat_seconds, self._requested_beat_seconds)
+            if self._record_answers(report, verdicts or {}, _NO_ANSWER):
+                quiet = min(quiet, _ASK_AGAIN_SECONDS)
 
-    def _push_report(self, report: Occupancy) -> bool:
-        """Send a report and return whether the accountant accepted it. Raises AccessError."""
+    def _push_report(self, report: Occupancy) -> Mapping[str, QueueVerdict] | None:
+        """Send a report, and return the verdicts on its questions; None if the accountant lacks its base. Raises AccessError."""
         base = self._acknowledged
-        text = encode_occupancy(report) if base is None else encode_changes(base, report)
-        body = self._server.send("POST", PATH, text.encode(), "application/json", limit=_MAX_ANSWER)
+        is_full = base is None or base.pending or report.pending  # the accountant's copy of those differs from ours
         try:
-            response = json.loads(body)
-            taken, self._requested_beat_seconds = (
-                response["taken"],
-                min(int(response.get("beatSeconds", 0)), _LONGEST_BEAT_SECONDS),
+            taken, seconds, verdicts = post_report(
+                self._server, encode_occupancy(report) if is_full or base is None else encode_changes(base, report)
             )
-        except (ValueError, KeyError, TypeError, OverflowError) as error:
-            raise AccessError(f"{PATH}: invalid response from the accountant", hint=_HINTS[404]) from error
-        return bool(taken != "gap")
+        except StatusError as error:
+            if error.status != HTTPStatus.BAD_REQUEST or not report.pending:
+                raise
+            # an accountant before 0.4.0 accepts only schema 1
+            taken, seconds, verdicts = post_report(self._server, encode_occupancy(replace(report, pending={})))
+        self._requested_beat_seconds = min(seconds, _LONGEST_BEAT_SECONDS)
+        return None if taken == "gap" else verdicts
+
+
+def post_report(
+    server: HTTPClient, text: str, query: Mapping[str, str] | None = None
+) -> tuple[object, int, Mapping[str, QueueVerdict]]:
+    """Send an encoded report, and return `taken`, the requested heartbeat interval and the verdicts. Raises AccessError."""
+    body = server.send("POST", PATH, text.encode(), "application/json", query, limit=_MAX_ANSWER)
+    try:
+        response = json.loads(body)
+        return response["taken"], int(response.get("beatSeconds", 0)), decode_queue_answers(response.get("answers"))
+    except (ValueError, KeyError, TypeError, OverflowError, FieldError) as error:
+        raise AccessError(f"{PATH}: invalid response from the accountant", hint=_HINTS[404]) from error
+
+
+def find_questions(report: Occupancy) -> dict[str, PendingPod]:
+    """Return what a report asks the accountant, by UID."""
+    return {uid: question_of(pod) for uid, pod in report.pending.items() if pod.awaits_queue}
+
+
+def complete_answers(
+    report: Occupancy, verdicts: Mapping[str, QueueVerdict], why_missing: str = _NO_ANSWER, *, fail_open: bool
+) -> dict[str, tuple[PendingPod, QueueVerdict]]:
+    """Return each question of a report with its verdict, in the accountant's order. One without a verdict follows `fail_open`."""
+    questions = find_questions(report)
+    answers = {uid: (questions[uid], verdict) for uid, verdict in verdicts.items() if uid in questions}
+    for uid, pod in questions.items():
+        missing = QueueVerdict.unchecked(f"{pod.namespace}/{pod.name}", pod.queue, why_missing, fail_open=fail_open)
+        answers.setdefault(uid, (pod, missing))
+    return answers

@@ -16,12 +16,15 @@ class ReportMailbox:
     def __init__(self) -> None:
         self._changed = threading.Condition()
         self._newest: Occupancy | None = None
-        self._stopping = False
+        self._stopping = self._is_urgent = False
 
-    def submit(self, report: Occupancy) -> None:
-        """Set the report to deliver next, replacing any undelivered one. Never blocks."""
+    def submit(self, report: Occupancy, *, is_urgent: bool = False) -> None:
+        """Set the report to deliver next, replacing any undelivered one. Never blocks.
+
+        is_urgent: end a backoff.
+        """
         with self._changed:
-            self._newest = report
+            self._newest, self._is_urgent = report, self._is_urgent or is_urgent
             self._changed.notify()
 
     def stop(self) -> None:
@@ -36,14 +39,15 @@ class ReportMailbox:
         """Wait for a new report or a timeout, and return the newest report; None after `stop`.
 
         last_delivered: any report other than this one counts as new.
-        backoff_seconds: if nonzero, wait this long even if a new report arrives.
+        backoff_seconds: if nonzero, wait this long even if a new report arrives, unless it is urgent.
         timeout_seconds: the maximum wait for a new report; None to wait indefinitely.
         """
         with self._changed:
             if backoff_seconds:
-                self._changed.wait_for(lambda: self._stopping, backoff_seconds)
+                self._changed.wait_for(lambda: self._stopping or self._is_urgent, backoff_seconds)
             else:
                 self._changed.wait_for(lambda: self._stopping or self._newest is not last_delivered, timeout_seconds)
+            self._is_urgent = False
             return None if self._stopping else self._newest
 
     @property

@@ -93,6 +93,24 @@ class PodOccupancy:
     gpu_memory: GPUMemory | None = None  # GPUs requested by memory; not included in the two counts above
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PendingPod:
+    """A manifest pod in a queue that waits for admission, or for its queue to allow a resize."""
+
+    namespace: str
+    name: str
+    queue: str
+    pod_group: str
+    preemptible: bool | None
+    priority: int | None
+    effective: ResourceList  # what the queue has already allowed; empty before admission
+    requested: ResourceList
+    gpu_hundredths: int = 0
+    reason: str = ""
+    message: str = ""
+    awaits_queue: bool = False  # only its queue keeps it waiting, so a separate accountant must decide
+
+
 @dataclass(frozen=True, slots=True)
 class Amounts:
     """The capacity and usage of one resource in one NUMA zone, in CPUs or bytes."""
@@ -176,6 +194,7 @@ class Occupancy:
     pods: Mapping[str, PodOccupancy]
     bound: tuple[BoundPod, ...] | None = None  # None if the bound pods are unknown
     status: StatusAnnotations | None = None  # only for the API server; it changes without a new generation
+    pending: Mapping[str, PendingPod] = field(default_factory=dict)  # by UID, in queue order
 
     @property
     def stamp(self) -> tuple[Epoch, int]:

@@ -23,6 +23,7 @@ from agent.model.occupancy import (
     Holdings,
     NodePolicies,
     Occupancy,
+    PendingPod,
     Pinning,
     PodOccupancy,
     ResizeReport,
@@ -33,8 +34,9 @@ from agent.model.pod import Pod, ResourceList, add
 from agent.model.podresources import NO_DEVICES, NodeDevices
 from agent.model.quantity import ZERO, Quantity
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
-from agent.model.state import PodRecord, State
+from agent.model.state import PodPhase, PodRecord, ResizeState, State
 from agent.policy.admission.node_fit import NodeCapacity
+from agent.policy.admission.pod import INVALID_POD
 from agent.policy.available import available, unrequested
 from agent.policy.cgroups.intents import has_slice
 from agent.policy.feature_gates import FeatureGates
@@ -45,11 +47,13 @@ from agent.policy.pods.kai import gpu_request, pod_preemptibility
 from agent.policy.pods.qos import pod_qos
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.beside_kubelet import KUBELET_SOURCES
-from agent.policy.reconcile.observation import DesiredPod
+from agent.policy.reconcile.observation import DesiredPod, Refused
+from agent.policy.reconcile.queue_gate import MAX_GROUP_NAME, OVER_QUEUE, charged_pod, describe_claim, grows, is_queued
+from agent.policy.reconcile.steps import DUPLICATE_UID, WAITING
 from agent.policy.resize.state import as_status, effective_container_requests, effective_requests
 
 _SPEC = SizingOptions()
-_MAX_GROUP_NAME = 253  # accountants of earlier versions reject a whole report that has a longer name
+_NEVER_RUN = (INVALID_POD, DUPLICATE_UID, WAITING)  # no room helps such a pod, so it requests nothing from its queue
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +185,35 @@ def bound_pods(listed: Iterable[DesiredPod]) -> tuple[BoundPod, ...]:
     return tuple([each.bound for each in listed if each.source in KUBELET_SOURCES])
 
 
+def find_waiting_pods(state: State, refused: Mapping[str, Refused]) -> list[Pod]:
+    """Return the rejected pods that could be admitted if there were room."""
+    return [each.pod for each in refused.values() if each.pod.uid not in state.pods and each.reason not in _NEVER_RUN]
+
+
+def find_pending_pods(
+    state: State, refused: Mapping[str, Refused], queue_label: str, *, asks_accountant: bool = False
+) -> dict[str, PendingPod]:
+    """Return the waiting manifest pods of queues.
+
+    asks_accountant: also return the resizes and moves that their queues have not allowed, and mark what awaits an answer.
+    """
+    found = {}
+    for uid, record in state.pods.items() if asks_accountant else ():
+        desired, resize = record.resize.desired, record.resize
+        if desired is None or record.source in KUBELET_SOURCES or not is_queued(desired, queue_label):
+            continue
+        claim = describe_claim(desired, charged_pod(record), queue_label)
+        is_undecided = resize.state is ResizeState.PENDING or resize.reason == OVER_QUEUE
+        if is_undecided and grows(claim) and record.phase is not PodPhase.TERMINATING:
+            found[uid] = replace(claim, reason=resize.reason, message=resize.message, awaits_queue=True)
+    for each in refused.values():
+        held, asks = state.pods.get(each.pod.uid), asks_accountant and each.awaits_queue
+        if is_queued(each.pod, queue_label) and (held is None or asks) and each.reason not in _NEVER_RUN:
+            claim = describe_claim(each.pod, None if held is None else charged_pod(held), queue_label)
+            found[each.pod.uid] = replace(claim, reason=each.reason, message=each.message, awaits_queue=asks)
+    return found
+
+
 def _pod_occupancy(
     record: PodRecord,
     state: State,
@@ -208,7 +241,7 @@ def _pod_occupancy(
         phase=record.phase,
         priority=pod.priority,
         queue=pod.labels.get(node_identity.queue_label, ""),
-        pod_group=pod.annotations.get(POD_GROUP_ANNOTATION, "")[:_MAX_GROUP_NAME],
+        pod_group=pod.annotations.get(POD_GROUP_ANNOTATION, "")[:MAX_GROUP_NAME],
         preemptible=pod_preemptibility(pod),
         terms=Terms(wanted, pod_requests(pod, _SPEC), pod_requests(resize.actual or pod, _SPEC), occupied),
         resize=ResizeReport(resize.state, resize.reason, resize.message or resize.error, resize.shortfall),

@@ -7,6 +7,7 @@ Each subpackage imports only those listed before it:
 | `rules`      | the queue tree, pod charges, fair share, reclaim, resize admission             |
 | `scheduler`  | a simulation of the scheduler: which job starts next, and which pods it evicts |
 | `accounting` | queue allocations in a running cluster, and the ledger of resize reservations  |
+| `host`       | admission and reclaim on hosts without Kubernetes                              |
 | `output`     | results as JSON, text and HTML                                                 |
 
 Example: a team has a limit of 10 cores, and its only pod uses 4. The pod may be resized to 8 cores, but not to 12.

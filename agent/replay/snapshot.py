@@ -18,6 +18,7 @@ from agent.model.state import State
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.managers import Managers, start
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
+from agent.policy.reconcile.preview import QueuePreview
 from agent.replay.node import decode_config
 from agent.replay.runner import JSONObject, decode_machine
 
@@ -33,7 +34,7 @@ class AdmissionSnapshot:
     is_paused: bool = False
     devices: NodeDevices = NO_DEVICES
 
-    def explain(self, templates: Iterable[PodTemplate]) -> Iterator[Explanation]:
+    def explain(self, templates: Iterable[PodTemplate], queues: QueuePreview | None = None) -> Iterator[Explanation]:
         """Simulate admitting the pods in order, and explain each result."""
         return explain_each(
             self.managers,
@@ -43,6 +44,7 @@ class AdmissionSnapshot:
             self.hugepages,
             is_paused=self.is_paused,
             devices=self.devices,
+            queues=queues,
         )
 
 

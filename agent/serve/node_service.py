@@ -512,4 +512,5 @@ def _explain_requested_pods(view: NodeView, request: v1.ExplainRequest, is_over:
             f"the manifest has too many pods: {len(found.pods)}", hint=f"send at most {MAX_EXPLAINED} pods per request"
         )
     pods = takewhile(lambda _: not is_over.is_set(), found.pods)
-    return list(explain_each(view.managers, view.capacity, view.state, pods, devices=view.devices))
+    queues = view.preview_queues(view)
+    return list(explain_each(view.managers, view.capacity, view.state, pods, devices=view.devices, queues=queues))

@@ -10,9 +10,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
-from agent.formats.explanation import Explanation, explain
+from agent.formats.evictions import encode_eviction
+from agent.formats.explanation import Explanation, explain, with_queue_history
 from agent.formats.status import encode_status
-from agent.model.occupancy import BoundPod, Occupancy
+from agent.model.eviction import Eviction
+from agent.model.occupancy import BoundPod, Occupancy, PendingPod
 from agent.model.pod import Pod
 from agent.model.state import Epoch, State
 from agent.policy.admission.node_fit import NodeCapacity
@@ -21,6 +23,7 @@ from agent.policy.managers import Managers
 from agent.policy.occupancy import OccupancyMaker
 from agent.policy.reconcile.devices import alignment_notes
 from agent.policy.reconcile.observation import Refused
+from agent.policy.reconcile.preview import QueuePreview
 from agent.policy.runtime_status import AgentRuntimeStatus
 
 
@@ -32,6 +35,9 @@ class NodeView(AgentRuntimeStatus):
     managers: Managers
     capacity: NodeCapacity
     refused: Mapping[str, Refused] = field(default_factory=dict)  # by "namespace/name"
+    pending: Mapping[str, PendingPod] = field(default_factory=dict)  # the report's waiting pods, by UID
+    evictions: tuple[Eviction, ...] = ()
+    preview_queues: Callable[[NodeView], QueuePreview | None] = lambda view: None  # may wait for an accountant
     drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
     report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
@@ -61,13 +67,25 @@ class NodeView(AgentRuntimeStatus):
             verification=self.verification,
             interference=interference or NodeInterference(),
         )
-        return {**status, "drift": list(self.drift)}
+        return {**status, "evictions": list(map(encode_eviction, self.evictions)), "drift": list(self.drift)}
 
     def explain(self, pod: Pod) -> Explanation:
         """Explain why a pod was admitted or rejected."""
         notes = self.verification.enforcement_notes(pod, paused=self.paused, released=self.released)
         misaligned = alignment_notes(self.misaligned, pod)
-        return explain(self.managers, self.capacity, self.state, pod, self.devices, enforcement=(*notes, *misaligned))
+        found = explain(
+            self.managers,
+            self.capacity,
+            self.state,
+            pod,
+            self.devices,
+            enforcement=(*notes, *misaligned),
+            queues=self.preview_queues(self),
+        )
+        name = pod.namespaced_name
+        return with_queue_history(
+            found, self.refused.get(name), [each for each in self.evictions if name in (each.pod, each.reclaimer)]
+        )
 
     def build_report(
         self, maker: OccupancyMaker, now_seconds: float, bound_pods: tuple[BoundPod, ...] | None = None
@@ -84,7 +102,7 @@ class NodeView(AgentRuntimeStatus):
             hugepages=self.hugepages,
         )
         epoch, generation = self.report_stamp or self.state.stamp
-        return replace(report, epoch=epoch, generation=generation)
+        return replace(report, epoch=epoch, generation=generation, pending=self.pending)
 
     def has_same_report_as(self, other: NodeView) -> bool:
         """Return whether both snapshots would produce the same occupancy report, apart from its epoch and generation."""
@@ -93,7 +111,7 @@ class NodeView(AgentRuntimeStatus):
             and self.managers is other.managers
             and self.capacity is other.capacity
             and (self.devices is other.devices or self.devices == other.devices)
-            and (self.pinning, self.hugepages) == (other.pinning, other.hugepages)
+            and (self.pinning, self.hugepages, self.pending) == (other.pinning, other.hugepages, other.pending)
         )
 
     def is_same_as(self, other: NodeView) -> bool:

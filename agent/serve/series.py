@@ -30,7 +30,7 @@ _KUBELET_REASONS = (
     "UnknownReason",
     OTHER,
 )
-_PINFOLD_REASONS = ("SMTAlignmentError", "EmptyPodSharedPoolError", *_KUBELET_REASONS)
+_PINFOLD_REASONS = ("SMTAlignmentError", "EmptyPodSharedPoolError", "OverQueue", *_KUBELET_REASONS)
 _INFEASIBLE = (
     "feature_gate_off",
     "plr_feature_gate_off",
@@ -175,6 +175,11 @@ SERIES = (
         "pinfold_evictions_total",
         "Eviction requests for unplaced pods, by outcome. `refused` is usually caused by a PodDisruptionBudget.",
         {"outcome": ("evicted", "gone", "refused", "failed")},
+    ),
+    MetricDefinition(
+        "pinfold_reclaim_evictions_total",
+        "Pods that were evicted for a pod of another queue (`queues.reclaim`), by the rule that allowed it.",
+        {"rule": ("MaintainFairShare", "GuaranteeDeservedQuota", "InQuotaQueuePriority")},
     ),
     MetricDefinition("pinfold_reports_total", "Occupancy reports delivered.", _TARGET),
     MetricDefinition("pinfold_report_failures_total", "Occupancy reports that could not be delivered.", _TARGET),

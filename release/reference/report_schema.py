@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from agent.config.schema import POLICIES
-from agent.formats.occupancy import SCHEMA
+from agent.formats.occupancy import PENDING_SCHEMA, SCHEMA
 from agent.model.pod import ContainerKind, QOSClass
 from agent.model.state import PodPhase, ResizeState
 from agent.policy.topologymanager.options import TopologyScope
@@ -62,8 +62,11 @@ def report_schema() -> Schema:
         generation=_field(_INTEGER, "The generation of the earlier report."),
     )
     report = _object(
-        ["base"],
-        schema=_field({"type": "integer", "enum": [SCHEMA]}, "The version of the report format."),
+        ["base", "pending"],
+        schema=_field(
+            {"type": "integer", "enum": [SCHEMA, PENDING_SCHEMA]},
+            "The version of the report format: 2 if the report has `pending`, otherwise 1.",
+        ),
         node=_field(_STRING, "The node name."),
         bootId=_field(_STRING, "The kernel's boot ID."),
         epoch=_field(_EPOCH, "Orders reports across agent restarts. Compare it as a string."),
@@ -75,6 +78,10 @@ def report_schema() -> Schema:
         reserved=_field(_RESOURCES, "Capacity minus allocatable."),
         totals=_field(_RESOURCES, "The sum of `effective` over all pods."),
         zones=_field(_list(_ref("Zone")), "One zone per NUMA node."),
+        pending=_field(
+            _list(_ref("PendingPod")),
+            "The manifest pods of queues that wait for admission, or for their queue to allow a resize.",
+        ),
         base=_field(base, "Present only in a delta report: the earlier report to which it applies."),
         pods=_field(
             _map(_ref("Pod"), {"title": "UID"}), "All pods by UID; in a delta report, only new and changed pods."
@@ -86,6 +93,7 @@ def report_schema() -> Schema:
         "Zone": _zone(),
         "Amounts": _amounts(),
         "Pod": _pod(),
+        "PendingPod": _pending_pod(),
         "Container": _container(),
         "Resize": _resize(),
         "Held": _held(),
@@ -161,6 +169,25 @@ def _pod() -> Schema:
         unplaced=_field(_STRING, "Why the pod runs in the shared pool although it requested exclusive resources."),
         degraded=_field(_STRING, "Why the pod has lost part of its allocation."),
         containers=_field(_list(_ref("Container")), "The pod's containers."),
+    )
+
+
+def _pending_pod() -> Schema:
+    own = _pod()["properties"]
+    return _object(
+        ["priority", "preemptible", "gpus", "requestedGpus"],
+        uid=_field(_STRING, "The pod's UID."),
+        **{
+            name: own[name]
+            for name in ("namespace", "name", "priority", "queue", "podGroup", "preemptible", "requested")
+        },
+        effective=_field(_RESOURCES, "The requests that the queue has already allowed. Empty before admission."),
+        **{name: own[name] for name in ("gpus", "requestedGpus")},
+        reason=_field(_STRING, "A machine-readable reason why the pod waits."),
+        message=_field(_STRING, "A human-readable reason why the pod waits."),
+        awaitsQueue=_field(
+            {"type": "boolean"}, "Whether only its queue keeps the pod waiting. A separate accountant then decides."
+        ),
     )
 
 

@@ -40,4 +40,4 @@ def _status() -> dict[str, object]:
     """Return the status of the sample node as the control socket serves it."""
     view = samples.node_view()
     status = encode_status(view.state, view.managers, {}, (), ready=True, verification=view.verification)
-    return {**status, "agent": _AGENT}
+    return {**status, "evictions": [], "agent": _AGENT}

@@ -10,12 +10,8 @@ import pytest
 
 from agent.accountant.client import QueueClient, QueueRequestError, ServerAddress
 from agent.cli import main
-from tests.agents import Agent, pod_text, running
+from tests.agents import Agent, queued_pod_text, running
 from tests.waiting import wait_until
-
-
-def queued_pod(name: str, cpu: str, queue: str) -> str:
-    return pod_text(name, cpu).replace("metadata:", f"metadata:\n  labels: {{kai.scheduler/queue: {queue}}}")
 
 
 def client(agent: Agent) -> QueueClient:
@@ -36,9 +32,9 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     queues["objects"] = [str(files("agent.examples") / "queues.yaml")]
     with running(directory, queues=queues, resize={"exclusive": True}) as agent:
         for name, cpus, queue in (("db", 4, "prod"), ("batch", 24, "research")):
-            agent.manifest(name, queued_pod(name, str(cpus), queue))
+            agent.manifest(name, queued_pod_text(name, str(cpus), queue))
             wait_for_charge(agent, queue, cpus)
-        agent.manifest("db", queued_pod("db", "8", "prod"))
+        agent.manifest("db", queued_pod_text("db", "8", "prod"))
         wait_for_charge(agent, "prod", 8)
         yield agent
 
@@ -61,6 +57,6 @@ def test_unknown_pod_gets_a_hint_for_the_command_and_the_api(agent: Agent) -> No
 
 def test_changing_a_deferred_resize_does_not_count_it_twice(agent: Agent) -> None:
     for cpus in (12, 10, 8):
-        agent.manifest("db", queued_pod("db", str(cpus), "prod"))
+        agent.manifest("db", queued_pod_text("db", str(cpus), "prod"))
         wait_for_charge(agent, "prod", cpus)
     assert "exceeds limit" not in agent.log()

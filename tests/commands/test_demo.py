@@ -76,7 +76,11 @@ def test_demo_fits_80_columns_and_three_screens(output: str) -> None:
         (8, "queue prod (priority 200), in CPUs: charged 9,"),
         (9, "allocated 9 cores + growth 4 cores exceeds limit 12 cores"),
         (10, "queue research (priority 100), in CPUs: charged 20, quota 24"),
-        (10, "a job in prod needs 6 CPUs: its scheduler would evict default/training"),
+        (
+            10,
+            "default/batch is evicted by the rule InQuotaQueuePriority, and waits default/urgent gets CPUs 8-10,24-26",
+        ),
+        (10, "default/batch returns to CPUs 8-14,24-30"),
     ],
 )
 def test_demo_step_shows_what_its_introduction_promises(output: str, step: int, expected: str) -> None:

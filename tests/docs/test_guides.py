@@ -42,7 +42,7 @@ INITIAL_PODS: dict[str, dict[str, str]] = {
     "upgrade.md": {"web": "2"},
 }
 # The guides that need nothing but the wheel; test_trial_guides.py runs them in an empty directory.
-TRIAL_GUIDES = ("monitoring.md", "occupancy.md", "resize.md", "try.md")
+TRIAL_GUIDES = ("monitoring.md", "occupancy.md", "resize.md", "teams.md", "try.md")
 
 
 def local_blocks(page: str) -> list[Block]:

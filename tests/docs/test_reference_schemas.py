@@ -17,6 +17,7 @@ from agent.model.occupancy import Pinning
 from agent.model.podresources import NodeDevices
 from agent.model.state import PodProblem
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
+from agent.policy.reconcile.queue_gate import describe_claim
 from agent.queues.accounting.node_report import decode_report
 from release.reference.schema_rows import rows
 from tests.agents import pod_text, running
@@ -118,6 +119,7 @@ def reports():
     marked = replace(here.record("web"), unplaced=problem, degraded=problem)
     here.state = replace(here.state, pods={**here.state.pods, "web": marked})
     found["marked"] = report()
+    found["pending"] = replace(report(), pending={"db": replace(describe_claim(db, None, "queue"), gpu_hundredths=50)})
     here.end("web")
     texts = {name: encode_occupancy(each) for name, each in found.items()}
     texts["delta"] = encode_changes(found["pod-level"], report())
@@ -148,7 +150,7 @@ def test_only_strict_schema_rejects_unknown_report_field():
 
 @pytest.mark.parametrize(
     "change",
-    [{"schema": 2}, {"epoch": "1"}, {"pods": {"a": {}}}, {"totals": {"cpu": 2}}, {"zones": [{}]}],
+    [{"schema": 3}, {"epoch": "1"}, {"pods": {"a": {}}}, {"totals": {"cpu": 2}}, {"zones": [{}]}],
     ids=json.dumps,
 )
 def test_report_schema_rejects_invalid_report(change):

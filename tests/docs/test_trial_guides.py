@@ -97,3 +97,12 @@ def test_deferred_resize_reaches_the_queue_and_the_schedulers_program(tmp_path: 
         with reader.program("occupancy.md") as (output, shown):
             (tmp_path / "try/manifests/batch.yaml").unlink()
             wait_until(lambda: matches(shown, output()), output)
+
+
+def test_teams_share_a_host(tmp_path: Path) -> None:
+    reader = Reader(tmp_path)
+    configure, *steps = local_blocks("teams.md")
+    reader.follow([configure])
+    with reader.agent(*bash_blocks("teams.md", "1. Define the queues")):
+        reader.follow(steps)
+        assert "MaintainFairShare" in reader.shell.run(f"curl -sf http://127.0.0.1:{reader.queue_port}/").stdout

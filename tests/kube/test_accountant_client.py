@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
@@ -18,6 +19,7 @@ from agent.kube import accountant_client
 from agent.kube.access import ConnectionSettings
 from agent.kube.accountant_client import AccountantClient
 from agent.kube.client import HTTPClient
+from agent.policy.reconcile.queue_gate import describe_claim
 from agent.queues.accounting.node_report import ReportedPod, decode_report
 from agent.queues.accounting.sources import Stamp
 from tests.formats.test_occupancy import report_of, small_node
@@ -50,6 +52,8 @@ class Accountant:
             return 503, {"error": "full"}
         if fault == "forget":
             self.stamp, self.pods = None, {}
+        if fault == "before 0.4.0" and json.loads(body)["schema"] != 1:
+            return 400, {"error": "report: schema: 2 is not supported; the supported version is 1"}
         answer = self._take(body)
         self.taken.append(answer)
         return None if fault == "after" else (200, {"taken": answer, **self.more})
@@ -200,3 +204,17 @@ def test_reports_are_counted_exactly_once_despite_faults_and_restarts(seed: int)
     with running_client(accountant) as (client, _):
         client.submit(report_of(node))
         wait_until(lambda: accountant_matches_report(accountant, node))
+
+
+def test_accountant_of_an_earlier_release_gets_the_report_without_its_pending_pods() -> None:
+    accountant, node = Accountant(), small_node()
+    accountant.fault = "before 0.4.0"
+    node.want(burstable("a", "1"))
+    asking = replace(describe_claim(burstable("b", "1"), None, "queue"), queue="prod", awaits_queue=True)
+    with running_client(accountant) as (client, errors):
+        client.submit(replace(report_of(node), pending={"b": asking}))
+        ((_, verdict),) = wait_until(lambda: client.answers).values()
+        assert (verdict.allowed, verdict.is_unchecked, errors) == (True, True, [])
+        assert accountant_matches_report(accountant, node)
+        client.submit(report_of(node))
+        assert client.answers == {}

@@ -19,6 +19,7 @@ from typing import Any
 
 from tests.node_vm.guest import CGROUP, install_unit, run_steps, sh, status, until
 from tests.node_vm.inside import manifest
+from tests.node_vm.inside_teams import stubborn_command, teams
 
 CONFIG = """\
 cpuManagerPolicy: static
@@ -177,4 +178,4 @@ def busy_service() -> Any:
 
 
 if __name__ == "__main__":
-    run_steps([start, own_threads, busy_service], [])
+    run_steps([start, own_threads, busy_service, teams, stubborn_command], [])

@@ -1,6 +1,7 @@
 """Interference on cgroup v2 with PSI: the agent's measurements, and the causes that `pinfold explain` reports.
 
 Timings under emulation are unrealistic, but the guest kernel accounts for CPU time as on a real machine.
+The same boot then runs the services of docs/guides/teams.md.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import pytest
 
 from agent.model.cpuset import CPUSet
 from tests.node_vm.scenario import Seen, run_scenario, step
+from tests.systemd.document import GUIDES, bash_blocks, sections
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -19,7 +21,13 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 @pytest.fixture(scope="module")
 def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
     boots = ("systemd.cpu_affinity=0-1",)  # the test decides what runs on exclusive CPUs
-    return run_scenario("inside_interference", pinfold_job, tmp_path_factory.mktemp("interference"), boots=boots)
+    guides = {
+        "queues": sections(GUIDES / "teams.md")["1. Define the queues"],
+        "services": bash_blocks("teams.md", "4. Add services"),
+    }
+    return run_scenario(
+        "inside_interference", pinfold_job, tmp_path_factory.mktemp("interference"), boots=boots, guides=guides
+    )
 
 
 def causes(everything: Seen) -> dict[tuple[str, str], Seen]:
@@ -109,3 +117,34 @@ def test_explain_reports_that_an_unprivileged_user_cannot_see_other_processes(ev
     (finding,) = json.loads(step(everything, "busy_service")["as a user"]["said"])
     assert "unnamed" in [each["kind"] for each in finding["causes"]]
     assert [each.partition(",")[0] for each in finding["notChecked"]] == ["interference from other processes"]
+
+
+def test_pin_of_a_higher_priority_queue_stops_a_preemptible_service_and_gets_its_cpus(everything: Seen) -> None:
+    seen = step(everything, "teams")
+    assert [seen[each]["code"] for each in ("first", "second")] == [0, 0], (seen["first"], seen["second"])
+    assert (seen["before"]["ActiveState"], seen["evicted"]["ActiveState"]) == ("active", "inactive")
+    assert seen["shop"]["affinity"] == seen["before"]["affinity"] == "4,5,6,7"
+    assert "Evicted default/indexer: queue prod: in-quota" in " ".join(seen["second"]["said"].split())
+    (eviction,) = seen["status"]["evictions"]
+    assert (eviction["pod"], eviction["rule"], eviction["phase"]) == (
+        "default/indexer",
+        "InQuotaQueuePriority",
+        "waiting",
+    )
+    assert seen["status"]["problems"] == []
+
+
+def test_pin_beyond_its_queues_limit_is_rejected(everything: Seen) -> None:
+    over = step(everything, "teams")["over"]
+    assert (over["code"], "exceeds limit 12 cores" in " ".join(over["said"].split())) == (1, True), over
+
+
+def test_evicted_service_starts_again_on_its_cpus_after_a_crash_of_the_agent(everything: Seen) -> None:
+    seen = step(everything, "teams")
+    assert seen["log"].split() == ["Cpus_allowed_list:", "4-7", "stopping", "Cpus_allowed_list:", "4-7"]
+    assert seen["after"]["ActiveState"] == "active"
+
+
+def test_command_of_another_user_that_ignores_sigterm_is_killed(everything: Seen) -> None:
+    seen = step(everything, "stubborn_command")
+    assert (seen["left"], seen["pods"]) == ("", ["indexer", "urgent"])

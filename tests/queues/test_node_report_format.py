@@ -79,7 +79,7 @@ def test_terminal_pod_is_not_charged() -> None:
         (b"{", "invalid JSON"),
         (b"[" * 50_000, "invalid JSON"),
         (b"[]", "must be an object"),
-        (document(schema=2), "schema: 2 is not supported"),
+        (document(schema=3), "schema: 3 is not supported"),
         (document(node="../../etc"), "node: .* is not a valid node name"),
         (document(node=""), "node: "),
         (document(epoch="1"), "epoch: invalid epoch"),

@@ -178,15 +178,15 @@ class ExecCgroups:
 
     def write_pod_label(self, uid: str, label: str) -> None:
         """Label the pod's cgroup, so that the pod can be identified if the state is lost."""
-        write_label(self._hierarchy.directories(self._pod_cgroup_path(uid)), label)
+        write_label(self._hierarchy.directories(self.pod_cgroup_path(uid)), label)
 
     def read_pod_label(self, uid: str) -> str:
         """Return the label of the pod's cgroup; "" if it has none."""
-        return read_label(self._hierarchy.directories(self._pod_cgroup_path(uid)))
+        return read_label(self._hierarchy.directories(self.pod_cgroup_path(uid)))
 
     def container_cgroup_path(self, key: ContainerCgroup) -> PurePosixPath:
         """Return the container's cgroup. Raises CgroupNameError if its UID or name is not a valid path component."""
-        if self._slice is not None and self._is_systemd_unit(self._pod_cgroup_path(key.pod)):
+        if self._slice is not None and self._is_systemd_unit(self.pod_cgroup_path(key.pod)):
             return container_scope(self._slice, key.pod, key.container)
         return self._cgroupfs_path(key)
 
@@ -224,14 +224,14 @@ class ExecCgroups:
         """Return the names of the pod's containers that have processes."""
         keys = (
             key
-            for key in self._find_pod_and_container_cgroups(uid, self._pod_cgroup_path(uid))
+            for key in self._find_pod_and_container_cgroups(uid, self.pod_cgroup_path(uid))
             if isinstance(key, ContainerCgroup)
         )
         return tuple(key.container for key in keys if self.list_pids(key))
 
     def remove(self, key: ContainerCgroup | PodCgroup) -> bool:
         """Remove a cgroup and its children if they have no tasks, and return whether the cgroup is gone."""
-        group = self.container_cgroup_path(key) if isinstance(key, ContainerCgroup) else self._pod_cgroup_path(key.pod)
+        group = self.container_cgroup_path(key) if isinstance(key, ContainerCgroup) else self.pod_cgroup_path(key.pod)
         try:
             if self._units is None or not self._is_systemd_unit(group):
                 self._hierarchy.remove(group)
@@ -245,7 +245,7 @@ class ExecCgroups:
             return True
         return not self._hierarchy.exists(group)
 
-    def _pod_cgroup_path(self, uid: str) -> PurePosixPath:
+    def pod_cgroup_path(self, uid: str) -> PurePosixPath:
         """Return the path of the pod's cgroup, whether or not the cgroup exists yet."""
         plain = self._cgroupfs_path(PodCgroup(uid))
         if self._slice is None or (self._units is not None and self._hierarchy.exists(plain)):

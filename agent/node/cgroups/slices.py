@@ -84,6 +84,11 @@ class WorkloadSlices:
         """Whether new slices can be created."""
         return self._bus is not None
 
+    @property
+    def bus(self) -> SystemdBus | None:
+        """The client of systemd; None if it cannot be used."""
+        return self._bus
+
     def reset_backoff(self) -> None:
         """End the backoff that suspends calls to systemd after a timeout, such as one caused by a daemon-reload."""
         if self._bus is not None:

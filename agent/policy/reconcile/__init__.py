@@ -5,10 +5,11 @@ runs these steps (steps.py) in order:
 
 1. `follow_known`: admitted pods. Their source may have resized them, terminated them, or stopped listing them.
 2. `release_unknown`: allocations of pods that have no record.
-3. `replace_lost`: pods whose CPUs or NUMA nodes did not come back after a reboot (../repair/replacement.py).
-4. `try_resizes`: pending resizes, in the kubelet's order (../resize).
-5. `place`: unplaced pods, which a kubelet runs although their allocation did not fit.
-6. `admit_new`: desired pods that are not admitted yet (../admission).
+3. `finish_reclaim`: pods that were evicted for a pod of another queue (reclaim.py), and that pod.
+4. `replace_lost`: pods whose CPUs or NUMA nodes did not come back after a reboot (../repair/replacement.py).
+5. `try_resizes`: pending resizes, in the kubelet's order (../resize).
+6. `place`: unplaced pods, which a kubelet runs although their allocation did not fit.
+7. `admit_new`: desired pods that are not admitted yet (../admission), if their queues allow it (queue_gate.py).
 
 Resources that one step releases are available to the next, so running pods take precedence over unplaced pods, and
 those over new pods.

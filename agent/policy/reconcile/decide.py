@@ -19,6 +19,7 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.desired import with_uids
 from agent.policy.reconcile.devices import misaligned
 from agent.policy.reconcile.observation import Decision, DecisionKind, Observation, Plan, ReconciliationScope, Refused
+from agent.policy.reconcile.reclaim import finish_reclaim
 from agent.policy.reconcile.steps import (
     Reconciliation,
     admit_new,
@@ -90,14 +91,14 @@ def _decide(
     scope = seen.scope
     if scope is None or not scope.is_valid_for_inputs(managers, state, seen.wanted):
         scope = ReconciliationScope.for_all_pods(managers, state, seen.wanted)
-    run = Reconciliation(managers, node, state, seen, state, amounts, uids=scope.uids)
+    run = Reconciliation(managers, node, state, seen, state, amounts, uids=scope.uids, rejected=refused)
     waiting = {key: each.pod for key, each in refused.items() if each.pod.uid not in state.pods}
     known = with_uids(state, scope.wanted)  # new pods do not need a UID yet
     follow_known(run, known)
     release_unknown(run, known)
-    replace_lost(run)
     # a pod that replaces a just-terminated one of the same name gets a new UID
-    wanted = with_uids(run.state, scope.wanted, seen.fresh_uids, waiting)
+    wanted = finish_reclaim(run, with_uids(run.state, scope.wanted, seen.fresh_uids, waiting))
+    replace_lost(run)
     try_resizes(run, retry=retry)
     free = retry or run.released or run.resized
     place(run, retry=free)

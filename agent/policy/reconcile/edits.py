@@ -14,10 +14,17 @@ from agent.policy.managers import Managers
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, paused
 from agent.policy.reconcile.desired import goes_on
 from agent.policy.reconcile.observation import DesiredPod
+from agent.policy.reconcile.queue_gate import QueueGate
 
 
 def keep_running(
-    managers: Managers, node: NodeCapacity, state: State, wanted: Iterable[DesiredPod], *, is_paused: bool = False
+    managers: Managers,
+    node: NodeCapacity,
+    state: State,
+    wanted: Iterable[DesiredPod],
+    *,
+    is_paused: bool = False,
+    queues: QueueGate | None = None,
 ) -> tuple[list[DesiredPod], tuple[str, ...]]:
     """Return the desired pods, keeping the running version of any pod whose edited manifest would be rejected.
 
@@ -50,6 +57,9 @@ def keep_running(
         result = admit_pod(managers, node, without, replace(each.pod, uid=uid))
         if is_paused and result.admitted and holds(result.grants, uid):
             result = paused(result)
+        queue = queues.check(state, replace(each.pod, uid=uid)) if queues is not None and result.admitted else None
+        if queue is not None and queue.allowed is False:
+            result = replace(result, admitted=False, message=queue.message, hint=queue.hint)
         if result.admitted:
             kept.append(each)
             continue

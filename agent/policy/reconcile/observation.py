@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
+from agent.model.eviction import DEFAULT_GRACE_SECONDS, Eviction
 from agent.model.occupancy import BoundPod
 from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices, PodDevices
@@ -15,6 +16,7 @@ from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.grants import Reservation
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
+from agent.policy.reconcile.queue_gate import QueueGate
 
 ContainerKey = tuple[str, str]  # pod UID, container name
 NO_RESIZE = Resize()
@@ -31,6 +33,7 @@ class DecisionKind(StrEnum):
     PLACED = "placed"  # a previously unplaced pod now has its allocation
     REPLACED = "replaced"  # a pod that had lost CPUs or NUMA nodes has a complete allocation again
     RELEASED = "released"
+    UNCHECKED = "queue-not-checked"  # a pod or resize is allowed only because of `queues.failOpen`
     ADOPTED = "adopted"  # the allocation of a running pod was recovered from its cgroups
     NOT_PROVEN = "not-proven"  # no allocation could be recovered from the cgroups of a running pod
     RESIZE_REQUESTED = "resize-requested"
@@ -68,6 +71,7 @@ class Refused:
     hint: str = ""
     # Earlier rejection reasons of the same pod, possibly including this one; at most one per check and resource.
     earlier_reasons: frozenset[str] = field(default=frozenset(), compare=False)
+    awaits_queue: bool = False  # the node has room for the pod, but its queue has not allowed it
 
     def after(self, last: Refused | None) -> Refused:
         """Return a copy of this rejection that also records the reasons of the previous rejection, `last`.
@@ -108,6 +112,7 @@ class DesiredPod:
     running_containers: tuple[ContainerCgroup, ...] = ()  # on a Kubernetes node: from the pod's status
     has_claims: bool = False  # on a Kubernetes node: the pod has resource claims (DRA)
     is_finishing: bool = False  # on a Kubernetes node: its app containers have exited permanently
+    grace_seconds: int = DEFAULT_GRACE_SECONDS  # of a manifest: its terminationGracePeriodSeconds
     bound: BoundPod = field(init=False, compare=False, repr=False)  # the pod's entry in occupancy reports
 
     def __post_init__(self) -> None:
@@ -152,11 +157,13 @@ class Observation:
     # whether `alive` was read from cgroups; if so, an unlisted pod is gone once none of its containers is alive
     cgroups_seen: bool = False
     devices: NodeDevices = NO_DEVICES  # the devices that a kubelet has allocated to pods
-    # "namespace/name" -> why the pod's queue rejects a resource increase
+    # "namespace/name" -> why the pod's resize is rejected, whatever `queues` decides
     over_queue: Mapping[str, str] = field(default_factory=dict)
     scope: ReconciliationScope | None = field(default=None, compare=False, repr=False)  # None: process every pod
     # UIDs of `pinfold pin` pods whose unit is deleted or masked; they keep their allocations only while no pod waits
     abandoned: tuple[str, ...] = ()
+    queues: QueueGate | None = None  # None if no accountant limits the manifest pods
+    evictions: Sequence[Eviction] = ()  # the saved reclaim decisions, oldest first
 
 
 @dataclass(frozen=True, slots=True)

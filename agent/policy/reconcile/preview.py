@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
@@ -10,10 +11,12 @@ from agent.model.state import Grants, PodRecord, Resize, ResizeState, State
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.managers import Managers
 from agent.policy.pods.charge import pod_with_resources_in_use
+from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE, admitted_by_kubelet
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.desired import goes_on
 from agent.policy.reconcile.observation import DesiredPod, Observation, ReconciliationScope
+from agent.policy.reconcile.queue_gate import QueueGate, Victim
 from agent.policy.resize.decide import decide_resize
 from agent.policy.resize.state import answered, edited
 
@@ -40,6 +43,15 @@ class ResizePreview:
     hint: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class QueuePreview:
+    """What the queues would do about a manifest."""
+
+    gate: QueueGate
+    # returns the pods that would be evicted for a rejected pod, if `queues.reclaim` is set
+    find_victims: Callable[[State, Pod], Sequence[Victim]] = lambda state, pod: ()
+
+
 def is_in_place_resize(record: PodRecord, desired: DesiredPod) -> bool:
     """Return whether an edited manifest resizes the running pod in place, rather than replacing it."""
     if admitted_by_kubelet(record.source):  # there is no manifest to compare with
@@ -52,11 +64,20 @@ def _container_names_and_kinds(pod: Pod) -> list[tuple[str, str]]:
 
 
 def preview_resize(
-    managers: Managers, node: NodeCapacity, state: State, record: PodRecord, pod: Pod, *, is_paused: bool = False
+    managers: Managers,
+    node: NodeCapacity,
+    state: State,
+    record: PodRecord,
+    pod: Pod,
+    *,
+    is_paused: bool = False,
+    queues: QueueGate | None = None,
 ) -> ResizePreview:
-    """Simulate an in-place resize of a running pod to the resources of `pod`. Queue limits are ignored."""
+    """Simulate an in-place resize of a running pod to the resources of `pod`."""
     uid = record.pod.uid
     desired = replace(record.pod, containers=pod.containers, resources=pod.resources)
+    if is_host_workload(uid):  # only a pin changes its queue in place
+        desired = replace(desired, labels=pod.labels)
     if admitted_by_kubelet(record.source):
         # the kubelet's resource managers are disabled when pinfold runs
         kubelet = replace(managers, cpu=None, memory=None)
@@ -67,8 +88,13 @@ def preview_resize(
             waiting = answered(edited(record, desired, 0.0), verdict)
             return _preview_pending_resize(replace(state, pods={**state.pods, uid: waiting}), waiting.resize)
     wanted = [DesiredPod(desired, record.source, record.fingerprint)]
-    seen = Observation(wanted, paused=is_paused, scope=ReconciliationScope(managers, state, wanted, wanted, [uid]))
-    after = decide(managers, node, state, seen, {}, retry=True).state
+    seen = Observation(
+        wanted, paused=is_paused, scope=ReconciliationScope(managers, state, wanted, wanted, [uid]), queues=queues
+    )
+    plan = decide(managers, node, state, seen, {}, retry=True)
+    after = plan.state
+    for refused in plan.refused.values():
+        return ResizePreview(ResizeOutcome.INFEASIBLE, after, refused.reason, refused.message, refused.hint)
     resized = after.pods[uid]
     if resized.resize.desired is not None:
         return _preview_pending_resize(after, resized.resize)

@@ -7,7 +7,7 @@ when the pod or the configuration changes.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from agent.model.derived import without_key
@@ -17,12 +17,12 @@ from agent.model.podresources import PodDevices
 from agent.model.state import Affinity, FirstGrant, Grants, PodPhase, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
 from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, describe_resize_reservations
-from agent.policy.admission.pod import admit_pod
+from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.grants import Reservation, free_again, hold_back, holds, init_containers_ended, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
-from agent.policy.pods.charge import pod_with_resources_in_use
+from agent.policy.pods.charge import largest, pod_with_resources_in_use
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import (
@@ -40,6 +40,15 @@ from agent.policy.reconcile.beside_kubelet import (
 from agent.policy.reconcile.desired import goes_on, speakers, without_record
 from agent.policy.reconcile.devices import asks_for_a_place, awaited, awaiting, devices_for_admission, is_awaiting
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Refused
+from agent.policy.reconcile.queue_gate import (
+    AWAITING_QUEUE,
+    ROOM_RESERVED,
+    QueueVerdict,
+    charged_pod,
+    is_in_same_queue,
+    is_queued,
+)
+from agent.policy.reconcile.queue_gate import OVER_QUEUE as OVER_QUEUE
 from agent.policy.reconcile.resize_events import resize_decisions
 from agent.policy.repair.replacement import awaits_replacement, replace_allocation
 from agent.policy.resize.decide import ResizeResult, decide_resize, retry_order
@@ -50,7 +59,6 @@ from agent.policy.resize.state import answered, edited, same_sizes
 from agent.policy.room import waiting_target
 
 DUPLICATE_UID = "DuplicateUID"
-OVER_QUEUE = "OverQueue"  # the reason for a resize that exceeds the limit of the pod's queue
 WAITING = "Waiting"  # the reason for a pod whose predecessor has not terminated yet
 
 
@@ -70,6 +78,13 @@ class Reconciliation:
     decisions: list[Decision] = field(default_factory=list)
     accepted: dict[str, Pod] = field(default_factory=dict)  # UID -> the pod before the resize that its kubelet accepted
     uids: Sequence[str] | None = None  # the existing pods to process; None for all
+    rejected: Mapping[str, Refused] = field(default_factory=dict)  # `refused` of the previous reconciliation
+    reclaimer: Pod | None = None  # the waiting pod for which the victims are being stopped
+
+    @property
+    def victims(self) -> Collection[str]:
+        """The UIDs of the pods that are being evicted."""
+        return [each.uid for each in self.seen.evictions if each.is_in_progress(self.state)]
 
     def pod_records_in_scope(self) -> Mapping[str, PodRecord]:
         """Return the current records of the pods to process, in admission order."""
@@ -139,12 +154,51 @@ class Reconciliation:
         given = verdict.admitted and holds(verdict.grants, pod.uid)
         return paused(verdict) if given and self.seen.paused else verdict
 
+    def ask_queue(self, pod: Pod, held: Pod | None = None) -> QueueVerdict:
+        """Decide whether a manifest pod's queues allow it; see `QueueGate.check`."""
+        return QueueVerdict() if self.seen.queues is None else self.seen.queues.check(self.state, pod, held)
+
+    def note_unchecked(self, pod: Pod, verdict: QueueVerdict) -> None:
+        """Warn if a pod or resize was allowed without a check of its queue."""
+        if verdict.is_unchecked:
+            self.say(DecisionKind.UNCHECKED, pod, message=verdict.message)
+
+    def fits_without(self, state: State, pod: Pod, uids: Collection[str]) -> bool:
+        """Return whether the node and the queues would admit a manifest pod if these pods were released from `state`."""
+        trial = Reconciliation(self.managers, self.node, state, self.seen, state, self.amounts)
+        for uid in uids:
+            trial.release(state.pods[uid])
+        queue = trial.ask_queue(pod)
+        if not queue.allowed or queue.is_unchecked:
+            return False
+        return admit_pod(self.managers, self.node, trial.state, pod, self.seen.hugepages, None, self.amounts).admitted
+
+    def takes_reclaimed_room(self, after: State) -> bool:
+        """Return whether a change of the state would keep the reclaimer from fitting once its victims have stopped."""
+        pod, victims = self.reclaimer, self.victims
+        if pod is None or pod.uid in after.pods:
+            return False
+        return not self.fits_without(after, pod, victims) and self.fits_without(self.state, pod, victims)
+
+    def release(self, record: PodRecord) -> None:
+        """Release a pod's allocation, and remove its record."""
+        self.free(record.pod.uid)
+        self.state = replace(
+            self.state,
+            pods=without_key(self.state.pods, record.pod.uid),
+            manifest_uids=without_key(self.state.manifest_uids, record.pod.namespaced_name),
+        )
+        self.say(DecisionKind.RELEASED, record.pod)
+
 
 def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
     """Update the admitted pods from their sources, and release those that have terminated."""
     by_uid = speakers(run.state, wanted)
+    victims = run.victims
     for uid, record in run.pod_records_in_scope().items():
         each = by_uid.get(uid)
+        if uid in victims:
+            continue  # see `reclaim.finish_reclaim`
         if _is_pod_source_unavailable(run, record):
             if each is not None and each.source not in run.seen.silent_sources:
                 record = replace(record, source=each.source)  # another source takes over the pod
@@ -155,7 +209,7 @@ def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
             record = _update_kubelet_pod_record(run, record, each)
             if admitted_by_kubelet(each.source):
                 _record_kubelet_resize(run, record, each)
-            else:
+            elif _may_change_queue(run, record, each.pod):
                 _record_manifest_resize(run, _update_host_workload_record(run, record, each), each.pod)
         else:
             _terminate_pod(run, record, is_listed_by_source=each is not None)
@@ -200,6 +254,19 @@ def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, desired: 
     return after
 
 
+def _may_change_queue(run: Reconciliation, record: PodRecord, pod: Pod) -> bool:
+    """Check a pin that changes its queue or preemptibility like a new pod. If it is rejected, it stays as it is."""
+    queues = run.seen.queues
+    if queues is None or not is_host_workload(record.pod.uid) or is_in_same_queue(record.pod, pod, queues.label):
+        return True
+    pod = largest(charged_pod(record), pod)
+    if not (verdict := run.ask_queue(pod)).allowed:
+        _reject_for_queue(run, pod, verdict, has_room=True)
+        return False
+    run.note_unchecked(pod, verdict)
+    return True
+
+
 def _update_host_workload_record(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> PodRecord:
     """Update the record of a host service that was pinned with `pinfold pin`.
 
@@ -208,8 +275,12 @@ def _update_host_workload_record(run: Reconciliation, record: PodRecord, desired
     if not is_host_workload(record.pod.uid):
         return record
     phase = PodPhase.RUNNING if record.phase is PodPhase.TERMINATING else record.phase
-    pod = replace(record.pod, annotations=desired.pod.annotations)
-    after = replace(record, pod=pod, phase=phase, fingerprint=desired.fingerprint)
+
+    def with_metadata(pod: Pod) -> Pod:
+        return replace(pod, labels=desired.pod.labels, annotations=desired.pod.annotations)
+
+    resize = replace(record.resize, desired=record.resize.desired and with_metadata(record.resize.desired))
+    after = replace(record, pod=with_metadata(record.pod), phase=phase, fingerprint=desired.fingerprint, resize=resize)
     if after != record:
         run.put(after)
     return after
@@ -265,14 +336,7 @@ def _terminate_pod(run: Reconciliation, record: PodRecord, *, is_listed_by_sourc
             run.put(replace(record, phase=PodPhase.TERMINATING))
             run.say(DecisionKind.TERMINATING, record.pod, message="waiting for the pod's containers to stop")
         return
-    run.free(uid)
-    key = record.pod.namespaced_name
-    run.state = replace(
-        run.state,
-        pods=without_key(run.state.pods, uid),
-        manifest_uids=without_key(run.state.manifest_uids, key),
-    )
-    run.say(DecisionKind.RELEASED, record.pod)
+    run.release(record)
 
 
 def release_unknown(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
@@ -381,9 +445,16 @@ def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
         verdict = replace(
             verdict, message=verdict.message + describe_resize_reservations("memory", others, pod_with_resources_in_use)
         )
-    if (why := run.seen.over_queue.get(desired.namespaced_name)) is not None:
+    queue = run.ask_queue(desired, charged_pod(_find_earlier_record(run, record)))
+    if why := run.seen.over_queue.get(desired.namespaced_name, queue.message if queue.allowed is False else ""):
         verdict = ResizeResult(ResizeState.INFEASIBLE, run.state.grants, OVER_QUEUE, why)
     after = answered(record, verdict)
+    if verdict.state is not ResizeState.INFEASIBLE:
+        if queue.allowed is None or _takes_reclaimed_room(run, after, verdict, free):
+            if resize.state is ResizeState.INFEASIBLE and resize.reason != OVER_QUEUE:
+                run.put(answered(record, ResizeResult(ResizeState.PENDING, run.state.grants)))
+            return False
+        run.note_unchecked(desired, queue)
     if verdict.state is ResizeState.IN_PROGRESS:
         run.hold_resized(verdict.grants, free, record.pod.uid)
         if is_host_workload(record.pod.uid):  # a `pinfold pin` pod may shrink below its initial allocation
@@ -401,6 +472,21 @@ def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
         text = resize_events.waits(desired, resize.generation, verdict.state, verdict.reason, verdict.message)
         run.say(event, desired, verdict.reason, text)
     return False
+
+
+def _find_earlier_record(run: Reconciliation, record: PodRecord) -> PodRecord:
+    """Return the record with the deferred resize that an edit has just replaced, if any: its queue has allowed that size."""
+    before = run.before.pods.get(record.pod.uid, record)
+    return before if before.resize.state is ResizeState.DEFERRED else record
+
+
+def _takes_reclaimed_room(run: Reconciliation, resized: PodRecord, verdict: ResizeResult, free: Grants) -> bool:
+    if run.reclaimer is None:
+        return False
+    uid, grants = resized.pod.uid, run.state.grants
+    if verdict.state is ResizeState.IN_PROGRESS:
+        grants = free_again(grants, free, verdict.grants, uid)
+    return run.takes_reclaimed_room(replace(run.state, grants=grants, pods={**run.state.pods, uid: resized}))
 
 
 def place(run: Reconciliation, *, retry: bool) -> None:
@@ -436,14 +522,15 @@ def _still_unplaced(run: Reconciliation, record: PodRecord, verdict: AdmissionRe
 
 
 def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping[str, Refused], *, retry: bool) -> None:
-    """Admit the desired pods that are not admitted yet, in the order of their sources.
+    """Admit the desired pods that are not admitted yet: in the order of their sources, and then those in a queue.
 
     before: the previously rejected pods.
     """
+    run.rejected = before
     names = {record.pod.namespaced_name: record for record in run.pod_records_in_scope().values()}
     here = (record.pod for record in run.pod_records_in_scope().values() if record.phase is not PodPhase.TERMINATING)
     seen_uids = {pod.uid: pod.namespaced_name for pod in here}
-    for each in wanted:
+    for each in _in_queue_order(run, wanted):
         if each.terminal:
             continue
         pod = each.pod
@@ -466,16 +553,56 @@ def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping
             message = f"waiting for the previous pod with the same name to terminate (uid {before_it.pod.uid})"
             _record_rejection(run, last, Refused(pod, WAITING, message), DecisionKind.WAITING)
             continue
-        if last is not None and not retry and last.pod == pod and last.reason != WAITING:
+        if last is not None and not retry and last.pod == pod and _still_applies(run, last):
             run.refused[key] = last
             continue
-        _try_admit(run, each, last)
+        try_admit(run, each)
         if pod.uid in run.state.pods:
             names[key] = run.state.pods[pod.uid]
 
 
-def _try_admit(run: Reconciliation, desired: DesiredPod, previous_rejection: Refused | None) -> None:
+def _still_applies(run: Reconciliation, rejection: Refused) -> bool:
+    """Return whether a pod would be rejected in the same way again, given that no resources were released."""
+    if rejection.reason == OVER_QUEUE:
+        verdict = run.ask_queue(rejection.pod)
+        return verdict.allowed is False and verdict.message == rejection.message
+    return rejection.reason not in (WAITING, AWAITING_QUEUE, ROOM_RESERVED)
+
+
+def _in_queue_order(run: Reconciliation, wanted: Sequence[DesiredPod]) -> Iterator[DesiredPod]:
+    """Yield the desired pods, with the waiting manifest pods of queues last. Each admission can change their order."""
+    queues, names = run.seen.queues, set[str]()
+    waiting: dict[int, DesiredPod] = {}
+    repeated = []  # the first listed pod of a name must be tried first
+    for each in wanted:
+        pod = each.pod
+        if pod.namespaced_name in names:
+            repeated.append(each)
+        elif queues is None or pod.uid in run.state.pods or admitted_by_kubelet(each.source):
+            yield each
+        elif is_queued(pod, queues.label):
+            waiting[id(pod)] = each
+            names.add(pod.namespaced_name)
+        else:
+            yield each
+    waited = {name: position for position, name in enumerate(run.rejected)}
+    pods = sorted((each.pod for each in waiting.values()), key=lambda pod: waited.get(pod.namespaced_name, len(waited)))
+    while waiting and queues is not None:
+        state = run.state
+        for pod in queues.order(run.node, state, [each for each in pods if each.uid not in state.pods]):
+            if id(pod) in waiting:
+                yield waiting.pop(id(pod))
+            if run.state is not state:
+                break
+        else:
+            break
+    yield from (*waiting.values(), *repeated)
+
+
+def try_admit(run: Reconciliation, desired: DesiredPod) -> None:
+    """Admit one pod, or record why it is rejected or unplaced."""
     pod = desired.pod
+    previous_rejection = run.rejected.get(pod.namespaced_name)
     record = PodRecord(pod, PodPhase.ADMITTED, run.seen.now_seconds, desired.source, desired.fingerprint)
     if admitted_by_kubelet(desired.source):
         record = replace(record, resize=desired.resize)
@@ -486,8 +613,23 @@ def _try_admit(run: Reconciliation, desired: DesiredPod, previous_rejection: Ref
             run.say(DecisionKind.WAITING, pod, mark.reason, mark.message)
             return
     verdict = run.admit(pod, desired.source)
-    if verdict.admitted:
+    is_checked = not admitted_by_kubelet(desired.source) and verdict.reason != INVALID_POD
+    queue = run.ask_queue(pod) if is_checked else QueueVerdict()
+    if queue.allowed is False or (queue.allowed is None and verdict.admitted):
+        _reject_for_queue(run, pod, queue, has_room=verdict.admitted)
+    elif (
+        is_checked
+        and verdict.admitted
+        and run.reclaimer is not None
+        and run.takes_reclaimed_room(
+            replace(run.state, grants=verdict.grants, pods={**run.state.pods, pod.uid: record})
+        )
+    ):
+        message = f"the pod would take the room that is being reclaimed for {run.reclaimer.namespaced_name}"
+        _record_rejection(run, previous_rejection, Refused(pod, ROOM_RESERVED, message), DecisionKind.WAITING)
+    elif verdict.admitted:
         _commit_admission(run, record, verdict)
+        run.note_unchecked(pod, queue)
     elif admitted_by_kubelet(desired.source):
         mark = unplaced(verdict)
         run.put(replace(record, unplaced=mark))
@@ -495,6 +637,15 @@ def _try_admit(run: Reconciliation, desired: DesiredPod, previous_rejection: Ref
     else:
         rejection = Refused(pod, verdict.reason, verdict.message, verdict.hint)
         _record_rejection(run, previous_rejection, rejection, reserved=verdict.reserved)
+
+
+def _reject_for_queue(run: Reconciliation, pod: Pod, verdict: QueueVerdict, *, has_room: bool) -> None:
+    is_answered = verdict.allowed is not None
+    rejection = Refused(
+        pod, OVER_QUEUE if is_answered else AWAITING_QUEUE, verdict.message, verdict.hint, awaits_queue=has_room
+    )
+    event = DecisionKind.REFUSED if is_answered else DecisionKind.WAITING
+    _record_rejection(run, run.rejected.get(pod.namespaced_name), rejection, event)
 
 
 def _commit_admission(run: Reconciliation, record: PodRecord, verdict: AdmissionResult) -> None:

@@ -36,6 +36,7 @@ from agent.queues.rules.resize_admission import (
 )
 from agent.queues.rules.workloads import Directory, GroupKey, kept_once, pod_group_of
 from agent.queues.scheduler.jobs import Member, core_names
+from agent.queues.scheduler.shards import part_of
 
 _HEARTBEATS_PER_SECOND = 100  # target rate for all nodes together
 _CHECK_SETTINGS = {"schedulerName", "queueLabelKey", "validateQuota", "blockUpsizeOnBoundedQueues"}
@@ -57,7 +58,7 @@ class AccountantOptions:
     fixed: frozenset[str] = frozenset()  # KAI settings that the local configuration overrides
     # node reports arrive over the network, so each node's reported charges are capped at its capacity
     untrusted_reports: bool = False
-    fail_open: bool = True  # admit an upsize from the manifest directory that cannot be checked
+    fail_open: bool = True  # admit a manifest pod, or its upsize, that cannot be checked
 
     def with_settings(self, settings: Mapping[str, object]) -> AccountantOptions:
         """Return a copy of these options with the accounting and resize settings from KAI's Config applied.
@@ -106,6 +107,7 @@ class Accountant:
         self.objects_seen: float | None = None
         self.is_stalled = False  # a watch has stalled, so the objects are out of date however recently they were seen
         self.unknown = UnknownInput()
+        self.local_node = ""  # the node of the agent that hosts this accountant
         self._started = started
 
     @property
@@ -306,15 +308,17 @@ class Accountant:
         if node not in self._registry.listed and node not in self.reports and not self.accounting.observed_of(node):
             self.accounting.release(node, now)
 
-    def take_report(self, report: NodeReport, now: float) -> Taken:
+    def take_report(self, report: NodeReport, now: float, *, again: bool = False) -> Taken:
         """Apply a node report, and return whether it was applied, was already known, or follows a missed report.
 
         After a missed report (`Taken.GAP`), the node must send a full report.
+
+        again: also apply a full report with the version of the last one, because its claims have another answer now.
         """
         was_stale = self.accounting.is_stale(report.node)
         charges = {uid: self._compute_reported_pod_charge(report.node, uid, pod) for uid, pod in report.pods.items()}
         if report.base is None:
-            taken = self.accounting.take_report(report.node, report.stamp, charges, now)
+            taken = self.accounting.take_report(report.node, report.stamp, charges, now, again=again)
         else:
             taken = self.accounting.take_changes(report.node, report.base, report.stamp, charges, report.gone, now)
         if taken is not Taken.GAP:
@@ -431,6 +435,16 @@ class Accountant:
         """Return whether the cached queues and pods are stale because the API server has been unreachable too long."""
         is_silent = self.objects_seen is not None and now - self.objects_seen > self.options.silent_seconds
         return is_silent or self.is_stalled
+
+    def queue_options(self) -> QueueOptions:
+        """Return the settings of the queue rules, with those of KAI's objects that the local configuration leaves open."""
+        part = part_of(self.known.objects)
+        settings = {key: each for key, each in part.settings.items() if key not in self.options.fixed}
+        return replace(part, settings=settings).build_queue_options(self.options.queues)
+
+    def has_other_nodes_reported(self) -> bool:
+        """Return whether no report of a node other than `local_node` is missing, or can still arrive over the network."""
+        return not self.options.untrusted_reports and self.missing_nodes() <= {self.local_node}
 
     def is_complete(self, now: float) -> bool:
         """Return whether there is accounting data for every node, and the cached API objects are up to date."""

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from agent.model.eviction import Eviction
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
 from agent.model.state import ResizeState
@@ -16,6 +17,7 @@ from agent.policy.pods.requests import resize_deferred, resize_infeasible
 from agent.queues.accounting.accountant import Accountant
 from agent.queues.accounting.node_report import ReportedPod
 from agent.queues.accounting.view import CapturedJobs, captured_jobs, jobs_of_capture
+from agent.queues.rules.charge import NO_AMOUNTS, PodCharge
 from agent.queues.scheduler.jobs import Job
 from agent.queues.scheduler.shards import Part
 
@@ -36,6 +38,7 @@ class Activity:
 
     pending_jobs: tuple[Job, ...] = ()
     resizes: tuple[ActiveResize, ...] = ()
+    evictions: tuple[Eviction, ...] = ()  # those of the agent that hosts the accountant, oldest first
 
 
 class CapturedActivity(NamedTuple):
@@ -58,11 +61,18 @@ def find_activity(taken: CapturedActivity, part: Part | None = None) -> Activity
     """
     counted, groups = taken.jobs.counted, taken.jobs.groups
     # building every job of a large cluster is slow, and few jobs wait
-    waiting = {groups.get(uid, charge.pod) for uid, (node, charge) in counted.items() if not node}
+    waiting = {
+        groups.get(uid, charge.pod) for uid, (node, charge) in counted.items() if not node or _is_waiting(charge)
+    }
     members = {uid: each for uid, each in counted.items() if groups.get(uid, each[1].pod) in waiting}
     jobs = jobs_of_capture(replace(taken.jobs, counted=members), part)
     pending = sorted((job for job in jobs if job.queue), key=lambda job: (job.created, job.name))
     return Activity(tuple(pending), tuple(sorted(_find_resizes(taken))))
+
+
+def _is_waiting(charge: PodCharge) -> bool:
+    """Return whether a pod that a node reports has not been admitted there."""
+    return charge.allocated == NO_AMOUNTS and charge.requested != NO_AMOUNTS
 
 
 def _find_resizes(taken: CapturedActivity) -> Iterator[ActiveResize]:

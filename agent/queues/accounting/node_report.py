@@ -13,7 +13,12 @@ An agent posts reports in the following format. The accountant persists each nod
 Without `base` the report is full. Resource lists use the Kubernetes format. A pod with no allocation yet has an empty
 `effective`. `gpus` and `requestedGpus` count whole or fractional devices and override the GPUs in the resource lists
 (annotations can request fractions). `preemptible` is omitted if it is unknown. A pod whose `phase` is "terminal" is
-not charged. Other keys that an agent writes (`agent.formats.occupancy`) are ignored.
+not charged.
+
+Schema 2 adds `"pending": [{"uid", "awaitsQueue", ...}]`, whose other keys are those of a pod. A pending pod without an allocation
+becomes one of `pods`, so stored reports keep schema 1. One with `awaitsQueue` is also a claim (`agent.queues.host.claims`).
+
+Other keys that an agent writes (`agent.formats.occupancy`) are ignored.
 """
 
 from __future__ import annotations
@@ -28,8 +33,9 @@ from typing import NamedTuple, TypeGuard
 from agent.errors import BadInputError
 from agent.formats.fields import Field, FieldError
 from agent.formats.json_text import has_more_values
+from agent.formats.occupancy import PENDING_SCHEMA
 from agent.formats.resource_lists import decode_resources
-from agent.model.occupancy import GPUMemory, Occupancy, PodOccupancy
+from agent.model.occupancy import GPUMemory, Occupancy, PendingPod, PodOccupancy
 from agent.model.pod import ResourceList
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, EpochError, PodPhase, ResizeState
@@ -79,6 +85,8 @@ class NodeReport:
     # the node's allocatable resources; empty in an incremental report if unchanged
     allocatable: ResourceList = field(default_factory=dict)
     boot_id: str = ""
+    # by UID: the pods that ask their queue to grow from `allocated` to `requested`
+    claims: Mapping[str, ReportedPod] = field(default_factory=dict)
 
 
 def charge_of_reported(pod: ReportedPod, directory: Directory, device_memory_mib: int | None = None) -> PodCharge:
@@ -105,12 +113,23 @@ def charge_of_reported(pod: ReportedPod, directory: Directory, device_memory_mib
 
 def report_of_occupancy(occupancy: Occupancy) -> NodeReport:
     """Extract the queue-related data from an agent's full report. Pods in a terminal phase are omitted."""
+    pods = {uid: _to_reported_pod(pod) for uid, pod in occupancy.pods.items() if pod.phase is not PodPhase.TERMINAL}
+    pods |= {uid: to_claim(pod) for uid, pod in occupancy.pending.items() if uid not in pods}
     return NodeReport(
-        occupancy.node,
-        occupancy.stamp,
-        pods={uid: _to_reported_pod(pod) for uid, pod in occupancy.pods.items() if pod.phase is not PodPhase.TERMINAL},
-        allocatable=occupancy.allocatable,
-        boot_id=occupancy.boot_id,
+        occupancy.node, occupancy.stamp, pods=pods, allocatable=occupancy.allocatable, boot_id=occupancy.boot_id
+    )
+
+
+def to_claim(pod: PendingPod) -> ReportedPod:
+    """Convert a pending pod. A resize cannot change GPUs, so an admitted pod already has those that it requests."""
+    return ReportedPod(
+        pod.namespace,
+        pod.name,
+        pod.queue,
+        pod.pod_group,
+        pod.preemptible,
+        QueueAmounts.of(pod.effective, pod.gpu_hundredths if pod.effective else 0),
+        QueueAmounts.of(pod.requested, pod.gpu_hundredths),
     )
 
 
@@ -149,8 +168,10 @@ def decode_report(body: bytes) -> NodeReport:
 
 
 def _decode_report_fields(report: Field) -> NodeReport:
-    if (schema := report.get("schema").integer()) != SCHEMA:
-        raise report.get("schema").error(f"{schema} is not supported; the supported version is {SCHEMA}")
+    if (schema := report.get("schema").integer()) not in (SCHEMA, PENDING_SCHEMA):
+        raise report.get("schema").error(
+            f"{schema} is not supported; the supported versions are {SCHEMA} and {PENDING_SCHEMA}"
+        )
     node = report.get("node")
     if not _NODE.fullmatch(name := node.text(_MAX_NAME)):
         raise node.error(f"{name[:80]!r} is not a valid node name")
@@ -158,14 +179,23 @@ def _decode_report_fields(report: Field) -> NodeReport:
     pods = {_validate_uid(uid, pod): pod for uid, pod in report.get("pods").entries(MAX_PODS)}
     ended = [uid for uid, pod in pods.items() if pod.get("phase").text(_MAX_NAME) == PodPhase.TERMINAL]
     gone = [_validate_uid(each.text(_MAX_NAME), each) for each in report.get("gone").elements(MAX_PODS)]
+    pending = {
+        _validate_uid(each.get("uid").text(_MAX_NAME), each): each for each in report.get("pending").elements(MAX_PODS)
+    }
+    if pending and base.present:
+        raise report.get("pending").error("requires a full report, without base")
+    if len(pods.keys() | pending.keys()) > MAX_PODS:
+        raise report.get("pending").error(f"exceeds the limit of {MAX_PODS} pods per node")
+    waiting = {uid: _decode_pod(pod) for uid, pod in pending.items()}
     return NodeReport(
         name,
         _decode_report_version(report),
         _decode_report_version(base) if base.present else None,
-        {uid: _decode_pod(pod) for uid, pod in pods.items() if uid not in ended},
+        waiting | {uid: _decode_pod(pod) for uid, pod in pods.items() if uid not in ended},
         (*gone, *ended),
         decode_resources(report.get("allocatable")),
         report.get("bootId").text(_MAX_NAME),
+        {uid: pod for uid, pod in waiting.items() if pending[uid].get("awaitsQueue").boolean()},
     )
 
 

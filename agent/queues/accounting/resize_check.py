@@ -1,26 +1,34 @@
-"""The accountant's resize check, which uses current queue usage and reservations, and detects incomplete data."""
+"""The accountant's check of resizes and manifest pods. It uses queue usage and reservations, and detects incomplete data."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import replace
+from collections.abc import Iterable, Iterator, Mapping
+from copy import copy
+from dataclasses import dataclass, replace
 from enum import StrEnum
+from operator import sub
 
-from agent.model.pod import Pod, PodStatus
+from agent.model.pod import CPU, MEMORY, Pod, PodStatus
+from agent.model.quantity import Quantity
 from agent.model.queue import (
     POD_GROUP_ANNOTATION,
     PodGroup,
     Preemptibility,
+    ResourceQuantities,
 )
-from agent.policy.pods.kai import pod_preemptibility
 from agent.policy.pods.requests import resize_infeasible
-from agent.queues.accounting.accountant import Accountant
-from agent.queues.accounting.ledger import Ledger, LedgerOptions, admit
-from agent.queues.accounting.queue_status import larger_charge
+from agent.policy.reconcile.queue_gate import describe_claim
+from agent.queues.accounting.accountant import Accountant, AccountantOptions
+from agent.queues.accounting.ledger import Ledger, admit
+from agent.queues.accounting.node_report import ReportedPod, charge_of_reported, to_claim
+from agent.queues.accounting.queue_status import StatusWatch, larger_charge
+from agent.queues.accounting.unchecked import UnknownInput
+from agent.queues.rules.capacity import job_over_capacity
 from agent.queues.rules.charge import (
     NO_AMOUNTS,
     PodCharge,
     QueueAmounts,
+    Totals,
     amounts_held,
     occupies,
 )
@@ -31,8 +39,9 @@ from agent.queues.rules.resize_admission import (
     ResizeAnswer,
     ResizeReason,
     decide_resize,
+    growth,
 )
-from agent.queues.rules.workloads import Directory, is_preemptible, pod_group_of, queue_of, uid_of
+from agent.queues.rules.workloads import Directory, is_preemptible, pod_group_of, uid_of
 
 
 class Unready(StrEnum):
@@ -44,6 +53,78 @@ class Unready(StrEnum):
     POD_UNKNOWN = "the accountant has not seen this pod in its API server watch"
     NODES_MISSING = "not every node has reported yet, and Queue.status does not contain the queues' allocations"
     INVALID_INPUT = "an object that the check depends on is invalid or cannot be listed"
+
+
+@dataclass(frozen=True, slots=True)
+class CheckBasis:
+    """What a check reads from the accountant: the queues' usage, and whether it can be relied on."""
+
+    options: AccountantOptions
+    directory: Directory
+    totals: Totals
+    ledger: Ledger
+    unknown: UnknownInput
+    status_watch: StatusWatch
+    now: float
+    has_objects: bool
+    is_complete: bool  # every node is accounted for
+    obstacle: Unready | None  # a reason that applies to all queues
+
+    @classmethod
+    def of(cls, accountant: Accountant, now: float, *, is_local: bool = False) -> CheckBasis:
+        """Read the accountant. The totals are not copied.
+
+        is_local: whether the check is for the agent that hosts the accountant, whose own pods are known without a report.
+        """
+        obstacles = {
+            Unready.NO_OBJECTS: not accountant.has_objects,
+            Unready.LEDGER_LOST: accountant.ledger_watch.is_lost(now),
+            Unready.OUTDATED: accountant.is_outdated(now),
+        }
+        return cls(
+            accountant.options,
+            accountant.directory,
+            accountant.accounting.totals,
+            accountant.ledger,
+            accountant.unknown,
+            copy(accountant.status_watch),
+            now,
+            accountant.has_objects,
+            accountant.is_complete(now) or (is_local and accountant.has_other_nodes_reported()),
+            next((reason for reason, applies in obstacles.items() if applies), None),
+        )
+
+    def with_totals(self, totals: Totals) -> CheckBasis:
+        """Return the basis with other totals."""
+        return replace(self, totals=totals)
+
+    def charges(self, queue_name: str, excluded: PodCharge | None = None) -> dict[str, QueueCharge]:
+        """Return the usage of a queue and its ancestors, excluding reservations.
+
+        excluded: a pod's resources to subtract from its queue and that queue's ancestors.
+        """
+        totals = self.totals
+        less = set() if excluded is None else {queue.name for queue in totals.tree.path(excluded.queue)}
+        return {
+            name: self.status_watch.charge(
+                queue,
+                totals.of(name) if excluded is None or name not in less else totals.of(name).without(excluded),
+                complete=self.is_complete,
+                now=self.now,
+            )
+            for name in (each.name for each in totals.tree.path(queue_name))
+            if (queue := self.directory.queues.get(name)) is not None
+        }
+
+    def find_unready(self, pod: Pod, answer: ResizeAnswer, queue_name: str) -> Unready | None:
+        """Return why more complete data could change this answer; None if it stands. More data never reverses a rejection."""
+        lacks_group = answer.reason is ResizeReason.POD_GROUP_NOT_FOUND and bool(answer.delta)
+        if answer.reason is ResizeReason.FITS if self.has_objects else lacks_group:
+            if self.obstacle is not None:
+                return self.obstacle
+            if not self.is_complete and not all(each.status.allocated for each in self.totals.tree.path(queue_name)):
+                return Unready.NODES_MISSING
+        return Unready.INVALID_INPUT if self.unknown.affecting(pod, answer) else None
 
 
 def decide(
@@ -62,11 +143,8 @@ def decide(
     old = _without_outdated_status(accountant, old)
     group = pod_group_of(old, accountant.directory)
     queue = "" if group is None else group.queue
-    path = [each.name for each in accountant.accounting.totals.tree.path(queue)]
-    charges, options = (
-        _compute_queue_charges(accountant, path, now, _resources_freed_by_downsize(accountant, old)),
-        accountant.options,
-    )
+    basis, options = CheckBasis.of(accountant, now), accountant.options
+    charges = basis.charges(queue, _resources_freed_by_downsize(accountant, old))
     directory = accountant.directory if group is None else _with_pod_preemptibility(accountant, group, old)
     if group is not None and accountant.accounting.charge_of(uid_of(old)) is None:
         is_protected = not is_preemptible(directory.pod_groups[group.namespace, group.name], directory)
@@ -77,10 +155,7 @@ def decide(
     else:
         args = (directory, options.resize, options.ledger, charges, _get_charged_pod_size(accountant, old), now)
         answer, ledger = admit(accountant.ledger, old, new, *args)
-    unready = _find_not_ready_reason(accountant, queue, now) if _needs_complete_accounting(accountant, answer) else None
-    if unready is None and accountant.unknown.affecting(old, answer):
-        unready = Unready.INVALID_INPUT
-    return answer, unready, ledger if reserve else accountant.ledger
+    return answer, basis.find_unready(old, answer, queue), ledger if reserve else accountant.ledger
 
 
 def is_pod_known(accountant: Accountant, pod: Pod) -> bool:
@@ -130,58 +205,90 @@ def _is_resize_superseded(accountant: Accountant, old_pod: Pod, new_pod: Pod) ->
     return stored is not None and old_pod.generation < new_pod.generation <= stored.generation
 
 
+def check_claim(
+    basis: CheckBasis, claim: ReportedPod, delta: Mapping[str, Quantity] | None = None, *, is_new: bool
+) -> tuple[ResizeAnswer, str]:
+    """Decide whether a manifest pod may grow from `claim.allocated` to `claim.requested`, by the rules of `decide`.
+
+    No API server has admitted such a pod. It belongs to the queue of its pod group or its label, regardless of its scheduler.
+
+    basis: its totals must not include the pod.
+    delta: the growth, if it is not the difference of the two sizes.
+    is_new: whether the pod asks to be admitted. Strict mode does not apply then, and GPUs are checked too.
+
+    Returns the decision, and why the pod cannot be checked or "".
+    """
+    charge, options = charge_of_reported(claim, basis.directory), basis.options.resize
+    kind = Preemptibility.PREEMPTIBLE if charge.preemptible else Preemptibility.NON_PREEMPTIBLE
+    group = PodGroup(claim.namespace, claim.pod_group or claim.name, charge.queue, preemptibility=kind)
+    pod = Pod("", claim.name, claim.namespace, annotations={POD_GROUP_ANNOTATION: group.name})
+    pod = replace(pod, scheduler_name=options.scheduler_name, status=PodStatus("Running"))
+    if delta is None:
+        millis, size = map(sub, claim.requested.cpu_memory(), claim.allocated.cpu_memory())
+        amounts = {CPU: Quantity.parse(f"{millis}m"), MEMORY: Quantity.of(size)}
+        delta = {name: amount for name, amount in amounts.items() if amount.number > 0}
+    totals = basis.totals.copy()
+    totals.add(charge)
+    basis = basis.with_totals(totals)
+    charges = basis.ledger.reserved(basis.directory).added_to(basis.charges(charge.queue))
+    directory = replace(basis.directory, pod_groups={(group.namespace, group.name): group})
+    options = replace(options, block_upsize_on_bounded_queues=options.block_upsize_on_bounded_queues and not is_new)
+    answer = decide_resize(pod, pod, directory, options, charges, delta, subject="admission" if is_new else "resize")
+    if is_new and answer.allowed and options.validate_quota and (why := _describe_gpu_excess(basis, charge)):
+        return replace(
+            answer, allowed=False, reason=ResizeReason.REJECTED, message=f"admission rejected: pod {charge.pod}, {why}"
+        ), ""
+    if charge.queue not in directory.queues and answer.reason is ResizeReason.FITS:
+        missing = f"the pod's queue {charge.queue} does not exist" if charge.queue else "the pod is not in a queue"
+        why = basis.unknown.affecting(pod, answer) if basis.has_objects else Unready.NO_OBJECTS
+        # As in the webhook, nothing limits such a resize. A new pod is different: a scheduler would never start it.
+        why = why or (missing if is_new and charge.queue else "")
+        return replace(answer, reason=ResizeReason.NO_POD_GROUP, message=missing), why
+    unready = basis.find_unready(pod, answer, charge.queue)
+    return answer, basis.unknown.affecting(pod, answer) if unready is Unready.INVALID_INPUT else unready or ""
+
+
+def _describe_gpu_excess(basis: CheckBasis, charge: PodCharge) -> str:
+    """Return why a new pod's GPUs exceed a limit or quota; "" if they do not. No resize can change them."""
+    path = [queue.name for queue in basis.totals.tree.path(charge.queue) if queue.has_resources]
+    gpus = ResourceQuantities(gpu=charge.requested.quantities().gpu)
+    shares, options = basis.totals.shares(path), basis.options.queues
+    return job_over_capacity(shares, charge.queue, gpus, preemptible=charge.preemptible, options=options).message
+
+
+def manifest_growth(basis: CheckBasis, held: Pod, pod: Pod) -> Mapping[str, Quantity]:
+    """Return how much a manifest pod grows beyond the size that its queue has allowed."""
+    old, new = (replace(each, status=PodStatus("Running")) for each in (held, pod))
+    return growth(old, new, pod_level=basis.options.resize.pod_level)
+
+
+def review_manifest_resizes(
+    accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], now: float
+) -> Iterator[tuple[ResizeAnswer, str]]:
+    """Yield the result of `check_claim` for each (old pod, new pod) pair. An admitted resize counts for the next."""
+    totals = accountant.accounting.totals.copy()
+    basis = CheckBasis.of(accountant, now, is_local=True).with_totals(totals)
+    for old, new in resizes:
+        if (before := accountant.accounting.charge_of(uid_of(old))) is not None:
+            totals.remove(before)
+        claim = to_claim(describe_claim(new, old, basis.options.queue_label))
+        answer, why = check_claim(basis, claim, manifest_growth(basis, old, new), is_new=False)
+        if why and not basis.options.fail_open:
+            message = f"resize rejected: pod {old.namespaced_name}: cannot be checked: {why}"
+            answer = replace(answer, allowed=False, reason=ResizeReason.REJECTED, message=message)
+        held = QueueAmounts(*map(max, claim.allocated, claim.requested)) if answer.allowed else claim.allocated
+        totals.add(charge_of_reported(claim._replace(allocated=held), basis.directory))
+        yield answer, why
+
+
 def refuse_growth(accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], now: float) -> dict[str, str]:
     """Check resizes of manifest pods against their queues, and return the rejection messages by "namespace/name".
 
-    These pods come from the agent's manifest files, so no API server has admitted the resizes. Each pod belongs to
-    the queue in its label, regardless of its scheduler.
-
     resizes: an (old pod, new pod) pair for each resize.
     """
-    rejected, ledger = dict[str, str](), Ledger()
-    for old, new in resizes:
-        answer, _, ledger = decide_manifest_resize(accountant, old, new, now, ledger)
-        if not answer.allowed:
-            rejected[old.namespaced_name] = answer.message
-    return rejected
-
-
-def decide_manifest_resize(
-    accountant: Accountant, before: Pod, after: Pod, now: float, ledger: Ledger
-) -> tuple[ResizeAnswer, str, Ledger]:
-    """Decide whether to admit the resize of one manifest pod; see `refuse_growth`.
-
-    ledger: the resizes that were admitted since the node's last report.
-
-    Returns the decision, the reason why the resize cannot be checked or "", and the ledger with this resize.
-    """
-    options, group = accountant.options, pod_group_of(before, accountant.directory)
-    queue = queue_of(before, group, options.queue_label, before.scheduler_name)
-    if queue not in accountant.directory.queues and queue not in accountant.unknown.queues:
-        message = f"the pod's queue {queue} does not exist" if queue else "the pod is not in a queue"
-        return ResizeAnswer(True, ResizeReason.NO_POD_GROUP, message, {}, pod_allocated=True), "", ledger
-    if group is None:
-        kind = Preemptibility.NON_PREEMPTIBLE if pod_preemptibility(before) is False else Preemptibility.PREEMPTIBLE
-        group = PodGroup(before.namespace, before.name, queue, preemptibility=kind)
-    groups = {**accountant.directory.pod_groups, (group.namespace, group.name): group}
-    directory = replace(accountant.directory, pod_groups=groups)
-    old, new = (
-        replace(
-            pod,
-            annotations={**pod.annotations, POD_GROUP_ANNOTATION: group.name},
-            scheduler_name=options.resize.scheduler_name,
-            status=PodStatus("Running"),
-        )
-        for pod in (before, after)
-    )
-    path = [each.name for each in accountant.accounting.totals.tree.path(queue)]
-    charges = _compute_queue_charges(accountant, path, now, _resources_freed_by_downsize(accountant, old))
-    answer, ledger = admit(ledger, old, new, directory, options.resize, LedgerOptions(), charges, occupies(old), now)
-    why = accountant.unknown.affecting(old, answer) if answer.allowed else ""
-    if why and not options.fail_open:
-        message = f"resize rejected: pod {before.namespaced_name}: cannot be checked: {why}"
-        return replace(answer, allowed=False, reason=ResizeReason.REJECTED, message=message), why, ledger
-    return answer, why, ledger
+    pairs = list(resizes)
+    answers = zip(pairs, review_manifest_resizes(accountant, pairs, now), strict=True)
+    return {old.namespaced_name: answer.message for (old, _), (answer, _) in answers if not answer.allowed}
 
 
 def _resources_freed_by_downsize(accountant: Accountant, pod: Pod) -> PodCharge | None:
@@ -196,53 +303,6 @@ def _resources_freed_by_downsize(accountant: Accountant, pod: Pod) -> PodCharge 
     held = amounts_held(pod)
     less = QueueAmounts(max(0, charge.allocated.cpu - held.cpu), max(0, charge.allocated.memory - held.memory))
     return None if less == NO_AMOUNTS else charge._replace(allocated=less, requested=NO_AMOUNTS)
-
-
-def _compute_queue_charges(
-    accountant: Accountant, queue_names: Iterable[str], now: float, excluded_charge: PodCharge | None = None
-) -> dict[str, QueueCharge]:
-    """Return the usage of the named queues for the resize check, excluding reservations.
-
-    excluded_charge: a pod's resources to subtract from its queue and that queue's ancestors.
-    """
-    complete, totals, watch = accountant.is_complete(now), accountant.accounting.totals, accountant.status_watch
-    less = set() if excluded_charge is None else {queue.name for queue in totals.tree.path(excluded_charge.queue)}
-    return {
-        name: watch.charge(
-            queue,
-            totals.of(name)
-            if excluded_charge is None or name not in less
-            else totals.of(name).without(excluded_charge),
-            complete=complete,
-            now=now,
-        )
-        for name in queue_names
-        if (queue := accountant.directory.queues.get(name)) is not None
-    }
-
-
-def _find_not_ready_reason(accountant: Accountant, queue: str, now: float) -> Unready | None:
-    """Return why an upsize in this queue cannot be checked yet, or None if it can be checked."""
-    if not accountant.has_objects:
-        return Unready.NO_OBJECTS
-    if accountant.ledger_watch.is_lost(now):
-        return Unready.LEDGER_LOST
-    if accountant.is_outdated(now):
-        return Unready.OUTDATED
-    if accountant.is_complete(now):
-        return None
-    path = accountant.accounting.totals.tree.path(queue)
-    return None if all(each.status.allocated for each in path) else Unready.NODES_MISSING
-
-
-def _needs_complete_accounting(accountant: Accountant, decision: ResizeAnswer) -> bool:
-    """Return whether more complete accounting data could change the result of a resize check.
-
-    A rejection cannot change, because more data can only increase a queue's usage.
-    """
-    if not accountant.has_objects:
-        return decision.reason is ResizeReason.POD_GROUP_NOT_FOUND and bool(decision.delta)
-    return decision.reason is ResizeReason.FITS
 
 
 def _get_charged_pod_size(accountant: Accountant, pod: Pod) -> CPUMemory:

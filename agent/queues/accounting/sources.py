@@ -24,6 +24,7 @@ from operator import ge, sub
 from typing import TypeAlias, TypeVar
 
 from agent.model.state import Epoch
+from agent.policy.pods.host_workloads import is_host_workload
 from agent.queues.rules.charge import NO_AMOUNTS, UTILITY_NAMESPACES, PodCharge, QueueAmounts, Totals, larger
 from agent.queues.rules.tree import QueueTree
 
@@ -106,11 +107,11 @@ class Accounting:
         if (state := self._nodes.get(node)) is not None and state.report is not None:
             self._recompute_pod_charges(node, (), now)
 
-    def take_report(self, node: str, stamp: Stamp, pods: PodCharges, now: float) -> Taken:
-        """Apply a full report, which replaces all reported pods of the node."""
+    def take_report(self, node: str, stamp: Stamp, pods: PodCharges, now: float, *, again: bool = False) -> Taken:
+        """Apply a full report, which replaces all reported pods of the node. With `again`, its stamp may repeat."""
         state = self._get_or_create_node(node)
         self._clear_stale_flag(state)
-        if state.stamp is not None and stamp <= state.stamp:
+        if state.stamp is not None and stamp <= state.stamp and not (again and stamp == state.stamp):
             return Taken.OLD
         before = state.report or {}
         changed = {uid for uid in before.keys() | pods.keys() if before.get(uid) != pods.get(uid)}
@@ -201,8 +202,12 @@ class Accounting:
 
     def _list_node_charges(self, state: _NodeState) -> Iterator[PodCharge]:
         """Yield the resources that each of the node's pods currently contributes to the queue totals."""
-        for uid in state.claims:
-            yield from (charge for node, charge in self._list_pod_charges(uid) if node == state.name)
+        return (charge for _, charge in self.charges_of_node(state.name))
+
+    def charges_of_node(self, name: str) -> Iterator[tuple[str, PodCharge]]:
+        """Yield the UID of each pod that counts against a queue because of this node, with its charge."""
+        for uid in self.pods_of(name):
+            yield from ((uid, charge) for node, charge in self._list_pod_charges(uid) if node == name)
 
     def _list_pod_charges(self, uid: str) -> list[tuple[str, PodCharge]]:
         return [self._counted[uid], *self._conflicts.get(uid, ())] if uid in self._counted else []
@@ -352,9 +357,9 @@ class Accounting:
             if queue := self._counted.pop(uid)[1].queue:
                 remove_from_index(self._of_queue, queue, uid)
             self._conflicts.pop(uid, None)
-        if new := _deduplicate_pod_charges(
-            [(node, self._nodes[node].claims[uid]) for node in self._claimants.get(uid, ())]
-        ):
+        claims = [(node, self._nodes[node].claims[uid]) for node in self._claimants.get(uid, ())]
+        # A pin's UID comes from its service's name, so on two hosts it stands for two pods.
+        if new := sorted(claims) if claims[1:] and is_host_workload(uid) else _deduplicate_pod_charges(claims):
             for node, charge in new:
                 self._update_unqueued_total(node, charge, 1)
                 self.totals.add(charge)

@@ -19,7 +19,7 @@ from agent.queues.accounting.ledger import Ledger, with_reserved
 from agent.queues.accounting.sources import Stamp
 from agent.queues.rules.capacity import BoundViolation, violations_of
 from agent.queues.rules.charge import ChargeOptions, PodCharge, QueueAmounts, QueueTotals, Totals
-from agent.queues.rules.fair_share import FairShares, divide_cluster
+from agent.queues.rules.fair_share import FairShares, divide_cluster, with_fair_shares
 from agent.queues.rules.options import Profile, QueueOptions
 from agent.queues.rules.quantities import minus, plus, summed
 from agent.queues.rules.resize_admission import CPUMemory
@@ -244,8 +244,7 @@ def shares_with_pending_job(view: AccountantView, job: Job) -> QueueShares:
     shares = dict(view.shares)
     for queue in view.tree.path(job.queue):
         shares[queue.name] = replace(shares[queue.name], request=plus(shares[queue.name].request, job.pending))
-    fair = divide_cluster(view.tree, shares, view.total, view.capture.options).shares
-    return {name: _with_fair_share(each, fair[name]) for name, each in shares.items()}
+    return with_fair_shares(view.tree, shares, view.total, view.capture.options)
 
 
 def _with_fair_share(share: QueueShare, fair_share: ResourceQuantities) -> QueueShare:

@@ -13,6 +13,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from agent.formats.html_text import safe
+from agent.model.eviction import EvictionPhase
 from agent.model.plurals import format_count
 from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, ResourceName, ResourceQuantities
 from agent.model.state import ResizeState
@@ -106,6 +107,7 @@ def render_page(view: AccountantView, activity: Activity = _NO_ACTIVITY) -> str:
         _render_queues(view),
         _render_pending_jobs(activity),
         _render_resizes(activity),
+        _render_evictions(activity),
         _render_reservations(view),
     ]
     moment = datetime.fromtimestamp(view.capture.taken, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
@@ -315,6 +317,25 @@ def _render_resizes(activity: Activity) -> str:
     ]
     table = _render_table(("pod", "queue", "node", "state", "charged"), rows, len(resizes), _RESIZE_NOTE)
     return f'<section id="resizes"><h2>Resizes in progress ({len(resizes)})</h2>{table}</section>'
+
+
+def _render_evictions(activity: Activity) -> str:
+    if not (evictions := activity.evictions):
+        return ""
+    rows = [
+        (
+            safe(each.pod),
+            safe(each.queue),
+            f'{safe(each.reclaimer)} <span class="soft">{safe(each.reclaimer_queue)}</span>',
+            time_of_day(each.decided_seconds),
+            f'<span class="pill{"" if each.phase is EvictionPhase.FINISHED else " warn"}">{each.phase}</span>',
+            f'<b>{safe(each.rule)}</b> <span class="soft">{safe(each.message)}</span>',
+        )
+        for each in evictions[::-1][:_MAX_LISTED]
+    ]
+    note = "Newest first. An evicted pod waits like any pending pod."
+    table = _render_table(("pod", "queue", "evicted for", "at", "state", "rule"), rows, len(evictions), note)
+    return f'<section id="evictions"><h2>Evictions ({len(evictions)})</h2>{table}</section>'
 
 
 def _render_reservations(view: AccountantView) -> str:

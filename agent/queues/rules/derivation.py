@@ -62,7 +62,11 @@ class QueueStep:
         amounts = [(label, format_amount(self.resource, amount)) for label, amount in self.amounts if self.resource]
         return [f"{_DISPLAY_LABELS.get(label, label)} {value}" for label, value in (*amounts, *self.values)]
 
-    def __str__(self) -> str:
+    def describe(self) -> str:
+        """Return the queue, the rule and the values that it compared."""
         parts = self.format_details()
         subject = f"queue {self.queue}" + (f", {self.resource}" if self.resource is not None else "")
-        return f"{'yes' if self.holds else 'no '}  {subject}: {self.rule}" + (f" ({', '.join(parts)})" if parts else "")
+        return f"{subject}: {self.rule}" + (f" ({', '.join(parts)})" if parts else "")
+
+    def __str__(self) -> str:
+        return f"{'yes' if self.holds else 'no '}  {self.describe()}"

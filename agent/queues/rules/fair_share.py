@@ -102,6 +102,14 @@ def divide_cluster(
     return FairShares(result, divisions)
 
 
+def with_fair_shares(
+    tree: QueueTree, shares: QueueShares, total: ResourceQuantities, options: QueueOptions
+) -> QueueShares:
+    """Return the queues with the fair shares that `divide_cluster` computes."""
+    fair = divide_cluster(tree, shares, total, options).shares
+    return {name: replace(each, fair_share=fair[name]) for name, each in shares.items()}
+
+
 def _aggregate_usage(
     tree: QueueTree, reported_usage: Mapping[str, ResourceQuantities]
 ) -> dict[str, ResourceQuantities]:

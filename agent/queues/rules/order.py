@@ -6,16 +6,19 @@ if `queuePriorityInQuotaReclaim` is enabled (docs/concepts/queue-rules.md).
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cmp_to_key
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
-from agent.model.queue import UNLIMITED, ZERO, QueueShare, ResourceQuantities
+from agent.model.queue import UNLIMITED, ZERO, QueueShare, QueueShares, ResourceQuantities
 from agent.queues.rules.options import QueueOptions
 from agent.queues.rules.quantities import allocatable_share, fits, minus, over_fair_share, plus
+from agent.queues.rules.tree import ancestry
 
+_T = TypeVar("_T")
 _NO_SHARE_FACTOR = 1000.0  # as in KAI: the multiplier for the usage of a resource whose allocatable share is 0
 
 
@@ -166,3 +169,38 @@ def in_order(contenders: Iterable[Contender], total: ResourceQuantities, options
         return -1 if comes_first(left[0], right[0], options) else 1
 
     return [each for _, each in sorted(standings, key=cmp_to_key(compare_sort_keys))]
+
+
+def jobs_in_order(
+    jobs: Iterable[tuple[_T, str, ResourceQuantities]],
+    shares: QueueShares,
+    total: ResourceQuantities,
+    options: QueueOptions,
+) -> Iterator[_T]:
+    """Yield jobs in scheduling order, as long as none of them starts. At each level of the tree, the first queue has the turn.
+
+    jobs: each job with its queue and request, in the order that applies within a queue. Jobs of unknown queues come last.
+    """
+    waiting: dict[str, deque[tuple[_T, ResourceQuantities]]] = {}
+    for job, queue, request in jobs:
+        waiting.setdefault(queue if queue in shares else "", deque()).append((job, request))
+    unknown = waiting.pop("", ())
+    paths = {name: ancestry(shares, name)[::-1] for name in waiting}
+
+    def find_turn(names: list[str], depth: int) -> str:
+        """Return the queue whose job is next, among these queues with a common ancestry of this length."""
+        branches: dict[str, list[str]] = {}
+        for name in names:
+            if len(paths[name]) == depth or len(names) == 1:
+                return name
+            branches.setdefault(paths[name][depth].queue.name, []).append(name)
+        turns = {branch: find_turn(below, depth + 1) for branch, below in branches.items()}
+        contenders = (Contender(shares[branch], waiting[name][0][1]) for branch, name in turns.items())
+        return turns[in_order(contenders, total, options)[0].share.queue.name]
+
+    while waiting:
+        name = find_turn(list(waiting), 0)
+        yield waiting[name].popleft()[0]
+        if not waiting[name]:
+            del waiting[name]
+    yield from (job for job, _ in unknown)

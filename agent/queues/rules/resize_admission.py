@@ -267,6 +267,7 @@ def decide_resize(
     delta: Mapping[str, Quantity] | None = None,
     *,
     preemptible: bool | None = None,
+    subject: str = "resize",
 ) -> ResizeAnswer:
     """Decide whether the pod's queues allow a resize from `old` to `new`.
 
@@ -277,6 +278,7 @@ def decide_resize(
     charges: the resource usage of each queue, or None to read it from `Queue.status`.
     delta: the increase of each resource, if the caller has already computed it with `growth`.
     preemptible: whether the pod is preemptible, if it is in a semi-preemptible pod group. None uses the group's setting.
+    subject: what a rejection's message calls the request.
     """
     delta = growth(old, new, pod_level=options.pod_level) if delta is None else delta
     allocated = is_allocated(old)
@@ -295,7 +297,7 @@ def decide_resize(
         steps.append(step)
         if not step.holds:
             rejection = _build_rejection(step, bound, _compute_headroom(path, step, charges, preemptible=preemptible))
-            message = _format_rejection_message(old, group, rejection)
+            message = f"{subject} rejected: {_format_rejection_message(old, group, rejection)}"
             reason = ResizeReason.REJECTED
             return ResizeAnswer(False, reason, message, delta, allocated, preemptible, group, rejection, tuple(steps))
     fits = ResizeReason.FITS
@@ -350,7 +352,7 @@ def _format_rejection_message(pod: Pod, group: PodGroup, rejection: Rejection) -
         held = f"allocated to non-preemptible work {allocated}"
     if rejection.reserved:
         held += f" + reserved by admitted resizes {reserved}"
-    subject = f"resize rejected: pod {pod.namespaced_name} (PodGroup {group.name}), queue {rejection.queue}, {rejection.resource}"
+    subject = f"pod {pod.namespaced_name} (PodGroup {group.name}), queue {rejection.queue}, {rejection.resource}"
     bound = f"{rejection.bound_kind} {most}"
     if rejection.mode is AdmissionMode.STRICT:
         return (

@@ -1,0 +1,56 @@
+"""The file `evictions`: the reclaim decisions, each saved before its victim is told to stop.
+
+It is not a part of the state file, so that earlier releases can still read that.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from agent.errors import AgentError
+from agent.formats.evictions import decode_eviction, encode_eviction
+from agent.formats.fields import Field, FieldError
+from agent.model.eviction import Eviction
+from agent.node.state.files import FileOps, read_first_bytes, replace_file, sync_directory
+
+NAME = "evictions"
+_SCHEMA = 1
+_MAX_BYTES = 16 << 20
+
+
+class EvictionsFileError(AgentError):
+    """The `evictions` file is unreadable, damaged or too new."""
+
+    hint = "the record of earlier evictions is lost; start evicted services yourself once their pods are admitted"
+
+
+class EvictionsFile:
+    """The `evictions` file in the state directory."""
+
+    def __init__(self, directory: Path, files: FileOps) -> None:
+        self.path = directory / NAME
+        self._files = files
+
+    def load(self) -> tuple[Eviction, ...]:
+        """Return the saved evictions. Raises EvictionsFileError, after renaming a file that cannot be used."""
+        try:
+            root = Field(json.loads(read_first_bytes(self._files, self.path, _MAX_BYTES)))
+            if (schema := root["schema"].integer()) != _SCHEMA:
+                raise root["schema"].error(f"is {schema}, but this version supports only {_SCHEMA}")
+            return tuple(map(decode_eviction, root["evictions"].elements()))
+        except FileNotFoundError:
+            return ()
+        except (OSError, ValueError, RecursionError, FieldError) as error:
+            kept = self.path.with_suffix(".damaged")
+            with suppress(OSError):
+                self._files.rename(self.path, kept)
+            raise EvictionsFileError(f"{self.path} cannot be used, and is kept as {kept.name}: {error}") from error
+
+    def save(self, evictions: Sequence[Eviction]) -> None:
+        """Replace the file durably. Raises OSError."""
+        content = {"schema": _SCHEMA, "evictions": list(map(encode_eviction, evictions))}
+        replace_file(self._files, self.path, json.dumps(content).encode())
+        sync_directory(self._files, self.path.parent)

@@ -1,0 +1,189 @@
+"""The queues as the reconciliation of the agent that hosts the accountant sees them (`QueueGate`).
+
+The node's own pods are charged from the state that is being decided, and not from its last report. The first decisions after
+a start therefore count the restored pods, and each admission counts for the next.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from agent.model.cpuset import NodeMask
+from agent.model.derived import find_changed_keys
+from agent.model.pod import Pod
+from agent.model.queue import ZERO, QueueShares, ResourceQuantities
+from agent.model.state import PodPhase, PodRecord, State
+from agent.policy.admission.node_fit import NodeCapacity
+from agent.policy.pods.kai import PRIORITY_CLASS_LABEL
+from agent.policy.reconcile.queue_gate import QueueVerdict, Victim, charged_pod, describe_claim
+from agent.queues.accounting.accountant import Accountant
+from agent.queues.accounting.node_report import charge_of_reported, to_claim
+from agent.queues.accounting.resize_check import CheckBasis, check_claim, manifest_growth
+from agent.queues.host.claims import capacity_without, to_verdict, totals_without
+from agent.queues.host.victims import Candidate, is_marked_preemptible, search_victims
+from agent.queues.rules.charge import PodCharge, Totals, quantities_of
+from agent.queues.rules.fair_share import with_fair_shares
+from agent.queues.rules.options import QueueOptions
+from agent.queues.rules.order import jobs_in_order
+from agent.queues.rules.quantities import minus, plus
+from agent.queues.rules.reclaim import Reclaimer, can_reclaim
+from agent.queues.rules.workloads import pod_group_of, priority_of
+from agent.queues.scheduler.jobs import Job
+from agent.queues.scheduler.reclaim_search import may_stop
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class HostQueues:
+    """A copy of the accountant without the host's own pods. Thread-safe."""
+
+    label: str
+    basis: CheckBasis
+    options: QueueOptions
+    capacity_elsewhere: ResourceQuantities  # of the other nodes
+    configured_total: ResourceQuantities | None
+    observed: frozenset[str]  # the host's pods that the API server knows; `basis` has their charges
+    # the pods of the last call, and the totals with them; most calls differ by one pod
+    _last: list[tuple[Mapping[str, PodRecord], Totals]] = field(default_factory=list)
+    # by object identity; keeping the pod prevents the reuse of its ID
+    _charges: dict[tuple[int, int], tuple[Pod, PodCharge]] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, accountant: Accountant, label: str, total: ResourceQuantities | None, now: float) -> HostQueues:
+        """Copy the accountant, which must not change during the call."""
+        node = accountant.local_node
+        observed = frozenset(accountant.observed.of_node(node))
+        basis = CheckBasis.of(accountant, now, is_local=True).with_totals(totals_without(accountant, node, observed))
+        return cls(label, basis, accountant.queue_options(), capacity_without(accountant, node), total, observed)
+
+    @property
+    def rules(self) -> str:
+        """See `ReclaimingGate.rules`."""
+        queues = self.basis.totals.tree.queues.values()
+        bounds = [
+            (each.name, each.parent, each.priority, each.deserved, each.limit, each.over_quota_weight)
+            for each in queues
+        ]
+        return repr((bounds, self.options, self.configured_total))
+
+    def check(self, state: State, pod: Pod, held: Pod | None = None) -> QueueVerdict:
+        """See `QueueGate.check`."""
+        claim = describe_claim(pod, held, self._label_of(pod))
+        if not claim.queue and not claim.pod_group:
+            return QueueVerdict()
+        totals = self._totals_with(state).copy()
+        if (record := state.pods.get(pod.uid)) is not None:
+            self._apply_record(record, totals.remove)
+        delta = None if held is None else manifest_growth(self.basis, held, pod)
+        answer, why = check_claim(self.basis.with_totals(totals), to_claim(claim), delta, is_new=held is None)
+        return to_verdict(self.basis, claim, answer, why)
+
+    def order(self, node: NodeCapacity, state: State, waiting: Sequence[Pod]) -> Iterator[Pod]:
+        """See `QueueGate.order`. Within a queue, the pod with the higher priority is first."""
+        if len(waiting) < 2:
+            return iter(waiting)
+        shares, total = self._divide(node, state, waiting)
+        charges = [(pod, self._charge(pod, None)) for pod in sorted(waiting, key=lambda pod: -self._priority(pod))]
+        jobs = [(pod, charge.queue, charge.requested.quantities()) for pod, charge in charges]
+        return jobs_in_order(jobs, shares, total, self.options)
+
+    def find_reclaimers(self, node: NodeCapacity, state: State, waiting: Sequence[Pod]) -> Iterator[Pod]:
+        """See `ReclaimingGate.find_reclaimers`."""
+        shares = self._divide(node, state, waiting)[0]
+        return (pod for pod in self.order(node, state, waiting) if self._as_reclaimer(pod, shares) is not None)
+
+    def find_victims(
+        self,
+        node: NodeCapacity,
+        state: State,
+        waiting: Sequence[Pod],
+        reclaimer: Pod,
+        candidates: Mapping[str, NodeMask],
+        fits_without: Callable[[Collection[str]], bool],
+    ) -> Sequence[Victim]:
+        """See `ReclaimingGate.find_victims`."""
+        shares, total = self._divide(node, state, waiting)
+        if (own := self._as_reclaimer(reclaimer, shares)) is None:
+            return ()
+        jobs = []
+        for record in sorted(
+            map(state.pods.__getitem__, candidates), key=lambda each: (-self._priority(each.pod), each.admitted_seconds)
+        ):
+            charge = self._charge_of_record(record)
+            if self._may_evict(record, charge, own.queue, shares):
+                uid = record.pod.uid
+                jobs.append(
+                    (Candidate(uid, charge.queue, charge.allocated.quantities(), candidates[uid]), charge.queue, ZERO)
+                )
+        # the pod that would be admitted last goes first, after those whose manifest is already deleted
+        ranked = list(jobs_in_order(jobs, shares, total, self.options))[::-1]
+        ranked.sort(key=lambda each: state.pods[each.uid].phase is not PodPhase.TERMINATING)
+        return search_victims(shares, own, ranked, self.options, fits_without)
+
+    def _as_reclaimer(self, pod: Pod, shares: QueueShares) -> Reclaimer | None:
+        charge = self._charge(pod, None)
+        reclaimer = Reclaimer(charge.queue, charge.requested.quantities(), charge.preemptible)
+        return reclaimer if charge.queue in shares and can_reclaim(shares, reclaimer, self.options).allowed else None
+
+    def _may_evict(self, record: PodRecord, charge: PodCharge, reclaimer_queue: str, shares: QueueShares) -> bool:
+        queue, tree = charge.queue, self.basis.totals.tree
+        if (
+            queue not in shares
+            or queue in self.basis.unknown.queues
+            or not is_marked_preemptible(record.pod, self.basis.directory)
+        ):
+            return False
+        if shares[queue].queue in tree.path(reclaimer_queue) or shares[reclaimer_queue].queue in tree.path(queue):
+            return False  # the rules compare two branches of the tree
+        job = Job(charge.pod, queue, preemptible=True, started=record.admitted_seconds)
+        return may_stop(job, reclaimer_queue, shares, self.basis.now, self.options)
+
+    def _divide(
+        self, node: NodeCapacity, state: State, waiting: Sequence[Pod]
+    ) -> tuple[QueueShares, ResourceQuantities]:
+        """Return the queues with their fair shares, and the capacity that they share: what pods in no queue leave."""
+        totals = self._totals_with(state).copy()
+        total = plus(self.capacity_elsewhere, quantities_of(node.allocatable))
+        if (unqueued := totals.unknown().get("")) is not None:
+            total = minus(total, unqueued.allocated.quantities())
+        for pod in waiting:
+            totals.add(self._charge(pod, None))
+        total = self.configured_total or total
+        return with_fair_shares(totals.tree, totals.shares(), total, self.options), total
+
+    def _totals_with(self, state: State) -> Totals:
+        """Return the totals including the pods of `state`. The result must not be changed."""
+        pods, totals = self._last[0] if self._last else ({}, self.basis.totals)
+        if changed := find_changed_keys(pods, state.pods):
+            totals = totals.copy()
+            for uid in changed:
+                if uid in pods:
+                    self._apply_record(pods[uid], totals.remove)
+                if uid in state.pods:
+                    self._apply_record(state.pods[uid], totals.add)
+            self._last[:] = [(state.pods, totals)]
+        return totals
+
+    def _apply_record(self, record: PodRecord, change: Callable[[PodCharge], None]) -> None:
+        if record.phase is not PodPhase.TERMINAL and record.pod.uid not in self.observed:
+            change(self._charge_of_record(record))
+
+    def _charge_of_record(self, record: PodRecord) -> PodCharge:
+        pod = charged_pod(record)
+        return self._charge(pod, pod)
+
+    def _charge(self, pod: Pod, held: Pod | None) -> PodCharge:
+        if (known := self._charges.get(key := (id(pod), id(held)))) is None:
+            claim = to_claim(describe_claim(pod, held, self._label_of(pod)))
+            known = self._charges[key] = pod, charge_of_reported(claim, self.basis.directory)
+        return known[1]
+
+    def _label_of(self, pod: Pod) -> str:
+        """Return the label that names the pod's queue: the one of the reports, or else the accountant's own."""
+        return self.label if self.label in pod.labels else self.basis.options.queue_label
+
+    def _priority(self, pod: Pod) -> int:
+        if (group := pod_group_of(pod, self.basis.directory)) is not None:
+            return priority_of(group.priority_class, self.basis.directory)
+        named = pod.labels.get(PRIORITY_CLASS_LABEL) or pod.priority_class_name
+        return priority_of(named, self.basis.directory) if pod.priority is None else pod.priority

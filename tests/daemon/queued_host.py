@@ -1,0 +1,161 @@
+"""A `Simulation` with an accountant inside the agent, and workloads that stop when the test says so."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+from agent.accountant.service import AccountantService
+from agent.daemon.enforcement import Enforcement
+from agent.daemon.queue_access import QueueAccess
+from agent.daemon.reclaim import HostReclaim
+from agent.formats.queue_objects import QueueObjects
+from agent.model.queue import Queue, ResourceQuantities
+from agent.queues.accounting.accountant import AccountantOptions
+from agent.queues.accounting.node_report import report_of_occupancy
+from agent.queues.rules.options import QueueOptions
+from tests.daemon.simulation import GIB, Simulation
+
+LABEL, PREEMPTIBILITY = "kai.scheduler/queue", "kai.scheduler/preemptibility"
+
+
+def queue(name: str, quota: float = -1, limit: float = -1, *, gib: float = -1, **fields) -> Queue:
+    """Build a queue with a CPU quota and limit in cores, and a memory limit."""
+    deserved, most = (each * 1000 if each > 0 else each for each in (quota, limit))
+    return Queue(
+        name,
+        deserved=ResourceQuantities(deserved, -1, -1),
+        limit=ResourceQuantities(most, gib * GIB if gib > 0 else gib, -1),
+        over_quota_weight=ResourceQuantities(1, 1, 1),
+        **fields,
+    )
+
+
+class Killed(BaseException):
+    """The agent dies in the middle of an iteration."""
+
+
+@dataclass
+class Workloads:
+    """The pods' processes, in place of `WorkloadStopper`. They ignore SIGTERM, and outlive the agent."""
+
+    running: set[str] = field(default_factory=set)
+    actions: list[tuple[str, str]] = field(default_factory=list)
+    dies: str = ""  # kill the agent "before" or "after" the next SIGTERM
+    on_terminate: Callable[[], None] = lambda: None
+
+    def has_processes(self, pod) -> bool:
+        return pod.uid in self.running
+
+    def find_running_service(self, pod) -> str:
+        return f"{pod.name}.service" if pod.uid.startswith("pin.") and pod.uid in self.running else ""
+
+    def terminate(self, pod) -> None:
+        self.on_terminate()
+        dies, self.dies = self.dies, ""
+        if dies != "before":
+            self.actions.append(("terminate", pod.name))
+        if dies:
+            raise Killed
+
+    def continue_stopping(self, pod, *, is_overdue: bool) -> None:
+        if is_overdue and pod.uid in self.running:
+            self.actions.append(("kill", pod.name))
+            self.running.remove(pod.uid)
+
+    def start_service(self, pod, service: str) -> None:
+        self.actions.append(("start", service))
+        self.running.add(pod.uid)
+
+
+class QueuedHost(Simulation):
+    """By default, 7 CPUs for pods: 3 on NUMA node 0, and 4 on node 1."""
+
+    def __init__(self, folder: Path, *queues: Queue, captured=None, reclaim=True, fail_open=True, **rules) -> None:
+        super().__init__(folder, captured)
+        self.queues, self.reclaims, self.workloads = queues, reclaim, Workloads()
+        self.options = AccountantOptions(QueueOptions(**rules), fail_open=fail_open)
+
+    def build_enforcement(self) -> Enforcement:
+        host = self
+
+        class WithWorkloads(Enforcement):
+            def find_running_containers(self, uid):
+                return ("app",) if uid in host.workloads.running else ()
+
+        plain = super().build_enforcement()
+        enforcement = WithWorkloads(enforcer=plain.enforcer, tasks=plain.tasks)
+        self.service = AccountantService(self.options, lambda: self.now, local_node="node")
+        self.service.apply_object_changes(QueueObjects(queues=self.queues))
+        read = partial(self.service.host_queues, LABEL)
+        self.inputs["queues"] = QueueAccess(LABEL, read, read, read if self.reclaims else lambda: None)
+        self.reclaim = self.outputs["reclaim"] = HostReclaim(self.manager, enforcement, self.counters, self.workloads)
+        return enforcement
+
+    def deliver(self, report, observed_at) -> bool:
+        self.service.apply_node_report(report_of_occupancy(report))
+        return super().deliver(report, observed_at)
+
+    def start(self) -> None:
+        try:
+            super().start()
+        except Killed:
+            self.restart()
+
+    def run(self) -> None:
+        """Run the loop until neither the state nor an eviction changes. An agent that is killed meanwhile is restarted."""
+        for _ in range(100):
+            before = self.state, self.reclaim.evictions
+            self.now += 0.001
+            try:
+                self.daemon.run_once()
+            except Killed:
+                return self.restart()
+            assert not [each for each in self.health.problems() if each.startswith(("reclaim", "decision"))]
+            if self.state is before[0] and self.reclaim.evictions == before[1]:
+                return None
+        raise AssertionError("the loop does not converge")
+
+    def wait(self, seconds: float) -> None:
+        self.now += seconds
+        self.service.run_periodic_tasks()
+        self.run()
+        self.run()
+
+    def set_queues(self, *queues: Queue) -> None:
+        self.queues = queues
+        self.service.apply_object_changes(QueueObjects(queues=queues))
+        self.run()
+
+    def write(self, name: str, in_queue: str, cpu, kind: str = "", *, gib=1, metadata=None, **spec) -> None:
+        """Write a manifest without running the loop. The UID is the name, which makes `pin.NAME` a pin."""
+        labels = ({LABEL: in_queue} if in_queue else {}) | ({PREEMPTIBILITY: kind} if kind else {})
+        limits = {"cpu": str(cpu), "memory": f"{gib * self.memory_unit >> 20}Mi"}
+        spec["containers"] = [{"name": "app", "image": "example", "resources": {"limits": limits}}]
+        metadata = {"name": name.removeprefix("pin."), "uid": name, "labels": labels, **(metadata or {})}
+        new = self.folder / "new"
+        new.write_text(json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}))
+        new.rename(self.folder / "manifests" / f"{name}.json")
+
+    def put(self, name: str, *arguments, runs: bool = False, **fields) -> None:
+        """Create or edit a pod. With `runs`, it then has a process."""
+        self.write(name, *arguments, **fields)
+        self.run()
+        self.run()  # an edit other than a resize counts once it has been read twice
+        if runs:
+            assert name in self.state.pods
+            self.workloads.running.add(name)
+
+    def sizes(self) -> dict[str, float]:
+        """Return the allocated CPUs of the admitted pods."""
+        return {uid: each.pod.containers[0].resources.requests["cpu"].number for uid, each in self.state.pods.items()}
+
+    def reasons(self) -> dict[str, str]:
+        return {each.pod.uid: each.reason for each in self.manager.refused.values()}
+
+    def evicted(self) -> list[tuple[str, str, str]]:
+        """Return the victim, the reclaimer and the rule of each eviction."""
+        return [(each.uid, each.reclaimer.partition("/")[2], each.rule) for each in self.reclaim.evictions]

@@ -1,0 +1,223 @@
+"""Random queue trees and pods on several machines, with restarts, and with crashes in the middle of an eviction.
+
+The model knows only what the test did. It adds up the queues itself, and repeats each reclaim with the node's admission alone.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from agent.model.state import PodRecord, ResizeState
+from agent.node.machine.capture import open_sysroot
+from agent.policy.admission.pod import admit_pod
+from agent.policy.grants import remove
+from tests.daemon.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
+from tests.machines import UNUSUAL
+
+KINDS = ("preemptible", "preemptible", "preemptible", "non-preemptible", "")
+ACTIONS = ("create",) * 6 + ("resize", "resize", "delete", "change_queue", "restart", "exit", "exit", "wait")
+
+
+def requests(pod) -> Counter:
+    return Counter({name: each.number for name, each in pod.containers[0].resources.requests.items()})
+
+
+class Model:
+    def __init__(self, folder: Path, captured: Path | None, seed: int) -> None:
+        self.rng = rng = random.Random(seed)
+        by_priority = rng.random() < 0.7
+        self.host = host = QueuedHost(folder, captured=captured, queue_priority_in_quota_reclaim=by_priority)
+        self.unit = max(len(host.online) // 8, 1)
+        host.memory_unit = max(each["memory"] for each in host.machine.numa_memory.values()) >> 25 << 20
+        host.configure(topologyManagerPolicy=rng.choice(["none", "single-numa-node", "restricted"]))
+        self.parents = {name: rng.choice(["", "x", "x", "y"]) for name in "abcd"} | {"x": "", "y": ""}
+        host.queues = tuple(map(self.draw_queue, self.parents))
+        host.workloads.on_terminate = self.check_reclaim
+        self.pods: dict[str, tuple[str, str]] = {}  # queue and preemptibility by UID
+        self.created = 0
+        self.reclaims: dict[float, tuple[str, list[PodRecord]]] = {}  # by time: the reclaimer's UID and the victims
+        self.promised: set[float] = set()  # the unfinished reclaims whose reclaimer and queues are unchanged
+        host.start()
+
+    def draw_queue(self, name: str):
+        rng, scale = self.rng, self.unit * (2 if name in "xy" else 1)
+        quota, limit = rng.choice([0, 1, 2, 2, 4]) * scale, rng.choice([-1, -1, 3 * scale, 5 * scale])
+        gib = rng.choice([-1, -1, -1, 6 * self.host.memory_unit / (1 << 30)])
+        return queue(name, quota, limit, gib=gib, parent=self.parents[name], priority=rng.choice([1, 2, 3]))
+
+    # --- operations ---
+
+    def create(self) -> None:
+        self.created += 1
+        name = f"{self.rng.choice(['', 'pin.'])}p{self.created}"
+        self.pods[name] = self.rng.choice([*"abcd" * 3, ""]), self.rng.choice(KINDS)
+        self.write(name)
+
+    def resize(self) -> None:
+        self.write(self.pick())
+
+    def write(self, name: str) -> None:
+        cpus, gib = self.rng.choice([1, 1, 2, 2, 3, 0.5]) * self.unit, self.rng.choice([1, 2])
+        self.host.write(name, self.pods[name][0], cpus, self.pods[name][1], gib=gib)
+        if self.rng.random() < 0.2:  # an edit that only the next agent sees
+            self.restart()
+
+    def delete(self) -> None:
+        del self.pods[name := self.pick()]
+        self.host.workloads.running.discard(name)
+        self.host.delete(name)
+
+    def pick(self) -> str:
+        name = self.rng.choice(list(self.pods))
+        self.promised = {each for each in self.promised if self.reclaims[each][0] != name}
+        return name
+
+    def change_queue(self) -> None:
+        changed = self.rng.choice(list(self.parents))
+        self.promised.clear()
+        self.host.set_queues(*(self.draw_queue(changed) if each.name == changed else each for each in self.host.queues))
+
+    def restart(self) -> None:
+        self.host.restart()
+
+    def exit(self) -> None:
+        if stopping := [each.uid for each in self.host.reclaim.evictions if each.is_in_progress(self.host.state)]:
+            self.host.workloads.running.discard(self.rng.choice(stopping))
+
+    def wait(self) -> None:
+        self.host.wait(31)
+
+    def step(self) -> None:
+        host = self.host
+        host.workloads.dies = self.rng.choice(["", "", "", "before", "after"])
+        getattr(self, self.rng.choice(ACTIONS) if self.pods else "create")()
+        host.run()
+        self.check_writes()
+        stopping = {each.uid for each in host.reclaim.evictions if each.is_in_progress(host.state)}
+        host.workloads.running |= (host.state.pods.keys() & self.pods.keys()) - stopping
+
+    # --- properties ---
+
+    def find_excess(self, state) -> dict[tuple[str, str], float]:
+        """Return the usage under each limit and quota that `state` exceeds."""
+        usage = Counter()
+        for record in state.pods.values():
+            deferred = record.resize.desired if record.resize.state is ResizeState.DEFERRED else record.pod
+            size, labels = requests(record.pod) | requests(deferred), record.pod.labels
+            name = labels.get(LABEL, "")
+            while name:
+                usage[name, "limit"] += size["cpu"] * 1000
+                usage[name, "memory"] += size["memory"]
+                usage[name, "quota"] += size["cpu"] * 1000 * (labels.get(PREEMPTIBILITY) == "non-preemptible")
+                name = self.parents[name]
+        bounds = {}
+        for each in self.host.queues:
+            own = {"limit": each.limit.cpu, "quota": each.deserved.cpu, "memory": each.limit.memory}
+            bounds |= {(each.name, kind): bound for kind, bound in own.items() if bound >= 0}
+        return {key: usage[key] for key, bound in bounds.items() if usage[key] > bound}
+
+    def exceeds_a_bound(self, before, after) -> bool:
+        earlier = self.find_excess(before)
+        return any(used > earlier.get(key, 0) for key, used in self.find_excess(after).items())
+
+    def fits_without(self, pod, uids) -> bool:
+        manager, state = self.host.manager, self.host.state
+        for uid in uids:
+            pods = {other: each for other, each in state.pods.items() if other != uid}
+            state = replace(state, pods=pods, grants=remove(manager.managers, state.grants, uid))
+        after = replace(state, pods={**state.pods, pod.uid: PodRecord(pod)})
+        is_admitted = admit_pod(manager.managers, manager.node_capacity, state, pod).admitted
+        return is_admitted and not self.exceeds_a_bound(state, after)
+
+    def check_reclaim(self) -> None:
+        """At the first signal: the victims are marked, their eviction makes room, and each one is needed."""
+        host = self.host
+        evictions = [each for each in host.reclaim.evictions if each.is_in_progress(host.state)]
+        (decided,) = {each.decided_seconds for each in evictions}
+        if decided not in self.reclaims:
+            pod, victims = host.manager.refused[evictions[0].reclaimer].pod, {each.uid for each in evictions}
+            assert all(
+                self.pods[uid][1] == "preemptible" and self.pods[uid][0] != self.pods[pod.uid][0] for uid in victims
+            )
+            assert self.fits_without(pod, victims)
+            assert not any(self.fits_without(pod, victims - {uid}) for uid in victims)
+            self.reclaims[decided] = pod.uid, [host.state.pods[uid] for uid in victims]
+            self.promised.add(decided)
+
+    def check_writes(self) -> None:
+        """No saved state takes a queue past a bound. The one that releases the victims has their reclaimer."""
+        while self.host.writes:
+            before, after = self.host.writes.pop(0)
+            assert not self.exceeds_a_bound(before, after)
+            for decided in list(self.promised):
+                reclaimer, victims = self.reclaims[decided]
+                had, has = (
+                    {(uid, each.admitted_seconds) for uid, each in state.pods.items()} for state in (before, after)
+                )
+                if {(each.pod.uid, each.admitted_seconds) for each in victims} & had - has:
+                    assert reclaimer in after.pods
+                    self.promised.remove(decided)
+
+    def check_end(self) -> None:
+        """Without new input, evictions end, also across restarts. No service stays stopped after its admission."""
+        host = self.host
+        for _ in range(len(self.pods) + 2):
+            before = len(self.reclaims)
+            host.restart()
+            host.wait(31)
+            self.check_writes()
+            if len(self.reclaims) == before and not host.reclaim.is_busy:
+                assert not self.promised
+                assert not [
+                    each for each in host.reclaim.evictions if each.phase == "waiting" and each.uid in host.state.pods
+                ]
+                return
+        raise AssertionError(f"evictions do not end: {host.evicted()[-6:]}")
+
+
+def run(folder: Path, captured: Path | None, seeds: range) -> int:
+    """Run the model with each seed, and return the number of reclaims."""
+    reclaims = 0
+    for seed in seeds:
+        (folder / str(seed)).mkdir()
+        model = Model(folder / str(seed), captured, seed)
+        try:
+            for _ in range(30):
+                model.step()
+            model.check_end()
+        except AssertionError as error:
+            error.add_note(f"seed {seed}")
+            raise
+        finally:
+            model.host.kill()
+        reclaims += len(model.reclaims)
+    return reclaims
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        range(6),
+        pytest.param(range(6, 30), marks=pytest.mark.long),
+        pytest.param(range(30, 600), marks=pytest.mark.exhaustive),
+    ],
+    ids=str,
+)
+def test_limits_hold_no_eviction_is_in_vain_and_evictions_end(tmp_path: Path, seeds: range) -> None:
+    assert run(tmp_path, None, seeds) >= len(seeds) // 2
+
+
+@pytest.mark.parametrize(
+    "rounds", [pytest.param(1, marks=pytest.mark.long), pytest.param(20, marks=pytest.mark.exhaustive)]
+)
+def test_the_same_holds_on_unusual_machines(tmp_path: Path, rounds: int) -> None:
+    reclaims = 0
+    for number, captured in enumerate(UNUSUAL):
+        with open_sysroot(captured) as root:
+            reclaims += run(tmp_path, root, range(number * rounds, (number + 1) * rounds))
+    assert reclaims

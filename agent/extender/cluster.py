@@ -282,7 +282,7 @@ class LiveCluster:
                     with self.locked() as placement:
                         placement.forget_binding(pod.uid)
                 raise
-        if not has_agent and not pod.may_share and pod.requests_exclusive_cpus:
+        if not has_agent and not pod.may_share and pod.exclusive_cpus:
             self._events.enqueue(build_not_pinned_event(pod, node))
 
     def _wake_pods(self) -> float:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from agent.fleet.shapes import Shape, decode_shape
 from agent.formats.fields import Field
+from agent.formats.json_text import compact
 from agent.formats.pods import JSONObject
+from agent.model.pod import most_at_once
 from agent.policy.admission.eligibility import exclusive_requests
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.reconcile.events import PodEvent
@@ -31,12 +34,23 @@ class PendingPod:
     has_waited: bool  # the scheduler has found no node for it before
     selects_agents: bool = False  # it requires NODE_LABEL
     claims: tuple[str, ...] = ()  # the names of its PersistentVolumeClaims
+    pool: str = ""  # equal for pods that select the same nodes
 
     @property
-    def requests_exclusive_cpus(self) -> bool:
-        """Whether the static policy would give it exclusive CPUs."""
+    def exclusive_cpus(self) -> int:
+        """The number of exclusive CPUs that the static policy would give it."""
         asked = exclusive_requests(self.shape.pod, _GATES)
-        return bool(asked.cpus or asked.pod_cpus)
+        return asked.pod_cpus or most_at_once(
+            (each.kind, asked.cpus.get(each.name, 0)) for each in self.shape.pod.containers
+        )
+
+
+class Demand(NamedTuple):
+    """The exclusive CPUs that a pending pod is about to take."""
+
+    pool: str
+    cpus: int
+    since: float
 
 
 @dataclass(slots=True)
@@ -77,6 +91,9 @@ def decode_pending_pod(document: JSONObject) -> PendingPod | None:
         has_waited=any(each.get("reason").value == "Unschedulable" for each in conditions),
         selects_agents=_selects_agents(root["spec"]),
         claims=tuple(_list_claims(metadata["name"].text(), root["spec"])),
+        pool=compact(
+            [root["spec"].get("nodeSelector").value, [each.value for each in _list_required_terms(root["spec"])]]
+        ),
     )
 
 

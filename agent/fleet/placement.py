@@ -25,9 +25,9 @@ from agent.fleet.nodes import (
     decode_published_topology,
     index_agent_pods_by_node,
 )
-from agent.fleet.pending import Choice, PendingPod, Rejection, decode_pending_pod, find_daemon_node, list_orders
+from agent.fleet.pending import Choice, Demand, PendingPod, Rejection, decode_pending_pod, find_daemon_node, list_orders
 from agent.fleet.preemptions import Preemptions, Victims
-from agent.fleet.ranking import Strategy, choose_strategy, rank
+from agent.fleet.ranking import Strategy, Usage, choose_strategy, rank
 from agent.fleet.shapes import Shape, decode_shape, needs_key
 from agent.fleet.status import AgentMode
 from agent.formats.fields import Field
@@ -44,6 +44,7 @@ BINDING_VOLUMES = "pinfold: the room is kept for a pod whose volumes are being b
 HIGHER_PRIORITY = "pinfold: the room is kept for a pod of higher priority"
 PRIORITY_SECONDS = 10.0  # how long a woken pod keeps its room from pods of lower priority
 VOLUME_SECONDS = 630.0  # the scheduler waits up to ten minutes for a volume
+DEMAND_SECONDS = 60.0  # a pod that is pending for longer, and not because of the extender, does not wait for CPUs
 _REPEAT_SECONDS = 8.0  # less than the chart's podInitialBackoffSeconds
 _MAX_ORDERS = 6  # in which the pods that wait for volumes can arrive on a node
 _MAX_RIVALS = 8  # pods of higher priority for which a node keeps room
@@ -68,6 +69,7 @@ class _Node:
     forecast: Forecast | None = None
     cpus: int = 0  # exclusive CPUs, free or not; valid while there is a forecast
     free_cpus: int = 0
+    numa_cpus: int = 0  # those of its largest NUMA node
     verdicts: dict[Shape, Verdict] = field(default_factory=dict)
     orders: dict[tuple[Shape, ...], bool] = field(default_factory=dict)  # whether the last pod fits after the others
 
@@ -88,8 +90,11 @@ class Placement:
         self._rejected: dict[str, Rejection] = {}  # by UID
         self._with_room: list[Rejection] = []  # those that fit now, highest priority first
         self._choices: dict[str, Choice] = {}  # by UID
+        self._demands: dict[str, Demand] = {}  # by UID
         self._untried: set[str] = set()  # the UIDs of the pods, of any QoS class, that no scheduler has tried yet
-        self._strategy = "", Strategy.SPREAD  # that of the last `filter`, with the pod's UID
+        self._strategy = (
+            Strategy.SPREAD
+        )  # that of the last `filter`; the scheduler scores a pod before it filters the next
         self._missed: dict[str, PendingPod] = {}  # by UID: pods that an earlier process may have rejected
         self._preemptions: Preemptions[PendingPod] = Preemptions()
         self._changed: set[str] = set()  # the nodes on which a rejected pod may fit now
@@ -103,7 +108,7 @@ class Placement:
     def pod_uids(self) -> set[str]:
         """The pods that the watch has shown, as far as they matter."""
         assumed = (uid for node in self._nodes.values() for uid, each in node.pods.items() if not each.is_listed)
-        return {*self._node_of, *self._rejected, *self._choices, *self._untried}.difference(assumed)
+        return {*self._node_of, *self._rejected, *self._choices, *self._demands, *self._untried}.difference(assumed)
 
     @property
     def rejected_count(self) -> int:
@@ -219,7 +224,7 @@ class Placement:
         if (shape := decode_shape(document, or_devices=bool(name))) is None or MIRROR in metadata.get("annotations"):
             return  # the UID of a static pod differs from its mirror's, and its allocation is in the report
         if not name:
-            self._put_pending_pod(uid, document, is_deleted=is_deleted, is_initial=is_initial)
+            self._put_pending_pod(uid, document, now, is_deleted=is_deleted, is_initial=is_initial)
             return
         self._forget_pending_pod(uid)
         if self._node_of.get(uid, name) != name:
@@ -262,12 +267,16 @@ class Placement:
             node.agents[uid], self._node_of[uid] = (pod, _find_start_time(Field(document))), name
         self._check_health(name, now)
 
-    def _put_pending_pod(self, uid: str, document: JSONObject, *, is_deleted: bool, is_initial: bool) -> None:
+    def _put_pending_pod(
+        self, uid: str, document: JSONObject, now: float, *, is_deleted: bool, is_initial: bool
+    ) -> None:
         root, pod = Field(document), decode_pending_pod(document)
         assert pod is not None
         if is_deleted:
             self._forget_pending_pod(uid)
             return
+        if uid not in self._demands and uid not in self._node_of and not root["spec"].get("schedulingGates").value:
+            self._demands[uid] = Demand(pod.pool, pod.exclusive_cpus, now)
         if is_initial and root["spec"].get("schedulerName").value == SCHEDULER_NAME:
             self._missed[uid] = pod
         nominated, before = root.get("status").get("nominatedNodeName").text(), self._node_of.get(uid, "")
@@ -282,6 +291,7 @@ class Placement:
     def _forget_pending_pod(self, uid: str) -> None:
         self._forget_rejection(uid)
         self._missed.pop(uid, None)
+        self._demands.pop(uid, None)
         self._preemptions.forget(uid)
         self._forget_nomination(uid)
         self.forget_choice(uid)
@@ -371,7 +381,11 @@ class Placement:
         assert node.report is not None
         if node.forecast is None:
             node.forecast, manager = Forecast(node.report, node.pods), node.report.inputs.managers.cpu
-            node.cpus = len(manager.allocatable) if manager is not None else 0
+            cpus = manager.allocatable.mask if manager is not None else 0
+            sizes = [
+                (cpus & each).bit_count() for each in node.report.inputs.managers.machine.topology.numa_masks.values()
+            ]
+            node.cpus, node.numa_cpus = sum(sizes), max(sizes, default=0)
             node.free_cpus = sum(each.cpus for each in node.forecast.room)
         return node.forecast
 
@@ -380,7 +394,7 @@ class Placement:
         if node is None or node.report is None:
             # A node gets its label before it gets its agent.
             reason = (node.unavailable if node is not None else "") or (NO_REPORT if pod.selects_agents else "")
-            return Verdict(reason) if reason and pod.requests_exclusive_cpus else _PASSED
+            return Verdict(reason) if reason and pod.exclusive_cpus else _PASSED
         if (needed := node.report.needs_of(pod.shape)) is None:
             return _PASSED
         return (
@@ -439,18 +453,24 @@ class Placement:
         """Return whether a node has an agent's report or pod."""
         return (node := self._nodes.get(name)) is not None and (node.published is not None or bool(node.agents))
 
-    def _measure_load(self, names: Iterable[str]) -> float:
-        """Return the share of these nodes' exclusive CPUs that are in use."""
-        total = free = 0
+    def _measure(self, names: Iterable[str]) -> Usage:
+        total = free = largest = 0
         for node in map(self._nodes.get, names):
             if node is not None and node.report is not None and not node.unavailable:
                 if node.forecast is None:
                     self._forecast(node)
                 total, free = total + node.cpus, free + node.free_cpus
-        return 1 - free / total if total else 0.0
+                if node.numa_cpus > largest:
+                    largest = node.numa_cpus
+        return Usage(total, total - free, largest)
 
-    def _choose_strategy(self, names: Sequence[str]) -> Strategy:
-        return choose_strategy(self._measure_load(names), lambda: self._measure_load(self._nodes))
+    def _choose_strategy(self, pod: PendingPod, names: Sequence[str], now: float) -> Strategy:
+        pending = (
+            each.cpus
+            for uid, each in self._demands.items()
+            if each.pool == pod.pool and uid != pod.uid and (now - each.since < DEMAND_SECONDS or uid in self._rejected)
+        )
+        return choose_strategy(self._measure(names), pending, lambda: self._measure(self._nodes))
 
     def _sort(self, wastes: Mapping[str, int], strategy: Strategy) -> list[str]:
         """Return these nodes with the best first. Of equal ones, the scheduler prefers the emptiest."""
@@ -475,8 +495,8 @@ class Placement:
                 wastes[name] = waste
         pinning = []
         if wastes:
-            self._strategy = pod.uid, self._choose_strategy(names)
-        for name in self._sort(wastes, self._strategy[1]):
+            self._strategy = self._choose_strategy(pod, names, now)
+        for name in self._sort(wastes, self._strategy):
             if reason := self._admit_beside_waiting_pods(pod, name).reason:
                 failed[name] = reason
             else:
@@ -506,7 +526,7 @@ class Placement:
 
     def score(self, pod: PendingPod, names: Sequence[str]) -> dict[str, int]:
         """Score the nodes: MAX_SCORE for those that rank best. Nodes on which the pod is not pinned are omitted."""
-        strategy = self._strategy[1] if self._strategy[0] == pod.uid else self._choose_strategy(names)
+        strategy = self._strategy
         estimates = ((self._estimate(pod, self._nodes.get(name)), name) for name in names)
         likely = self._sort({name: each.waste for each, name in estimates if each.waste is not None}, strategy)
         verdicts = ((self._admit(pod, self._nodes[name]), name) for name in likely[:MAX_FEASIBLE])

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import Enum, auto
+from typing import NamedTuple
 
 from agent.fleet.room import SPLIT_WASTE
 
 # Shares of the exclusive CPUs. Higher ones favor resizes, and lower the CPUs in use of the `placement` benchmark.
-_SPREAD_BELOW = 0.5
-_PACK_FROM = 0.72
+_SPREAD_BELOW = 0.45
+_PACK_FROM = 0.7
+_PACK_FROM_DEMAND = 0.8  # with the pending pods
 _HEADROOM_CPUS = 2  # one core with SMT
 
 
@@ -21,15 +23,30 @@ class Strategy(Enum):
     PACK = auto()  # the tightest
 
 
-def choose_strategy(load: float, get_cluster_load: Callable[[], float]) -> Strategy:
+class Usage(NamedTuple):
+    """The exclusive CPUs of some nodes."""
+
+    total: int
+    used: int
+    largest: int  # of one NUMA node
+
+    def share(self, more: int = 0) -> float:
+        """Return the share that is in use, with this many more CPUs."""
+        return (self.used + more) / self.total if self.total else 0.0
+
+
+def choose_strategy(offered: Usage, pending: Iterable[int], measure_cluster: Callable[[], Usage]) -> Strategy:
     """Return the strategy for one pod.
 
-    load: the share of the exclusive CPUs that are in use on the nodes that the scheduler offers for the pod.
-    get_cluster_load: that share of all nodes. The scheduler does not offer full nodes, so `load` is too low in a busy pool.
+    offered: the nodes that the scheduler offers for the pod.
+    pending: the CPUs of each pod that waits for these nodes. Those that exceed a NUMA node gain little from packing.
+    measure_cluster: returns all nodes. The scheduler does not offer full nodes, so `offered` understates a busy pool.
     """
-    if load < _SPREAD_BELOW:
+    if offered.share(sum(cpus for cpus in pending if cpus <= offered.largest)) >= _PACK_FROM_DEMAND:
+        return Strategy.PACK
+    if (load := offered.share()) < _SPREAD_BELOW:
         return Strategy.SPREAD
-    return Strategy.PACK if load >= _PACK_FROM or get_cluster_load() >= _PACK_FROM else Strategy.KEEP_HEADROOM
+    return Strategy.PACK if load >= _PACK_FROM or measure_cluster().share() >= _PACK_FROM else Strategy.KEEP_HEADROOM
 
 
 def rank(strategy: Strategy, waste: int) -> tuple[int, int, int]:

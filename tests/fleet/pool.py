@@ -46,9 +46,9 @@ class Pool:
         passed, failed = self.placement.filter(pod, list(names or self.workers), now)
         return dict.fromkeys(passed, "") | failed
 
-    def best(self, pod, names=None):
+    def best(self, pod, names=None, now=NOW):
         """Return the nodes with the highest score."""
-        scores = self.placement.score(pod, self.placement.filter(pod, list(names or self.workers), NOW)[0])
+        scores = self.placement.score(pod, self.placement.filter(pod, list(names or self.workers), now)[0])
         return sorted(name for name, score in scores.items() if score == max(scores.values()))
 
     def woken(self):

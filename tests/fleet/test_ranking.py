@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from agent.fleet.placement import MAX_FEASIBLE
+from agent.fleet.placement import DEMAND_SECONDS, MAX_FEASIBLE
 from agent.fleet.ranking import Strategy, rank
 from agent.fleet.room import SPLIT_WASTE
 from tests.fleet.agents import NOW
-from tests.fleet.pool import Pool, pending
+from tests.fleet.pool import Pool, build_pod, pending
 from tests.nodes import node
 from tests.policy.cpu_machines import regular
 
@@ -37,6 +39,23 @@ def test_full_nodes_count_although_the_scheduler_does_not_offer_them():
 def test_empty_pool_is_spread_beside_a_full_one():
     pool = Pool(MANAGERS, empty=[], replica=[1], **{f"full{number}": [7, 8] for number in range(8)})
     assert pool.best(pending("new", 2), ["empty", "replica"]) == ["empty", "replica"]
+
+
+@pytest.mark.parametrize(
+    ("sizes", "fields", "seconds", "best"),
+    [
+        pytest.param([6, 6, 6, 4], {}, 0, ["replica"], id="a burst that fills the pool"),
+        pytest.param([6, 6, 6], {}, 0, ["empty", "replica"], id="a burst that leaves room"),
+        pytest.param([9, 9, 9], {}, 0, ["empty", "replica"], id="too large for a NUMA node"),
+        pytest.param([6, 6, 6, 4], {"node_selector": {"pool": "b"}}, 0, ["empty", "replica"], id="for another pool"),
+        pytest.param([6, 6, 6, 4], {}, DEMAND_SECONDS, ["empty", "replica"], id="pending for another reason"),
+    ],
+)
+def test_pods_are_packed_early_if_the_pending_pods_need_the_room(sizes, fields, seconds, best):
+    pool = Pool(MANAGERS, empty=[], replica=[2])
+    for number, cpus in enumerate(sizes):
+        pool.show(replace(build_pod(f"job-{number}", cpus), **fields), "")
+    assert pool.best(pending("new", 1), now=NOW + seconds) == best
 
 
 @pytest.mark.parametrize(("others", "last"), [([1], []), ([3, 8], [5, 8])], ids=["empty", "busy"])

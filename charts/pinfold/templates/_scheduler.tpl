@@ -6,8 +6,8 @@ leaderElection: {leaderElect: true, resourceName: pinfold-scheduler, resourceNam
 percentageOfNodesToScore: 100 # a sample could miss the only node that can pin the pod
 # An idle scheduler ignores the backoff of a rejected pod (SchedulerPopFromBackoffQ). With a shorter one, a backlog would
 # delay new pods, because every event in the cluster retries the pods that an extender has rejected.
-podInitialBackoffSeconds: 10
-podMaxBackoffSeconds: 30
+podInitialBackoffSeconds: 15
+podMaxBackoffSeconds: 120
 profiles:
   - schedulerName: pinfold
 extenders:

@@ -26,6 +26,7 @@ from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.host_services import HOST_UNITS, MARK, FileAction, FileChange, drop_ins, every_path, host_unit_of
 from agent.node.machine.topology import read_topology
 from agent.own_pod import hint_for_deployment, own_pod_name
+from agent.policy.confinement import PROCESS, is_system_service
 from agent.policy.discovery import policy_machine
 from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import start
@@ -134,14 +135,13 @@ def _find_cpus_of_confined_units(config: Config, cpus: CPUSet) -> tuple[dict[str
 
     A unit that has none of its own CPUs fails to start, or runs on other CPUs.
     """
-    units, online = (
-        read_confined_units(config, asks_systemd=True)[1],
-        read_topology(Path(config.node.root)).lists.online,
-    )
+    confinements, units = read_confined_units(config, asks_systemd=True)
+    online = read_topology(Path(config.node.root)).lists.online
+    services = [each for each in confinements if each.setting == PROCESS and is_system_service(each.cgroup)]
     notes = [f"not checked: {name}: {error}" for name, error in units.errors.items()]
     notes += [f"not checked: {units.error}"] if units.error is not None else []
     needed: dict[str, CPUSet] = {}
-    for each in units.settings:
+    for each in (*units.settings, *services):
         hosts = [unit for unit in HOST_UNITS if each.concerns(unit) and each.cgroup != unit]
         if hosts and (own := each.cpus & online) and not own & cpus:
             needed |= {unit: needed.get(unit, own) | own for unit in hosts}

@@ -7,7 +7,7 @@ import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -21,13 +21,14 @@ from agent.errors import AgentError, BadInputError
 from agent.formats.manifests import decode_manifests
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count, format_cpus
-from agent.model.pod import CPU, MEMORY, Pod
+from agent.model.pod import CPU, MEMORY, Pod, QOSClass
 from agent.model.quantity import Quantity, QuantityError
 from agent.model.queue import QUEUE_LABEL, Preemptibility
 from agent.node import host_services, services
 from agent.node.cgroups.realtime import forbids_realtime_in_cgroups
 from agent.node.cgroups.slices import UNIT_DIRECTORY
 from agent.node.cgroups.systemd import SystemdBus, SystemdError
+from agent.node.host.processes import AffinityReader
 from agent.policy.cgroups.limits import Size
 from agent.policy.cgroups.pins import RECLAIM_IN_PROGRESS
 from agent.policy.confinement import conflicts_of_pod
@@ -54,12 +55,14 @@ _LABEL_VALUE = re.compile(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")
 
 @dataclass(frozen=True, slots=True)
 class HostClients:
-    """The dependencies of `pinfold pin`: clients for the agent and systemd, and the directory for systemd drop-ins."""
+    """The dependencies of `pinfold pin`: clients for the agent and systemd, and the host's files and processes."""
 
     agent: ControlClient
     systemd: SystemdBus
     units: Path = UNIT_DIRECTORY
     forbids_realtime: Callable[[], bool] = forbids_realtime_in_cgroups
+    cgroups: Path = Path("/sys/fs/cgroup")
+    affinities: AffinityReader = field(default_factory=AffinityReader)
 
 
 def _parse_quantity(context: click.Context, option: click.Parameter, text: str | None) -> Quantity | None:
@@ -104,7 +107,12 @@ _container_option = click.option(
     callback=_parse_quantity,
     help="Number of CPUs. An integer count is allocated as exclusive CPUs.",
 )
-@click.option("--memory", metavar="SIZE", callback=_parse_quantity, help="Memory limit, such as 512Mi or 4Gi.")
+@click.option(
+    "--memory",
+    metavar="SIZE",
+    callback=_parse_quantity,
+    help="Hard memory limit, such as 512Mi or 4Gi. Required only by the Static memory policy.",
+)
 @click.option(
     "--queue", metavar="NAME", callback=_parse_queue, help="The queue to charge. An empty name removes the queue."
 )
@@ -133,8 +141,8 @@ def pin(
 
     \b
     Examples:
-      pinfold pin redis-server.service --cpu 2 --memory 4Gi && systemctl restart redis-server
-      pinfold pin redis-server.service --cpu 4
+      pinfold pin redis-server.service --cpu 2 && systemctl restart redis-server
+      pinfold pin redis-server.service --cpu 4 --memory 4Gi
       pinfold pin --container shop --cpu 2 --memory 1Gi
     """
     if container and not name.strip():
@@ -193,6 +201,7 @@ def pin_workload(
     path = _resolve_manifest_path(clients, pod)
     before = _read_pinned_pod(path, service)
     limits = {**(before.containers[0].resources.limits if before else {}), **resource_limits}
+    _check_required_resources(clients, limits)
     labels = _merge_labels(before.labels if before else {}, queue, preemptible, answer.get("queueLabel", QUEUE_LABEL))
     text = _build_pod_manifest(pod, service, limits, labels)
     _check_settings(clients, service, unit, path, text)
@@ -238,6 +247,15 @@ def pin_workload(
     return [*_format_pin_result(service or f"container {name}", service, unit, status), *displaced, *conflicts]
 
 
+def _check_required_resources(clients: HostClients, limits: Mapping[str, Quantity]) -> None:
+    if CPU not in limits:
+        raise BadInputError("missing --cpu", hint="the first `pinfold pin` of a workload needs --cpu")
+    if MEMORY not in limits and clients.agent.call("status", {})["policy"]["memoryManagerPolicy"] == "Static":
+        raise BadInputError(
+            "missing --memory", hint="memoryManagerPolicy is Static, which needs the size to allocate NUMA-local memory"
+        )
+
+
 def _check_settings(clients: HostClients, service: str, slice_name: str, path: Path, manifest: str) -> None:
     """Raise ServiceError if the workload could not use the allocation that its new manifest requests."""
     own = [each.pod for each in decode_manifests(manifest.encode(), str(path)).pods]
@@ -246,8 +264,12 @@ def _check_settings(clients: HostClients, service: str, slice_name: str, path: P
         with suppress(OSError):  # another command has just removed it
             pods = decode_manifests(other.read_bytes(), str(other)).pods if other != path else ()
             others += [each.pod for each in pods if is_host_workload(each.pod.uid)]
-    services.check_limits(clients.systemd, service, slice_name, Size.of(own), Size.of([*own, *others]))
+    size = Size.of(own)
+    services.check_limits(clients.systemd, service, slice_name, size, Size.of([*own, *others]))
     if service:
+        services.check_own_cpus(clients.systemd, service, slice_name, clients.cgroups, clients.affinities)
+        if size.memory_bytes:
+            services.check_memory_usage(clients.systemd, service, slice_name, size.memory_bytes, clients.cgroups)
         services.check_realtime_policy(clients.systemd, service, clients.forbids_realtime)
 
 
@@ -353,11 +375,6 @@ def _merge_labels(
 def _build_pod_manifest(
     pod: str, service: str, resource_limits: Mapping[str, Quantity], labels: Mapping[str, str]
 ) -> str:
-    if missing := [f"--{resource}" for resource in (CPU, MEMORY) if resource not in resource_limits]:
-        raise BadInputError(
-            f"missing {' and '.join(missing)}",
-            hint="the first `pinfold pin` of a workload needs both --cpu and --memory",
-        )
     annotations = {"annotations": {UNIT_ANNOTATION: service}} if service else {}
     limits = {resource: str(amount) for resource, amount in resource_limits.items()}
     manifest = {
@@ -365,6 +382,7 @@ def _build_pod_manifest(
         "kind": "Pod",
         "metadata": {"name": pod, "uid": pod_uid(pod), **({"labels": dict(labels)} if labels else {}), **annotations},
         "spec": {"containers": [{"name": CONTAINER, "image": "none", "resources": {"limits": limits}}]},
+        **({} if MEMORY in limits else {"status": {"qosClass": str(QOSClass.GUARANTEED)}}),
     }
     return f"{MARK}\n{yaml.safe_dump(manifest, sort_keys=False)}"
 

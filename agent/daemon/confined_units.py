@@ -1,7 +1,7 @@
 """Tells the reconcile loop which host units are confined to certain CPUs, and reports their conflicts with pods.
 
 While services are isolated, the host isolation thread watches the units. Otherwise they are read only when the answer is
-needed, so that an idle agent reads nothing.
+needed, so that an idle agent reads nothing. The affinities of processes cannot be watched, and are read then in both cases.
 """
 
 from __future__ import annotations
@@ -86,6 +86,8 @@ class ConfinedUnits:
         self._confinements: Sequence[Confinement] = ()
         self._stamp: object = None
         self._read_at = -inf
+        self._watched: Sequence[Confinement] | None = None
+        self._processes_read_at = -inf
         self._reading = threading.Lock()
         self._logged: frozenset[str] = frozenset()
 
@@ -95,8 +97,15 @@ class ConfinedUnits:
         max_age_seconds: None accepts any earlier reading.
         """
         if (watched := self._get_watched()) is not None:
-            self._confinements, self._read_at = watched, -inf
+            if watched is not self._watched:
+                self._confinements, self._watched, self._read_at = watched, watched, -inf
+                self._processes_read_at = -inf
+            if max_age_seconds is not None and time.monotonic() - self._processes_read_at >= max_age_seconds:
+                with suppress(TimeoutError):
+                    self._confinements = calls.run("host-units", self._isolator.reread_processes)
+                    self._processes_read_at = time.monotonic()
         elif max_age_seconds is not None or self._read_at == -inf:
+            self._watched = None
             try:
                 calls.run("host-units", partial(self._read_if_changed, self._workloads(), max_age_seconds or 0.0))
             except (TimeoutError, HostSettingError) as error:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Mapping
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 from agent.daemon.enforcement_scope import find_changed_pods, replace_pods
 from agent.errors import AgentError
@@ -22,6 +22,7 @@ from agent.node.cgroups.recording import RecordingCgroupFiles
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.tasks import TaskFinder
 from agent.node.cgroups.units import UnitWriter
+from agent.node.host.processes import AffinityReader
 from agent.node.machine.processes import Process
 from agent.policy.cgroups.drift import Drift
 from agent.policy.cgroups.intents import CgroupOptions, Intents, released
@@ -31,16 +32,20 @@ from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, hold_back, limits_
 from agent.policy.cgroups.settings import Observed, Settings
 from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation, adjust_settings_for_task_locations
 from agent.policy.cgroups.verification import (
+    APPLIED,
     ContainerVerdict,
     mark_lost_allocations,
     mark_unenforced_on_released_node,
+    may_inherit_manager_affinity,
     verify_container,
+    verify_inherited_affinity,
 )
 from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.resize.state import Actuation, in_progress
 
 _EVERY_POD = "/all"  # not a valid UID
+_MANAGER_CGROUP = PurePosixPath("init.scope")
 _MAX_SCOPE = 32  # with more changed pods, one scan of all cgroups is faster than a lookup for each
 
 
@@ -123,6 +128,7 @@ class Enforcement:
     kubelet: KubeletCgroups | None = None  # the cgroups of a kubelet's pods, if a source lists such pods
     kubelet_root: str = "/"  # the kubelet's `cgroupRoot`
     units: UnitWriter | None = None  # writes the cgroups that systemd manages, if any
+    affinities: AffinityReader = field(default_factory=AffinityReader)
     observe_reason: str = ""  # the reason for observe-only mode, in which allocations are not applied
     # returns a description of any other manager that pins CPUs on this node
     conflicting_manager: Callable[[], str] = lambda: ""
@@ -228,6 +234,8 @@ class Enforcement:
             self._steady, self.verdicts, done = last, last.verdicts, EnforcementResult()
         else:
             done = self._write_and_verify(target, seen, tasks, scope)
+        if inherited := self._find_inherited_affinities(target, seen):
+            self.verdicts = {**self.verdicts, **inherited}
         if scope is not None:
             self.verdicts = replace_pods(verdicts, scope, self.verdicts)
         faults = {**unstarted, **done.faults}
@@ -361,6 +369,27 @@ class Enforcement:
             if target.released
             else mark_lost_allocations(verdicts, target.state, target.machine)
         )
+
+    def _find_inherited_affinities(
+        self, target: EnforcementTarget, snapshot: CgroupSnapshot
+    ) -> Mapping[ContainerCgroup, ContainerVerdict]:
+        """Return the applied containers that systemd's own affinity keeps on a part of their exclusive CPUs."""
+        manager, allowed = self.affinities.read_thread(1), target.machine.topology.all
+        if self.hierarchy is None or allowed <= manager:
+            return {}
+        with suppress(CgroupError):
+            allowed = self.hierarchy.read_effective_cpuset(_MANAGER_CGROUP)[0]
+        if allowed <= manager:
+            return {}
+        found, intents = {}, self._get_cached_cgroup_intents(target)
+        for key in (key for key, each in self.verdicts.items() if each is APPLIED and key in snapshot.paths):
+            if may_inherit_manager_affinity(own := intents.of(key).own, manager, allowed):
+                with suppress(CgroupError):
+                    pids = self.hierarchy.list_pids(snapshot.paths[key])
+                    if pids and self.affinities.read_thread(pids[0]) != own:
+                        threads = {cpus for pid in pids for cpus in self.affinities.read_threads(pid)}
+                        found[key] = verify_inherited_affinity(own, threads, manager, allowed)
+        return {key: each for key, each in found.items() if each is not APPLIED}
 
     def _record_unpinned_starts(
         self,

@@ -27,7 +27,7 @@ MISSING_UNIT_SECONDS = 60.0
 
 
 class PinWatch:
-    """Finds the pins without a unit, and the drop-ins without a pod. Used only by the reconcile loop.
+    """Finds the pins without a unit or with a failure, and the drop-ins without a pod. Used only by the reconcile loop.
 
     has_rebooted: whether this is the agent's first start since a reboot. A unit that is missing then needs no grace period.
     clock: returns monotonic seconds.
@@ -90,6 +90,7 @@ class PinWatch:
             for service in (list_pinned_services(slices.unit_directory) if listing.readable else ())
             if service not in services.values()
         )
+        slices.check_health(pods.values(), self._clock(), thorough=self._is_thorough)
         self._missing, self._idle_since = missing, idle
         self._checked, self._is_thorough, self._is_first_check_of_boot = listing, False, False
 
@@ -98,8 +99,9 @@ class PinWatch:
         return tuple(uid for uid, since in self._idle_since.items() if self._clock() - since >= self._grace_seconds)
 
     def problems(self) -> tuple[str, ...]:
-        """Return a message for each pin without a unit, and each drop-in without a pod."""
-        return (*self._missing.values(), *self._orphans)
+        """Return a message for each pin without a unit or with a failure, and each drop-in without a pod."""
+        failures = self._slices.health.problems() if self._slices is not None else ()
+        return (*self._missing.values(), *failures, *self._orphans)
 
 
 def manifest_directory(configured_path: Path | None) -> Path:

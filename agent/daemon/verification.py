@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.state import Snapshot
@@ -42,7 +43,8 @@ class ContainerVerifier:
         unreachable_sources: the pod sources whose pod statuses may be stale.
         """
         pods = snapshot.state.pods
-        inputs = (pods, self._enforcement.verdicts, self._enforcement.running_containers)
+        pins = self._enforcement.slices.health if self._enforcement.slices is not None else self.verification.pins
+        inputs = (pods, self._enforcement.verdicts, self._enforcement.running_containers, pins)
         if self._disabled or (inputs == self._inputs and not self._missing_since):
             return
         self._inputs = inputs
@@ -57,7 +59,7 @@ class ContainerVerifier:
             else (),
         )
         self._log_changes(snapshot, verdicts)
-        self.verification = NodeVerification.from_verdicts(verdicts)
+        self.verification = replace(NodeVerification.from_verdicts(verdicts), pins=pins)
 
     def _log_changes(self, snapshot: Snapshot, verdicts: Mapping[ContainerCgroup, ContainerVerdict]) -> None:
         failing = frozenset(key for key, each in verdicts.items() if each.outcome is EnforcementStatus.NOT_APPLIED)

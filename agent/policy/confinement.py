@@ -17,6 +17,7 @@ from agent.model.plurals import format_cpus
 from agent.model.state import State
 
 AFFINITY, ALLOWED_CPUS, CPUSET = "CPUAffinity", "AllowedCPUs", "cpuset.cpus"
+PROCESS = "process affinity"
 CONFLICT = "CPU conflict: "  # the beginning of a problem in the status
 CONFLICT_HINT = "give it other CPUs, or add its CPUs to reservedSystemCPUs and recreate the pod"
 
@@ -27,7 +28,7 @@ class Confinement:
 
     cgroup: the unit's cgroup, which need not exist. It is "" for the default of all units. In the path of a template,
         "*" stands for the instance.
-    setting: AFFINITY, ALLOWED_CPUS, or CPUSET if no unit file has the value.
+    setting: AFFINITY, ALLOWED_CPUS, CPUSET if no unit file has the value, or PROCESS if a process has chosen the CPUs.
     """
 
     cgroup: str
@@ -40,10 +41,11 @@ class Confinement:
         name = self.cgroup.rpartition("/")[2]
         if not name:
             return "the systemd manager"
-        return name if self.setting != CPUSET or name.endswith((".slice", ".scope", ".service")) else self.cgroup
+        is_unit = self.setting not in (CPUSET, PROCESS) or name.endswith((".slice", ".scope", ".service"))
+        return name if is_unit else self.cgroup
 
     def __str__(self) -> str:
-        return f"{self.subject} ({self.setting}={self.cpus})"
+        return f"{self.subject} ({self.setting}{' ' if self.setting == PROCESS else '='}{self.cpus})"
 
     def concerns(self, cgroup: str) -> bool:
         """Return whether `cgroup` is the confined cgroup, one of its ancestors, or one of its descendants."""
@@ -54,6 +56,11 @@ class Confinement:
 def is_narrow(cpus: CPUSet, online: CPUSet) -> bool:
     """Return whether a setting dedicates CPUs to a unit. A setting with most CPUs only keeps the unit off the others."""
     return 2 * len(cpus) <= len(online)
+
+
+def is_system_service(cgroup: str) -> bool:
+    """Return whether a cgroup belongs to a service of the system, which starts the same command again."""
+    return not cgroup.startswith("user.slice/") and ".service/" in f"{cgroup}/"
 
 
 def parent_cgroup(cgroup: str) -> str:
@@ -67,7 +74,7 @@ def find_confinements(
     """Return the settings that have an effect, each with the online CPUs that it would get without pinfold.
 
     cpusets: the `cpuset.cpus` that each existing host cgroup would have without pinfold.
-    unit_settings: the settings of running and stopped units.
+    unit_settings: the settings of running and stopped units, and the affinities of processes.
     """
     settings = list(unit_settings)
     configured = {each.cgroup: each.cpus for each in settings if each.setting == ALLOWED_CPUS} | dict(cpusets)
@@ -80,10 +87,11 @@ def find_confinements(
         return configured.get(cgroup, inherited) & inherited or inherited
 
     found: dict[tuple[str, CPUSet], Confinement] = {}
-    settings.sort(key=lambda each: each.setting != AFFINITY)
+    settings.sort(key=lambda each: (each.setting != AFFINITY, each.setting == PROCESS))
     for each in (*settings, *(Confinement(name, CPUSET, cpus) for name, cpus in cpusets.items() if cpus)):
-        available = limit(each.cgroup if each.setting == AFFINITY else parent_cgroup(each.cgroup))
-        if (cpus := each.cpus & available) and (each.setting == AFFINITY or cpus != available):
+        is_affinity = each.setting in (AFFINITY, PROCESS)
+        available = limit(each.cgroup if is_affinity else parent_cgroup(each.cgroup))
+        if (cpus := each.cpus & available) and (is_affinity or cpus != available):
             found.setdefault((each.cgroup, cpus), replace(each, cpus=cpus))
     return tuple(sorted(found.values(), key=lambda each: (each.cgroup, each.setting, each.cpus.mask)))
 

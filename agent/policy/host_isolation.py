@@ -21,7 +21,15 @@ from pathlib import PurePosixPath
 from agent.model.cpuset import CPUSet, union
 from agent.policy.cgroups.names import CgroupNameError, Driver, KubepodsCgroup
 from agent.policy.cgroups.systemd_units import exec_slice
-from agent.policy.confinement import AFFINITY, ALLOWED_CPUS, Confinement, is_narrow, parent_cgroup
+from agent.policy.confinement import (
+    AFFINITY,
+    ALLOWED_CPUS,
+    PROCESS,
+    Confinement,
+    is_narrow,
+    is_system_service,
+    parent_cgroup,
+)
 
 DEFAULT_IRQ = "default"
 # A runtime whose cgroup driver differs from the kubelet's puts containers outside kubepods, with "kubepods" in their names.
@@ -117,10 +125,12 @@ class HostUnits:
     """What the host's units need from host isolation.
 
     resets_affinity: whether changing a cpuset replaces the CPU affinity of its tasks, as it does before Linux 6.2.
+    confined_services: the CPUs of the services whose processes have all chosen their own, by cgroup.
     """
 
     confinements: Sequence[Confinement] = ()
     resets_affinity: bool = False
+    confined_services: Mapping[str, CPUSet] = field(default_factory=dict)
 
 
 _NO_UNITS = HostUnits()
@@ -175,6 +185,19 @@ def _original_affinity(originals: OriginalHostAffinities, setting: AffinitySetti
     return original_cpus(originals, setting.key, setting.cpus)
 
 
+def list_explained_affinities(
+    cgroup: str, originals: OriginalHostAffinities, unit_settings: Iterable[Confinement]
+) -> list[CPUSet]:
+    """Return the affinities that a process in this cgroup can have without having chosen them.
+
+    These are `CPUAffinity=`, and the cpusets that pinfold has written, which a program may have saved and restored.
+    """
+    groups = (PurePosixPath(cgroup), *PurePosixPath(cgroup).parents)
+    saved = (originals.saved.get((IsolationTarget.SERVICES, str(each))) for each in groups)
+    written = [cpus for each in saved if each is not None for cpus in each.written]
+    return written + [each.cpus for each in unit_settings if each.setting == AFFINITY and each.concerns(cgroup)]
+
+
 def original_cpus(originals: OriginalHostAffinities, key: Key, current: CPUSet) -> CPUSet:
     """Return the saved value of a setting if pinfold wrote its current value, and otherwise the current value."""
     entry = originals.saved.get(key)
@@ -223,6 +246,7 @@ def _plan_cpusets(
     """Plan the cpusets of the host's cgroups, parents first. A cgroup that inherits suitable CPUs is not written."""
     needs = find_needed_cpus(units.confinements, desired)
     affinities = {each.cgroup: each.cpus for each in units.confinements if each.setting == AFFINITY}
+    affinities |= units.confined_services
     configured = {each.cgroup: each.cpus for each in units.confinements if each.setting == ALLOWED_CPUS}
     free = union(desired.nodes.values()) - desired.exclusive
     is_on = IsolationTarget.SERVICES in desired.parts
@@ -268,13 +292,15 @@ def find_needed_cpus(
 ) -> list[tuple[Confinement, CPUSet]]:
     """Return the exclusive CPUs and the CPUs of `isolcpus=` that must stay available to each confined unit.
 
-    A unit keeps exclusive CPUs only if it has no others.
+    A unit keeps exclusive CPUs only if it has no others. A process outside the system's services never does: any user
+    can set an affinity, and nothing has to start with it again.
     """
     online, needs = union(desired.nodes.values()), []
     for each in confinements:
         free = each.cpus - desired.exclusive
         if not free:
-            needs.append((each, each.cpus))
+            if each.setting != PROCESS or is_system_service(each.cgroup):
+                needs.append((each, each.cpus))
         elif free & desired.boot_isolated and (free <= desired.boot_isolated or is_narrow(each.cpus, online)):
             needs.append((each, free & desired.boot_isolated))
     return needs

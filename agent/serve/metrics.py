@@ -100,7 +100,7 @@ def _kubelet_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
 
 
 def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
-    """Yield the `pinfold_*` gauges, except those for interference."""
+    """Yield the `pinfold_*` metrics that are computed from the snapshot, except those for interference."""
     state = snapshot.state
     grants, records = state.grants, state.pods.values()
     phases = Counter(record.phase for record in records)
@@ -163,6 +163,11 @@ def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
         "Running containers, by whether the kernel enforces their allocation.",
         [({"enforcement": each.name.lower()}, counts[each]) for each in EnforcementStatus],
     )
+    pins = snapshot.verification.pins
+    text = "Services of `pinfold pin` whose unit has failed."
+    yield build_gauge_family("pinfold_pin_failed_units", text, [({}, pins.failed_units)])
+    text = "Processes that the OOM killer has killed in the slices of `pinfold pin`."
+    yield build_counter_family("pinfold_pin_oom_kills_total", text, [({}, pins.total_oom_kills)])
     reasons = {
         "no_backend": bool(snapshot.verification.disabled),
         "paused": snapshot.paused and not snapshot.released,

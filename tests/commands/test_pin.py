@@ -35,6 +35,7 @@ from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.systemd import SystemdBus
 from agent.node.cgroups.units import UnitWriter
+from agent.node.host.processes import AffinityReader
 from agent.policy.managers import ManagerConfig, start
 from agent.serve.control import ControlServer
 from agent.serve.control_client import ControlClient
@@ -60,11 +61,14 @@ SERVICE = {
     "Type": "simple",
     "ConsistsOf": ["exporter.service"],
     "ExecStart": [],
+    "ExecStartPost": [],
+    "Result": "success",
     "KillMode": "control-group",
     "Slice": "system.slice",
     "ControlGroup": "",
     "MainPID": 0,
 }
+STATIC_MEMORY = nodes.managers(T8, memory_policy="Static")
 SIGNATURES = {str: "s", bool: "b", int: "t", bytes: "ay"}
 
 
@@ -77,7 +81,12 @@ class Node:
         self.manager, self.bus = ScriptedManager(folder, act=self.handle_dbus_call), SystemdBus(folder)
         self.saved, self.manifests = folder / "system.control", folder / "manifests"
         self.manifests.mkdir()
-        self.host = HostClients(ControlClient(folder / "control.sock"), self.bus, folder / "system", lambda: False)
+        self.threads = {1: CPUSet.parse("0-7")}  # their affinities
+        self.affinities = AffinityReader(
+            folder, self.kernel.root, self.kernel, lambda tid: set(self.threads.get(tid, ()))
+        )
+        agent = ControlClient(folder / "control.sock")
+        self.host = HostClients(agent, self.bus, folder / "system", lambda: False, self.kernel.root, self.affinities)
         self.others = {}  # the properties of other units
         self.db, self.overriding_slice, self.active = dict(SERVICE), "", set()
 
@@ -85,7 +94,7 @@ class Node:
         match member:
             case "Get":
                 value = self.property(re.sub("_(..)", lambda m: chr(int(m[1], 16)), self.manager.path), body[1])
-                kind = SIGNATURES.get(type(value), "a(sas)" if body[1] == "ExecStart" else "as")
+                kind = SIGNATURES.get(type(value), "a(sas)" if body[1].startswith("ExecStart") else "as")
                 return "v", ((kind, value),)
             case "ListUnitsByPatterns":
                 return "a(ss)", ([(unit, "") for unit in sorted(self.active) if fnmatch(unit, body[1][0])],)
@@ -113,6 +122,8 @@ class Node:
         unit = path.rpartition("/")[2].replace("alias", "db")
         if name == "Version":
             return "252.30-1~deb12u2"
+        if name == "ActiveState" and unit == "db.service" and self.db["Result"] != "success":
+            return "failed"
         if name == "ActiveState":
             return "active" if unit in self.active or (unit == "db.service" and self.db["MainPID"]) else "inactive"
         if name == "RequiredBy":
@@ -152,7 +163,9 @@ class Node:
         units = UnitWriter(self.hierarchy, self.bus)
         enforcer = CgroupEnforcer(units, slices.find, time.monotonic, on_converged=units.persist_as_properties)
         cgroups = ExecCgroups(self.hierarchy)
-        return Enforcement(enforcer=enforcer, exec_cgroups=cgroups, slices=slices, hierarchy=self.hierarchy)
+        return Enforcement(
+            enforcer=enforcer, exec_cgroups=cgroups, slices=slices, hierarchy=self.hierarchy, affinities=self.affinities
+        )
 
     @contextmanager
     def agent(self, enforcement=None, managers=None, boot="this-boot", units=None):
@@ -632,6 +645,159 @@ def test_a_memory_limit_below_the_usage_is_rejected(pinned):
         pinned.pin(memory="64Mi")
     assert (int((group / "memory.max").read_text()), pinned.cpus()) == (1 << 30, "1-2")
     assert [pod["resize"] for pod in pinned.host.agent.call("status", {})["pods"]] == ["none"]
+
+
+def test_a_pin_without_memory_has_exclusive_cpus_and_leaves_the_memory_limits_alone(machine):
+    machine.db["MemoryMax"] = 64 << 20
+    limit = machine.kernel.root / ROOT / SLICE / "memory.max"
+    with machine.agent():
+        assert machine.pin(cpu="2")[0] == "db.service: exclusive CPUs 1-2 (pod default/db)"
+        machine.restart()
+        assert machine.pin(cpu="3")[-1] == "The workload is now running on these CPUs"
+    with machine.agent():
+        assert "warning" not in problems_and_explanation(machine)[1]
+        assert (machine.cpus(), machine.pods()["db"]["enforcement"], limit.read_text()) == ("1-3", "applied", "max\n")
+        machine.pin(memory="64Mi")
+        assert (machine.cpus(), int(limit.read_text())) == ("1-3", 64 << 20)
+        machine.unpin()
+        machine.pin(cpu="3")
+        assert (machine.cpus(), machine.pods()["db"]["enforcement"], limit.read_text()) == ("1-3", "applied", "max\n")
+
+
+def test_a_pin_without_memory_does_not_bypass_the_memory_limit_of_a_template_slice(node):
+    node.others["pg@main.service"] = {"LoadState": "loaded", "Slice": "system-pg.slice"}
+    node.others["system-pg.slice"] = {"MemoryMax": 8 << 30}
+    with pytest.raises(AgentError, match="sets MemoryMax=8G; pinning would bypass that"):
+        node.pin("pg@main", cpu="1")
+
+
+def test_the_static_memory_policy_requires_memory(machine):
+    with machine.agent(managers=STATIC_MEMORY):
+        with pytest.raises(AgentError, match="missing --memory"):
+            machine.pin(cpu="2")
+        with pytest.raises(AgentError, match="missing --cpu"):
+            machine.pin(memory="1Gi")
+        assert machine.files() == {}
+
+
+def test_a_pin_without_memory_keeps_its_cpus_when_the_memory_policy_becomes_static(machine):
+    with machine.agent():
+        machine.pin(cpu="2")
+        machine.restart()
+    with machine.agent(managers=STATIC_MEMORY):
+        assert (machine.cpus(), machine.pods()["db"]["enforcement"]) == ("1-2", "applied")
+        machine.pin(memory="64Mi")
+        assert (machine.cpus(), machine.pods()["db"]["enforcement"]) == ("1-2", "applied")
+
+
+def test_a_first_limit_must_cover_the_usage_without_the_page_cache(node):
+    node.restart()
+    group = node.kernel.root / "system.slice/db.service"
+    (group / "memory.current").write_text(str(500 << 20))
+    (group / "memory.stat").write_text(f"file {450 << 20}\nactive_file {38 << 20}\ninactive_file {400 << 20}\n")
+    with pytest.raises(AgentError, match=r"db\.service uses 62Mi of memory .* at a limit of 61Mi"):
+        node.pin(cpu="2", memory="61Mi")
+    assert (node.files(), node.pods()) == ({}, {})
+    node.pin(cpu="2", memory="64Mi")
+    with pytest.raises(AgentError, match="uses 62Mi"):  # the service has not restarted yet
+        node.pin(memory="32Mi")
+
+
+def test_without_memory_accounting_the_usage_of_the_processes_counts(node):
+    node.restart(os.getpid())
+    with pytest.raises(AgentError, match=r"uses \d+Mi of memory"):
+        node.pin(cpu="2", memory="6Mi")
+
+
+def problems_and_explanation(node):
+    problems = node.host.agent.call("status", {})["problems"]
+    return " ".join(problems), " ".join(node.host.agent.call("explain", {"pod": "db"})["pods"][0]["text"].split())
+
+
+def test_oom_kills_are_a_problem_until_the_limit_changes(pinned):
+    assert problems_and_explanation(pinned)[0] == ""
+    (pinned.kernel.root / ROOT / SLICE / "memory.events").write_text("oom 9\noom_kill 5\noom_group_kill 0\n")
+    assert all("has had 5 OOM kills; its memory limit is 1Gi" in each for each in problems_and_explanation(pinned))
+    pinned.pin(memory="2Gi")
+    problems, explanation = problems_and_explanation(pinned)
+    assert (problems, "5 OOM kills" in explanation) == ("", True)
+
+
+def test_a_failed_unit_is_a_problem_until_it_runs_again(pinned):
+    pinned.stop()
+    assert problems_and_explanation(pinned)[0] == ""
+    pinned.db["Result"] = "oom-kill"
+    assert all("db.service, which has failed (oom-kill)" in each for each in problems_and_explanation(pinned))
+    pinned.db["Result"] = "success"
+    pinned.restart()
+    assert not any("has failed" in each for each in problems_and_explanation(pinned))
+
+
+@pytest.mark.parametrize("setting", ["ExecStart", "ExecStartPost"])
+def test_a_command_that_sets_its_own_cpus_is_rejected(node, setting):
+    node.db[setting] = [("/usr/bin/taskset", ["/usr/bin/taskset", "-c", "2", "/usr/bin/db"])]
+    with pytest.raises(AgentError, match="sets its own CPUs or NUMA nodes with `taskset -c 2`") as raised:
+        node.pin(cpu="1")
+    assert (f"remove it from {setting}=" in raised.value.hint, node.files()) == (True, {})
+
+
+def test_a_start_script_is_judged_by_its_processes_or_else_by_its_text(node):
+    (script := node.folder / "start").write_text("#!/bin/sh\n[ -e /etc/fast ] && exec taskset -c 2 db\nexec db\n")
+    node.db["ExecStart"] = [("/bin/sh", ["/bin/sh", str(script)])]
+    with pytest.raises(AgentError, match=f"`taskset -c 2` in {script}"):
+        node.pin(cpu="1")
+    node.restart()
+    node.threads[PID] = CPUSet.parse("2")
+    with pytest.raises(AgentError, match=f"its process {PID} may use only CPU 2"):
+        node.pin(cpu="1")
+    node.threads[PID + 1] = CPUSet.parse("0-7")
+    for thread in (PID, PID + 1):
+        (node.folder / f"proc/{PID}/task/{thread}").mkdir(parents=True)
+    with pytest.raises(AgentError, match=f"`taskset -c 2` in {script}"):
+        node.pin(cpu="1")
+    assert node.files() == {}
+    node.threads[PID] = CPUSet.parse("0-7")
+    assert "exclusive CPU 1" in node.pin(cpu="1")[0]
+
+
+def test_a_service_that_inherits_the_affinity_of_systemd_can_be_pinned(node):
+    node.restart()
+    node.threads |= dict.fromkeys((1, PID), CPUSet.parse("0"))
+    assert "exclusive CPU 1" in node.pin(cpu="1")[0]
+
+
+def test_a_service_that_already_runs_in_its_slice_can_be_resized_despite_its_own_cpus(pinned):
+    pinned.db["ExecStart"] = [("/usr/bin/taskset", ["/usr/bin/taskset", "-c", "1", "/usr/bin/db"])]
+    pinned.threads[PID] = CPUSet.parse("1")
+    assert "exclusive CPUs 1-3" in pinned.pin(cpu="3")[0]
+
+
+@pytest.mark.parametrize(
+    ("manager", "manager_cpuset", "threads", "reason"),
+    [
+        pytest.param("0,2", "", "2", "only CPU 2 of 1-2, because they inherit", id="inherited"),
+        pytest.param("0", "0,3-7", "2", "only CPU 2 of 1-2, probably because", id="hidden by host isolation"),
+        pytest.param("0,2", "", "1-2", "", id="reset by the runtime"),
+        pytest.param("0,2", "", "2 1", "", id="threads divide the CPUs"),
+        pytest.param("0,2", "", "1", "", id="another CPU than systemd's"),
+        pytest.param("0", "", "2", "", id="systemd has none of the CPUs"),
+        pytest.param("0,3-7", "0,3-7", "2", "", id="systemd has no affinity"),
+    ],
+)
+def test_a_container_is_not_applied_if_systemd_keeps_it_on_a_part_of_its_cpus(
+    node, manager, manager_cpuset, threads, reason
+):
+    node.pin("shop", container=True, cpu="2")
+    for group in (PurePosixPath("init.scope"), payload := ROOT / "pinfold-pin.shop.slice/docker-1.scope"):
+        node.hierarchy.create(group)
+    node.kernel.write(node.kernel.root / "init.scope/cpuset.cpus", manager_cpuset)
+    node.kernel.run(payload, PID)
+    node.threads[1] = CPUSet.parse(manager)
+    for thread, cpus in enumerate(threads.split(), PID):
+        node.threads[thread] = CPUSet.parse(cpus)
+        (node.folder / f"proc/{PID}/task/{thread}").mkdir(parents=True)
+    pod = node.pods()["shop"]
+    assert (pod["enforcement"], reason in pod["enforcementReason"]) == ("not applied" if reason else "applied", True)
 
 
 def test_a_paused_node_rejects_a_resize(pinned):

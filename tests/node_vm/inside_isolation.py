@@ -112,12 +112,14 @@ def busy_service() -> Any:
     until(
         lambda: any(Path("/proc", pid, "comm").read_text() == "sh\n" for pid in procs.read_text().split()), "the owner"
     )
-    sh("systemd-run", "--unit=noise", "taskset", "--cpu-list", cpu, *BUSY)
+    # A scope, because a service would keep its only CPU.
+    noise = subprocess.Popen(["systemd-run", "--scope", "--unit=noise", "taskset", "--cpu-list", cpu, *BUSY])
+    until(lambda: Path(f"/proc/{noise.pid}/comm").read_text() == "sh\n", "the noise")
     without = owner()
     set_key(on=True)
     seen = {"without": without, "with": owner(), "host": host(), "status": status(), "delivered": delivered()}
-    seen["noise"] = sorted(os.sched_getaffinity(int(properties("noise", "MainPID")["MainPID"])))
-    sh("systemctl", "stop", "noise", procs.parent.name)
+    seen["noise"] = sorted(os.sched_getaffinity(noise.pid))
+    sh("systemctl", "stop", "noise.scope", procs.parent.name)
     return {**seen, "text": sh("pinfold", "status")["said"]}
 
 
@@ -213,6 +215,7 @@ def hand_pinned_units() -> Any:
         "allowed.service": f"{SLEEP}AllowedCPUs={first}\n",
         "spare.service": f"{SLEEP}CPUAffinity=3\n",
         "plain.service": SLEEP,
+        "feed.service": f"[Service]\nExecStart=/usr/bin/taskset --cpu-list {db} sleep infinity\n",
         "rt.slice": "[Slice]\nAllowedCPUs=2-7\n",
         "rt-inner.slice": f"[Slice]\nAllowedCPUs={cache}\n",
         "inner.service": f"{SLEEP}Slice=rt-inner.slice\n",
@@ -221,15 +224,17 @@ def hand_pinned_units() -> Any:
         "task-.service.d/cpus.conf": f"[Service]\nCPUAffinity=\nCPUAffinity=\\\n  {db}\nCPUAffinity=0 junk\n",
         "numa.service": f"{SLEEP}CPUAffinity=0\nCPUAffinity=numa\nNUMAPolicy=bind\nNUMAMask=1\n",
     }
-    running = ("aff", "allowed", "spare", "plain", "inner", "outer")
+    running = ("aff", "allowed", "spare", "plain", "inner", "outer", "feed")
     write_units(files)
     sh("systemctl", "start", *running)
+    until(lambda: affinities("feed") == {"feed": db}, "taskset")
     config = load(Path("/etc/pinfold/config.yaml")).config
     seen: dict[str, Any] = {"db": db, "cache": cache, "before": affinities(*running)}
     seen["doctor"] = [each.text for each in _check_host_units(config)]
     set_key(on=True)
     seen |= {"isolated": affinities(*running), "status": status()}
-    seen["restart"] = sh("systemctl", "restart", "aff", "allowed", "plain", "task-a@1", "numa")
+    seen["restart"] = sh("systemctl", "restart", "aff", "allowed", "plain", "task-a@1", "numa", "feed")
+    until(lambda: affinities("feed") == {"feed": db}, "taskset")
     write_units({"later.service": f"{SLEEP}Slice=admin.slice\nCPUAffinity={db}\n"})
     until(lambda: int(db) in CPUSet.parse(host()["admin.slice"]), "the CPU of the new unit")
     seen["later"] = sh("systemctl", "start", "later")

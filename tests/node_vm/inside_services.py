@@ -6,6 +6,8 @@ import os
 import re
 import shutil
 import socket
+import subprocess
+import urllib.request
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -24,6 +26,7 @@ from tests.node_vm.guest import (
     status,
     until,
 )
+from tests.node_vm.inside import manifest
 
 UNITS = Path("/etc/systemd/system")
 CONFIG = Path("/etc/pinfold/config.yaml")
@@ -63,6 +66,13 @@ WantedBy=multi-user.target
     "capped.socket": "[Socket]\nListenStream=/run/capped.sock\n",
     "echo.socket": "[Socket]\nListenStream=/run/echo.sock\nAccept=yes\n",
     "echo@.service": "[Service]\nStandardInput=socket\nExecStart=/bin/sh -c 'echo $$$$; exec cat'\n",
+}
+# Two services that are pinned by hand, and one that needs more memory than it gets.
+FEED_SCRIPT = Path("/usr/local/bin/feed")
+UNSAFE_FILES = {
+    "direct.service": "[Service]\nExecStart=/usr/bin/taskset -c 3 sleep 7781\n",
+    "feed.service": f"[Service]\nExecStart={FEED_SCRIPT}\n",
+    "hog.service": "[Service]\nExecStart=/bin/dd if=/dev/zero of=/dev/null bs=32M count=1\n",
 }
 # Writes a unit like Quadlet's, which this Podman does not have yet.
 QUADLET, GENERATOR = "quadlet.service", Path("/etc/systemd/system-generators/quadlet")
@@ -173,7 +183,7 @@ def install() -> Any:
     (UNITS / "worker@.service").write_text(WORKER_UNIT)
     (UNITS / "labourer@.service").symlink_to("worker@.service")
     (UNITS / "own.service").write_text("[Service]\nCPUAffinity=0\nExecStart=/bin/sleep 1\n")
-    for name, text in CAPPED_FILES.items():
+    for name, text in (CAPPED_FILES | UNSAFE_FILES).items():
         (UNITS / name).parent.mkdir(exist_ok=True)
         (UNITS / name).write_text(text)
     with Path("/etc/redis/redis.conf").open("a") as redis:
@@ -191,6 +201,60 @@ def install() -> Any:
     return sh("systemctl", "enable", "--now", "pinfold", REDIS, WORKER) | {"redis": service(REDIS)}
 
 
+def hand_pinned() -> Any:
+    FEED_SCRIPT.write_text("#!/bin/sh\ntaskset -c 2 sleep 7780\n")
+    FEED_SCRIPT.chmod(0o755)
+    seen: dict[str, Any] = {"stopped": pinfold("pin", "feed", "--cpu=1")}
+    sh("systemctl", "start", "feed", "direct")
+    pids = until(lambda: len(found := sleepers("778[01]")) == 2 and found, "the services")
+    seen |= {name: pinfold("pin", name, "--cpu=1") for name in ("feed", "direct")} | {"files": files()}
+    seen |= {count: pinfold("pin", "--container", "probe", f"--cpu={count}")["said"] for count in ("2", "7")}
+    pinfold("unpin", "--container", "probe")
+    seen["kernel"] = sorted(process(pid)["Cpus_allowed_list"] for pid in pids)
+    sh("systemctl", "stop", "feed", "direct")
+    return seen
+
+
+def manager_affinity() -> Any:
+    """Start a container that inherits systemd's affinity, which has one of its two CPUs."""
+    from agent.node.machine.processes import Process
+    from agent.serve.control_client import PREPARE, ExecRequest
+
+    manifest("half", {}, {"main": {"limits": {"cpu": "2", "memory": "64Mi"}}})
+    call("look")
+    child = subprocess.Popen(["sleep", "7782"])
+    grant = call(PREPARE, **ExecRequest("half", "main", child.pid, Process.from_pid(child.pid).started).encode())
+    inherited = {0, max(os.sched_getaffinity(child.pid))}
+    os.sched_setaffinity(child.pid, inherited)
+    seen = {"cpus": grant["cpus"], "kernel": process(child.pid)}
+    for name, cpus in (("inherited", inherited), ("own", range(8))):
+        os.sched_setaffinity(1, cpus)
+        call("look")
+        seen[name] = pods()["half"]
+    child.kill()
+    child.wait()
+    Path("/etc/pinfold/manifests/half.json").unlink()
+    until(lambda: call("look") == {} and not pods(), "the end of the pod")
+    return seen
+
+
+def out_of_memory() -> Any:
+    sh("redis-cli", "setrange", "a", "30000000", "x")
+    seen: dict[str, Any] = {"redis": pinfold("pin", REDIS, "--cpu=2", "--memory=24Mi"), "files": files()}
+    sh("redis-cli", "del", "a")
+    pinfold("pin", "hog", "--cpu=1", "--memory=16Mi")
+    sh("systemctl", "start", "hog")
+    until(lambda: properties("hog", "ActiveState")["ActiveState"] == "failed", "the OOM kill")
+    seen |= {"problems": status()["problems"], "explained": call("explain", pod="hog")["pods"][0]["text"]}
+    with urllib.request.urlopen("http://127.0.0.1:9557/metrics", timeout=TIMEOUT_SECONDS) as response:
+        seen["metrics"] = re.findall(r"(?m)^pinfold_pin_.*", response.read().decode())
+    seen["events"] = (slice_of("hog") / "memory.events").read_text()
+    pinfold("pin", "hog", "--memory=64Mi")
+    seen |= {"restart": sh("systemctl", "start", "--wait", "hog"), "later": status()["problems"]}
+    pinfold("unpin", "hog")
+    return seen
+
+
 def pin_service() -> Any:
     ran = guide("1. Pin a service")
     return ran | {
@@ -201,7 +265,7 @@ def pin_service() -> Any:
 
 
 def resize() -> Any:
-    return guide("2. Resize the service") | {"redis": service(REDIS)}
+    return guide("2. Resize the service") | {"redis": service(REDIS), "limits": limits(slice_of("redis_server"))}
 
 
 def rejections() -> Any:
@@ -220,7 +284,7 @@ def podman() -> Any:
 
 
 def template() -> Any:
-    ran = sh("pinfold", "pin", ALIAS, "--cpu", "2", "--memory", "64Mi")
+    ran = sh("pinfold", "pin", ALIAS, "--cpu", "2")
     before = {"kernel": service(WORKER), "pod": pods()["worker"]}
     sh("systemctl", "restart", WORKER)
     return ran | {"before": before, "kernel": service(WORKER), "pod": pods()["worker"], "sleepers": sleepers("7777")}
@@ -440,6 +504,9 @@ if __name__ == "__main__":
     run_steps(
         (
             install,
+            hand_pinned,
+            manager_affinity,
+            out_of_memory,
             pin_service,
             resize,
             rejections,

@@ -38,7 +38,7 @@ def using(host: Seen, cpus: CPUSet) -> set[str]:
     return {name for name, allowed in host.items() if CPUSet.parse(allowed) & cpus} - NOT_ISOLATED
 
 
-def test_busy_service_takes_no_time_from_an_exclusive_cpu(everything: Seen) -> None:
+def test_busy_process_takes_no_time_from_an_exclusive_cpu(everything: Seen) -> None:
     seen = step(everything, "busy_service")
     assert seen["without"]["share"] < 95
     assert seen["without"]["full"] > 5
@@ -76,7 +76,7 @@ def test_confined_units_keep_their_cpus_and_start_under_isolation(everything: Se
     seen = step(everything, "hand_pinned_units")
     db, cache = seen["db"], seen["cache"]
     first, second = map(str, CPUSet.parse(cache))
-    own = {"aff": db, "allowed": first, "spare": "3", "inner": cache}
+    own = {"aff": db, "allowed": first, "spare": "3", "inner": cache, "feed": db}
     for moment in ("before", "isolated", "restarted", "restored"):
         assert own.items() <= seen[moment].items(), moment
     assert (seen["restart"]["code"], seen["later"]["code"], seen["transient"]["code"]) == (0, 0, 0)
@@ -97,7 +97,7 @@ def test_doctor_and_status_name_each_conflicting_unit(everything: Seen) -> None:
     seen = step(everything, "hand_pinned_units")
     for texts in (seen["doctor"], seen["status"]["problems"]):
         named = {each.split()[2] for each in texts if each.startswith("CPU conflict: ")}
-        assert named == {"aff.service", "allowed.service", "task-a@.service", "rt-inner.slice"}
+        assert named == {"aff.service", "allowed.service", "task-a@.service", "rt-inner.slice", "feed.service"}
     assert seen["status"]["hostIsolation"]["parts"]["services"]["state"] == "not isolated"
 
 

@@ -57,7 +57,7 @@ def test_pinning_preserves_the_user_and_sandbox_settings_of_a_service(everything
     before, seen = step(everything, "install")["redis"], step(everything, "pin_service")
     same = ("Uid", "CapBnd", "NoNewPrivs", "Seccomp", "ActiveState")
     assert [seen["redis"][name] for name in same] == [before[name] for name in same]
-    assert (before[CPUS], seen["redis"][CPUS], int(seen["memory"])) == ("0-7", "2-3", 256 << 20)
+    assert (before[CPUS], seen["redis"][CPUS], seen["memory"]) == ("0-7", "2-3", "max")
     assert seen["redis"]["cgroup"].endswith("/pinfold-pin.redis_server.slice/redis-server.service")
 
 
@@ -69,6 +69,45 @@ def test_a_pinned_service_is_listed_in_podresources_and_reports(everything: Seen
 def test_a_resize_moves_the_running_process(everything: Seen) -> None:
     before, after = step(everything, "pin_service")["redis"], step(everything, "resize")["redis"]
     assert (after["Pid"], after[CPUS]) == (before["Pid"], "1-3")
+    assert step(everything, "resize")["limits"] == {"memory.max": str(256 << 20)}
+
+
+def test_a_service_that_sets_its_own_cpus_is_rejected(everything: Seen) -> None:
+    seen = step(everything, "hand_pinned")
+    assert "`taskset -c 2` in /usr/local/bin/feed" in seen["stopped"]["error"]
+    assert "may use only CPU 2" in seen["feed"]["error"]
+    assert "`taskset -c 3`" in seen["direct"]["error"]
+    assert seen["files"] == {}
+
+
+def test_a_pin_avoids_the_cpus_of_hand_pinned_services_or_names_them(everything: Seen) -> None:
+    seen = step(everything, "hand_pinned")
+    assert ("exclusive CPUs 4-5" in seen["2"], "conflict" in seen["2"]) == (True, False), seen["2"]
+    assert re.findall(r"CPU conflict: (\S+)", seen["7"]) == ["direct.service", "feed.service"]
+    assert seen["kernel"] == ["2", "3"]
+
+
+def test_a_container_on_a_part_of_its_cpus_is_reported_if_systemd_is_the_cause(everything: Seen) -> None:
+    seen = step(everything, "manager_affinity")
+    _, last = CPUSet.parse(seen["cpus"])
+    assert (seen["kernel"][CPUS], seen["own"]["enforcement"]) == (str(last), "applied")
+    assert f"only CPU {last} of {seen['cpus']}, because they inherit" in seen["inherited"]["enforcementReason"]
+
+
+def test_a_first_limit_below_the_usage_is_rejected(everything: Seen) -> None:
+    seen = step(everything, "out_of_memory")
+    (usage,) = re.findall(r"uses (\d+)Mi of memory", seen["redis"]["error"])
+    assert (int(usage) >= 29, seen["files"]) == (True, {})
+
+
+def test_an_oom_kill_and_a_failed_unit_are_shown_until_they_are_fixed(everything: Seen) -> None:
+    seen = step(everything, "out_of_memory")
+    (kills,) = re.findall(r"^oom_kill ([1-9]\d*)", seen["events"], re.MULTILINE)
+    for text in (" ".join(seen["problems"]), " ".join(seen["explained"].split())):
+        assert f"has had {kills} OOM kill" in text
+        assert "hog.service, which has failed" in text
+    assert seen["metrics"] == ["pinfold_pin_failed_units 1", f"pinfold_pin_oom_kills_total {kills}"]
+    assert (seen["restart"]["code"], seen["later"]) == (0, [])
 
 
 def test_a_rejected_request_changes_nothing(everything: Seen) -> None:

@@ -23,6 +23,7 @@ from agent.node.cgroups.errors import CgroupError, CgroupGoneError, NoController
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.limits import describe_unit_remedy, read_cgroup_limits, read_unit_limits
 from agent.node.cgroups.systemd import SystemdBus, SystemdError, wait_for_unit
+from agent.node.cgroups.usage import read_oom_kills
 from agent.policy.cgroups.intents import Intents
 from agent.policy.cgroups.limits import (
     MEMORY_HIGH,
@@ -48,6 +49,7 @@ from agent.policy.pods.host_workloads import (
     uid_of_workload_slice,
     workload_slice_path,
 )
+from agent.policy.pods.pin_health import PinHealth, PinReading
 
 PERSISTENT_PROPERTIES = Path("/etc/systemd/system.control")
 UNIT_DIRECTORY = Path("/etc/systemd/system")
@@ -72,6 +74,7 @@ class WorkloadSlices:
         unit_directory: Path = UNIT_DIRECTORY,
     ) -> None:
         self.unit_directory = unit_directory
+        self.health = PinHealth()  # as `check_health` last found it
         self._hierarchy = hierarchy
         self._root = root
         self._bus = bus
@@ -174,6 +177,26 @@ class WorkloadSlices:
             except CgroupError as error:
                 found[key] = ContainerTaskLocation(TaskLocation.UNREADABLE, error=str(error))
         return found
+
+    def check_health(self, pods: Iterable[Pod], now_seconds: float, *, thorough: bool) -> None:
+        """Read the OOM kills and the failed units of these pins into `health`.
+
+        thorough: also ask systemd about the services whose slice has processes.
+        """
+        health = self.health.updated([self._read_health(pod, thorough=thorough) for pod in pods], now_seconds)
+        if health != self.health:
+            self.health = health
+
+    def _read_health(self, pod: Pod, *, thorough: bool) -> PinReading:
+        before = self.health.readings.get(pod.uid) or PinReading(pod)
+        service, failure = systemd_service_for_pod(pod), before.failure
+        # The instance of a template fails with its connection.
+        if self._bus is not None and service and not is_template(service):
+            with suppress(CgroupError):  # without an answer, the last one stays
+                if thorough or failure or not self.is_running(pod.uid):
+                    has_failed = self._bus.get_unit_property(service, "Unit", "ActiveState") == "failed"
+                    failure = str(self._bus.get_unit_property(service, "Service", "Result")) if has_failed else ""
+        return PinReading(pod, read_oom_kills(self._hierarchy, self.slice_path(pod.uid)) or 0, failure)
 
     def read_missing_unit_state(self, service: str) -> str:
         """Return "not-found" or "masked" if systemd cannot start the service for that reason; otherwise "".

@@ -1,4 +1,4 @@
-"""Reads a cgroup's usage counters: CPU time, CPU pressure, throttling, and memory by NUMA node.
+"""Reads a cgroup's usage counters: CPU time, CPU pressure, throttling, OOM kills, and memory by NUMA node.
 
 A counter that is missing or cannot be read is None.
 """
@@ -18,6 +18,7 @@ _FILES = KernelCgroupFiles()
 _NANOSECONDS = re.compile(r"\A(\d{1,20})\Z")
 _USAGE = re.compile(r"^usage_usec (\d{1,20})$", re.MULTILINE)
 _THROTTLED = re.compile(r"^nr_throttled (\d{1,20})$", re.MULTILINE)
+_OOM_KILLS = re.compile(r"^oom_kill (\d{1,20})$", re.MULTILINE)
 _FULL = re.compile(r"^full .* total=(\d{1,20})$", re.MULTILINE)
 _ANONYMOUS = re.compile(r"^(?:anon|hierarchical_anon=\d+)((?: N\d{1,4}=\d{1,20})+)$", re.MULTILINE)
 
@@ -49,6 +50,11 @@ def read_cpu_counters(
     return CgroupCPUCounters(
         inode, None if usage is None else usage / 1e6, None if full is None else full / 1e6, throttled
     )
+
+
+def read_oom_kills(hierarchy: Hierarchy, group: PurePosixPath) -> int | None:
+    """Return the number of processes that the OOM killer has killed in a cgroup and its descendants. Needs cgroup v2."""
+    return _extract_int(_OOM_KILLS, _read_cgroup_file(hierarchy.directory("memory", group), "memory.events"))
 
 
 def read_memory_by_node(hierarchy: Hierarchy, group: PurePosixPath) -> Mapping[int, int] | None:

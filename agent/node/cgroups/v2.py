@@ -146,8 +146,7 @@ class CgroupV2:
         usage, stat = self._read_memory_usage(group)
         if usage <= limit_bytes:
             return usage
-        # tmpfs, shared memory and locked pages count as `file` too, but are not on the two file lists.
-        needed = usage - sum(stat.get(name, 0) for name in (*_FILE_LISTS, "slab_reclaimable"))
+        needed = subtract_cache(usage, stat)
         if needed > limit_bytes:
             return needed  # the resize will be retried, so do not drop the cache in vain
         # The counters are an estimate. Writing memory.max kills if they are wrong, whereas memory.reclaim only fails.
@@ -341,6 +340,12 @@ class CgroupV2:
         raise NotEffectiveError(
             path, f"{accepted}; the parent cgroup has {self._read(group.parent, f'{file_name}.effective')!r}"
         )
+
+
+def subtract_cache(usage_bytes: int, memory_stat: Mapping[str, int]) -> int:
+    """Return the part of a cgroup's memory usage that the kernel cannot drop."""
+    # tmpfs, shared memory and locked pages count as `file` too, but are not on the two file lists.
+    return usage_bytes - sum(memory_stat.get(name, 0) for name in (*_FILE_LISTS, "slab_reclaimable"))
 
 
 def _parse_cpu_max(text: str | None) -> int | None:

@@ -5,6 +5,7 @@
 | isolator.py | one pass: read, save the original values, write, verify. Start here |
 | settings.py | the files of cgroups, IRQs and workqueues |
 | units.py, unit_files.py | `CPUAffinity=` and `AllowedCPUs=` of the host's units |
+| processes.py | the affinities of running processes |
 | irqbalance.py | irqbalance's socket |
 | watch.py | notifications of new cgroups and units |
 

@@ -6,7 +6,7 @@ Applying an empty `DesiredIsolation` restores the original values.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import PurePosixPath
@@ -15,6 +15,7 @@ from agent.errors import AgentError
 from agent.model.cpuset import CPUSet, union
 from agent.model.plurals import format_cpus
 from agent.node.host.irqbalance import IrqbalanceBusyError, IrqbalanceClient
+from agent.node.host.processes import AffinityReader
 from agent.node.host.settings import (
     HostSettingError,
     HostSettings,
@@ -25,7 +26,15 @@ from agent.node.host.settings import (
 )
 from agent.node.host.units import UnitReader, UnitSettings, UnitsPendingError
 from agent.node.state.host_record import DamagedHostRecordError, HostRecordError, HostRecordFile
-from agent.policy.confinement import AFFINITY, CONFLICT_HINT, Confinement, find_confinements, parent_cgroup
+from agent.policy.confinement import (
+    AFFINITY,
+    CONFLICT_HINT,
+    PROCESS,
+    Confinement,
+    find_confinements,
+    is_system_service,
+    parent_cgroup,
+)
 from agent.policy.host_isolation import (
     DEFAULT_IRQ,
     AffinitySetting,
@@ -37,8 +46,16 @@ from agent.policy.host_isolation import (
     OriginalHostAffinities,
     affinity_setting_name,
     find_needed_cpus,
+    list_explained_affinities,
     original_cpus,
     plan_affinity_writes,
+)
+from agent.policy.own_affinity import (
+    CgroupProcesses,
+    RememberedAffinity,
+    find_confined_services,
+    list_process_confinements,
+    remember_affinities,
 )
 
 IRQBALANCE, RECORD = "irqbalance", "record"  # the keys of failures that concern no single setting or host part
@@ -97,6 +114,19 @@ class _Reading:
 
 
 @dataclass(frozen=True, slots=True)
+class _ConfinementInputs:
+    """What the host's confinements depend on, apart from its processes."""
+
+    cgroups: Collection[str]
+    cpusets: Mapping[str, CPUSet]  # without pinfold
+    unit_settings: Sequence[Confinement]
+    online: CPUSet
+
+    def find_confinements(self, of_processes: Collection[Confinement]) -> tuple[Confinement, ...]:
+        return find_confinements(self.cpusets, (*self.unit_settings, *of_processes), self.online)
+
+
+@dataclass(frozen=True, slots=True)
 class _SentBan:
     """The last list of banned CPUs that an irqbalance process has received."""
 
@@ -108,7 +138,7 @@ class _SentBan:
 class Isolator:
     """Keeps host tasks off exclusive CPUs. The caller must hold the state directory's lock.
 
-    Only `read_confinements` is thread-safe.
+    Only `read_confinements` and `reread_processes` are thread-safe.
     """
 
     def __init__(
@@ -117,12 +147,16 @@ class Isolator:
         record_file: HostRecordFile,
         units: UnitReader | None = None,
         clock: Callable[[], float] = time.monotonic,
+        processes: AffinityReader | None = None,
     ) -> None:
         self.settings = settings
         self.file = record_file
         self.units = units or UnitReader(settings.root)
         self.irqbalance = IrqbalanceClient(settings.host_path("run") / "irqbalance", settings.root / "proc")
         self._clock = clock
+        self._processes = processes or AffinityReader(settings.root, settings.cgroup_mount)
+        self._remembered: Sequence[RememberedAffinity] = ()
+        self._watched: _ConfinementInputs | None = None  # as the last pass has read them
         self._record: OriginalHostAffinities | None = None  # the saved record; None until it is loaded
         self._damage: DamagedHostRecordError | None = None
         self._unmovable: set[tuple[Key, tuple[str, ...]]] = set()
@@ -186,7 +220,22 @@ class Isolator:
         for record in (before, self._record or before):  # a pass may be replacing the values
             cpusets = {name: original_cpus(record, (_SERVICES, name), cpus) for name, cpus in cpusets.items()}
         units = self.units.read(cpusets, nodes, workloads, asks_systemd=asks_systemd)
-        return find_confinements(cpusets, units.settings, union(nodes.values())), units
+        inputs = _ConfinementInputs(cpusets, cpusets, units.settings, union(nodes.values()))
+        return inputs.find_confinements(list_process_confinements(self._read_processes(inputs, before))), units
+
+    def reread_processes(self) -> tuple[Confinement, ...]:
+        """Return the confinements of the last pass, with the present affinities of processes, which cannot be watched."""
+        if (inputs := self._watched) is None:
+            return ()
+        found = self._read_processes(inputs, self._record or OriginalHostAffinities())
+        return inputs.find_confinements(list_process_confinements(found, self._remembered))
+
+    def _read_processes(
+        self, inputs: _ConfinementInputs, originals: OriginalHostAffinities
+    ) -> Mapping[str, CgroupProcesses]:
+        return self._processes.read_cgroups(
+            inputs.cgroups, lambda cgroup: list_explained_affinities(cgroup, originals, inputs.unit_settings)
+        )
 
     def _read_record_or_nothing(self) -> OriginalHostAffinities:
         try:
@@ -325,8 +374,13 @@ class Isolator:
             if units.error is not None:
                 return None
         cpusets = {each.key[1]: original_cpus(originals, each.key, each.cpus) for each in reading.settings}
-        confinements = find_confinements(cpusets, units.settings, union(nodes.values()))
-        needs = HostUnits(confinements, self.settings.resets_affinity())
+        self._watched = inputs = _ConfinementInputs(reading.cgroups, cpusets, units.settings, union(nodes.values()))
+        found, resets = self._read_processes(inputs, originals), self.settings.resets_affinity()
+        self._remembered = tuple(
+            remember_affinities(self._remembered if is_on else (), found, self._clock(), resets=resets)
+        )
+        confinements = inputs.find_confinements(list_process_confinements(found, self._remembered))
+        needs = HostUnits(confinements, resets, find_confined_services(found))
         return HostLayout(reading.cgroups, frozenset(cpusets), units.directories, needs)
 
     def _write_setting(self, write: AffinityWrite, settings: dict[Key, AffinitySetting]) -> bool:
@@ -462,11 +516,21 @@ def _record_cgroup_status(
             text = f"it cannot be kept off exclusive {format_cpus(shared)}, which another unit in its slice needs"
             result.failed[affinity_setting_name((_SERVICES, name))] = HostSettingError(text, hint=hint)
     if layout.units.resets_affinity and desired.exclusive:
-        result.warnings += [
-            HostSettingError(
+        result.warnings += _warn_of_lost_affinities(confinements, effective, without_cpuset)
+
+
+def _warn_of_lost_affinities(
+    confinements: Sequence[Confinement], effective: Mapping[str, CPUSet], without_cpuset: Collection[str]
+) -> Iterator[HostSettingError]:
+    """Yield a warning for each affinity that has not become its unit's cpuset."""
+    of_services = [each for each in confinements if each.setting == PROCESS and is_system_service(each.cgroup)]
+    for each in confinements:
+        cpus, is_lost = each.cpus, each.setting == AFFINITY and each.cgroup in without_cpuset
+        if each in of_services:
+            cpus = union(other.cpus for other in of_services if other.cgroup == each.cgroup)
+            is_lost = each.cgroup in without_cpuset or not effective.get(each.cgroup, cpus) <= cpus
+        if is_lost:
+            yield HostSettingError(
                 f"{each} loses its affinity whenever the exclusive CPUs change, because Linux is older than 6.2",
-                hint=f"add AllowedCPUs={each.cpus} to the unit",
+                hint=f"add AllowedCPUs={cpus} to the unit",
             )
-            for each in confinements
-            if each.setting == AFFINITY and each.cgroup in without_cpuset
-        ]

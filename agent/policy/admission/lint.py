@@ -17,6 +17,7 @@ from agent.policy.admission.node_fit import in_words
 from agent.policy.admission.pod_level import check_shared_pool
 from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.feature_gates import FeatureGates
+from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
 from agent.policy.pods.requests import pod_level_resources_set
 from agent.policy.pods.validation import validate_pod
@@ -74,7 +75,7 @@ def lint_pod(pod: Pod, gates: FeatureGates, scope: TopologyScope | None = None) 
         findings += _lint_pod_level_resources(pod, gates, scope)
     elif qos_class(pod, pod_level_resources=False) is QOSClass.GUARANTEED:
         findings += [*_lint_fractional_cpu_requests(pod), *_lint_unequal_requests_and_limits(pod)]
-    else:
+    elif not (is_host_workload(pod.uid) and pod.status.qos_class == QOSClass.GUARANTEED):  # a pin without --memory
         findings += _lint_non_guaranteed_pod(pod)
     if pod_level_resources_set(pod) and not gates.pod_level_resources:
         findings.append(_build_disabled_gate_finding())

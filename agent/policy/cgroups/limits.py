@@ -24,7 +24,7 @@ class Size:
     """The CPU and memory that one or more pods are allocated."""
 
     cpu_millis: int
-    memory_bytes: int
+    memory_bytes: int  # 0 without a memory limit
 
     @classmethod
     def of(cls, pods: Iterable[Pod]) -> Size:
@@ -36,7 +36,8 @@ class Size:
         )
 
     def __str__(self) -> str:
-        return f"{self.cpu_millis / 1000:g} CPU and {print_bytes(self.memory_bytes)} of memory"
+        memory = f" and {print_bytes(self.memory_bytes)} of memory" if self.memory_bytes else ""
+        return f"{self.cpu_millis / 1000:g} CPU{memory}"
 
 
 @dataclass(frozen=True, slots=True)

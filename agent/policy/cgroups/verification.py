@@ -22,6 +22,7 @@ from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import CFS_PERIOD_US, NO_LIMIT, Observed, Settings
 from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation
 from agent.policy.cpumanager.static import exclusive_cpus
+from agent.policy.pods.pin_health import PinHealth
 from agent.policy.repair.replacement import CPUS_MISSING, awaits_replacement
 
 
@@ -59,6 +60,7 @@ class NodeVerification:
     # by pod UID and container name; running containers only
     by_pod: Mapping[str, Mapping[str, ContainerVerdict]] = field(default_factory=dict)
     disabled: str = ""  # the reason why cgroup access is disabled; "" if it is enabled
+    pins: PinHealth = field(default_factory=PinHealth)
 
     @classmethod
     def from_verdicts(cls, verdicts: Mapping[ContainerCgroup, ContainerVerdict]) -> NodeVerification:
@@ -92,7 +94,7 @@ class NodeVerification:
         node = self.not_enforced_reason(paused=paused, released=released)
         verdicts = self.by_pod.get(pod.uid, {}).items()
         own = (f"container {name}: {each.outcome}: {each.reason}" for name, each in verdicts if each.reason)
-        return (*([f"not enforced: {node}"] if node else []), *own)
+        return (*([f"not enforced: {node}"] if node else []), *own, *self.pins.notes(pod.uid))
 
     def not_enforced_reason(self, *, paused: bool, released: bool) -> str:
         """Return why allocations are not enforced on this node, or "" if they are enforced.
@@ -199,6 +201,40 @@ def describe_unit_restrictions(
             f"the threads of {unit} may use CPUs {affinity}, not {slice_settings.effective}; {remedy}, then restart it"
         )
     return ""
+
+
+def may_inherit_manager_affinity(exclusive: CPUSet, manager: CPUSet, manager_cpuset: CPUSet) -> bool:
+    """Return whether systemd's own affinity may include only a part of a container's exclusive CPUs.
+
+    Since Linux 6.2, a process keeps an inherited affinity in a cpuset, unless the two have no CPU in common.
+
+    manager: the affinity of PID 1.
+    manager_cpuset: the effective CPUs of its cgroup. Under host isolation, they hide the rest of that affinity.
+    """
+    if exclusive <= manager_cpuset:
+        return bool(exclusive & manager) and not exclusive <= manager
+    return len(exclusive) > 1 and bool(manager) and not manager_cpuset <= manager
+
+
+def verify_inherited_affinity(
+    exclusive: CPUSet, affinities: Collection[CPUSet], manager: CPUSet, manager_cpuset: CPUSet
+) -> ContainerVerdict:
+    """Verify that systemd's own affinity does not keep a container off some of its exclusive CPUs.
+
+    affinities: the distinct affinities of its threads. If they differ, the program has chosen them.
+    """
+    if len(affinities) != 1:
+        return APPLIED
+    (cpus,) = affinities
+    if cpus == exclusive or not cpus <= exclusive or cpus & manager_cpuset != exclusive & manager:
+        return APPLIED
+    cause = "because" if exclusive <= manager_cpuset else "probably because"
+    return ContainerVerdict(
+        EnforcementStatus.NOT_APPLIED,
+        f"its tasks may use only {format_cpus(cpus)} of {exclusive}, {cause} they inherit systemd's own affinity; "
+        "remove CPUAffinity= from system.conf and systemd.cpu_affinity= from the kernel's command line, or limit them to the "
+        "reserved CPUs, then reboot",
+    )
 
 
 def describe_service_outside_slice(

@@ -3,6 +3,8 @@
 Such a pod has the UID `pin.NAME` and one container. The slice's name is derived from the UID, so it stays the same
 after a reboot, a resize or the loss of the state file. Every change to such a pod is applied as an in-place resize,
 because no kubelet runs the pod and pinfold cannot restart it.
+
+A pod without a memory limit states `status.qosClass: Guaranteed`, which takes precedence over its resources.
 """
 
 from __future__ import annotations

@@ -24,6 +24,7 @@ from agent.model.pod import (
     is_pod_level_resource,
 )
 from agent.model.quantity import Quantity, QuantityError
+from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.qos import pod_qos, qos_class
 
 EPHEMERAL_STORAGE = "ephemeral-storage"
@@ -164,8 +165,10 @@ def resize_violations(allocated: Pod, desired: Pod, *, pod_level_resources: bool
 
 def _find_resize_violations(allocated: Pod, desired: Pod, pod_level_resources: bool) -> Iterator[Violation]:
     yield from validate_pod(desired, pod_level_resources=pod_level_resources)
+    # The memory limit of a pin is optional, so its manifest may state the QoS class.
+    is_pin = is_host_workload(desired.uid)
     before = pod_qos(allocated, pod_level_resources=pod_level_resources)
-    after = qos_class(desired, pod_level_resources=pod_level_resources)
+    after = (pod_qos if is_pin else qos_class)(desired, pod_level_resources=pod_level_resources)
     if before is not after:
         yield Violation("spec", str(after), "Pod QOS Class may not change as a result of resizing")
     old = {container.name: container for container in allocated.containers}
@@ -173,7 +176,8 @@ def _find_resize_violations(allocated: Pod, desired: Pod, pod_level_resources: b
         had = old[container.name].resources if container.name in old else ResourceRequirements()
         if container.kind is ContainerKind.INIT and container.resources != had:
             yield Violation(f"{path}.resources", "", "resources for non-sidecar init containers are immutable")
-        yield from _validate_no_resources_removed(f"{path}.resources", had, container.resources)
+        if not is_pin:
+            yield from _validate_no_resources_removed(f"{path}.resources", had, container.resources)
     if pod_level_resources and allocated.resources is not None:
         yield from _validate_no_resources_removed(
             "spec.resources", allocated.resources, desired.resources or ResourceRequirements()

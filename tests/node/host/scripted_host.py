@@ -12,6 +12,7 @@ from pathlib import Path, PurePosixPath
 
 from agent.model.cpuset import CPUSet
 from agent.node.host.isolator import Isolator
+from agent.node.host.processes import AffinityReader
 from agent.node.host.settings import HostFiles, HostSettings
 from agent.node.host.units import UnitReader
 from agent.node.machine.sysfs import parse_mask
@@ -45,6 +46,7 @@ class ScriptedHost(HostFiles):
         self.strike: Strike = nothing
         self.writes: list[str] = []
         self.now = 0.0  # the isolator's clock
+        self.requested: dict[int, tuple[str, CPUSet]] = {}  # by thread: its cgroup, and the affinity that it has set
         self._kernel = threading.RLock()
         self.state.mkdir(parents=True, exist_ok=True)
         for name in ("sys/fs/cgroup/cpuset.cpus.effective", "sys/devices/system/cpu/possible"):
@@ -96,6 +98,27 @@ class ScriptedHost(HostFiles):
         kind = name.partition("/")[0].removesuffix(".d").rpartition(".")[2]
         self.put(f"{directory}/{name}", "\n".join((f"[{kind.capitalize()}]", *lines)))
 
+    def run(self, cgroup: str, *processes: str) -> list[int]:
+        """Replace the processes of a cgroup, and return their PIDs. Each is the affinities of its threads: "0-7 2"."""
+        if not (self.cgroups / cgroup).exists():
+            self.cgroup(cgroup)
+        pids = []
+        for threads in processes:
+            pids.append(pid := max((*self.requested, 1)) + 1)
+            for thread, cpus in enumerate(threads.split(), pid):
+                self.requested[thread] = cgroup, CPUSet.parse(cpus)
+                (self.root / f"proc/{pid}/task/{thread}").mkdir(parents=True)
+        self.put(f"sys/fs/cgroup/{cgroup}/cgroup.procs", "\n".join(map(str, pids)))
+        return pids
+
+    def get_affinity(self, thread: int) -> set[int]:
+        """Return a thread's affinity, as Linux 6.2 computes it."""
+        if thread not in self.requested:
+            raise ProcessLookupError(thread)
+        cgroup, cpus = self.requested[thread]
+        allowed = CPUSet.parse(self.read(f"{self.cgroups}/{cgroup}/cpuset.cpus.effective"))
+        return set(cpus & allowed or allowed)
+
     def deliver(self, irq: int, cpu: int, count: int | None = None) -> None:
         """Set the CPU to which an IRQ is delivered, and how often it has fired."""
         self.put(f"proc/irq/{irq}/effective_affinity_list", str(cpu))
@@ -135,7 +158,8 @@ class ScriptedHost(HostFiles):
         boot = self.read(f"{self.root}/proc/sys/kernel/random/boot_id")
         disk = _Disk(lambda name, number: self.strike(name, number))  # noqa: PLW0108 - tests replace `strike`
         settings, units = HostSettings(self.root, self.cgroups, self), UnitReader(self.root, **unit_reader)
-        return Isolator(settings, HostRecordFile(self.state, boot, disk), units, lambda: self.now)
+        processes = AffinityReader(self.root, self.cgroups, self, self.get_affinity)
+        return Isolator(settings, HostRecordFile(self.state, boot, disk), units, lambda: self.now, processes)
 
 
 class ScriptedIrqbalance:

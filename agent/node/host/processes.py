@@ -1,0 +1,100 @@
+"""Reads the CPU affinities of running processes. `agent.policy.own_affinity` interprets them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Iterable, Mapping, Set
+from contextlib import suppress
+from pathlib import Path
+
+from agent.model.cpuset import CPUListError, CPUSet
+from agent.node.cgroups.files import CgroupFiles, KernelCgroupFiles
+from agent.policy.confinement import parent_cgroup
+from agent.policy.own_affinity import CgroupProcesses, find_own_affinities
+
+_KERNEL_THREAD = 0x00200000  # PF_KTHREAD, in the flags of /proc/PID/stat
+
+
+class AffinityReader:
+    """Reads the CPU affinities of processes. Thread-safe. A process without its own affinity costs one system call.
+
+    root: the directory that contains proc/.
+    get_affinity: returns the CPUs of a thread, or raises OSError.
+    """
+
+    def __init__(
+        self,
+        root: Path = Path("/"),
+        cgroup_mount: Path = Path("/sys/fs/cgroup"),
+        files: CgroupFiles | None = None,
+        get_affinity: Callable[[int], Set[int]] = os.sched_getaffinity,
+    ) -> None:
+        self._proc = root / "proc"
+        self._mount = cgroup_mount
+        self._files = files or KernelCgroupFiles()
+        self._get_affinity = get_affinity
+
+    def read_thread(self, thread: int) -> CPUSet:
+        """Return the affinity of one thread; empty if it has exited or is in another PID namespace."""
+        return CPUSet.of(self._read_ids(thread))
+
+    def read_threads(self, pid: int) -> set[CPUSet]:
+        """Return the distinct affinities of a process's threads."""
+        threads = [pid]
+        with suppress(OSError):
+            threads = [int(each) for each in self._files.children(f"{self._proc}/{pid}/task")]
+        return {cpus for thread in threads if (cpus := self.read_thread(thread))}
+
+    def read_cgroups(
+        self, cgroups: Iterable[str], get_explained: Callable[[str], Collection[CPUSet]] = lambda cgroup: ()
+    ) -> dict[str, CgroupProcesses]:
+        """Read those of these cgroup v2 directories that have processes. An unreadable one counts as empty.
+
+        get_explained: see `find_own_affinities`.
+        """
+        found, manager, allowed = {}, self.read_thread(1), dict[str, CPUSet]()
+        for name in cgroups:
+            if (pids := self._list_pids(name)) and (cpus := self._read_allowed_cpus(name, allowed)):
+                affinities, own = self._read_processes(pids, cpus, manager & cpus), dict[int, CPUSet]()
+                if find_own_affinities(affinities, cpus, manager):
+                    # A process that has just moved into a pod has the pod's CPUs.
+                    stayed = affinities.keys() & self._list_pids(name)
+                    affinities = {pid: affinities[pid] for pid in stayed if not self._is_kernel_thread(pid)}
+                    own = find_own_affinities(affinities, cpus, manager, get_explained(name))
+                found[name] = CgroupProcesses(affinities, own)
+        return found
+
+    def _read_processes(self, pids: Iterable[int], allowed: CPUSet, inherited: CPUSet) -> Mapping[int, CPUSet]:
+        found, usual = {}, {frozenset(each): each for each in (allowed, inherited)}
+        for pid in pids:
+            if ids := frozenset(self._read_ids(pid)):
+                # Threads that divide the CPUs among themselves do not confine their process.
+                found[pid] = usual.get(ids) or CPUSet.of(ids.union(*self.read_threads(pid)))
+        return found
+
+    def _read_ids(self, thread: int) -> Set[int]:
+        try:
+            return self._get_affinity(thread) if thread else frozenset()
+        except OSError:
+            return frozenset()
+
+    def _list_pids(self, cgroup: str) -> list[int]:
+        try:
+            return [int(each) for each in self._files.read(f"{self._mount}/{cgroup}/cgroup.procs").split()]
+        except (OSError, ValueError):  # removed, or threaded
+            return []
+
+    def _read_allowed_cpus(self, cgroup: str, known: dict[str, CPUSet]) -> CPUSet:
+        """Return a cgroup's effective CPUs. Without the cpuset controller, they are those of its parent."""
+        if cgroup not in known:
+            try:
+                known[cgroup] = CPUSet.parse(self._files.read(f"{self._mount}/{cgroup}/cpuset.cpus.effective"))
+            except (OSError, CPUListError):
+                known[cgroup] = self._read_allowed_cpus(parent_cgroup(cgroup), known) if cgroup else CPUSet()
+        return known[cgroup]
+
+    def _is_kernel_thread(self, pid: int) -> bool:
+        with suppress(OSError, ValueError, IndexError):
+            fields = self._files.read(f"{self._proc}/{pid}/stat").rpartition(")")[2].split()
+            return bool(int(fields[6]) & _KERNEL_THREAD)
+        return False

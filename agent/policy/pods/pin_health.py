@@ -1,0 +1,91 @@
+"""Tracks and describes what has gone wrong in the workloads of `pinfold pin`: OOM kills and failed units."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+
+from agent.model.plurals import format_count
+from agent.model.pod import MEMORY, Pod
+from agent.model.quantity import Quantity
+from agent.policy.pods.host_workloads import systemd_service_for_pod
+
+OOM_PROBLEM_SECONDS = 3600.0  # how long an OOM kill is a problem, unless the pin's memory limit changes
+
+
+@dataclass(frozen=True, slots=True)
+class PinReading:
+    """What the kernel and systemd report about one pin."""
+
+    pod: Pod
+    oom_kills: int = 0  # since its slice was created
+    failure: str = ""  # the `Result` of its unit, if the unit has failed
+
+    @property
+    def memory_limit(self) -> Quantity | None:
+        """The value of `--memory`."""
+        return self.pod.containers[0].resources.limits.get(MEMORY)
+
+    def describe_oom_kills(self) -> str:
+        """Describe the OOM kills and their remedy."""
+        service, limit = systemd_service_for_pod(self.pod), self.memory_limit
+        name = shlex.quote(service) if service else f"--container {self.pod.name}"
+        remedy = (
+            "it has no --memory, so check the workload's own limits and the host's free memory"
+            if limit is None
+            else f"its memory limit is {limit}; to raise it, run `pinfold pin {name} --memory SIZE`"
+        )
+        return f"pod {self.pod.namespaced_name} has had {format_count(self.oom_kills, 'OOM kill')}; {remedy}"
+
+    def describe_failure(self) -> str:
+        """Describe the failed unit and the next steps."""
+        service = systemd_service_for_pod(self.pod)
+        return (
+            f"pod {self.pod.namespaced_name} pins {service}, which has failed ({self.failure}); "
+            f"see `journalctl -u {shlex.quote(service)}`, fix the cause and restart it"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class PinHealth:
+    """The OOM kills and failed units of all pins."""
+
+    readings: Mapping[str, PinReading] = field(default_factory=dict)  # by UID; only pins with a kill or a failure
+    killed_seconds: Mapping[str, float] = field(default_factory=dict)  # when a recent OOM kill was noticed, by UID
+    total_oom_kills: int = 0  # including those of pins that are gone
+
+    @property
+    def failed_units(self) -> int:
+        """The number of pinned units that have failed."""
+        return sum(bool(each.failure) for each in self.readings.values())
+
+    def updated(self, readings: Iterable[PinReading], now_seconds: float) -> PinHealth:
+        """Return the health after these readings of all pins, taken at this monotonic time."""
+        found = {each.pod.uid: each for each in readings if each.oom_kills or each.failure}
+        recent = {uid for uid, at in self.killed_seconds.items() if now_seconds - at < OOM_PROBLEM_SECONDS}
+        killed, total = {}, self.total_oom_kills
+        for uid, each in found.items():
+            before = self.readings.get(uid) or PinReading(each.pod)
+            # A lower count belongs to a new slice.
+            if new := each.oom_kills - (before.oom_kills if before.oom_kills <= each.oom_kills else 0):
+                killed[uid], total = now_seconds, total + new
+            elif each.oom_kills and uid in recent and each.memory_limit == before.memory_limit:
+                killed[uid] = self.killed_seconds[uid]
+        return PinHealth(found, killed, total)
+
+    def problems(self) -> Iterator[str]:
+        """Describe the recent OOM kills and the failed units."""
+        for uid, each in self.readings.items():
+            if uid in self.killed_seconds:
+                yield each.describe_oom_kills()
+            if each.failure:
+                yield each.describe_failure()
+
+    def notes(self, uid: str) -> Iterator[str]:
+        """Describe all OOM kills of one pin, and its failed unit."""
+        if (each := self.readings.get(uid)) is not None:
+            if each.oom_kills:
+                yield each.describe_oom_kills()
+            if each.failure:
+                yield each.describe_failure()

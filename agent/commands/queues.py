@@ -553,7 +553,7 @@ def status(context: QueueCommandContext, name: str | None, order: bool) -> int:
 @click.option(
     "--scheduler-name",
     default=SCHEDULER_NAME,
-    help="Name of the KAI scheduler. Pods of other schedulers are not checked.",
+    help="Name of the KAI scheduler. With this option, pods of other schedulers are not checked, even if they have a pod group.",
 )
 def check_resize(
     context: QueueCommandContext, name: str, sizes: tuple[str, ...], strict: bool, scheduler_name: str
@@ -586,11 +586,14 @@ def check_resize(
     if len(objects.pods) == 1:
         queues = snapshot.tree.queues
         charges = {each: larger_charge(charge, status_charge(queues[each])) for each, charge in charges.items()}
-    if not _is_set_on_command_line("scheduler_name"):
+    checks_others = not _is_set_on_command_line("scheduler_name")
+    if checks_others:
         scheduler_name = part.scheduler_name
     if not _is_set_on_command_line("strict"):
         strict = objects.settings.get("blockUpsizeOnBoundedQueues") is True
-    resize = ResizeOptions(scheduler_name, objects.settings.get("validateQuota") is not False, strict)
+    resize = ResizeOptions(
+        scheduler_name, objects.settings.get("validateQuota") is not False, strict, other_schedulers=checks_others
+    )
     preemptible = False if old.namespaced_name in snapshot.protected else None
     answer = decide_resize(
         old, resized(old, _parse_resize_requests(sizes)), snapshot.directory, resize, charges, preemptible=preemptible

@@ -177,7 +177,7 @@ def _encode_capacity_result(result: CapacityAnswer) -> Mapping[str, Any]:
 
 
 def resize_admission(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Replay a `resize_admission` record. Pod-level requests are always ignored, as in KAI-Scheduler."""
+    """Replay a `resize_admission` record. As in KAI-Scheduler, pod-level requests and other schedulers' pods are ignored."""
     options = record_input["options"]
     directory = Directory.of(
         map(decode_queue, record_input["queues"]),
@@ -193,6 +193,7 @@ def resize_admission(record_input: JSONObject, context: Context) -> Mapping[str,
             validate_quota=options["validateQuota"],
             block_upsize_on_bounded_queues=options["blockUpsizeOnBoundedQueues"],
             pod_level=False,
+            other_schedulers=False,
         ),
     )
     output: dict[str, Any] = {

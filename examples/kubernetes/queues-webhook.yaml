@@ -1,5 +1,5 @@
 # Generated from charts/pinfold by `make generate`.
-# Calls the accountant for resizes that may scale up a pod of KAI-Scheduler. Without Helm, queues-install.sh adds the caBundle.
+# Calls the accountant for resizes that may scale up a pod in a queue. Without Helm, queues-install.sh adds the caBundle.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
 metadata:
@@ -15,8 +15,8 @@ webhooks:
         scope: Namespaced
     clientConfig:
       service: {name: pinfold-queues, namespace: "kube-system", path: /validate-resize, port: 443}
-    matchConditions: # skip the pods of other schedulers
-      - {name: scheduled-by-kai, expression: "object.spec.schedulerName == \"kai-scheduler\""}
+    matchConditions: # skip the pods of other schedulers, unless a pod group charges them to a queue
+      - {name: in-a-queue, expression: "oldObject.metadata.?annotations[?'pod-group-name'].hasValue() || object.spec.schedulerName == \"kai-scheduler\""}
       # Scale-downs are admitted even if no replica is available. After an infeasible resize, the allocated resources count.
       - name: may-grow
         expression: >-

@@ -55,7 +55,7 @@ def resize_reason(service: AccountantService, uid: str, before: str, after: str,
 
 def test_kai_config_changes_apply_at_runtime_unless_overridden() -> None:
     for section, found in (
-        (QueuesSection(), ["FITS", "REJECTED", "VALIDATION_OFF", "NOT_MANAGED", "FITS"]),
+        (QueuesSection(), ["FITS", "REJECTED", "VALIDATION_OFF", "FITS", "FITS"]),
         (
             QueuesSection(blockUpsizeOnBoundedQueues=False, validateQuota=True, schedulerName="kai-scheduler"),
             ["FITS"] * 5,
@@ -71,6 +71,8 @@ def test_kai_config_changes_apply_at_runtime_unless_overridden() -> None:
         ):
             service.apply_object_changes(decode_objects([*CLUSTER, *more]))
             reasons.append(resize_reason(service, "web", "2", "4"))
+            is_renamed = "another" in str(more) and not section.model_fields_set
+            assert (resize_reason(service, "web", "2", "4", group="") == "NOT_MANAGED") == is_renamed
         assert reasons == found
 
 

@@ -146,7 +146,10 @@ def test_growth_is_admitted_up_to_the_limit_and_rejected_beyond(start: Start) ->
         pytest.param(review(pod("p1", "9"), pod("p1", "9")), id="nothing"),
         pytest.param(review(pod("p1", "9", group="none"), pod("p1", "99", group="none")), id="unknown pod group"),
         pytest.param(review(pod("p1", "9", group="stray"), pod("p1", "99", group="stray")), id="unknown queue"),
-        pytest.param(review(pod("p1", "9", scheduler="x"), pod("p1", "99", scheduler="x")), id="other scheduler"),
+        pytest.param(
+            review(pod("p1", "9", scheduler="x", group=""), pod("p1", "99", scheduler="x", group="")),
+            id="other scheduler",
+        ),
         pytest.param(upsize("p1", "9", "99", subResource="status"), id="no resize"),
         pytest.param(upsize("p1", "9", "99", operation="CREATE"), id="no update"),
     ],
@@ -158,6 +161,14 @@ def test_admits_requests_outside_webhook_scope(start: Start, body: bytes) -> Non
     found = service(objects=objects)
     found.apply_node_report(report(1, {"p1": 9}))
     assert start(found, fail_open=False).allows(body)
+
+
+@pytest.mark.parametrize("scheduler", ["pinfold", "default-scheduler"])
+def test_pod_of_another_scheduler_is_checked_if_its_pod_group_charges_it(start: Start, scheduler: str) -> None:
+    hook, before = start(service_with_report(LEDGER, p1=4, p2=4)), pod("p1", "4", scheduler=scheduler)
+    assert "exceeds limit" in hook.ask(review(before, pod("p1", "7", scheduler=scheduler)))["status"]["message"]
+    assert hook.allows(review(before, pod("p1", "6", scheduler=scheduler)))
+    assert not hook.allows(upsize("p2", "4", "5")), "its growth is reserved"
 
 
 def two_containers(first: str, second: str, **limits: Any) -> dict[str, Any]:

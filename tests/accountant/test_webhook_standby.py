@@ -63,7 +63,8 @@ def test_standby_does_not_check_growth_against_its_own_ledger(after: str) -> Non
         pytest.param(review(pod("p1", "4"), pod("p1", "1")), id="downsize"),
         pytest.param(upsize("p1", "4", "99", subResource="status"), id="no resize"),
         pytest.param(
-            review(pod("p1", "4", scheduler="other"), pod("p1", "99", scheduler="other")), id="not scheduled by KAI"
+            review(pod("p1", "4", scheduler="other", group=""), pod("p1", "99", scheduler="other", group="")),
+            id="not scheduled by KAI",
         ),
     ],
 )

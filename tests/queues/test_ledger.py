@@ -131,9 +131,17 @@ def test_only_non_preemptible_reservations_count_against_quota() -> None:
 def test_resize_without_growth_reserves_nothing() -> None:
     _, ledger = grow(Ledger(), TIGHT, "p1", 4, 2, allocated=8)
     assert ledger == Ledger()
-    old = pod({"cpu": "1"}, scheduler="other")
+    old = pod({"cpu": "1"}, scheduler="other", group="")
     answer, ledger = admit(
-        Ledger(), old, pod({"cpu": "9"}, scheduler="other"), TIGHT, ResizeOptions(), LedgerOptions(), {}, cores(1), 0
+        Ledger(),
+        old,
+        pod({"cpu": "9"}, scheduler="other", group=""),
+        TIGHT,
+        ResizeOptions(),
+        LedgerOptions(),
+        {},
+        cores(1),
+        0,
     )
     assert answer.reason is ResizeReason.NOT_MANAGED
     assert ledger == Ledger()

@@ -125,7 +125,18 @@ def test_rejection_message_names_pod_queue_and_amounts() -> None:
     ("old", "new", "options", "reason"),
     [
         pytest.param(
-            TWO, pod({"cpu": "9"}, scheduler="default"), ResizeOptions(), ResizeReason.NOT_MANAGED, id="other scheduler"
+            pod({"cpu": "2"}, scheduler="default", group=""),
+            pod({"cpu": "9"}, scheduler="default", group=""),
+            ResizeOptions(),
+            ResizeReason.NOT_MANAGED,
+            id="other scheduler, without a pod group",
+        ),
+        pytest.param(
+            TWO,
+            pod({"cpu": "9"}, scheduler="default"),
+            ResizeOptions(other_schedulers=False),
+            ResizeReason.NOT_MANAGED,
+            id="other scheduler, as in KAI",
         ),
         pytest.param(
             TWO,

@@ -185,12 +185,13 @@ def _compute_headroom(
 
 @dataclass(frozen=True, slots=True)
 class ResizeOptions:
-    """The settings of the resize check: KAI's scheduler name and `spec.admission.inPlacePodResize`, plus `pod_level`."""
+    """The settings of the resize check: KAI's scheduler name and `spec.admission.inPlacePodResize`, plus two of our own."""
 
     scheduler_name: str = SCHEDULER_NAME
     validate_quota: bool = True
     block_upsize_on_bounded_queues: bool = False  # strict mode
     pod_level: bool = True  # also check growth of pod-level requests, which upstream ignores
+    other_schedulers: bool = True  # also check their pods if they name a pod group, which upstream charges but ignores
 
 
 class ResizeReason(StrEnum):
@@ -317,13 +318,14 @@ def _reason_to_skip_check(
 
     The conditions are tested in the same order as in KAI-Scheduler.
     """
-    if new_pod.scheduler_name != options.scheduler_name:
+    group_name = old_pod.annotations.get(POD_GROUP_ANNOTATION)
+    if new_pod.scheduler_name != options.scheduler_name and not (options.other_schedulers and group_name):
         return ResizeReason.NOT_MANAGED
     if not options.validate_quota:
         return ResizeReason.VALIDATION_OFF
     if not pod_allocated:
         return ResizeReason.NOT_ALLOCATED
-    if not old_pod.annotations.get(POD_GROUP_ANNOTATION):
+    if not group_name:
         return ResizeReason.NO_POD_GROUP
     if group is None:
         return ResizeReason.POD_GROUP_NOT_FOUND

@@ -1,5 +1,5 @@
 {{- if .Values.accountant.enabled -}}
-# Calls the accountant for resizes that may scale up a pod of KAI-Scheduler. Without Helm, queues-install.sh adds the caBundle.
+# Calls the accountant for resizes that may scale up a pod in a queue. Without Helm, queues-install.sh adds the caBundle.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
 metadata:
@@ -21,8 +21,8 @@ webhooks:
       caBundle: {{ get (include "pinfold.accountantTLS" . | fromJson) "ca.crt" }}
       {{- end }}
       service: {name: pinfold-queues, namespace: {{ quote .Release.Namespace }}, path: /validate-resize, port: 443}
-    matchConditions: # skip the pods of other schedulers
-      - {name: scheduled-by-kai, expression: {{ .Values.accountant.config.schedulerName | default "kai-scheduler" | toJson | printf "object.spec.schedulerName == %s" | toJson }}}
+    matchConditions: # skip the pods of other schedulers, unless a pod group charges them to a queue
+      - {name: in-a-queue, expression: {{ .Values.accountant.config.schedulerName | default "kai-scheduler" | toJson | printf "oldObject.metadata.?annotations[?'pod-group-name'].hasValue() || object.spec.schedulerName == %s" | toJson }}}
       # Scale-downs are admitted even if no replica is available. After an infeasible resize, the allocated resources count.
       - name: may-grow
         expression: >-

@@ -47,6 +47,7 @@ from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.kubepods import locate_kubepods
 from agent.node.doctor import CheckResult, Severity
 from agent.node.machine.topology import read_topology
+from agent.node.other_managers import find_misdirected_exporters
 from agent.node.state.direct_access import read_state
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import NAME, lock_holder_pid
@@ -124,6 +125,7 @@ def run_checks(config: Config, ignored_settings: Sequence[str] = ()) -> Iterator
     yield from doctor_checks.check_conflicting_services(
         root, [pid] if (pid := lock_holder_pid(Path(config.state.directory))) else []
     )
+    yield from _check_placement_exporter(config, root, kubelet)
     yield from doctor_checks.check_unit_enabled(root)
     yield from _check_running_agent(config, ignored_settings)
     if section.backend_traits.enforces_allocations:
@@ -188,6 +190,13 @@ def _check_devices(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
         yield CheckResult("devices", Severity.OK, f"NUMA-local devices: {', '.join(local) or 'none'}")
     for problem in check_device_alignment(config, kubelet, allocatable):
         yield CheckResult("devices", Severity.WARNING, str(problem), problem.hint)
+
+
+def _check_placement_exporter(config: Config, root: Path, kubelet: Kubelet) -> Iterator[CheckResult]:
+    """Check that KAI-Scheduler's exporter does not read the kubelet's socket, unless the kubelet still pins the pods."""
+    exporters = list(find_misdirected_exporters(root / "proc", config.podResources.socket))
+    if exporters and not list(detect_kubelet_policy(kubelet).conflicts()):
+        yield from (CheckResult("reports", Severity.WARNING, str(each), each.hint) for each in exporters)
 
 
 def _check_nri(config: Config) -> Iterator[CheckResult]:

@@ -225,7 +225,7 @@ class QueuesSection(Section):
     socketGroup: str = ""
     """The group that owns the socket. Empty means the accountant's group."""
     schedulerName: str = "kai-scheduler"
-    """Only resizes of pods with this `schedulerName` are checked."""
+    """The name of KAI-Scheduler. The pod of another scheduler is charged and checked only if it has a pod group."""
     queueLabel: str = "kai.scheduler/queue"
     """The label that names a pod's queue."""
     profile: Literal["0.18", "main"] = "0.18"
@@ -753,7 +753,7 @@ class KubernetesReportsSection(Section):
     nodeResourceTopology: bool = True
     """Publish the node's NodeResourceTopology object."""
     placementAnnotations: bool = True
-    """Annotate pods that have exclusive resources with their NUMA placement."""
+    """Annotate pods with the NUMA nodes of their exclusive CPUs, memory and devices, for KAI-Scheduler's `numa` plugin."""
     unplacedAnnotations: bool = False
     """Annotate unplaced pods with the reason why they lack their exclusive CPUs or memory."""
     status: bool = False

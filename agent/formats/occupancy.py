@@ -1,4 +1,4 @@
-"""Encodes the node occupancy report and the pod placement annotation for schedulers and accountants.
+"""Encodes the node occupancy report and the pod placement annotations for schedulers and accountants.
 
 See docs/concepts/reports.md. The accountant decodes reports in `agent.queues.accounting.node_report`. CPU lists use
 the kernel's format, resource lists use Kubernetes quantities, and zone amounts are plain numbers of CPUs or bytes.
@@ -20,6 +20,7 @@ from agent.model.derived import IncrementalCache, find_changed_keys
 from agent.model.occupancy import (
     Amounts,
     ContainerOccupancy,
+    Held,
     Holdings,
     Occupancy,
     PendingPod,
@@ -29,13 +30,14 @@ from agent.model.occupancy import (
     Zone,
 )
 from agent.model.pod import ResourceList
-from agent.model.quantity import Quantity
+from agent.model.quantity import Quantity, QuantityFormat
 from agent.model.state import Shortfall
 from agent.policy.reconcile.queue_gate import QueueVerdict
 
 SCHEMA = 1
 PENDING_SCHEMA = 2  # adds `pending`. Other reports keep schema 1, the only one that accountants before 0.4.0 accept.
 OBSERVED = "kai.scheduler/numa-placement-observed"  # the annotation whose value `encode_placement` returns
+MEMORY_GROUPS = "kai.scheduler/numa-memory-groups-observed"
 
 
 def zone_name(node: int) -> str:
@@ -246,18 +248,42 @@ def _encode_allocations(allocations: Holdings) -> dict[str, Any]:
     }
 
 
-def encode_placement(held: Holdings) -> str | None:
-    """Return the value of the `kai.scheduler/numa-placement-observed` annotation, or None if the pod needs none.
+def encode_placement(held: Holdings, devices: Mapping[int, Mapping[str, int]] | None = None) -> str | None:
+    """Return the value of the `kai.scheduler/numa-placement-observed` annotation, or None if the pod holds nothing.
 
     The value is a compact JSON array of zones sorted by name, with sorted keys and canonical decimal quantities. It must
     match the output of KAI-Scheduler's exporter exactly, or the exporter rewrites the annotation.
+
+    devices: the number of the pod's devices, by NUMA node and resource.
     """
-    zones = []
-    for name, node in sorted((zone_name(node), node) for node in held):
-        amounts = {kind: size for kind, size in held[node].memory.items() if size}
-        if held[node].cpus:
-            amounts["cpu"] = len(held[node].cpus)
-        if amounts:
-            listed = {kind: str(Quantity.of(amount)) for kind, amount in sorted(amounts.items())}
+    zones, devices = [], devices or {}
+    for name, node in sorted((zone_name(node), node) for node in {*held, *devices}):
+        own = held.get(node, Held())
+        amounts = {**devices.get(node, {}), **own.memory, "cpu": len(own.cpus)}
+        if listed := {kind: str(Quantity.of(amount)) for kind, amount in sorted(amounts.items()) if amount}:
             zones.append({"zone": name, "amount": listed})
     return compact(zones) if zones else None
+
+
+def encode_kai_annotations(report: Occupancy, uid: str) -> tuple[str | None, str | None]:
+    """Return a pod's values of OBSERVED and MEMORY_GROUPS; None for no annotation.
+
+    Without a value, KAI-Scheduler's `numa` plugin uses what it predicted when it bound the pod. Without either, it takes a
+    Guaranteed pod's memory groups as unknown, and binds no other Guaranteed pod to the node.
+    Source: KAI-Scheduler's pkg/scheduler/plugins/numa, seed_placements.go and memory_seed.go.
+    """
+    pod = report.pods[uid]
+    placement = encode_placement(pod.held, pod.devices)
+    if pod.memory_groups is None:
+        return placement, None
+    if placement is None and pod.pod_group and not pod.unplaced:
+        # The prediction is outdated after a resize to a fractional CPU request. The plugin ignores an empty array.
+        placement = compact([{"zone": zone_name(report.zones[0].node), "amount": {}}])
+    groups = [
+        {
+            "memoryNodes": _format_zone_names(nodes),
+            "amount": {kind: str(Quantity.of(size, QuantityFormat.BINARY_SI)) for kind, size in sorted(sizes.items())},
+        }
+        for nodes, sizes in sorted(pod.memory_groups.items(), key=lambda group: _format_zone_names(group[0]))
+    ]
+    return placement, compact(groups)

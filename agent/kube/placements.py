@@ -11,11 +11,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
 from math import inf
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from agent.errors import AgentError
-from agent.formats.occupancy import OBSERVED, encode_placement
+from agent.formats.node_pods import MIRROR
+from agent.formats.occupancy import MEMORY_GROUPS, OBSERVED, encode_kai_annotations
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.newest_report import ReportMailbox
@@ -29,28 +30,41 @@ from agent.kube.report_parts import (
     is_pod_update_denied,
 )
 from agent.model.derived import IncrementalCache
-from agent.model.occupancy import STATUS_ANNOTATION, Occupancy
+from agent.model.occupancy import STATUS_ANNOTATION, Occupancy, Pinning
 from agent.worker import backoff_seconds
 
 _FOREIGN_WINDOW_SECONDS = 600.0
 _TRIES = 5
+_MIRROR_BACKOFF_SECONDS = 600.0  # the longest wait before a missing mirror pod is looked for again
 _POD_CHANGED = (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY)
+
+Values = tuple[str | None, ...]  # one for each key; None for no annotation
 
 
 @dataclass(frozen=True, slots=True)
 class Annotation:
-    """One annotation that pinfold maintains."""
+    """One annotation that pinfold maintains, or several that must change together."""
 
-    key: str
-    value: Callable[[Occupancy, str], str | None]  # returns the value for a pod UID; None for no annotation
+    keys: tuple[str, ...]
+    values: Callable[[Occupancy, str], Values]  # for a pod UID
     outlives_pod: bool = False  # whether a terminated pod keeps the annotation
+    # Whether it stands in for KAI-Scheduler's exporter. Like that program, pinfold then annotates mirror pods too. While
+    # pinfold does not pin, the exporter's values are the true ones.
+    is_for_kai: bool = False
 
 
-PLACEMENT = Annotation(OBSERVED, lambda report, uid: encode_placement(report.pods[uid].held))
+PLACEMENT = Annotation((OBSERVED, MEMORY_GROUPS), encode_kai_annotations, is_for_kai=True)
 NOT_PINNED = Annotation(
-    "pinfold.dev/not-pinned", lambda report, uid: report.pods[uid].unplaced or None, outlives_pod=True
+    ("pinfold.dev/not-pinned",), lambda report, uid: (report.pods[uid].unplaced or None,), outlives_pod=True
 )
-STATUS = Annotation(STATUS_ANNOTATION, lambda report, uid: _status_annotations_by_uid(report).get(uid))
+STATUS = Annotation((STATUS_ANNOTATION,), lambda report, uid: (_status_annotations_by_uid(report).get(uid),))
+
+
+class _ListedPod(NamedTuple):
+    name: tuple[str, str]  # namespace and name
+    object_uid: str  # of a static pod: its mirror's
+    values: Values
+    managers: tuple[tuple[str, ...], ...]  # for each key, its field managers other than pinfold
 
 
 class PodAnnotationWriter:
@@ -75,8 +89,11 @@ class PodAnnotationWriter:
         self._clock = clock
         self._on_conflict = on_conflict
         self.check_seconds = options.resync_seconds or inf
-        self._wanted: IncrementalCache[str, str | None] = IncrementalCache()
-        self._values: dict[str, str | None] = {}  # the last known values; None if the pod has no annotation
+        self._none: Values = (None,) * len(annotation.keys)
+        self._wanted: IncrementalCache[str, Values] = IncrementalCache()
+        self._values: dict[str, Values] = {}  # the last known values
+        self._mirrors: dict[str, str | None] = {}  # static pod's UID -> that of its mirror pod; None if it is not known
+        self._foreign: set[str] = set()  # pods whose annotation another program had written
         self._names: dict[str, tuple[str, str]] = {}  # namespace and name
         self._absent: set[str] = set()  # pods that do not exist in the API server
         self._ours: set[str] = set()
@@ -102,22 +119,34 @@ class PodAnnotationWriter:
 
     def resync_with_server(self, node: str) -> None:
         """Read the current annotations of the node's pods from the API server. Raises AccessError."""
-        for uid, (name, value, managers) in self._list_pod_annotations(node).items():
-            if uid in self._values and self._values[uid] != value:
-                self._record_writer_conflict(uid, f"pod {name[0]}/{name[1]}", managers)
-            self._values[uid], self._names[uid] = value, name
+        for uid, listed in self._list_pod_annotations(f"spec.nodeName={node}").items():
+            if uid in self._values and self._values[uid] != listed.values:
+                self._record_writer_conflict(uid, listed)
+            self._remember_pod(uid, listed)
         self._absent.clear()
         self._retries.clear()
+
+    def _remember_pod(self, uid: str, listed: _ListedPod) -> None:
+        self._values[uid], self._names[uid] = listed.values, listed.name
+        if any(listed.managers):
+            self._foreign.add(uid)
+        if listed.object_uid != uid:
+            self._mirrors[uid] = listed.object_uid
 
     def write(self, report: Occupancy) -> None:
         """Update the annotations to match a report. Raises AccessError."""
         wanted = self._wanted.update(
-            lambda uid: self._annotation.value(report, uid), report.pods, _status_annotations_by_uid(report)
+            lambda uid: self._annotation.values(report, uid), report.pods, _status_annotations_by_uid(report)
         )
-        due = [uid for uid, value in wanted.items() if value != self._values.get(uid) or uid in self._retries]
+        known, none = self._values, self._none
+        if self._annotation.is_for_kai and report.pinning is Pinning.OFF:
+            wanted = {uid: known[uid] if uid in self._foreign else none for uid in wanted}
+        due = [uid for uid, values in wanted.items() if values != known.get(uid, none) or uid in self._retries]
         # an update that has failed comes last, so that it cannot hold up the others
         for uid in sorted(due, key=lambda uid: self._retries.get(uid, (0.0, 0))[1]):
             self._names.setdefault(uid, (report.pods[uid].namespace, report.pods[uid].name))
+            if self._annotation.is_for_kai and report.pods[uid].is_static:
+                self._mirrors.setdefault(uid, None)
             self._patch_annotation(uid, wanted[uid])
         for uid in [uid for uid in self._names if uid not in report.pods]:
             if (
@@ -125,32 +154,34 @@ class PodAnnotationWriter:
                 and not self._annotation.outlives_pod
                 and _pod_may_still_exist(report, *self._names[uid])
             ):
-                self._patch_annotation(uid, None)  # the pod has terminated, or pinfold no longer manages it
+                self._patch_annotation(uid, self._none)  # the pod has terminated, or pinfold no longer manages it
             self._forget_pod(uid)
 
     def _forget_pod(self, uid: str) -> None:
-        for known in (self._values, self._names, self._changed, self._retries, self._denied):
+        for known in (self._values, self._names, self._mirrors, self._changed, self._retries, self._denied):
             known.pop(uid, None)
-        for uids in (self._absent, self._ours, self._given_up):
+        for uids in (self._absent, self._ours, self._foreign, self._given_up):
             uids.discard(uid)
 
-    def _list_pod_annotations(self, node: str) -> dict[str, tuple[tuple[str, str], str | None, str]]:
-        """List the node's pods. Return, by pod UID, the pod's name, the annotation's value and its other field managers."""
-        query = {"fieldSelector": f"spec.nodeName={node}"}
+    def _list_pod_annotations(self, selector: str) -> dict[str, _ListedPod]:
+        """List the pods that match a field selector, by the UID that they have in the reports."""
+        found, keys = {}, self._annotation.keys
         try:
-            items = json.loads(self._server.get("/api/v1/pods", query, limit=MAX_LIST)).get("items") or []
-            return {
-                str(each["metadata"]["uid"]): (
-                    (str(each["metadata"]["namespace"]), str(each["metadata"]["name"])),
-                    (each["metadata"].get("annotations") or {}).get(self._annotation.key),
-                    _other_field_managers(each["metadata"].get("managedFields") or [], self._annotation.key),
+            listed = json.loads(self._server.get("/api/v1/pods", {"fieldSelector": selector}, limit=MAX_LIST))
+            for metadata in (each["metadata"] for each in listed.get("items") or []):
+                annotations, object_uid = metadata.get("annotations") or {}, str(metadata["uid"])
+                uid = annotations.get(MIRROR, object_uid) if self._annotation.is_for_kai else object_uid
+                found[uid] = _ListedPod(
+                    (str(metadata["namespace"]), str(metadata["name"])),
+                    object_uid,
+                    tuple(map(annotations.get, keys)),
+                    tuple(_other_field_managers(metadata.get("managedFields") or [], key) for key in keys),
                 )
-                for each in items
-            }
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise AccessError(f"pods of node {node}: the response is not a list of pods") from error
+            raise AccessError(f"pods with {selector}: the response is not a list of pods") from error
+        return found
 
-    def _record_writer_conflict(self, uid: str, pod_description: str, field_managers: str) -> None:
+    def _record_writer_conflict(self, uid: str, listed: _ListedPod) -> None:
         """Record that another program changed the annotation.
 
         The first change is reverted. If the annotation is changed again within ten minutes, the agent reports a conflict
@@ -161,24 +192,43 @@ class PodAnnotationWriter:
         self._changed[uid] = now
         if again and not self._options.force:
             self._given_up.add(uid)
+            keys = zip(self._annotation.keys, self._values[uid], listed.values, listed.managers, strict=True)
+            key, managers = next((key, managers) for key, ours, theirs, managers in keys if ours != theirs)
+            writers = ", ".join(managers) or "an unknown writer"
             self._on_conflict(
-                WriterConflictError(
-                    f"{pod_description}: annotation {self._annotation.key} is also written by {field_managers}"
-                )
+                WriterConflictError(f"pod {'/'.join(listed.name)}: annotation {key} is also written by {writers}")
             )
 
-    def _patch_annotation(self, uid: str, value: str | None) -> None:
-        if value == self._values.get(uid) or uid in self._absent or uid in self._given_up:
+    def _find_object_uid(self, uid: str) -> str | None:
+        """Return the UID of the object to annotate; None if a static pod has no mirror pod yet. Raises AccessError."""
+        if self._mirrors.get(uid, uid) is None:
+            namespace, name = self._names[uid]
+            listed = self._list_pod_annotations(f"metadata.namespace={namespace},metadata.name={name}")
+            if uid in listed:
+                self._remember_pod(uid, listed[uid])
+        return self._mirrors.get(uid, uid)
+
+    def _await_mirror_pod(self, uid: str, attempts: int) -> None:
+        delay = backoff_seconds(attempts, max_backoff_seconds=_MIRROR_BACKOFF_SECONDS, initial_backoff_seconds=1.0)
+        self._mirrors[uid], self._retries[uid] = None, (self._clock() + delay, attempts + 1)
+
+    def _patch_annotation(self, uid: str, values: Values) -> None:
+        if values == self._values.get(uid, self._none) or uid in self._absent or uid in self._given_up:
             self._retries.pop(uid, None)
             self._denied.pop(uid, None)
             return
         at, tries = self._retries.get(uid, (-inf, 0))
         if self._clock() < at:
             return
+        if (object_uid := self._find_object_uid(uid)) is None:
+            self._await_mirror_pod(uid, tries)
+            return
         namespace, name = self._names[uid]
         self._reports.sleep_unless_stopped(self._next_write - self._clock())
         self._next_write = self._clock() + 1 / self._options.pods_per_second
-        patch = encode_body({"metadata": {"uid": uid, "annotations": {self._annotation.key: value}}})
+        keys = zip(self._annotation.keys, self._values.get(uid, self._none), values, strict=True)
+        annotations = {key: new for key, old, new in keys if old != new}
+        patch = encode_body({"metadata": {"uid": object_uid, "annotations": annotations}})
         path, query = f"/api/v1/namespaces/{quote(namespace)}/pods/{quote(name)}", {"fieldManager": MANAGER}
         try:
             self._server.send("PATCH", path, patch, "application/merge-patch+json", query, limit=MAX_ANSWER)
@@ -190,21 +240,23 @@ class PodAnnotationWriter:
                 self._retries[uid] = self._clock(), tries + 1
                 raise
             self._retries.pop(uid, None)
-            if error.status == HTTPStatus.CONFLICT and tries < _TRIES:  # a concurrent update of the pod won
+            if uid in self._mirrors:  # the kubelet recreates it
+                self._await_mirror_pod(uid, tries)
+            elif error.status == HTTPStatus.CONFLICT and tries < _TRIES:  # a concurrent update of the pod won
                 self._retries[uid] = (self._clock() + 2.0**tries, tries + 1)
             else:
                 self._absent.add(uid)  # a manifest pod, a deleted pod, or a different pod with the same name
             return
         self._retries.pop(uid, None)
         self._denied.pop(uid, None)
-        self._values[uid] = value
+        self._values[uid] = values
+        self._foreign.discard(uid)
         self._ours.add(uid)
 
     def _schedule_retry_after_denial(self, uid: str, error: StatusError, attempts: int) -> None:
         """Schedule a retry with per-pod backoff after a patch was denied. Repeated denials are reported once."""
-        error.hint = (
-            f"allow the annotation {self._annotation.key} in the admission policy or webhook that denied the update"
-        )
+        keys = " and ".join(self._annotation.keys)
+        error.hint = f"allow the annotation {keys} in the admission policy or webhook that denied the update"
         if not self._denied:
             self._on_conflict(error)
         self._denied.setdefault(uid, error)
@@ -223,7 +275,7 @@ def _pod_may_still_exist(report: Occupancy, namespace: str, name: str) -> bool:
     return report.bound is None or any(pod.name == name and pod.namespace == namespace for pod in report.bound)
 
 
-def _other_field_managers(managed_fields: Any, key: str) -> str:
+def _other_field_managers(managed_fields: Any, key: str) -> tuple[str, ...]:
     """Return the other field managers that own the annotation, according to metadata.managedFields."""
     names = [
         str(each.get("manager"))
@@ -232,4 +284,4 @@ def _other_field_managers(managed_fields: Any, key: str) -> str:
         and each.get("manager") != MANAGER
         and f"f:{key}" in json.dumps(each.get("fieldsV1") or {})
     ]
-    return ", ".join(names) or "an unknown writer"
+    return tuple(names)

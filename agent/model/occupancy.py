@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
 
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUSet, NodeMask
 from agent.model.pod import ContainerKind, QOSClass, ResourceList
 from agent.model.state import Epoch, PodPhase, ResizeState, Shortfall
 
@@ -91,6 +91,11 @@ class PodOccupancy:
     gpu_hundredths: int = 0
     requested_gpu_hundredths: int = 0
     gpu_memory: GPUMemory | None = None  # GPUs requested by memory; not included in the two counts above
+    # The remaining fields are only for the pod's annotations.
+    devices: Mapping[int, Mapping[str, int]] = field(default_factory=dict)  # NUMA node -> resource -> local devices
+    # the pinned bytes by memory group and resource; None if the pod cannot have any, or they are not decided yet
+    memory_groups: Mapping[NodeMask, Mapping[str, int]] | None = None
+    is_static: bool = False  # the API server has only a mirror pod, with another UID
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -195,6 +200,7 @@ class Occupancy:
     bound: tuple[BoundPod, ...] | None = None  # None if the bound pods are unknown
     status: StatusAnnotations | None = None  # only for the API server; it changes without a new generation
     pending: Mapping[str, PendingPod] = field(default_factory=dict)  # by UID, in queue order
+    pinning: Pinning = Pinning.ON  # not encoded; the policies and zones reflect it
 
     @property
     def stamp(self) -> tuple[Epoch, int]:

@@ -1,10 +1,11 @@
 """Detects other programs that pin this node's containers, and would conflict with pinfold.
 
-The kubelet's own managers are handled in `agent.daemon.kubelet_policy`.
+It also detects KAI-Scheduler's placement exporter. The kubelet's own managers are handled in `agent.daemon.kubelet_policy`.
 """
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from pathlib import Path
 from agent.formats.documents import DocumentError, read_document
 
 _DEFAULT_CONFIG = "/etc/pinfold/config.yaml"
+_KUBELET_SOCKET = "/var/lib/kubelet/pod-resources/kubelet.sock"  # the default of KAI-Scheduler's exporter
 _MAX_CONFIG_BYTES = 1 << 20
 _MAX_CONFIG_VALUES = 100_000
 
@@ -69,6 +71,36 @@ def find_conflicting_programs(proc: Path, agent_pids: Collection[int] = ()) -> I
             yield ConflictingProgram(name, pid, *PINNING_PROGRAMS[name])
         elif pid not in agent_pids and _is_agent(process) and _writes_node_cgroups(process):
             yield ConflictingProgram("pinfold", pid, *_SECOND_AGENT)
+
+
+def find_misdirected_exporters(proc: Path, agent_socket: str) -> Iterator[ConflictingProgram]:
+    """Yield KAI-Scheduler's NUMA placement exporters that read another PodResources socket than the agent's.
+
+    The program is named `app` in KAI's image, so it is recognized by the two flags that KAI's operator always passes. The
+    operator mounts the socket at its path on the host. Source: KAI-Scheduler's pkg/operator/operands/numa_placement_exporter.
+    """
+    for process in _list_processes(proc):
+        program, *arguments = _read_arguments(process)
+        words = (part for word in arguments for part in (word.lstrip("-").split("=", 1) if word[:1] == "-" else [word]))
+        flags = dict(pairwise(words))
+        name = posixpath.basename(program)
+        if name == "numa-placement-exporter" or (
+            name == "app" and {"podresources-socket", "sysfs-root"} <= flags.keys()
+        ):
+            socket = flags.get("podresources-socket", _KUBELET_SOCKET)
+            if _normalize_socket(socket) != _normalize_socket(agent_socket):
+                yield ConflictingProgram(
+                    "KAI-Scheduler's NUMA placement exporter",
+                    int(process.name),
+                    f"reads {socket}, which lacks pinfold's allocations, and overwrites the pods' placement annotations, "
+                    "so KAI-Scheduler counts exclusive CPUs as free",
+                    "set numaPlacementExporter.enabled=false in KAI-Scheduler's chart; see `pinfold docs scheduling`",
+                )
+
+
+def _normalize_socket(address: str) -> str:
+    path = posixpath.normpath(address.removeprefix("unix://"))
+    return path.removeprefix("/var") if path.startswith("/var/run/") else path
 
 
 def find_agent_pids(proc: Path) -> list[int]:

@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from agent.model.cpuset import CPUSet, union
+from agent.model.cpuset import CPUSet, NodeMask, node_ids, union
 from agent.model.derived import IncrementalCache, find_changed_keys
-from agent.model.device_counts import count_on_nodes
+from agent.model.device_counts import count_by_nodes, count_on_nodes
 from agent.model.machine import Machine
 from agent.model.occupancy import (
     Amounts,
@@ -30,8 +30,8 @@ from agent.model.occupancy import (
     Terms,
     Zone,
 )
-from agent.model.pod import Pod, ResourceList, add
-from agent.model.podresources import NO_DEVICES, NodeDevices
+from agent.model.pod import Pod, QOSClass, ResourceList, add
+from agent.model.podresources import NO_DEVICES, DeviceNodes, NodeDevices
 from agent.model.quantity import ZERO, Quantity
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
 from agent.model.state import PodPhase, PodRecord, ResizeState, State
@@ -42,11 +42,19 @@ from agent.policy.cgroups.intents import has_slice
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
-from agent.policy.memorymanager.tables import PodNUMAMemoryCache, Split, cut
+from agent.policy.memorymanager.tables import (
+    PodNUMAMemoryCache,
+    Split,
+    bytes_by_group,
+    charged_blocks,
+    cut,
+    find_memory_groups,
+)
 from agent.policy.pods.kai import gpu_request, pod_preemptibility
 from agent.policy.pods.qos import pod_qos
 from agent.policy.pods.requests import SizingOptions, pod_requests
-from agent.policy.reconcile.beside_kubelet import KUBELET_SOURCES
+from agent.policy.reconcile.beside_kubelet import KUBELET_SOURCES, is_static_pod
+from agent.policy.reconcile.devices import is_awaiting
 from agent.policy.reconcile.observation import DesiredPod, Refused
 from agent.policy.reconcile.queue_gate import MAX_GROUP_NAME, OVER_QUEUE, charged_pod, describe_claim, grows, is_queued
 from agent.policy.reconcile.steps import DUPLICATE_UID, WAITING
@@ -118,13 +126,14 @@ class OccupancyMaker:
         """
         gates, machine = managers.gates, managers.machine
         splits = self._splits.bytes_by_pod(state.grants.memory, state.pods)
-        pods = self._pods.update(
-            lambda uid: _pod_occupancy(state.pods[uid], state, gates, machine, splits.get(uid, {}), self._origin),
-            state.pods,
-            splits,
-            *state.grants.allocation_maps,
-            context=(gates, machine),
-        )
+        groups = find_memory_groups(state.grants.memory)
+
+        def build_entry(uid: str) -> PodOccupancy:
+            entry = _pod_occupancy(state.pods[uid], state, gates, machine, splits.get(uid, {}), self._origin)
+            return _with_devices_and_memory_groups(entry, state, devices.pods.get(uid, {}), groups)
+
+        inputs = state.pods, splits, devices.pods, *state.grants.allocation_maps
+        pods = self._pods.update(build_entry, *inputs, context=(gates, machine, groups))
         totals = self._totals.update(pods)
         most = unrequested(capacity, totals, len(pods))
         is_paused = pinning is Pinning.PAUSED
@@ -168,6 +177,7 @@ def _build_occupancy_report(
         zones=zones,
         pods=pods,
         bound=bound,
+        pinning=pinning,
     )
 
 
@@ -265,7 +275,25 @@ def _pod_occupancy(
         gpu_hundredths=gpus.hundredths(None),
         requested_gpu_hundredths=gpu_request(pod, wanted).hundredths(None),
         gpu_memory=gpus.memory,
+        is_static=is_static_pod(pod),
     )
+
+
+def _with_devices_and_memory_groups(
+    entry: PodOccupancy, state: State, devices: Mapping[str, DeviceNodes], groups: frozenset[NodeMask]
+) -> PodOccupancy:
+    """Add a pod's devices, counted as in the zones, and its memory groups."""
+    local: dict[int, Counter[str]] = {}
+    for name, masks in (each for resources in devices.values() for each in resources.items()):
+        for mask, count in count_by_nodes(masks).items():
+            for node in node_ids(mask):
+                local.setdefault(node, Counter())[name] += count
+    is_decided = entry.phase is not PodPhase.TERMINAL and not is_awaiting(state.pods[entry.uid].unplaced)
+    blocks = charged_blocks(state.grants.memory, entry.uid)
+    has_groups = bool(blocks) or (entry.qos is QOSClass.GUARANTEED and is_decided)
+    if not local and not has_groups:
+        return entry
+    return replace(entry, devices=local, memory_groups=bytes_by_group(blocks, groups) if has_groups else None)
 
 
 def _allocations_by_container(

@@ -51,7 +51,8 @@ spec:
           && object.metadata.?finalizers == oldObject.metadata.?finalizers
           && object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences
           && [variables.before, variables.after].all(each, each.all(key,
-               key in ["pinfold.dev/not-pinned", "pinfold.dev/status", "kai.scheduler/numa-placement-observed"]
+               key in ["pinfold.dev/not-pinned", "pinfold.dev/status",
+                       "kai.scheduler/numa-placement-observed", "kai.scheduler/numa-memory-groups-observed"]
                  || variables.before[?key] == variables.after[?key])))
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -121,6 +121,38 @@ def test_other_cpu_pinning_programs_are_reported(tmp_path: Path) -> None:
     assert result.return_value == 1
 
 
+EXPORTER = "/workspace/app --sysfs-root=/host/sys --podresources-socket="
+KUBELET_SOCKET = "/var/lib/kubelet/pod-resources/kubelet.sock"
+
+
+@pytest.mark.parametrize(
+    ("exporter", "kubelet_policy", "is_reported"),
+    [
+        (EXPORTER + KUBELET_SOCKET, "none", True),
+        ("/usr/bin/numa-placement-exporter", "none", True),
+        (f"/workspace/app -podresources-socket {KUBELET_SOCKET} -sysfs-root /sys", "none", True),
+        (EXPORTER + KUBELET_SOCKET, "static", False),
+        (EXPORTER + "/run/pinfold/pod-resources/kubelet.sock", "none", False),
+        (EXPORTER + "/var/run/pinfold/pod-resources//kubelet.sock", "none", False),
+        (f"/usr/bin/nfd-topology-updater -podresources-socket={KUBELET_SOCKET}", "none", False),
+        ("/workspace/app --scheduler-name=kai-scheduler", "none", False),
+    ],
+)
+def test_doctor_reports_an_exporter_that_overwrites_the_placement_annotations(
+    tmp_path, exporter, kubelet_policy, is_reported
+):
+    root = shutil.copytree(TWO_SOCKETS, tmp_path / "root", symlinks=True)
+    for pid, line in ((7, f"/usr/bin/kubelet --cpu-manager-policy {kubelet_policy}"), (8, exporter)):
+        (root / f"proc/{pid}").mkdir()
+        (root / f"proc/{pid}/comm").write_text(Path(line.split()[0]).name[:15] + "\n")
+        (root / f"proc/{pid}/cmdline").write_text("\0".join([*line.split(), ""]))
+    flags = config(tmp_path, node={"root": str(root)}, podResources={})
+    output = CliRunner().invoke(command, [*flags, "-o", "json"], standalone_mode=False).output
+    found = [each for each in json.loads(output)["findings"] if each["check"] == "reports"]
+    assert [each["level"] for each in found] == ["warning"] * is_reported
+    assert all(f"(process 8): it reads {KUBELET_SOCKET}" in each["text"] for each in found)
+
+
 @pytest.mark.parametrize(
     ("isolated", "key", "warning"),
     [

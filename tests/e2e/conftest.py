@@ -9,6 +9,8 @@ from tests.e2e.guide import INSTALLATION, Guide
 from tests.e2e.workloads import pod
 from tests.systemd.cache import memory_directory
 
+pytest.register_assert_rewrite("tests.e2e.expected_totals")
+
 RUNNING = pytest.StashKey[Cluster]()
 
 

@@ -7,6 +7,7 @@ import yaml
 
 from agent import __version__
 from tests.e2e.cluster import AGENT, CHART, EXAMPLES, NODE
+from tests.e2e.expected_totals import MEMORY_GROUPS, PLACEMENT
 from tests.e2e.node import POLLING
 from tests.e2e.releases import import_release
 from tests.e2e.test_kubectl_plugin import plugin
@@ -16,7 +17,7 @@ from tests.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
-PLACEMENT = "kai.scheduler/numa-placement-observed"
+ANNOTATIONS = {PLACEMENT, MEMORY_GROUPS, "pinfold.dev/status"}
 NO_SUCH_CPU = "0,4000"
 
 
@@ -63,7 +64,7 @@ def assert_released(cluster, neighbour):
     cluster.start(pod("later", {"requests": {"cpu": "100m"}}))
     assert cluster.first_cpus("later") == cluster.cpus
     assert cluster.get("noderesourcetopologies")["items"] == []
-    assert {PLACEMENT, "pinfold.dev/status"}.isdisjoint(cluster.get("pod", "db")["metadata"].get("annotations", {}))
+    assert ANNOTATIONS.isdisjoint(cluster.get("pod", "db")["metadata"].get("annotations", {}))
 
 
 def assert_pins_again(cluster, neighbour):
@@ -239,7 +240,7 @@ def test_documented_commands_delete_the_reports_of_a_stopped_agent(cluster, guid
     with cluster.agent_down():
         guide.run(bash_blocks("upgrade.md", "Remove the systemd service")[-1:])
         assert cluster.get("noderesourcetopologies")["items"] == []
-        assert {PLACEMENT, "pinfold.dev/status"}.isdisjoint(cluster.get("pod", "db")["metadata"].get("annotations", {}))
+        assert ANNOTATIONS.isdisjoint(cluster.get("pod", "db")["metadata"].get("annotations", {}))
 
 
 @pytest.fixture(scope="module")

@@ -89,6 +89,9 @@ class Cluster:
                 assert body == {"preconditions": {"uid": found["metadata"]["uid"]}}
                 del self.topologies[name]
             return (200, found) if found else (404, {"message": "not found"})
+        if method == "GET" and ",metadata.name=" in query["fieldSelector"]:
+            wanted = query["fieldSelector"].removeprefix("metadata.namespace=default,metadata.name=")
+            return 200, {"items": [self._pod_object(name) for name in self.pods if name == wanted]}
         if method == "GET":
             assert query["fieldSelector"] == "spec.nodeName=worker-1"
             return 200, {"items": [self._pod_object(name) for name in self.pods]}

@@ -24,6 +24,24 @@ def charged_blocks(memory: MemoryState, uid: str) -> Blocks:
     return tuple(block for blocks in _memory_blocks_by_container(memory, uid).values() for block in blocks)
 
 
+def find_memory_groups(memory: MemoryState) -> frozenset[NodeMask]:
+    """Return the disjoint sets of NUMA nodes that multi-node allocations tie together."""
+    groups: set[NodeMask] = set()
+    for cells in (state.cells for state in memory.machine.values() if state.cells.bit_count() > 1):
+        overlapping = {group for group in groups if group & cells}
+        groups = groups - overlapping | {cells | union_of(overlapping)}
+    return frozenset(groups)
+
+
+def bytes_by_group(blocks: Blocks, groups: Iterable[NodeMask]) -> dict[NodeMask, dict[str, int]]:
+    """Sum blocks by set of NUMA nodes and resource. A block within one of `groups` counts for that whole group."""
+    found: dict[NodeMask, dict[str, int]] = {}
+    for block in blocks:
+        sizes = found.setdefault(next((group for group in groups if group & block.nodes), block.nodes), {})
+        sizes[block.type] = sizes.get(block.type, 0) + block.size
+    return found
+
+
 def _memory_blocks_by_container(memory: MemoryState, uid: str) -> Mapping[str, Blocks]:
     """Return a pod's memory blocks by container name. A pod-level allocation uses the empty string as its key."""
     return {"": memory.pod_entries[uid]} if uid in memory.pod_entries else memory.entries.get(uid, {})

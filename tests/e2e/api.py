@@ -25,14 +25,15 @@ class API:
             cluster.run("sh", "-c", f"setsid kubectl proxy --unix-socket={self._socket} > /dev/null 2>&1 &")
             wait_until(self._accepts_connections, "kubectl proxy", **POLLING)
 
-    def request(self, method: str, path: str, body: object = None) -> Any:
+    def request(self, method: str, path: str, body: object = None, *, check: bool = True) -> Any:
+        """Return the response. With `check=False`, that of a failed request is its Status object."""
         kind = "application/strategic-merge-patch+json" if method == "PATCH" else "application/json"
         with closing(http.client.HTTPConnection("localhost")) as connection:
             connection.sock = self._connect()
             connection.request(method, path, None if body is None else json.dumps(body), {"Content-Type": kind})
             response = connection.getresponse()
             text = response.read()
-        assert response.status < 300, text
+        assert response.status < 300 or not check, text
         return json.loads(text)
 
     def _connect(self) -> socket.socket:

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+import yaml
 
 from agent.model.cpuset import CPUSet
 from tests.e2e import images, packages
@@ -110,6 +111,16 @@ class Cluster(Node):
         command = ("upgrade", "--install", "pinfold", CHART, "--reset-values", "--force-conflicts", "--values=-")
         quick = {"rollout": {"minReadySeconds": 0}}
         return self.helm(*command, *flags, stdin=json.dumps(quick | values), **options)
+
+    def import_scheduler_image(self, *nodes: Node) -> None:
+        """Give nodes the image that the chart's scheduler needs, made from the cluster's own kube-scheduler."""
+        repository = yaml.safe_load((CHART / "values.yaml").read_text())["scheduler"]["image"]["repository"]
+        version = self.get("node", NODE)["status"]["nodeInfo"]["kubeletVersion"].partition("-")[0]
+        archive = self.directory / "scheduler.tar"
+        images.program_archive(archive, f"{repository}:{version}", packages.kubernetes() / "kube-scheduler")
+        for node in nodes:
+            node.run("ctr", "-n", "k8s.io", "images", "import", archive)
+        archive.unlink()
 
     def agent_pod(self):
         (found,) = self.get("pods", *AGENT)["items"]

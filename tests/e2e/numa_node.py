@@ -29,6 +29,11 @@ RESERVED = "0,16"
 GPU, VF, TOKENS = "example.com/gpu", "example.com/vf", "pinfold.dev/exclusive-cpus"
 DEVICES_PER_NUMA_NODE = {GPU: 4, VF: 8}
 DAEMONSET = "daemonset/pinfold-pool-numa"
+SIMULATED = {  # the configuration that an agent needs on the worker
+    "reservedSystemCPUs": RESERVED,
+    "node": {"root": "/run/pinfold/machine"},
+    "enforcement": {"backend": "none", "unplaced": "share"},
+}
 
 
 class NUMANode:
@@ -77,15 +82,23 @@ class NUMANode:
     def kubelet_pods(self) -> dict[str, v1.PodResources]:
         return {each.name: each for each in self._call("List", v1.ListPodResourcesRequest()).pod_resources}
 
-    def _call(self, method: str, request):
-        address = f"unix:{self.node.directory}/var/lib/kubelet/pod-resources/kubelet.sock"
+    def served_pods(self) -> dict[str, v1.PodResources]:
+        """Return the pods in the agent's PodResources API."""
+        found = self._call("List", v1.ListPodResourcesRequest(), self._agent_socket("pod-resources/kubelet.sock"))
+        return {each.name: each for each in found.pod_resources}
+
+    def _agent_socket(self, name: str) -> Path:
+        unshare = (self.node.directory / "unshare.pid").read_text().strip()  # it is in the node's mount namespace
+        return Path(f"/proc/{unshare}/root/run/pinfold", name)
+
+    def _call(self, method: str, request, socket: Path | None = None):
+        address = f"unix:{socket or self.node.directory / 'var/lib/kubelet/pod-resources/kubelet.sock'}"
         with grpc.insecure_channel(address, (("grpc.use_local_subchannel_pool", 1),)) as channel:
             return getattr(PodResourcesListerStub(channel), method)(request, timeout=30)
 
     def status(self):
         """Return the status of the worker's agent."""
-        unshare = (self.node.directory / "unshare.pid").read_text().strip()  # it is in the node's mount namespace
-        return ControlClient(Path(f"/proc/{unshare}/root/run/pinfold/control.sock")).call("status", {})
+        return ControlClient(self._agent_socket("control.sock")).call("status", {})
 
     def agent_pods(self):
         return {each["name"]: each for each in self.status()["pods"]}
@@ -98,12 +111,7 @@ class NUMANode:
 
     def install(self, *, plugin: bool = False, **config) -> None:
         """Run the chart's agent on the worker, in a pool with these additional configuration keys."""
-        simulated = {
-            "reservedSystemCPUs": RESERVED,
-            "node": {"root": "/run/pinfold/machine"},
-            "enforcement": {"backend": "none", "unplaced": "share"},
-        }
-        self.cluster.upgrade({"devicePlugin": {"enabled": plugin}, "pools": {"numa": {"config": simulated | config}}})
+        self.cluster.upgrade({"devicePlugin": {"enabled": plugin}, "pools": {"numa": {"config": SIMULATED | config}}})
         self.cluster.kubectl("label", "--overwrite", "node", self.name, "pinfold/enabled=true", "pinfold/pool=numa")
         self.wait_for_agent()
         if plugin:
@@ -151,15 +159,22 @@ def start_device_plugin(node: Node, *resources: str) -> str:
 
 
 @contextmanager
+def bare_numa_worker(cluster: Cluster, kubelet: str, name: str) -> Iterator[NUMANode]:
+    """Temporarily add the worker, and leave the chart as it is."""
+    with cluster.worker(name, f'reservedSystemCPUs: "{RESERVED}"\n{kubelet}', MACHINE) as worker:
+        start_device_plugin(worker, *(f"{name}={count},{count}" for name, count in DEVICES_PER_NUMA_NODE.items()))
+        numa = NUMANode(cluster, worker)
+        numa.wait_for_devices()
+        yield numa
+
+
+@contextmanager
 def numa_worker(cluster: Cluster, kubelet: str = "", name: str = "node3") -> Iterator[NUMANode]:
     """Temporarily add the worker, without an agent. Afterwards, the chart has its default values.
 
     kubelet: lines to add to the kubelet's configuration.
     """
-    with cluster.worker(name, f'reservedSystemCPUs: "{RESERVED}"\n{kubelet}', MACHINE) as worker:
-        start_device_plugin(worker, *(f"{name}={count},{count}" for name, count in DEVICES_PER_NUMA_NODE.items()))
-        numa = NUMANode(cluster, worker)
-        numa.wait_for_devices()
+    with bare_numa_worker(cluster, kubelet, name) as numa:
         try:
             yield numa
         finally:

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import pytest
-import yaml
 
-from tests.e2e import images, packages
-from tests.e2e.cluster import CHART, NODE
+from tests.e2e.cluster import NODE
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_pinned, pod
 from tests.waiting import wait_for_value, wait_until
@@ -58,13 +56,7 @@ def node_of(cluster, name):
 @pytest.fixture
 def scheduler(cluster, guide, worker):
     """Follow the guide, with the cluster's own kube-scheduler as the image."""
-    repository = yaml.safe_load((CHART / "values.yaml").read_text())["scheduler"]["image"]["repository"]
-    version = cluster.get("node", NODE)["status"]["nodeInfo"]["kubeletVersion"].partition("-")[0]
-    archive = cluster.directory / "scheduler.tar"
-    images.program_archive(archive, f"{repository}:{version}", packages.kubernetes() / "kube-scheduler")
-    for node in (cluster, worker):
-        node.run("ctr", "-n", "k8s.io", "images", "import", archive)
-    archive.unlink()
+    cluster.import_scheduler_image(cluster, worker)
     nothing = {"requests": {"cpu": "0"}}  # otherwise the scheduler's own filter would find the nodes full
     try:
         unchanged = {"reports": {"kubernetes": {"sparseNUMAIds": False}}}  # saves two rollouts of the agents

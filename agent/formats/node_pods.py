@@ -63,11 +63,16 @@ class NodePod:
     is_finishing: bool = False  # its app containers have exited permanently; the terminal phase follows
 
 
+def uid_on_node(object_uid: str, annotations: Mapping[str, str]) -> str:
+    """Return the kubelet's UID for a Pod object, which differs for a mirror pod."""
+    mirrored = annotations.get(MIRROR, "")
+    return mirrored if _CONFIG_HASH.fullmatch(mirrored) else object_uid
+
+
 def decode_node_pod(obj: JSONObject) -> NodePod:
     """Decode a core/v1 Pod with its status. Raises PodError if it is invalid."""
     pod = decode_pod(obj)
-    mirrored = pod.annotations.get(MIRROR, "")
-    uid = mirrored if _CONFIG_HASH.fullmatch(mirrored) else pod.uid
+    uid = uid_on_node(pod.uid, pod.annotations)
     statuses = pod.status.container_statuses
     running = {each.name for each in statuses if each.state is ContainerState.RUNNING}
     allocated = _pod_with_allocated_resources(replace(pod, uid=uid))

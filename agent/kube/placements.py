@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from agent.errors import AgentError
-from agent.formats.node_pods import MIRROR
+from agent.formats.node_pods import uid_on_node
 from agent.formats.occupancy import MEMORY_GROUPS, OBSERVED, encode_kai_annotations
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient, StatusError
@@ -170,7 +170,7 @@ class PodAnnotationWriter:
             listed = json.loads(self._server.get("/api/v1/pods", {"fieldSelector": selector}, limit=MAX_LIST))
             for metadata in (each["metadata"] for each in listed.get("items") or []):
                 annotations, object_uid = metadata.get("annotations") or {}, str(metadata["uid"])
-                uid = annotations.get(MIRROR, object_uid) if self._annotation.is_for_kai else object_uid
+                uid = uid_on_node(object_uid, annotations) if self._annotation.is_for_kai else object_uid
                 found[uid] = _ListedPod(
                     (str(metadata["namespace"]), str(metadata["name"])),
                     object_uid,

@@ -11,6 +11,7 @@ from tests.formats.test_occupancy import labelled_pod, report_of, small_node
 from tests.kube.test_reports import VALUE, Cluster, busy_node, writing
 from tests.waiting import wait_until
 
+HASH, EARLIER = "a" * 32, "b" * 32  # the UIDs of two versions of a static pod
 BOTH = {OBSERVED: VALUE, MEMORY_GROUPS: '[{"memoryNodes":["node-0"],"amount":{"memory":"1Gi"}}]'}
 
 
@@ -26,16 +27,16 @@ def test_both_annotations_are_written_and_removed_with_one_request_each():
 
 def test_static_pod_is_annotated_once_the_kubelet_has_created_its_own_mirror():
     cluster, node = Cluster(), small_node()
-    cluster.pods["db"] = outdated = {"uid": "old-mirror", "annotations": {MIRROR: "earlier"}, "managers": []}
-    node.want(replace(labelled_pod(), annotations={"kubernetes.io/config.hash": "db"}))
+    cluster.pods["db"] = outdated = {"uid": "old-mirror", "annotations": {MIRROR: EARLIER}, "managers": []}
+    node.want(replace(labelled_pod(), uid=HASH, annotations={"kubernetes.io/config.hash": HASH}))
     with writing(cluster, topology=False) as running:
         running.show(node)
-        cluster.pods["db"] = {"uid": "mirror", "annotations": {MIRROR: "db"}, "managers": []}
+        cluster.pods["db"] = {"uid": "mirror", "annotations": {MIRROR: HASH}, "managers": []}
         running.past += 60
         running.show(node)
         assert (cluster.pods["db"]["annotations"], outdated["annotations"]) == (
-            {MIRROR: "db", **BOTH},
-            {MIRROR: "earlier"},
+            {MIRROR: HASH, **BOTH},
+            {MIRROR: EARLIER},
         )
         assert (cluster.writes(), running.errors) == (1, [])
 

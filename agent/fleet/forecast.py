@@ -144,8 +144,10 @@ class Forecast:
     def _has_grown(self, uid: str, pod: WatchedPod) -> bool:
         """Return whether the pod has grown, and the report shows neither its new allocation nor why it has none."""
         held, needs = self._held.get(uid), self._report.needs_of(pod.shape)
-        if held is None or needs is None:
+        if needs is None or self._report.allocations is None:
             return False
+        if held is None:  # it may have been admitted at its old size
+            return True
         if self._report.details and (record := self._report.details.waiting.get(uid)):
             known = find_needs(self._inputs.managers, Shape(record.resize.desired or record.pod))
             return known is None or known.total != needs.total
@@ -271,6 +273,13 @@ class Forecast:
         """The states after the terminating pods have ended."""
         return _distinct([after for each in self._current for after in self._release(each, self._ending)])
 
+    @cached_property
+    def _possible(self) -> list[Replica]:
+        """The states in which a new pod may arrive. A waiting pod can leave less room after one release than after all."""
+        waiting = (each for each in self._current if each.has_waiting_pods and len(self._ending) > 1)
+        between = (after for each in waiting for uid in self._ending for after in self._release(each, [uid]))
+        return _distinct([*self._current, *between, *self._eventual])
+
     def check(self, shape: Shape, preemptors: Sequence[Shape] = ()) -> Verdict:
         """Run the agent's admission for a new pod. It must fit now, and also if the terminating pods end before it arrives.
 
@@ -279,12 +288,12 @@ class Forecast:
         if self.awaits_report:
             return Verdict(AWAITS_REPORT)
         pod = _named(shape, _NEW)
-        results = [each.predict(pod) for each in _distinct([*self._current, *self._eventual])]
+        results = [each.predict(pod) for each in self._possible]
         if (rejected := next((each for each in results if not each.verdict.admitted), None)) is not None:
             return Verdict(_describe_rejection(rejected))
         if not self._has_devices(shape) and any(_displaces(pod, each) for each in self._replayed if each.late):
             return Verdict(AWAITS_REPORT)
-        if requested_tokens(pod) and self._may_have_outdated_tokens(results[0]):
+        if requested_tokens(pod) and self._may_have_outdated_tokens(pod, results[0]):
             return Verdict(AWAITS_REPORT)
         if preemptors:
             expected = min(_add_fitting(each, preemptors)[1] for each in self._eventual)
@@ -295,8 +304,10 @@ class Forecast:
                 return Verdict(PREEMPTING)
         return Verdict("", self._measure_waste(results[0]))
 
-    def _may_have_outdated_tokens(self, found: Prediction) -> bool:
-        """Return whether the kubelet may prefer a NUMA node whose CPUs have just gone to a pod without tokens."""
+    def _may_have_outdated_tokens(self, pod: Pod, found: Prediction) -> bool:
+        """Return whether the kubelet may lack the tokens of CPUs that were just freed, or count CPUs that were just taken."""
+        if any(uid in self._held for uid in self._ended) and not self._start.predict(pod).verdict.admitted:
+            return True
         topology, cpus = self._inputs.managers.machine.topology, found.verdict.grants.cpu
         taken = union(cpus.held_by(uid) for uid in self._new if not requested_tokens(self._pods[uid].shape.pod))
         own = numa_nodes_of(topology, cpus.held_by(_NEW)) or 0

@@ -96,6 +96,19 @@ def test_pod_with_tokens_waits_until_the_kubelet_knows_the_cpus_of_an_earlier_po
     assert node.reason(new) == ""
 
 
+def test_pod_with_tokens_waits_until_the_kubelet_knows_the_cpus_of_an_ended_pod():
+    node = Node(gpus=(0, 1), has_tokens=True).run(job("ends", 4))
+    node.end("ends")
+    assert [node.reason(job("new", 4, 1, tokens=count)) for count in (4, 0)] == [AWAITS_REPORT, ""]
+
+
+def test_resize_of_an_unreported_pod_is_awaited():
+    node = Node()
+    node.bind(job("grows", 1))
+    node.resize(job("grows", 4))
+    assert node.reason(job("new", 1)) == AWAITS_REPORT
+
+
 def test_second_resize_of_a_waiting_pod_is_awaited():
     node = Node().run(job("left", 2), job("grows", 2), job("other", 2))
     for cpus in (3, 4):
@@ -287,7 +300,7 @@ def simulate(seed):
     return seen
 
 
-@pytest.mark.parametrize("first", [0, *(pytest.param(first, marks=pytest.mark.long) for first in (12, 24, 36))])
+@pytest.mark.parametrize("first", [0, *(pytest.param(first, marks=pytest.mark.long) for first in (48, 80, 120))])
 def test_forecast_agrees_with_the_agent_although_the_agent_and_its_reports_lag(first):
     seen = sum(map(simulate, range(first, first + 12)), Counter())
     assert len(seen) == 6

@@ -147,6 +147,23 @@ def test_backlog_is_not_retried_before_a_new_pod(plane, nodes):
     assert plane.count_activated_pods(PINFOLD) - before == 1
 
 
+def test_one_victim_suffices_although_it_leaves_the_api_server_before_its_nodes_report(plane):
+    with simulated_nodes(plane, 3, NodeSettings(report_seconds=2)) as nodes:
+        for node in nodes.agents:
+            for cpus in (14, 16):
+                name = f"{node}-{cpus}"
+                plane.call(
+                    "POST", PODS, pod_manifest(name, STOCK, cpus, nodeName=node, terminationGracePeriodSeconds=0)
+                )
+        nodes.wait_until_quiet(PINFOLD)
+        running = {"containerStatuses": [{"name": "main", "state": {"running": {}}}]}
+        for name in list(nodes.pods):
+            plane.call("PATCH", f"{PODS}/{name}/status", {"status": running}, MERGE)
+        start(plane, nodes, "urgent", 14, priorityClassName="urgent")
+        nodes.wait_until_quiet(PINFOLD)
+        assert (len(nodes.pods), nodes.rejected) == (6, set())
+
+
 def test_benchmark_finds_no_rejected_or_overlooked_pod_in_a_burst(plane):
     scenario = replace(SCENARIOS["restricted, scope container, up to 20 CPUs"], rounds=2)
     rejected, overlooked, _ = compare(plane, "", scenario, range(1, 2))

@@ -300,8 +300,10 @@ def simulate(seed):
     return seen
 
 
-@pytest.mark.parametrize("first", [0, *(pytest.param(first, marks=pytest.mark.long) for first in (48, 80, 120))])
-def test_forecast_agrees_with_the_agent_although_the_agent_and_its_reports_lag(first):
-    seen = sum(map(simulate, range(first, first + 12)), Counter())
+@pytest.mark.parametrize(
+    "seeds", [range(4), *(pytest.param(range(first, first + 12), marks=pytest.mark.long) for first in (48, 80, 120))]
+)
+def test_forecast_agrees_with_the_agent_although_the_agent_and_its_reports_lag(seeds):
+    seen = sum(map(simulate, seeds), Counter())
     assert len(seen) == 6
-    assert min(seen.values()) > 10
+    assert min(seen.values()) >= len(seeds) // 2

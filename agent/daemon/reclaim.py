@@ -19,6 +19,7 @@ from agent.model.eviction import Eviction, EvictionPhase
 from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.stopping import WorkloadStopper
 from agent.node.state.evictions import EvictionsFile, EvictionsFileError
+from agent.node.state.mode import Mode
 from agent.policy.occupancy import find_waiting_pods
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.observation import Observation
@@ -121,7 +122,9 @@ class HostReclaim:
     def _keep_stopped(self, eviction: Eviction, seen: Observation) -> Eviction:
         """Stop a waiting pin that was started again, as at boot. Without an allocation, it runs on other pods' CPUs."""
         pod = next((each.pod for each in seen.wanted if each.pod.uid == eviction.uid), None)
-        if pod is None or not is_host_workload(pod.uid) or not self._stopper.has_processes(pod):
+        if pod is None or not is_host_workload(pod.uid) or self._manager.mode is Mode.RELEASED:
+            return eviction
+        if not self._stopper.has_processes(pod):
             return eviction
         service = self._stopper.find_running_service(pod)
         self._stopper.terminate(pod)

@@ -34,7 +34,7 @@ from agent.policy.pods.charge import pod_with_admission_requests
 from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet
 from agent.policy.reconcile.devices import DEVICES_AWAITED
 from agent.policy.reconcile.observation import Decision, DecisionKind
-from agent.policy.reconcile.steps import DUPLICATE_UID, WAITING
+from agent.policy.reconcile.steps import DUPLICATE_UID, OVER_QUEUE, WAITING
 
 # Decisions that change no allocation, or that can be replayed. After any other kind of decision, the next record
 # includes the full state.
@@ -43,6 +43,7 @@ _REPLAYABLE_KINDS = frozenset(
         DecisionKind.ADMITTED,
         DecisionKind.REFUSED,
         DecisionKind.WAITING,
+        DecisionKind.UNCHECKED,
         DecisionKind.TERMINATING,
         DecisionKind.RELEASED,
         DecisionKind.PLACED,
@@ -51,7 +52,7 @@ _REPLAYABLE_KINDS = frozenset(
 )
 _ADMISSION_KINDS = frozenset({DecisionKind.ADMITTED, DecisionKind.REFUSED, DecisionKind.PLACED, DecisionKind.UNPLACED})
 # rejections whose cause is not part of the recorded input
-_EXTERNAL_REASONS = frozenset({HUGEPAGES_IN_USE, PAUSED, DUPLICATE_UID, WAITING})
+_EXTERNAL_REASONS = frozenset({HUGEPAGES_IN_USE, PAUSED, DUPLICATE_UID, WAITING, OVER_QUEUE})
 _MAX_EQUAL_DEVICES = 64  # see `encode_devices`
 
 

@@ -229,10 +229,16 @@ class Redaction:
             for each in status.get("interference", ())
         ]
         lists = {"pods": pods, "refused": refused, "numa": numa, "problems": problems, "drift": drift}
+        if "evictions" in status:
+            lists["evictions"] = [self._redact_eviction(each) for each in status["evictions"]]
         isolation = (
             {"hostIsolation": _redact_host_isolation(status["hostIsolation"])} if status.get("hostIsolation") else {}
         )
         return {**status, **lists, **isolation, "interference": readings}
+
+    def _redact_eviction(self, eviction: Mapping[str, Any]) -> Mapping[str, Any]:
+        names = {key: self.full_name(eviction[key]) for key in ("pod", "reclaimer")}
+        return {**eviction, **names, "uid": self.uid(eviction["uid"]), "service": eviction["service"] and REDACTED}
 
     def _redact_pod_status_entry(self, pod: Mapping[str, Any]) -> Mapping[str, Any]:
         named = [{**each, "name": self.name(each["name"], "c")} for each in pod["containers"]]

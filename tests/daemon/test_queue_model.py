@@ -8,14 +8,19 @@ from __future__ import annotations
 import random
 from collections import Counter
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 
 import pytest
 
+from agent.model.queue import ResourceQuantities
 from agent.model.state import PodRecord, ResizeState
 from agent.node.machine.capture import open_sysroot
 from agent.policy.admission.pod import admit_pod
 from agent.policy.grants import remove
+from agent.policy.pods.charge import pod_with_effective_resources
+from agent.queues.rules.reclaim import Reclaimer, Victims
+from agent.queues.rules.reclaim_decision import decide_reclaim
 from tests.daemon.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
 from tests.machines import UNUSUAL
 
@@ -163,6 +168,22 @@ class Model:
                     assert reclaimer in after.pods
                     self.promised.remove(decided)
 
+    def check_nothing_is_missed(self) -> None:
+        """No waiting pod could evict one more pod, by the fair shares that the accountant shows."""
+        host, view = self.host, self.host.service.get_shard_view()
+        reclaimers = {uid for uid, _ in self.reclaims.values()}
+
+        def amounts(pod) -> ResourceQuantities:
+            return ResourceQuantities(float(requests(pod)["cpu"] * 1000), float(requests(pod)["memory"]))
+
+        for waiting, (uid, record) in product(host.manager.refused.values(), host.state.pods.items()):
+            (ours, kind), (theirs, mark) = self.pods[waiting.pod.uid], self.pods[uid]
+            if ours and theirs not in ("", ours) and mark == "preemptible" and uid not in reclaimers:
+                reclaimer = Reclaimer(ours, amounts(waiting.pod), kind != "non-preemptible")
+                victims = [Victims(theirs, (amounts(pod_with_effective_resources(record)),))]
+                is_allowed = decide_reclaim(view.shares, reclaimer, victims, host.options.queues).allowed
+                assert not (is_allowed and self.fits_without(waiting.pod, [uid])), (waiting.pod.uid, uid)
+
     def check_end(self) -> None:
         """Without new input, evictions end, also across restarts. No service stays stopped after its admission."""
         host = self.host
@@ -173,6 +194,7 @@ class Model:
             self.check_writes()
             if len(self.reclaims) == before and not host.reclaim.is_busy:
                 assert not self.promised
+                self.check_nothing_is_missed()
                 assert not [
                     each for each in host.reclaim.evictions if each.phase == "waiting" and each.uid in host.state.pods
                 ]

@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import json
+from dataclasses import replace
+
 import pytest
 
+from agent.cli import main
+from agent.formats.redaction import Redaction
+from agent.model.queue import ZERO
 from agent.model.state import PodPhase, ResizeState
+from agent.node.state.decision_log import DecisionLog
 from agent.node.state.evictions import EvictionsFile
+from agent.policy.reconcile.observation import Observation
+from agent.policy.reconcile.reclaim import decide_evictions
 from agent.queues.accounting.activity import Activity
 from agent.queues.output.page import render_page
-from tests.daemon.queued_host import QueuedHost, queue
+from tests.daemon.queued_host import LABEL, QueuedHost, queue
 
 MARKED = "preemptible"
 TEAMS = queue("prod", 4, priority=200), queue("research", 3)
@@ -257,6 +266,68 @@ def test_waiting_service_that_starts_at_boot_is_stopped_and_later_started(start)
     host.restart()
     host.delete("urgent")
     assert host.workloads.actions == [("terminate", "batch"), ("start", "batch.service")]
+
+
+def test_released_node_lets_a_waiting_service_run(start):
+    host = start()
+    host.put("pin.batch", "research", 5, MARKED)
+    host.put("urgent", "prod", 4)
+    host.call("release", apply=True)
+    host.workloads.running.add("pin.batch")
+    host.workloads.actions.clear()
+    host.restart()
+    assert host.workloads.actions == []
+
+
+def test_kubernetes_pod_is_never_a_victim(start):
+    host = start()
+    host.put("batch", "research", 5, MARKED)
+    host.reclaims = False
+    host.restart()
+    host.put("urgent", "prod", 4)
+    manager, queues, (refused,) = host.manager, host.service.host_queues(LABEL), host.manager.refused.values()
+    found = {}
+    for source in ("manifests", "kubelet", "apiserver"):
+        state = replace(host.state, pods={"batch": replace(host.state.pods["batch"], source=source)})
+        found[source] = len(
+            decide_evictions(manager.managers, manager.node_capacity, state, Observation(), queues, [refused.pod])
+        )
+    assert found == {"manifests": 1, "kubelet": 0, "apiserver": 0}
+
+
+def test_pods_that_may_evict_each_other_stop_until_a_manifest_changes(start):
+    """Each department has a fair share of 0, so the rules allow a reclaim in both directions."""
+    departments = (replace(queue(name, 0), over_quota_weight=ZERO) for name in "xy")
+    host = start(*departments, queue("a", 7, parent="x"), queue("b", 7, parent="y"))
+    host.put("first", "a", 7, MARKED)
+    host.put("second", "b", 7, MARKED)
+    host.restart()
+    host.wait(7200)
+    assert (host.evicted(), host.sizes()) == ([("first", "second", FAIR_SHARE)], {"second": 7})
+    host.put("other", "", 9)
+    assert (len(host.evicted()), host.sizes()) == (1, {"first": 7})
+
+
+def test_support_bundle_has_no_names_of_evicted_workloads(start):
+    host = start()
+    host.put("pin.secret", "research", 5, MARKED, runs=True)
+    host.put("hidden", "prod", 4)
+    redacted = json.dumps(Redaction(b"key").status(host.call("status")))
+    assert (FAIR_SHARE in redacted, "secret" in redacted, "hidden" in redacted) == (True, False, False)
+
+
+def test_decision_log_with_queue_rejections_and_evictions_replays(tmp_path, capsys):
+    host = QueuedHost(tmp_path, queue("prod", 4, 4), TEAMS[1])
+    host.outputs["decision_log"] = DecisionLog(host.directory, 1 << 20)
+    host.start()
+    host.put("large", "prod", 5)
+    host.put("batch", "research", 5, MARKED)
+    host.put("urgent", "prod", 4)
+    host.delete("urgent")
+    host.kill()
+    with pytest.raises(SystemExit) as ended:
+        main(["replay", "--check", str(host.directory / "decisions.jsonl")])
+    assert (len(host.evicted()), ended.value.code) == (1, 0), capsys.readouterr()
 
 
 @pytest.mark.parametrize("content", ["{", '{"schema": 2, "evictions": []}', '{"schema": 1, "evictions": [{"pod": 1}]}'])

@@ -82,7 +82,7 @@ def find_victims(
     reclaimer: Pod,
     protected: Collection[str] = (),
 ) -> Sequence[Victim]:
-    """Return the pods to evict for one waiting pod; nothing if it will fit once a kubelet's terminating pods have stopped.
+    """Return the pods to evict for one waiting pod; nothing if it fits, or will once a kubelet's terminating pods have stopped.
 
     protected: the names of the pods that are no victims.
     """
@@ -90,8 +90,6 @@ def find_victims(
     ours = {uid: record for uid, record in state.pods.items() if not admitted_by_kubelet(record.source)}
     ending = [uid for uid, each in state.pods.items() if each.phase is PodPhase.TERMINATING and uid not in ours]
     fits_without = partial(run.fits_without, state, reclaimer)
-    if ending and fits_without(ending):
-        return ()
     masks = managers.machine.topology.numa_masks
     candidates = {
         uid: nodes_of(charged_blocks(state.grants.memory, uid))
@@ -101,7 +99,9 @@ def find_victims(
         # The processes of a deleted manifest keep their CPUs until they end. An unpinned service is left alone.
         if record.phase is not PodPhase.TERMINATING or not is_host_workload(uid)
     }
-    return queues.find_victims(node, state, waiting, reclaimer, candidates, fits_without)
+    victims = queues.find_victims(node, state, waiting, reclaimer, candidates, fits_without)
+    # The pod may even fit now, if a decrease was applied after it was last rejected.
+    return () if victims and fits_without(ending) else victims
 
 
 def finish_reclaim(run: Reconciliation, wanted: Sequence[DesiredPod]) -> Sequence[DesiredPod]:

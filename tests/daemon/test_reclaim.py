@@ -188,10 +188,10 @@ def test_nothing_is_evicted_for_a_pod_that_its_own_limit_rejects(start):
 def test_nothing_is_evicted_for_a_pod_that_fits_once_a_decrease_is_applied(start):
     host = start(queue("prod", 4, 3), queue("research", 1))
     host.put("batch", "research", 3, MARKED)
-    host.put("db", "prod", 3)
+    host.put("pin.db", "prod", 3)
     host.put("urgent", "prod", 1)
-    host.put("db", "prod", 2)  # its queue counts 3 CPUs until the cgroup is written
-    assert (host.evicted(), host.sizes()) == ([], {"batch": 3, "db": 2, "urgent": 1})
+    host.put("pin.db", "prod", 2)  # its queue counts 3 CPUs until the cgroup is written
+    assert (host.evicted(), host.sizes()) == ([], {"batch": 3, "pin.db": 2, "urgent": 1})
 
 
 def test_victim_runs_for_its_queues_minimum_runtime(start):

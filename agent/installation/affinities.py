@@ -8,7 +8,8 @@ requested an affinity. The agent cannot undo any of this, because it lacks CAP_S
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
@@ -16,8 +17,13 @@ from pathlib import Path, PurePosixPath
 
 from agent.errors import AgentError
 from agent.installation.host import UNIT, Host, read_text
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUSet, union
 from agent.policy.confinement import AFFINITY, Confinement
+
+# A wrong match is harmless, because `decide_affinity` uses only CPUs that explain a thread's affinity.
+_CPU_LIST = re.compile(r"\b(?:taskset (?:-a )?(?:-a?c|--cpu-list)|numactl .*?(?:-C|--physcpubind))[= ]?([\d,-]+) ")
+_CPU_MASK = re.compile(r"\btaskset (?:-a )?((?:0x)?[0-9a-fA-F]+) ")
+_NODE_LIST = re.compile(r"\bnumactl .*?(?:-N|--cpu(?:node)?bind)[= ]?([\d,-]+) ")
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +44,7 @@ def decide_affinity(
 ) -> CPUSet:
     """Return the affinity that a thread should have after its cgroup has changed.
 
-    configured: the `CPUAffinity=` of its unit, or an empty set.
+    configured: the CPUs that its unit's command or `CPUAffinity=` requests, or an empty set.
     default: its affinity if it has never requested one.
     lifts_cpusets: False if the change was not meant to widen any cpuset.
     """
@@ -80,12 +86,36 @@ def preserving_affinities(
                         os.sched_setaffinity(thread, wanted)
 
 
+def parse_command_affinity(command: str, get_node_cpus: Callable[[int], CPUSet]) -> CPUSet:
+    """Return the CPUs that `taskset` or `numactl` requests in a command line; empty if it names none."""
+    with suppress(AgentError):
+        if found := _CPU_LIST.search(command):
+            return CPUSet.parse(found[1])
+        if found := _CPU_MASK.search(command):
+            return CPUSet(int(found[1], 16))
+        if found := _NODE_LIST.search(command):
+            return union(map(get_node_cpus, CPUSet.parse(found[1])))
+    return CPUSet()
+
+
+def read_command_affinities(host: Host) -> Iterator[Confinement]:
+    """Yield the CPUs that the commands of running services request. Before Linux 6.2, the kernel does not remember them.
+
+    Raises SystemctlError.
+    """
+    nodes = host.path("/sys/devices/system/node")
+    for unit in host.systemctl("show", "--property=ControlGroup,ExecStart", "--", "*.service").split("\n\n"):
+        group = re.search(r"^ControlGroup=/(.+)", unit, re.MULTILINE)
+        if group and (cpus := parse_command_affinity(unit, lambda node: _read_cpus(nodes / f"node{node}/cpulist"))):
+            yield Confinement(group[1], AFFINITY, cpus)
+
+
 def _is_host_unit(group: PurePosixPath) -> bool:
     return group.suffix == ".service" or group.parts[0] in ("init.scope", "user.slice")
 
 
 def _find_configured_affinity(group: PurePosixPath, unit_settings: Sequence[Confinement]) -> CPUSet:
-    """Return the `CPUAffinity=` of a cgroup's unit, or else the manager's."""
+    """Return the first affinity of a cgroup's unit, or else the manager's."""
     found = [each for each in unit_settings if each.setting == AFFINITY and each.concerns(str(group))]
     found = [each for each in found if each.cgroup or _is_host_unit(group)]
     return max(found, key=lambda each: len(each.cgroup)).cpus if found else CPUSet()

@@ -25,7 +25,7 @@ from agent.daemon.host_isolation import restore_host
 from agent.daemon.server_settings import configured_sockets
 from agent.errors import AgentError
 from agent.installation import pins
-from agent.installation.affinities import preserving_affinities
+from agent.installation.affinities import preserving_affinities, read_command_affinities
 from agent.installation.environment import COPIES, find_environment
 from agent.installation.host import (
     CONFIG_DIRECTORY,
@@ -98,9 +98,14 @@ class Removal:
             self.notes.append(f"{unit} uses `pinfold exec`; edit the unit, or it fails at its next start")
 
     def _read_unit_settings(self) -> Sequence[Confinement]:
-        with suppress(AgentError):
-            return read_confined_units(self._with_host_paths())[1].settings if self.host.runs_systemd else ()
-        return ()
+        """Return the affinities of commands first, because they replace `CPUAffinity=`."""
+        found: list[Confinement] = []
+        if self.host.runs_systemd:
+            with suppress(AgentError):
+                found += read_command_affinities(self.host)
+            with suppress(AgentError):
+                found += read_confined_units(self._with_host_paths())[1].settings
+        return found
 
     def _undo_changes(self) -> None:
         is_foreign = any(self.host.list_agents().values()) or (

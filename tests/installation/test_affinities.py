@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from agent.installation.affinities import ThreadCPUs, decide_affinity, preserving_affinities
+from agent.installation.affinities import ThreadCPUs, decide_affinity, parse_command_affinity, preserving_affinities
 from agent.model.cpuset import CPUSet
 from agent.policy.confinement import AFFINITY, Confinement
 from tests.installation.hosts import FakeHost
@@ -43,6 +43,25 @@ def test_decide_affinity(before, after, configured, lifts, expected):
         thread(before), thread(after), CPUSet.parse(configured), CPUSet.parse("0-6"), lifts_cpusets=lifts
     )
     assert str(cpus) == expected
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("/usr/bin/taskset -c 2,4-5 feed", "2,4-5"),
+        ("/bin/sh -c exec taskset -a --cpu-list 3 feed", "3"),
+        ("taskset 0xF0 feed -c 1 x", "4-7"),
+        ("numactl --membind=0 --cpunodebind=1 feed", "4-7"),
+        ("numactl -m 0 -N 0,1 feed", "0-7"),
+        ("numactl --physcpubind=2-3 feed", "2-3"),
+        ("numactl --interleave=all feed", ""),
+        ("taskset -c $CPUS feed", ""),
+        ("taskset -c 5-1 feed", ""),
+        ("feed -c 2 -N 1 x", ""),
+    ],
+)
+def test_parse_command_affinity(command, expected):
+    assert str(parse_command_affinity(command, lambda node: CPUSet(0xF << 4 * node))) == expected
 
 
 @pytest.mark.skipif(len(ALL) < 2, reason="needs two CPUs")

@@ -1,6 +1,6 @@
 """Guest steps for `test_isolcpus.py`: a node booted with `isolcpus=4-7`, first without and then with `node.isolatedCPUs`.
 
-The steps of `inside_package.py` run first, while pinfold is not installed yet.
+The steps of `inside_host_twin.py` and `inside_package.py` run first, while pinfold is not installed yet.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from tests.node_vm import inside_package
+from tests.node_vm import inside_host_twin, inside_package
 from tests.node_vm.guest import CGROUP, install_program, install_unit, properties, run_steps, sh, status, until
 from tests.node_vm.inside import BESIDE, INSTANCE, manifest, pod, scope_of
 
@@ -87,4 +87,5 @@ def uninstall() -> Any:
 
 
 if __name__ == "__main__":
-    run_steps([*inside_package.STEPS, ignored, exclusive, offline, daemon_reload, uninstall], [], with_program=False)
+    package = (*inside_host_twin.STEPS, *inside_package.STEPS)
+    run_steps([*package, ignored, exclusive, offline, daemon_reload, uninstall], [], with_program=False)

@@ -103,17 +103,22 @@ def affinity_of_unit_pinned_by_hand() -> list[int]:
     return sorted(os.sched_getaffinity(int(properties("by-hand", "MainPID")["MainPID"])))
 
 
-def package_before() -> Any:
-    Path("/etc/apt/apt.conf.d/yes").write_text('APT::Get::Assume-Yes "true";\n')
+def allow_for_emulation() -> None:
+    """Prepare the next installation of the package for slow CPUs."""
     if (JOB / "bytecode.tar").exists():  # the real program takes minutes here; tests/systemd runs it
         Path("/usr/bin/py3compile").write_text("#!/bin/sh\nexec tar -xf /job/bytecode.tar -C /\n")
+    (UNITS / "pinfold.service.d").mkdir()
+    (UNITS / "pinfold.service.d/emulated.conf").write_text("[Service]\nTimeoutStartSec=600\nTimeoutStopSec=5\n")
+
+
+def package_before() -> Any:
+    Path("/etc/apt/apt.conf.d/yes").write_text('APT::Get::Assume-Yes "true";\n')
     for name, text in SERVICES.items():
         (UNITS / name).parent.mkdir(exist_ok=True)
         (UNITS / name).write_text(text)
     sh("systemctl", "start", "db", "orphan", "other", "by-hand")
     FILES.update(list_files())
-    (UNITS / "pinfold.service.d").mkdir()
-    (UNITS / "pinfold.service.d/emulated.conf").write_text("[Service]\nTimeoutStartSec=600\nTimeoutStopSec=5\n")
+    allow_for_emulation()
     return {**describe_units(), "host": host_settings()}
 
 

@@ -1,6 +1,6 @@
 """The Debian package, `node.isolatedCPUs` and the weight of pinfold's slice on a real kernel, in one boot.
 
-The steps are in `inside_package.py` and `inside_isolcpus.py`.
+The steps are in `inside_host_twin.py`, `inside_package.py` and `inside_isolcpus.py`.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ from release.deb import make
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.cache import PYTHON, run
 from tests.systemd.document import select
+from tests.twin import host
+from tests.twin.compare import unexplained
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -42,10 +44,13 @@ def everything(pinfold_job: Path, package: Path, tmp_path_factory: pytest.TempPa
 def repack(package: Path, directory: Path) -> list[Path]:
     """Return the package, a newer one with another default configuration, and the bytecode if it can be compiled here.
 
-    The packages are not compressed, which saves the guest's time.
+    To save the guest's time, the packages are not compressed, and have the extension modules of its Python only.
     """
     tree, newer, bytecode = directory / "tree", directory / "newer.deb", directory / "bytecode.tar"
     run(["dpkg-deb", "--raw-extract", str(package), str(tree)])
+    for module in list(tree.rglob("*.cpython-3*.so")):
+        if f".cpython-{PYTHON.replace('.', '')}-" not in module.name:
+            module.unlink()
     build = ["dpkg-deb", "--build", "--root-owner-group", "-Znone", str(tree)]
     run([*build, str(first := directory / package.name)])
     control = tree / "DEBIAN/control"
@@ -68,6 +73,39 @@ def failures(seen: Seen) -> list[Seen]:
 
 def test_lintian_reports_no_error_or_warning(package: Path) -> None:
     run(["lintian", "--fail-on=error,warning", str(package)])
+
+
+def test_doctor_accepts_a_new_installation(everything: Seen) -> None:
+    findings = step(everything, "host_installed")["doctor"]
+    assert [each["text"] for each in findings if each["level"] != "ok" and "isolcpus=" not in each["text"]] == []
+    assert "CPUs 0-1" in [each["text"] for each in findings if each["check"] == "reserved"]
+
+
+def test_ordinary_services_have_their_own_cpus_without_pinfold(everything: Seen) -> None:
+    seen = step(everything, "host_before")["snapshot"]
+    expected = {"plain": "0-3", "taskset": "2", "numactl": "4-7", "narrow": "1", "wide": "3-7"}
+    assert {name: seen[f"{name}.service"]["task CPUs"] for name in expected} == expected
+    assert (seen["nice.service"]["nice"], seen["limited.service"]["memory.max"]) == ("5", str(100 << 20))
+
+
+@pytest.mark.parametrize(
+    "event", ["installed", "pinned", "isolated", "restarted", "removed", "restarted_after_removal"]
+)
+def test_ordinary_services_differ_only_as_the_manual_states(everything: Seen, event: str) -> None:
+    before, seen = step(everything, "host_before"), step(everything, f"host_{event}")
+    exclusive = step(everything, "host_pinned")["exclusive"]
+    pinned = [*host.INSTALLED, *host.pinned("pinned.service", exclusive)]
+    isolated = [*pinned, *host.isolated(exclusive, "4-7")]
+    allowed = {
+        "installed": host.INSTALLED,
+        "pinned": pinned,
+        "isolated": isolated,
+        "restarted": isolated,
+        "removed": host.in_slice("pinned.service"),
+        "restarted_after_removal": (),
+    }
+    assert unexplained(event, before["snapshot"], seen["snapshot"], allowed[event], host.EFFECTS) == []
+    assert failures(seen) == []
 
 
 def test_apt_install_leaves_an_enabled_and_ready_agent(everything: Seen) -> None:

@@ -29,7 +29,7 @@ def side_effects(snapshots: Mapping[str, Snapshot], step: str) -> list[str]:
     """Describe what a step changed in the cgroups that existed before it, other than cpusets and quotas."""
     ((before, after),) = ((snapshots[one], snapshots[two]) for one, two in pairwise(snapshots) if two == step)
     return [
-        f"{step} changed {each.setting} of {each.subject} from {each.kubelet!r} to {each.pinfold!r}"
+        f"{step} changed {each.setting} of {each.subject} from {each.baseline!r} to {each.pinfold!r}"
         for each in differences(step, before, {subject: after.get(subject, {}) for subject in before})
         if each.setting not in (*CPUS, *NODES, *QUOTAS) or (each.setting in QUOTAS and "guaranteed" not in each.subject)
     ]

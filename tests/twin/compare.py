@@ -1,4 +1,4 @@
-"""Compares what a node with the static kubelet and a node with pinfold show after the same step."""
+"""Compares a node that has pinfold with its baseline: a node with the static kubelet, or the same host without pinfold."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ class Difference:
     step: str
     subject: str
     setting: str
-    kubelet: str
+    baseline: str
     pinfold: str
 
     def __str__(self) -> str:
-        values = f"{self.kubelet!r} with the kubelet, {self.pinfold!r} with pinfold"
+        values = f"{self.baseline!r} without pinfold, {self.pinfold!r} with pinfold"
         return f"after {self.step}: {self.setting} of {self.subject} is {values}"
 
 
@@ -31,7 +31,7 @@ class Difference:
 class Allowed:
     """A deliberate difference.
 
-    row: its name in docs/reference/differences.md.
+    row: its name in a table of the manual.
     subject, setting: shell patterns.
     when: narrows the difference down, usually by its values.
     """
@@ -46,11 +46,11 @@ class Allowed:
         return is_named and self.when(difference)
 
 
-def differences(step: str, kubelet: Snapshot, pinfold: Snapshot) -> list[Difference]:
+def differences(step: str, baseline: Snapshot, pinfold: Snapshot) -> list[Difference]:
     """Return every setting that differs. A subject or a setting that only one side has is a difference too."""
     found = []
-    for subject in sorted(kubelet.keys() | pinfold.keys()):
-        ours, theirs = pinfold.get(subject, {}), kubelet.get(subject, {})
+    for subject in sorted(baseline.keys() | pinfold.keys()):
+        ours, theirs = pinfold.get(subject, {}), baseline.get(subject, {})
         for setting in sorted(ours.keys() | theirs.keys()):
             values = theirs.get(setting, ABSENT), ours.get(setting, ABSENT)
             if values[0] != values[1]:
@@ -58,15 +58,17 @@ def differences(step: str, kubelet: Snapshot, pinfold: Snapshot) -> list[Differe
     return found
 
 
-def unexplained(step: str, kubelet: Snapshot, pinfold: Snapshot, allowed: Iterable[Allowed] = ()) -> list[str]:
-    """Describe each difference that is not allowed. Fails if an allowed difference has no row in the manual."""
+def unexplained(
+    step: str, baseline: Snapshot, pinfold: Snapshot, allowed: Iterable[Allowed] = (), page: Path = DIFFERENCES
+) -> list[str]:
+    """Describe each difference that is not allowed. Fails if an allowed difference has no row on the manual's `page`."""
     rules = list(allowed)
-    undocumented = {each.row for each in rules} - _documented_rows()
-    assert not undocumented, f"{DIFFERENCES.name} has no row for {sorted(undocumented)}"
-    assert kubelet, f"nothing was recorded after {step}"
-    return [str(each) for each in differences(step, kubelet, pinfold) if not any(rule.covers(each) for rule in rules)]
+    undocumented = {each.row for each in rules} - _documented_rows(page)
+    assert not undocumented, f"{page.name} has no row for {sorted(undocumented)}"
+    assert baseline, f"nothing was recorded after {step}"
+    return [str(each) for each in differences(step, baseline, pinfold) if not any(rule.covers(each) for rule in rules)]
 
 
 @cache
-def _documented_rows() -> frozenset[str]:
-    return frozenset(re.findall(r"^\| `([a-z0-9-]+)`", DIFFERENCES.read_text(encoding="utf-8"), re.MULTILINE))
+def _documented_rows(page: Path) -> frozenset[str]:
+    return frozenset(re.findall(r"^\| `([a-z0-9-]+)`", page.read_text(encoding="utf-8"), re.MULTILINE))

@@ -147,7 +147,7 @@ class Forecast:
         if needs is None or self._report.allocations is None:
             return False
         if held is None:  # it may have been admitted at its old size
-            return True
+            return pod.is_listed
         if self._report.details and (record := self._report.details.waiting.get(uid)):
             known = find_needs(self._inputs.managers, Shape(record.resize.desired or record.pod))
             return known is None or known.total != needs.total

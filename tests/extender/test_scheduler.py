@@ -162,6 +162,8 @@ def test_one_victim_suffices_although_it_leaves_the_api_server_before_its_nodes_
         start(plane, nodes, "urgent", 14, priorityClassName="urgent")
         nodes.wait_until_quiet(PINFOLD)
         assert (len(nodes.pods), nodes.rejected) == (6, set())
+        for name in list(nodes.pods):  # a deleted pod with a running container would keep its room in the next test
+            plane.call("PATCH", f"{PODS}/{name}/status", {"status": {"phase": "Succeeded"}}, MERGE)
 
 
 def test_benchmark_finds_no_rejected_or_overlooked_pod_in_a_burst(plane):

@@ -107,6 +107,8 @@ def test_resize_of_an_unreported_pod_is_awaited():
     node.bind(job("grows", 1))
     node.resize(job("grows", 4))
     assert node.reason(job("new", 1)) == AWAITS_REPORT
+    node.end("grows")
+    assert node.reason(job("new", 1)) == ""
 
 
 def test_second_resize_of_a_waiting_pod_is_awaited():

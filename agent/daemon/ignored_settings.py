@@ -104,12 +104,12 @@ def _check_maps(config: Config) -> Iterator[tuple[str, str]]:
 
 
 def _check_threshold(text: str) -> str:
-    """Return why the kubelet would reject an eviction threshold, or "" if it is valid."""
+    """Return why an eviction threshold is invalid, or "". Unlike the kubelet, pinfold accepts the quantity 0."""
     try:
-        is_valid = 0 <= percentage(text) <= 1 if text.endswith("%") else Quantity.parse(text).number > 0
+        is_valid = 0 <= percentage(text) <= 1 if text.endswith("%") else Quantity.parse(text).number >= 0
     except (QuantityError, ValueError):
         is_valid = False
-    advice = "write a positive quantity such as 100Mi, a percentage such as 10%, or 0% for no threshold"
+    advice = "write a quantity such as 100Mi, a percentage such as 10%, or 0 for no threshold"
     return "" if is_valid else f"invalid threshold {text[:64]!r}; {advice}"
 
 

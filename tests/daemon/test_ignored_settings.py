@@ -29,7 +29,7 @@ IGNORED = [
     ({"kubeReserved": {"gpus.example/x": "1"}}, "kubeReserved.gpus.example/x", "use one of cpu, memory"),
     ({"evictionHard": {"memory.availble": "1Gi"}}, "evictionHard.memory.availble", "did you mean memory.available?"),
     *(({"evictionHard": {"nodefs.available": text}}, "evictionHard.nodefs.available", "invalid threshold")
-      for text in ("1GB", "101%", "-1%", "0", "")),
+      for text in ("1GB", "101%", "-1%", "-1", "")),
     ({"reservedMemory": [{"numaNode": 0, "limits": {"hugepages-2M": "2Mi"}}]},
      "reservedMemory.0.limits.hugepages-2M", "did you mean hugepages-2Mi?"),
     ({"cpuManagerPolicyOptions": {"full-pcpu-only": "true"}}, "cpuManagerPolicyOptions.full-pcpu-only", "full-pcpus-only?"),

@@ -20,6 +20,7 @@ from agent.kube.cleanup import (
     CLEANUP,
     are_pods_queued,
     delete_daemonset,
+    find_creation_failure,
     find_unready_cleanup_pods,
     is_applied_by_kubectl,
     is_rolled_out,
@@ -58,6 +59,12 @@ class CleanupTimeoutError(AgentError):
 
     hint = "repeat the command when the listed nodes are available, or delete those Nodes; see `pinfold docs upgrade`"
     exit_status = 1
+
+
+class CleanupRejectedError(CleanupTimeoutError):
+    """The cleanup did not finish, because the API server rejects its pods."""
+
+    hint = "change the policy or quota that rejects the pods, and repeat the command"
 
 
 @click.group()
@@ -185,6 +192,7 @@ def wait(namespace: str, timeout: float, delete_agents: bool, config: Path | Non
             print_line(f"released nodes: {sum(each['status'].get('numberReady', 0) for each in found)}")
             return 0
         if time.monotonic() >= deadline:
+            _require_pods_admitted(server, found)
             why = (
                 _describe_pending_nodes(server, namespace)
                 if found
@@ -209,6 +217,13 @@ def _delete_agents(server: HTTPClient, cleanups: list[Object], namespace: str) -
         cleanups = _list_in_namespace(server, CLEANUP, namespace)
     for each in _list_in_namespace(server, AGENTS, namespace):
         delete_daemonset(server, each)
+
+
+def _require_pods_admitted(server: HTTPClient, cleanups: list[Object]) -> None:
+    for each in cleanups:
+        with suppress(AccessError):  # an account without access to Events gets the general message
+            if failure := find_creation_failure(server, each):
+                raise CleanupRejectedError(f"DaemonSet {each['metadata']['name']} cannot create its pods: {failure}")
 
 
 def _describe_pending_nodes(server: HTTPClient, namespace: str) -> str:

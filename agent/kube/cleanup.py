@@ -64,6 +64,17 @@ def find_unready_cleanup_pods(server: HTTPClient, namespace: str) -> Mapping[str
     }
 
 
+def find_creation_failure(server: HTTPClient, daemonset: Object) -> str:
+    """Return why the API server last rejected a pod of a DaemonSet; "" if it has all of its pods. Raises AccessError."""
+    metadata, status = daemonset["metadata"], daemonset.get("status", {})
+    if status.get("currentNumberScheduled", 0) >= status.get("desiredNumberScheduled", 0):
+        return ""
+    query = {"fieldSelector": f"involvedObject.uid={metadata.get('uid')},reason=FailedCreate"}
+    events = list_items(server, f"/api/v1/namespaces/{quote(metadata['namespace'])}/events", query)
+    latest: Object = max(events, key=lambda each: each.get("lastTimestamp") or "", default={})
+    return " ".join(latest.get("message", "").split())[:600]
+
+
 def _node_name_of_pod(pod: Object) -> str:
     """Return a DaemonSet pod's node name, falling back to the node affinity if the pod is not scheduled yet."""
     spec = pod["spec"]

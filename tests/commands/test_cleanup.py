@@ -141,6 +141,20 @@ def test_wait_command_succeeds_only_when_every_node_is_released(cleanup, status,
     assert message in output
 
 
+@pytest.mark.parametrize(("created", "message"), [(1, "pods: exceeded quota: small"), (2, "no ready cleanup pod")])
+def test_wait_command_says_why_a_missing_pod_was_last_rejected(cleanup, created, message):
+    status = {"observedGeneration": 1, "desiredNumberScheduled": 2, "currentNumberScheduled": created}
+    events = [("exceeded quota: small", "2026-01-01T00:00:09Z"), ("no such account", "2026-01-01T00:00:01Z")]
+    objects = {
+        DAEMONSETS: [{**make_object("pinfold-cleanup"), "status": status}],
+        "/api/v1/namespaces/ns/pods": [],
+        "/api/v1/namespaces/ns/events": [{"message": text, "lastTimestamp": time} for text, time in events],
+    }
+    code, output, _ = cleanup(objects, "wait", "--namespace=ns", "--timeout=0")
+    assert code == 1
+    assert message in output
+
+
 @pytest.mark.parametrize(("manager", "code", "deleted"), [("helm", 1, 1), ("kubectl-client-side-apply", 3, 0)])
 def test_wait_command_deletes_the_agents_only_for_helm_and_gives_the_schedulers_reason(cleanup, manager, code, deleted):
     status = {"observedGeneration": 1, "desiredNumberScheduled": 1, "numberReady": 0}

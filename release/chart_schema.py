@@ -49,6 +49,7 @@ def values_schema(distributions: Iterable[str]) -> Schema:
         rollout=_object(
             maxUnavailable={"type": ["integer", "string"], "minimum": 1, "pattern": "^[1-9][0-9]*%$"},
             minReadySeconds={"type": "integer", "minimum": 0},
+            checkAdmission=_FLAG,
         ),
         crd=_object(create=_FLAG),
         priorityClassName=_TEXT,
@@ -121,8 +122,8 @@ def _config() -> tuple[Schema, dict[str, Schema]]:
     keys |= {"kubeReserved": amounts, "systemReserved": amounts}
     # The settings that `pinfold config check` rejects because the agent would ignore them.
     keys |= {key: keys[key] | names(valid) for key, valid in RESERVATIONS.items()}
-    quantity = r"(0*[1-9][0-9]*(\.[0-9]*)?|0*\.0*[1-9][0-9]*)([eE][+-]?[0-9]+|[numkMGTPE]|[KMGTPE]i)?"
-    percentage = r"(0*[0-9]{1,2}(\.[0-9]*)?|\.[0-9]+|100(\.0*)?)%"
+    quantity = r"([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+|[numkMGTPE]|[KMGTPE]i)?"
+    percentage = r"(0*[0-9]{1,2}(\.[0-9]*)?|\.[0-9]+|0*100(\.0*)?|[0-9.]+[eE][+-]?[0-9]+)%+"
     keys["evictionHard"]["additionalProperties"] = {**_TEXT, "pattern": rf"^\+?({quantity}|{percentage})$"}
     sections["MemoryReservation"]["properties"]["limits"] |= names(MEMORY_TYPES)
     sections["PodResourcesSection"]["properties"]["clients"]["additionalProperties"] = False

@@ -2,7 +2,7 @@
 
 image:
   repository: localhost/pinfold
-  tag: "" # defaults to the chart's appVersion
+  tag: "" # defaults to the chart's appVersion; the tag of an earlier release is rejected
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
@@ -77,6 +77,8 @@ pools: {}
 rollout:
   maxUnavailable: 1 # an invalid configuration affects at most this many ready nodes per pool
   minReadySeconds: 5
+  # Fail before anything changes if the namespace's LimitRanges, ResourceQuotas or Pod Security level would reject the agent.
+  checkAdmission: true
 
 # The NodeResourceTopology CRD is created unless the cluster has it, and is never deleted. Tools that use `helm template`,
 # such as Argo CD, cannot detect an existing CRD. Set this to false if another program manages the CRD.
@@ -195,8 +197,7 @@ cleanup:
   enabled: true
   allNodes: false # ignore nodeSelector, to include nodes that were selected earlier; those nodes need the image
   timeoutSeconds: 240 # keep it below Helm's --timeout
-  # The tolerations of the Job that waits for the cleanup of all nodes. The Job can run on any node, but must avoid
-  # nodes that are down.
+  # More tolerations for the pod that waits for the cleanup of all nodes. It also has the agent's, but avoids nodes that are down.
   tolerations:
     - {key: node-role.kubernetes.io/control-plane, operator: Exists}
     - {key: node.kubernetes.io/unschedulable, operator: Exists}

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
 from pathlib import PurePosixPath
 
 import pytest
 import yaml
 
 from release.chart import CHART, WITH_ACCOUNTANT
+from tests.chart.helm import helm
 from tests.chart.test_templates import config, host_path, pod, rendered
-from tests.e2e import packages
 
 __all__ = ["rendered"]
 pytestmark = pytest.mark.real
+DIRECTORY = "DirectoryOrCreate"
 EVERYTHING = {
     "migration": {"enabled": True},
     "devicePlugin": {"enabled": True},
@@ -24,20 +24,18 @@ EVERYTHING = {
 
 
 def pod_specs(objects, *kinds):
-    return {name: each["spec"]["template"]["spec"] for name, each in objects.items() if each["kind"] in kinds}
+    """Return the pod specs of the objects of these kinds, except for the pod of `helm test`."""
+    found = {name: each for name, each in objects.items() if each["kind"] in kinds and name != "Pod/pinfold-test"}
+    return {name: each["spec"].get("template", each)["spec"] for name, each in found.items()}
 
 
 def containers(spec):
     return [*spec.get("initContainers", ()), *spec["containers"]]
 
 
-def helm(*arguments):
-    return subprocess.run([packages.helm() / "helm", *arguments], capture_output=True, text=True, check=False)
-
-
 def test_a_pod_either_requests_nothing_or_does_not_preempt(rendered):
     objects = rendered(EVERYTHING, *WITH_ACCOUNTANT)
-    specs = pod_specs(objects, "DaemonSet", "Job", "Deployment")
+    specs = pod_specs(objects, "DaemonSet", "Pod", "Deployment")
     requests = {
         name: {each for c in containers(spec) for each in c["resources"]["requests"].values()}
         for name, spec in specs.items()
@@ -49,7 +47,7 @@ def test_a_pod_either_requests_nothing_or_does_not_preempt(rendered):
 
 def test_unmounts_reach_every_container_and_no_read_only_mount_has_volumes_below_it(rendered):
     volumes = ("/var/lib/kubelet/pods", "/var/lib/kubelet/plugins", "/run/containerd/io.containerd.runtime.v2.task")
-    for spec in pod_specs(rendered(EVERYTHING), "DaemonSet", "Job").values():
+    for spec in pod_specs(rendered(EVERYTHING), "DaemonSet", "Pod").values():
         paths = {each["name"]: each["hostPath"]["path"] for each in spec["volumes"] if "hostPath" in each}
         mounts = [each for c in containers(spec) for each in c.get("volumeMounts", ()) if each["name"] in paths]
         assert {each.get("mountPropagation") for each in mounts} == {"HostToContainer"}
@@ -64,6 +62,25 @@ def test_agent_gets_only_the_kubelets_files_that_its_settings_name(rendered):
     template = pod(rendered({"config": {"kubeletConfig": paths[1], "sources": {"kubelet": kubelet, "pods": {}}}}))
     assert [host_path(template, each) for each in paths] == [*paths[:3], None]
     assert {"path": paths[1], "type": "File"} in [each.get("hostPath") for each in template["spec"]["volumes"]]
+
+
+@pytest.mark.parametrize(
+    ("settings", "types"),
+    [
+        ({"sources": {"apiserver": {"kubeconfig": "ROOT/kubeconfig"}}}, {"kubeconfig": "File", "pki": DIRECTORY}),
+        ({"sources": {"kubelet": {"tokenFile": "ROOT/token"}}}, {"token": "File"}),
+        ({"kubeletConfig": "ROOT/config", "kubeletConfigDir": "ROOT/a.conf"}, {"config": "File", "a.conf": DIRECTORY}),
+        ({"kubeletConfig": "ROOT/a.json/config"}, {"a.json": DIRECTORY}),
+        ({"podResources": {"upstream": {"socket": "ROOT/a.sock"}}}, {"a.sock": None}),
+    ],
+)
+def test_type_of_a_mount_from_the_kubelets_directory_follows_the_setting_and_not_the_name(rendered, settings, types):
+    root = "/var/lib/kubelet"
+    objects = rendered({"config": json.loads(json.dumps(settings).replace("ROOT", root))})
+    volumes = [each["hostPath"] for each in pod(objects)["spec"]["volumes"] if each["name"].startswith("kubelet-")]
+    expected = {f"{root}/{name}": kind for name, kind in (types | {"pod-resources": DIRECTORY}).items()}
+    assert {each["path"]: each.get("type") for each in volumes} == expected
+    assert [host_path(pod(objects), path) for path in expected] == list(expected)
 
 
 @pytest.mark.parametrize("text", ["a: b", "a, {b}", "a #b", 'it\'s "x"\n- y'])

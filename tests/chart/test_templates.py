@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import shutil
 import subprocess
 from pathlib import Path, PurePosixPath
 from urllib.parse import urlsplit
@@ -19,8 +18,8 @@ from agent.daemon.kubelet_devices import upstream_socket
 from agent.daemon.rules import build_local_rules
 from agent.node.host.settings import HOST_MOUNTS
 from release.chart import CHART, ROOT, WITH_ACCOUNTANT, render
+from tests.chart.helm import helm_with_cluster, objects_by_name
 from tests.e2e import packages
-from tests.kube.servers import served
 
 pytestmark = pytest.mark.real
 
@@ -32,7 +31,7 @@ def rendered(tmp_path):
     def objects(values, *flags):
         (tmp_path / "values.json").write_text(json.dumps(values))
         text = render(str(packages.helm() / "helm"), f"--values={tmp_path}/values.json", *flags)
-        return {f"{each['kind']}/{each['metadata']['name']}": each for each in yaml.safe_load_all(text) if each}
+        return objects_by_name(text)
 
     return objects
 
@@ -253,34 +252,10 @@ def test_a_pool_can_turn_host_isolation_off(rendered, value):
 
 @pytest.mark.parametrize(("installed", "expected"), [("true", True), ("{}", True), ("false", False), ("null", False)])
 def test_host_mounts_remain_for_one_revision_after_disabling_host_isolation(tmp_path, installed, expected):
-    """The copy of the chart renders no object, so that the API server need not know their kinds."""
-    chart = shutil.copytree(CHART, tmp_path / "chart", ignore=shutil.ignore_patterns("templates"))
-    (chart / "templates").mkdir()
-    shutil.copy(CHART / "templates/_pools.tpl", chart / "templates")
-    (chart / "templates/pools.yaml").write_text('# {{ include "pinfold.pools" . }}')
-    kind = {"name": "configmaps", "kind": "ConfigMap", "namespaced": True, "verbs": ["get"]}
     data = {"config.yaml": f"enforcement: {{hostIsolation: {installed}}}"}
-    cluster = {
-        "/version": {"major": "1", "minor": "34", "gitVersion": "v1.34.0"},
-        "/api": {"kind": "APIVersions", "versions": ["v1"]},
-        "/apis": {"kind": "APIGroupList", "groups": []},
-        "/api/v1": {"kind": "APIResourceList", "groupVersion": "v1", "resources": [kind]},
-        "/api/v1/namespaces/ns/configmaps/pinfold": {"apiVersion": "v1", "kind": "ConfigMap", "data": data},
-    }
-    with served(
-        lambda asked, to: to.json(cluster.get(asked.path, {}), 200 if asked.path in cluster else 404)
-    ) as server:
-        clusters, contexts = (
-            [{"name": "a", "cluster": {"server": server.url}}],
-            [{"name": "a", "context": {"cluster": "a"}}],
-        )
-        (tmp_path / "config").write_text(
-            json.dumps({"clusters": clusters, "contexts": contexts, "current-context": "a"})
-        )
-        flags = ["--namespace=ns", "--dry-run=server", f"--kubeconfig={tmp_path}/config"]
-        command = [packages.helm() / "helm", "template", chart, *flags]
-        done = subprocess.run(command, env={"HOME": str(tmp_path)}, capture_output=True, text=True, check=False)
-    assert f'"mountsHost":{json.dumps(expected)}' in done.stdout, done.stderr
+    before = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "pinfold"}, "data": data}
+    done = helm_with_cluster(tmp_path, [before], {}, "template")
+    assert mounts_host(objects_by_name(done.stdout), "pinfold") == expected
 
 
 @pytest.mark.parametrize("distribution", ["containerd", "k0s", "microk8s"])

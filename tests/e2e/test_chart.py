@@ -6,7 +6,9 @@ import pytest
 import yaml
 
 from agent import __version__
+from tests.chart.namespace_policies import limit_range
 from tests.e2e.cluster import AGENT, CHART, EXAMPLES, NODE
+from tests.e2e.dedicated import in_namespace, pod_security, tainted
 from tests.e2e.expected_totals import MEMORY_GROUPS, PLACEMENT
 from tests.e2e.node import POLLING
 from tests.e2e.releases import import_release
@@ -145,9 +147,15 @@ def test_node_added_to_a_pool_gets_the_pool_settings(cluster, db):
         cluster.kubectl("label", "node", NODE, "pinfold/pool-")
 
 
-def test_pods_are_unpinned_by_uninstall_and_pinned_by_reinstall(cluster, guide, neighbour, db):
-    wait_for_reports(cluster)
-    guide.follow("Remove the Helm release")
+def test_pods_on_a_dedicated_node_are_unpinned_by_uninstall_and_pinned_by_reinstall(cluster, guide, neighbour, db):
+    with in_namespace(cluster, limit_range(min={"cpu": "10m"})), tainted(cluster, "dedicated=pinned:NoSchedule"):
+        cluster.upgrade({"resources": {"requests": {"cpu": "10m"}}})
+        cluster.wait_for_agent()
+        wait_for_reports(cluster)
+        with pod_security(cluster, "restricted"):
+            assert 'violates PodSecurity "restricted' in cluster.helm("uninstall", "pinfold", check=False)
+        assert "deletionTimestamp" not in cluster.agent_pod()["metadata"]
+        guide.follow("Remove the Helm release")
     assert_released(cluster, neighbour)
     kinds = (
         "daemonsets,jobs,pods,configmaps,serviceaccounts,clusterroles,clusterrolebindings,validatingadmissionpolicies"
@@ -182,8 +190,8 @@ def test_applying_the_output_of_helm_template_with_its_hooks_uninstalls_nothing(
     rendered = cluster.helm("template", "pinfold", CHART, "--dry-run=server", *hooks)
     cluster.kubectl("apply", "-f", "-", stdin=rendered)
     try:
-        cluster.wait("condition=Failed", "-n", "kube-system", "job/pinfold-cleanup")
-        assert "applied with kubectl" in cluster.kubectl("-n", "kube-system", "logs", "job/pinfold-cleanup")
+        cluster.wait("jsonpath={.status.phase}=Failed", "-n", "kube-system", "pod/pinfold-cleanup")
+        assert "applied with kubectl" in cluster.kubectl("-n", "kube-system", "logs", "pod/pinfold-cleanup")
     finally:
         cluster.kubectl("delete", "-f", "-", stdin=rendered)
     assert cluster.affinity(neighbour) == cluster.cpus - db

@@ -93,6 +93,7 @@ def full(machine, guide):
 
 
 def restore(cluster):
+    cluster.kubectl("taint", "nodes", "--all", "dedicated-", check=False)
     cluster.kubectl("delete", "pods", "--field-selector=status.phase=Pending", "--force")
     cluster.kubectl("delete", "pods", "--all", "--grace-period=1")
     cluster.kubectl("delete", "priorityclasses", *PRIORITIES, "--ignore-not-found")
@@ -134,9 +135,10 @@ def test_value_changed_during_a_partition_reaches_every_node(unharmed):
     assert [policy(cluster, node) for node in nodes(cluster)] == ["restricted"] * 3
 
 
-def test_failed_uninstall_can_be_repeated_and_a_new_release_pins_again(unharmed):
+def test_failed_uninstall_on_tainted_nodes_can_be_repeated_and_a_new_release_pins_again(unharmed):
     cluster, (crowded, cut) = unharmed, unharmed.workers.values()
-    cluster.upgrade({"cleanup": {"timeoutSeconds": 40}})
+    tolerations = [{"operator": "Exists", "effect": effect} for effect in ("NoSchedule", "NoExecute")]
+    cluster.upgrade({"cleanup": {"timeoutSeconds": 40}, "tolerations": tolerations})
     wait_for_agents(cluster)
     count = len(cluster.get("pods", "-A", f"--field-selector=spec.nodeName={crowded.name}")["items"])
     with (crowded.directory / KUBELET_CONFIG).open("a") as config:
@@ -145,7 +147,9 @@ def test_failed_uninstall_can_be_repeated_and_a_new_release_pins_again(unharmed)
     crowded.node("start", "kubelet")
     cluster.wait(f"jsonpath={{.status.allocatable.pods}}={count}", f"node/{crowded.name}")
     cluster.apply(pending_pod("wants-a-place", "urgent", {}, crowded.name))
-    cluster.kubectl("taint", "nodes", cut.name, crowded.name, "not-the-job:NoSchedule")
+    cluster.kubectl("taint", "nodes", "--all", "dedicated=pinned:NoSchedule")
+    # Helm's own pod avoids a node that is down, but the partition is too short for the node to be marked.
+    cluster.kubectl("taint", "nodes", cut.name, "soon-down:PreferNoSchedule")
     cluster.kubectl("patch", "pod", "wants-a-place", "--type=json", "-p", json.dumps([TOLERATE_ALL]))
     wait_until(lambda: "Too many pods" in str(cluster.get("pod", "wants-a-place")["status"]), "a full node", **POLLING)
 
@@ -160,7 +164,6 @@ def test_failed_uninstall_can_be_repeated_and_a_new_release_pins_again(unharmed)
     wait_for_value(lambda: cluster.get("pods", "-A", of_pinfold)["items"], [], **POLLING)  # the node has caught up
     cluster.helm("uninstall", "pinfold")
     assert set(pins(cluster).values()) == {cluster.cpus}
-    cluster.kubectl("taint", "nodes", cut.name, crowded.name, "not-the-job-")
     cluster.wait("delete", "pod", "-n", "kube-system", "--selector=app.kubernetes.io/name=pinfold-cleanup")
     cluster.upgrade({})
     wait_for_agents(cluster)

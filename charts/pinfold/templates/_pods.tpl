@@ -61,8 +61,8 @@ env:
 - {name: systemd, hostPath: {path: /run/systemd, type: DirectoryOrCreate}} # empty without systemd
 - {name: systemd-transient, hostPath: {path: /run/systemd/transient, type: DirectoryOrCreate}} # drop-ins of containers
 - {name: containerd, hostPath: {path: {{ dir .paths.runtimeSocket | quote }}, type: Directory}}
-{{- range $number, $path := .kubeletPaths }}
-- {name: kubelet-{{ $number }}, hostPath: {path: {{ quote $path }}, type: {{ regexMatch `\.(ya?ml|json|conf|crt|key|pem)$` $path | ternary "File" "DirectoryOrCreate" }}}}
+{{- range $number, $entry := .kubeletPaths }}
+- {name: kubelet-{{ $number }}, hostPath: {path: {{ quote $entry.path }}{{ with $entry.type }}, type: {{ . }}{{ end }}}}
 {{- end }}
 {{- if .mountsHost }}
 - {name: host-irq, hostPath: {path: /proc/irq, type: Directory}}
@@ -83,8 +83,8 @@ follows the node's unmounts cannot be recursively read-only, so only those witho
 {{ include "pinfold.hostMount" (list "systemd" "/run/systemd" true) }}
 {{ include "pinfold.hostMount" (list "systemd-transient" "/run/systemd/transient" false) }}
 {{ include "pinfold.hostMount" (list "containerd" (dir $pool.paths.runtimeSocket) false) }}
-{{- range $number, $path := ternary $pool.kubeletPaths list (last .) }}
-{{ include "pinfold.hostMount" (list (printf "kubelet-%d" $number) $path true) }}
+{{- range $number, $entry := ternary $pool.kubeletPaths list (last .) }}
+{{ include "pinfold.hostMount" (list (printf "kubelet-%d" $number) $entry.path true) }}
 {{- end }}
 {{- if $pool.mountsHost }}
 {{ include "pinfold.hostMount" (list "host-irq" "/run/pinfold-host/proc/irq" false) }}
@@ -93,9 +93,69 @@ follows the node's unmounts cannot be recursively read-only, so only those witho
 {{- end }}
 {{- end }}
 
-{{/* The resources of a container that must fit on a full node. It raises its own CPU weight instead. */}}
-{{- define "pinfold.noRequests" -}}
-resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 512Mi}}
+{{/*
+The resources of a container that must fit on a full node, given the root context, the agent's resources, and the pod's priority
+class. It requests nothing, and raises its own CPU weight instead. If the namespace forbids that, it gets the agent's resources.
+*/}}
+{{- define "pinfold.leastResources" -}}
+{{- $none := `{requests: {cpu: "0", memory: "0"}, limits: {memory: 512Mi}}` }}
+{{- $pod := dict "containers" (list (printf "resources: %s" $none | fromYaml)) "priorityClassName" (last .) }}
+{{- $isRejected := include "pinfold.podFaults" (list $pod (include "pinfold.policies" (first .) | fromJson)) -}}
+resources: {{ if $isRejected }}{{ index . 1 | toJson }}{{ else }}{{ $none }}{{ end }}
+{{- end }}
+
+{{/* The spec of a pod that Helm waits for, given the root context. It runs on any node that is up, preferably beside an agent. */}}
+{{- define "pinfold.hookPod" -}}
+restartPolicy: Never
+hostNetwork: true # like the agent, it does not need the network plugin
+nodeSelector: {kubernetes.io/os: linux}
+tolerations: {{ include "pinfold.hookTolerations" . }}
+imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+affinity: # only the agents' nodes may have the image
+  podAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        podAffinityTerm:
+          topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchExpressions: [{key: app.kubernetes.io/name, operator: In, values: [pinfold, pinfold-cleanup]}]
+  {{- with .Values.nodeSelector }}
+  nodeAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        preference:
+          matchExpressions:
+            {{- range $key, $value := . }}
+            - {key: {{ quote $key }}, operator: In, values: [{{ quote $value }}]}
+            {{- end }}
+  {{- end }}
+{{- end }}
+
+{{/*
+The agent's tolerations without those for a node that is down, and cleanup.tolerations, as a JSON list. Such a node has a NoExecute
+taint, and a toleration cannot exclude a key. A toleration of all NoExecute taints is therefore replaced by the keys in use.
+*/}}
+{{- define "pinfold.hookTolerations" -}}
+{{- $down := list "node.kubernetes.io/not-ready" "node.kubernetes.io/unreachable" }}
+{{- $all := list }}
+{{- range .Values.tolerations }}
+  {{- if .key }}
+    {{- if not (has .key $down) }}{{ $all = append $all . }}{{ end }}
+  {{- else }}
+    {{- range $effect := empty .effect | ternary (list "NoSchedule" "PreferNoSchedule" "NoExecute") (list .effect) }}
+      {{- if ne $effect "NoExecute" }}
+        {{- $all = append $all (dict "operator" "Exists" "effect" $effect) }}
+      {{- else }}
+        {{- range $key, $_ := (include "pinfold.nodes" $ | fromJson).noExecute }}
+          {{- if not (has $key $down) }}{{ $all = append $all (dict "key" $key "operator" "Exists" "effect" $effect) }}{{ end }}
+        {{- end }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- /* These match no taint. Without them, the API server adds tolerations for both keys. */}}
+{{- range $down }}{{ $all = append $all (dict "key" . "operator" "Equal" "value" "never" "effect" "NoExecute") }}{{ end }}
+{{- concat $all (.Values.cleanup.tolerations | default list) | toJson }}
 {{- end }}
 
 {{/* A volume with the pod's annotation pinfold.dev/config as config.yaml. */}}

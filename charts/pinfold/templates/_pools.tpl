@@ -1,7 +1,7 @@
 {{/*
 The node pools with their complete settings, as a JSON list. The first one is for the nodes that belong to no named pool.
 Each has: name ("" for the first), suffix (of object names), nodes (a node selector requirement, if any), paths, resources, config,
-mountsHost (whether its pods mount the files of host isolation), and kubeletPaths (what they mount of the kubelet's directory).
+mountsHost (whether its pods mount the files of host isolation), and kubeletPaths (the path and type of what they mount of the kubelet's directory).
 */}}
 {{- define "pinfold.pools" -}}
 {{- $pools := list }}
@@ -84,12 +84,24 @@ mountsHost (whether its pods mount the files of host isolation), and kubeletPath
 {{- $_ := set $pool "hasTokens" (or (kindIs "map" $config.devicePlugin) (kindIs "map" $installedConfig.devicePlugin)) }}
 {{- /* The kubelet's directory has every pod's volumes. The agent gets its sockets, and the entries that the settings name. */}}
 {{- $kubelet := clean $paths.kubeletRoot }}
-{{- $parts := list (printf "%s/pod-resources" $kubelet) }}
-{{- if kindIs "map" $config.sources.pods }}{{ $parts = append $parts (printf "%s/pods-api" $kubelet) }}{{ end }}
-{{- range regexFindAll (printf `"%s/[^/"]+` (regexQuoteMeta $kubelet)) (omit $config "state" "devicePlugin" | toJson) -1 }}
-  {{- $parts = append $parts (trimPrefix `"` .) }}
+{{- $named := list (list "directory" (printf "%s/pod-resources" $kubelet)) }}
+{{- if kindIs "map" $config.sources.pods }}{{ $named = append $named (list "directory" (printf "%s/pods-api" $kubelet)) }}{{ end }}
+{{- range regexFindAll (printf `"[^"]+":"%s/[^"]+"` (regexQuoteMeta $kubelet)) (omit $config "state" "devicePlugin" | toJson) -1 }}
+  {{- $setting := printf "[%s]" (replace `":"` `","` .) | fromJsonArray }}
+  {{- $named = append $named $setting }}
+  {{- /* The kubelet's kubeconfig refers to its client certificate. */}}
+  {{- if eq (first $setting) "kubeconfig" }}{{ $named = append $named (list "directory" (printf "%s/pki" $kubelet)) }}{{ end }}
 {{- end }}
-{{- $_ := set $pool "kubeletPaths" (uniq $parts) }}
+{{- $entries := dict }}
+{{- range $named }}
+  {{- $parts := trimPrefix (printf "%s/" $kubelet) (last .) | splitList "/" | compact }}
+  {{- /* The key says what a path is. Without a type, the kubelet mounts anything, such as a socket. */}}
+  {{- $type := regexMatch `^(.+File|certificate|key|kube(let)?[cC]onfig)$` (first .) | ternary "File" "" }}
+  {{- if or (rest $parts) (regexMatch `([dD]irectory|Dir)$` (first .)) }}{{ $type = "DirectoryOrCreate" }}{{ end }}
+  {{- with first $parts }}{{ $_ := set $entries . (dict "path" (printf "%s/%s" $kubelet .) "type" $type) }}{{ end }}
+{{- end }}
+{{- $_ := set $pool "kubeletPaths" list }}
+{{- range $entries }}{{ $_ := set $pool "kubeletPaths" (append $pool.kubeletPaths .) }}{{ end }}
 {{- $_ := set $pool "paths" $paths }}
 {{- $_ := set $pool "config" $config }}
 {{- toJson $pool }}

@@ -1,55 +1,65 @@
 {{- if .Values.cleanup.enabled }}
-{{- $phase := include "pinfold.cleanupPhase" . -}}
-# Helm waits for a Job, but not for a DaemonSet. This Job completes when every node is released.
-apiVersion: batch/v1
-kind: Job
+{{- $phase := include "pinfold.cleanupPhase" . }}
+{{- $hook := dict "helm.sh/hook" $phase "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded,hook-failed" -}}
+# Helm does not wait for a DaemonSet, so this pod runs until every node is released. It is not in a Job, because Helm would
+# then not show why it was rejected or did not start.
+apiVersion: v1
+kind: Pod
 metadata:
   name: pinfold-cleanup
   namespace: {{ quote .Release.Namespace }}
   annotations:
-    helm.sh/hook: {{ $phase }}
+    {{- toYaml $hook | nindent 4 }}
     helm.sh/hook-weight: "2"
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
     helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
+    pinfold.dev/tolerate-missing: "true"
 spec:
-  backoffLimit: 0
-  activeDeadlineSeconds: {{ add .Values.cleanup.timeoutSeconds 30 }}
-  template:
-    metadata:
-      annotations: {pinfold.dev/tolerate-missing: "true"}
-    spec:
-      serviceAccountName: pinfold-cleanup
-      priorityClassName: pinfold-cleanup
-      restartPolicy: Never
-      nodeSelector: {kubernetes.io/os: linux}
-      tolerations: {{ toJson .Values.cleanup.tolerations }}
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      {{- with .Values.nodeSelector }}
-      affinity:
-        nodeAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution: # these nodes have the image
-            - weight: 100
-              preference:
-                matchExpressions:
-                  {{- range $key, $value := . }}
-                  - {key: {{ quote $key }}, operator: In, values: [{{ quote $value }}]}
-                  {{- end }}
+  serviceAccountName: pinfold-cleanup
+  priorityClassName: pinfold-cleanup
+  {{- include "pinfold.hookPod" . | nindent 2 }}
+  containers:
+    - name: wait
+      args:
+        - cleanup
+        - wait
+        - --namespace={{ .Release.Namespace }}
+        - --timeout={{ .Values.cleanup.timeoutSeconds }}
+        {{- if eq $phase "pre-delete" }}
+        - --delete-agents
+        {{- end }}
+      {{- include "pinfold.nodeContainer" . | nindent 6 }}
+      securityContext: {{- toYaml .Values.securityContext | nindent 8 }}
+      {{- include "pinfold.leastResources" (list . .Values.resources "pinfold-cleanup") | nindent 6 }}
+      volumeMounts: # to raise the pod's CPU weight
+        {{- include "pinfold.hostMount" (list "cgroup" "/sys/fs/cgroup" false) | nindent 8 }}
+  volumes:
+    - {name: cgroup, hostPath: {path: /sys/fs/cgroup}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: pinfold-cleanup
+  namespace: {{ quote .Release.Namespace }}
+  annotations: {{ toJson $hook }}
+rules:
+  - {apiGroups: [""], resources: [events], verbs: [list]} # why a cleanup pod was not created
+  {{- if eq $phase "pre-delete" }}
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    verbs: [delete]
+    resourceNames:
+      {{- range include "pinfold.pools" . | fromJsonArray }}
+      - pinfold{{ .suffix }}
       {{- end }}
-      containers:
-        - name: wait
-          args:
-            - cleanup
-            - wait
-            - --namespace={{ .Release.Namespace }}
-            - --timeout={{ .Values.cleanup.timeoutSeconds }}
-            {{- if eq $phase "pre-delete" }}
-            - --delete-agents
-            {{- end }}
-          {{- include "pinfold.nodeContainer" . | nindent 10 }}
-          securityContext: {{- toYaml .Values.securityContext | nindent 12 }}
-          {{- include "pinfold.noRequests" . | nindent 10 }}
-          volumeMounts: # to raise the pod's CPU weight
-            {{- include "pinfold.hostMount" (list "cgroup" "/sys/fs/cgroup" false) | nindent 12 }}
-      volumes:
-        - {name: cgroup, hostPath: {path: /sys/fs/cgroup}}
+  {{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: pinfold-cleanup
+  namespace: {{ quote .Release.Namespace }}
+  annotations: {{ toJson $hook }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: pinfold-cleanup}
+subjects:
+  - {kind: ServiceAccount, name: pinfold-cleanup, namespace: {{ quote .Release.Namespace }}}
 {{- end }}

@@ -40,33 +40,6 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: pinfold-cleanup}
 subjects:
   - {kind: ServiceAccount, name: pinfold-cleanup, namespace: {{ quote .Release.Namespace }}}
-{{- if eq $phase "pre-delete" }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: pinfold-cleanup
-  namespace: {{ quote .Release.Namespace }}
-  annotations: {{ toJson $hook }}
-rules:
-  - apiGroups: [apps]
-    resources: [daemonsets]
-    verbs: [delete]
-    resourceNames:
-      {{- range include "pinfold.pools" . | fromJsonArray }}
-      - pinfold{{ .suffix }}
-      {{- end }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: pinfold-cleanup
-  namespace: {{ quote .Release.Namespace }}
-  annotations: {{ toJson $hook }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: pinfold-cleanup}
-subjects:
-  - {kind: ServiceAccount, name: pinfold-cleanup, namespace: {{ quote .Release.Namespace }}}
-{{- end }}
 {{- range $pool := include "pinfold.pools" . | fromJsonArray }}
 {{- /* Only the settings that locate the cgroups, so that a release with an invalid policy can still be removed. */}}
 {{- $config := pick $pool.config "cpuCFSQuota" "sources" }}
@@ -101,7 +74,7 @@ spec:
           args: [cleanup, node{{ if eq $phase "pre-delete" }}, --timeout, {{ quote $.Values.cleanup.timeoutSeconds }}{{ end }}]
           {{- include "pinfold.nodeContainer" $ | nindent 10 }}
           securityContext: {{- toYaml $.Values.securityContext | nindent 12 }}
-          {{- include "pinfold.noRequests" $ | nindent 10 }}
+          {{- include "pinfold.leastResources" (list $ $pool.resources "pinfold-cleanup") | nindent 10 }}
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
             - {name: revision, mountPath: /etc/pinfold}
@@ -111,7 +84,7 @@ spec:
           command: [sleep, infinity]
           {{- include "pinfold.image" $ | nindent 10 }}
           {{- include "pinfold.restricted" $ | nindent 10 }}
-          {{- include "pinfold.noRequests" $ | nindent 10 }}
+          {{- include "pinfold.leastResources" (list $ $pool.resources "pinfold-cleanup") | nindent 10 }}
       volumes:
         {{- include "pinfold.revisionVolume" $ | nindent 8 }}
         {{- include "pinfold.hostVolumes" $pool | nindent 8 }}

@@ -1,8 +1,5 @@
 {{- range $pool := include "pinfold.pools" . | fromJsonArray }}
-{{- $health := printf "host: %s, port: %v" (($pool.config.http).address | default "127.0.0.1" | replace "0.0.0.0" "127.0.0.1" | quote) (($pool.config.http).port | default 9557) }}
-{{- /* Also mounted without devicePlugin, for the pods that still have CPU tokens. */}}
-{{- $plugins := ($pool.config.devicePlugin).directory | default "/var/lib/kubelet/device-plugins" }}
-{{- if ($pool.config.http).certificate }}{{ $health = printf "%s, scheme: HTTPS" $health }}{{ end }}
+{{- $template := include "pinfold.agentPod" (list $ $pool) }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -17,6 +14,9 @@ metadata:
   name: pinfold{{ $pool.suffix }}
   namespace: {{ quote $.Release.Namespace }}
   labels: {app.kubernetes.io/name: pinfold}
+  {{- if include "pinfold.hasCluster" $ }}
+  annotations: {pinfold.dev/template-hash: {{ sha256sum $template | quote }}} # tells the next upgrade whether it replaces the pods
+  {{- end }}
 spec:
   selector:
     matchLabels:
@@ -26,38 +26,48 @@ spec:
       {{- end }}
   minReadySeconds: {{ $.Values.rollout.minReadySeconds }}
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: {{ include "pinfold.maxUnavailable" (list $ $pool) }}}}
-  template:
+  template: {{- $template }}
+{{- end }}
+
+{{- /* The agent's pod template, given the root context and a pool. */}}
+{{- define "pinfold.agentPod" }}
+{{- $root := first . }}
+{{- $pool := last . }}
+{{- $health := printf "host: %s, port: %v" (($pool.config.http).address | default "127.0.0.1" | replace "0.0.0.0" "127.0.0.1" | quote) (($pool.config.http).port | default 9557) }}
+{{- /* Also mounted without devicePlugin, for the pods that still have CPU tokens. */}}
+{{- $plugins := ($pool.config.devicePlugin).directory | default "/var/lib/kubelet/device-plugins" }}
+{{- if ($pool.config.http).certificate }}{{ $health = printf "%s, scheme: HTTPS" $health }}{{ end }}
     metadata:
       labels:
         app.kubernetes.io/name: pinfold
         {{- with $pool.name }}
         pinfold.dev/pool: {{ quote . }}
         {{- end }}
-        {{- with $.Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- with $root.Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
       annotations:
         kubectl.kubernetes.io/default-container: pinfold
         pinfold.dev/tolerate-missing: "true" # for a runtime that requires pinfold; see `pinfold docs guarantees`
         # A copy of the ConfigMap, so that a change starts a rollout. The agent starts from this copy, because the
         # kubelet may mount an older or a newer ConfigMap.
         pinfold.dev/config: {{ toYaml $pool.config | printf "%s\n" | quote }}
-        {{- with $.Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- with $root.Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
       serviceAccountName: pinfold
-      priorityClassName: {{ quote $.Values.priorityClassName }}
-      {{- include "pinfold.nodePod" (list $ $pool $.Values.nodeSelector) | nindent 6 }}
-      {{- if $.Values.accountant.enabled }}
+      priorityClassName: {{ quote $root.Values.priorityClassName }}
+      {{- include "pinfold.nodePod" (list $root $pool $root.Values.nodeSelector) | nindent 6 }}
+      {{- if $root.Values.accountant.enabled }}
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
       containers:
         - name: pinfold
           args: [run, --initial-config, /etc/pinfold-revision/config.yaml]
-          {{- include "pinfold.nodeContainer" $ | nindent 10 }}
+          {{- include "pinfold.nodeContainer" $root | nindent 10 }}
           workingDir: /tmp
           {{- with ($pool.config.metrics).port }}
           ports:
             - {name: metrics, containerPort: {{ . }}}
           {{- end }}
-          securityContext: {{- toYaml $.Values.securityContext | nindent 12 }}
+          securityContext: {{- toYaml $root.Values.securityContext | nindent 12 }}
           resources: {{- toYaml $pool.resources | nindent 12 }}
           terminationMessagePolicy: FallbackToLogsOnError
           startupProbe: {httpGet: { {{- $health }}, path: /livez}, periodSeconds: 2, failureThreshold: 150}
@@ -67,21 +77,21 @@ spec:
             - {name: config, mountPath: /etc/pinfold}
             - {name: revision, mountPath: /etc/pinfold-revision}
             - {name: tmp, mountPath: /tmp}
-            {{- if $.Values.accountant.enabled }}
+            {{- if $root.Values.accountant.enabled }}
             - {name: queues, mountPath: /queues, readOnly: true}
             {{- end }}
             {{- include "pinfold.hostMount" (list "nri" (dir $pool.paths.nriSocket) false) | nindent 12 }}
             {{- include "pinfold.hostMounts" (list $pool true) | nindent 12 }}
             {{- include "pinfold.hostMount" (list "device-plugins" $plugins false) | nindent 12 }}
-        {{- if $.Values.migration.enabled }}
-        {{- $context := deepCopy $.Values.securityContext }}
+        {{- if $root.Values.migration.enabled }}
+        {{- $context := deepCopy $root.Values.securityContext }}
         {{- /* The kubelet's configuration and unit are read through /proc/1/root. */}}
         {{- $_ := mergeOverwrite $context (dict "capabilities" (dict "add" (append (($context.capabilities).add | default list) "SYS_PTRACE"))) }}
         - name: migration
           args: [checkpoint, migrate, --ready-file, /tmp/ready]
-          {{- include "pinfold.nodeContainer" $ | nindent 10 }}
+          {{- include "pinfold.nodeContainer" $root | nindent 10 }}
           securityContext: {{- toYaml $context | nindent 12 }}
-          {{- include "pinfold.noRequests" $ | nindent 10 }}
+          {{- include "pinfold.leastResources" (list $root $pool.resources $root.Values.priorityClassName) | nindent 10 }}
           terminationMessagePolicy: FallbackToLogsOnError
           readinessProbe: {exec: {command: [test, -e, /tmp/ready]}, periodSeconds: 5, timeoutSeconds: 5}
           volumeMounts:
@@ -92,20 +102,20 @@ spec:
         {{- end }}
       volumes:
         - {name: config, configMap: {name: pinfold{{ $pool.suffix }}}}
-        {{- include "pinfold.revisionVolume" $ | nindent 8 }}
+        {{- include "pinfold.revisionVolume" $root | nindent 8 }}
         - {name: tmp, emptyDir: {}}
-        {{- if $.Values.accountant.enabled }}
+        {{- if $root.Values.accountant.enabled }}
         - name: queues
           projected:
             sources:
               - serviceAccountToken: {audience: pinfold-queues, path: token}
-              - {{ include "pinfold.accountantCAKind" $ }}: # optional, so that pinning never waits for a certificate
+              - {{ include "pinfold.accountantCAKind" $root }}: # optional, so that pinning never waits for a certificate
                   {name: pinfold-queues-ca, items: [{key: ca.crt, path: ca.crt}], optional: true}
         {{- end }}
         - {name: nri, hostPath: {path: {{ dir $pool.paths.nriSocket | quote }}, type: DirectoryOrCreate}} # empty if NRI is off
         - {name: device-plugins, hostPath: {path: {{ quote $plugins }}, type: DirectoryOrCreate}}
         {{- include "pinfold.hostVolumes" $pool | nindent 8 }}
-        {{- if $.Values.migration.enabled }}
+        {{- if $root.Values.migration.enabled }}
         - {name: kubelet, hostPath: {path: {{ quote $pool.paths.kubeletRoot }}}}
         {{- end }}
 {{- end }}

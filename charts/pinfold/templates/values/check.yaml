@@ -2,10 +2,26 @@
 {{- if and .Chart.IsRoot (eq (toJson .Values.enabled) "false") }}
   {{- fail "enabled is only a condition for an umbrella chart, and has no effect here; see `pinfold docs upgrade` to remove pinfold" }}
 {{- end }}
-{{- range $path := list
+{{- $tag := (.Values.image).tag | default "" }}
+{{- if has ($tag | splitList "@" | first | trimPrefix "v") (list "0.1.0" "0.2.0" "0.3.0") }}
+  {{- fail (printf "image.tag is %s, an earlier release than this chart, whose pods need pinfold %s. Remove the value, as with --set image.tag=\"\". To run the earlier release, use its own chart" $tag .Chart.AppVersion) }}
+{{- end }}
+{{- /* With --reuse-values, the defaults are those of the installed chart. 0.2.0 lacks two sections, and its requests cause preemption. */}}
+{{- if not (or (hasKey .Values "devicePlugin") (hasKey .Values "scheduler")) }}
+  {{- $_ := set .Values "devicePlugin" dict }}
+  {{- $_ := set .Values "scheduler" dict }}
+  {{- if eq (toJson (.Values.resources).requests) `{"cpu":"500m","memory":"96Mi"}` }}
+    {{- $_ := set .Values.resources "requests" (dict "cpu" "0" "memory" "0") }}
+  {{- end }}
+{{- end }}
+{{- $needed := list
   "image" "config" "config.sources" "config.enforcement" "rollout" "crd" "migration" "devicePlugin" "cleanup" "test"
-  "accountant" "accountant.config" "accountant.config.auth" "accountant.config.webhook" "accountant.certManager"
-  "accountant.networkPolicy" "monitoring" "scheduler" "scheduler.image" }}
+  "accountant" "monitoring" "scheduler" }}
+{{- if (.Values.accountant).enabled }}
+  {{- $needed = concat $needed (list "accountant.config" "accountant.config.auth" "accountant.certManager" "accountant.networkPolicy") }}
+{{- end }}
+{{- if (.Values.scheduler).enabled }}{{ $needed = append $needed "scheduler.image" }}{{ end }}
+{{- range $path := $needed }}
   {{- if not (include "pinfold.hasValue" (list $.Values $path)) }}
     {{- fail (printf "%s is null, which removes all of its defaults. Delete the line, or write `{}` after it. In an upgrade, use --reset-then-reuse-values instead of --reuse-values" $path) }}
   {{- end }}

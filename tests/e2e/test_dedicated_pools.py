@@ -46,6 +46,14 @@ def test_upgrade_that_the_namespace_would_reject_fails_and_keeps_the_agent(clust
 
 
 @pytest.mark.usefixtures("reinstalled")
+def test_uninstall_says_why_its_pod_has_no_node(cluster):
+    with tainted(cluster, "added-later:NoExecute"):
+        output = cluster.helm("uninstall", "pinfold", "--timeout=4s", check=False)
+    assert "pod pinfold-cleanup did not start on any node: Unschedulable: " in output
+
+
+@pytest.mark.exhaustive
+@pytest.mark.usefixtures("reinstalled")
 def test_uninstall_says_that_its_image_is_missing(cluster):
     cluster.upgrade({"image": {"tag": "missing", "pullPolicy": "Never"}})
     assert "ErrImageNeverPull" in cluster.helm("uninstall", "pinfold", "--timeout=8s", check=False)

@@ -2,7 +2,7 @@
 {{- $phase := include "pinfold.cleanupPhase" . }}
 {{- $hook := dict "helm.sh/hook" $phase "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded,hook-failed" -}}
 # Helm does not wait for a DaemonSet, so this pod runs until every node is released. It is not in a Job, because Helm would
-# then not show why it was rejected or did not start.
+# then not show why the API server rejects it.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -62,4 +62,36 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: pinfold-cleanup}
 subjects:
   - {kind: ServiceAccount, name: pinfold-cleanup, namespace: {{ quote .Release.Namespace }}}
+---
+# A pod that has not started has no log. Helm deletes it after the timeout, and prints this warning of the API server.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: pinfold-cleanup-started
+  annotations: {{ toJson $hook }}
+spec:
+  failurePolicy: Ignore
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: {kubernetes.io/metadata.name: {{ quote .Release.Namespace }}}
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [DELETE], resources: [pods], resourceNames: [pinfold-cleanup]}
+  variables:
+    - name: reasons
+      expression: >
+        ([oldObject.status] + oldObject.status.?conditions.orValue([]).filter(each, each.type == "PodScheduled")
+          + oldObject.status.?containerStatuses.orValue([]).map(each, has(each.state.waiting), each.state.waiting))
+          .map(each, has(each.reason), string(each.reason) + ": " + string(each.?message.orValue("no details")))
+  validations:
+    - expression: oldObject.status.phase != "Pending" && !has(oldObject.status.reason)
+      messageExpression: >
+        "pod pinfold-cleanup did not start on " + string(oldObject.spec.?nodeName.orValue("any node")) + ": "
+          + (size(variables.reasons) == 0 ? "the node has not responded" : variables.reasons.join("; ").replace("\n", " "))
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: pinfold-cleanup-started
+  annotations: {{ toJson $hook }}
+spec: {policyName: pinfold-cleanup-started, validationActions: [Warn]}
 {{- end }}

@@ -9,7 +9,7 @@ import pytest
 from agent import __version__
 from tests.chart.helm import objects_by_name
 from tests.chart.namespace_policies import CASES, limit_range, quota
-from tests.e2e.cluster import CHART, NODE
+from tests.e2e.cluster import AGENT, CHART, NODE
 from tests.e2e.dedicated import in_namespace, pod_security, tainted
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
@@ -22,6 +22,7 @@ def reinstalled(cluster):
     """Install the default Helm release after the test."""
     yield
     cluster.helm("uninstall", "pinfold", "--no-hooks", "--ignore-not-found")
+    cluster.wait("delete", "pod", *AGENT)
     cluster.upgrade({})
     cluster.wait_for_agent()
 

@@ -283,7 +283,7 @@ class TestWithThePlugin:
         assert unexplained("rollout", twin["rollout"], stream(driver, roll_out)) == []
 
     @pytest.mark.exhaustive
-    def test_pods_of_0_3_0_survive_the_upgrade_and_restart_long_after_the_plugin_was_disabled(self, cluster, numa):
+    def test_pods_of_0_3_0_survive_upgrade_and_rollback_and_restart_long_after_the_plugin_is_off(self, cluster, numa):
         def change_release(chart, *flags):
             cluster.helm("upgrade", "pinfold", chart, "--reset-then-reuse-values", "--force-conflicts", *flags)
             numa.wait_for_agent()
@@ -292,7 +292,7 @@ class TestWithThePlugin:
             pods = numa.agent_pods()
             return {name: (cluster.pid(name), pods[name]["containers"][0]["cpus"]) for name in ("shrunk", "late")}
 
-        change_release(import_release(cluster, "0.3.0", "charts") / "charts/pinfold")
+        change_release(earlier := import_release(cluster, "0.3.0", "charts") / "charts/pinfold")
         wait_for_value(lambda: numa.healthy_devices().get(TOKENS), 30, **POLLING)
         cluster.start(numa.pod("shrunk", 12, {GPU: 1}, runs=True))
         Driver(numa).resize("shrunk", "4")
@@ -306,6 +306,13 @@ class TestWithThePlugin:
         wait_for_value(numa.free_tokens, [0, 16], **POLLING)
         cluster.start(numa.pod("new", 2, {GPU: 1}, runs=True))
         assert observe() == before
+
+        pid = cluster.pid("new")
+        for chart in (earlier, CHART):  # a rollback, with a pod that has the new tokens
+            change_release(chart)
+            numa.restart_kubelet()
+            wait_for_value(lambda: sum(numa.free_tokens()), 14, **POLLING)
+            assert (observe(), cluster.pid("new")) == (before, pid)
 
         change_release(CHART, "--set=devicePlugin.enabled=false")
         time.sleep(FORGOTTEN_SECONDS)

@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test bui
 
 GUIDE_SETTING = "kubeReserved: {cpu: 500m}\n"
 TOLERATE_ALL = {"op": "add", "path": "/spec/tolerations/-", "value": {"operator": "Exists"}}
+TOLERATE_POOL = TOLERATE_ALL | {"value": {"key": "pool", "operator": "Exists"}}
 PRIORITIES = {"low": -1, "same": 0, "urgent": 100}
 
 
@@ -122,6 +123,33 @@ def test_upgrade_from_an_agent_with_requests_preempts_nothing(unharmed, guide):
     for node in nodes(cluster):
         assert in_agent(cluster, node, "--version").startswith(f"pinfold {__version__} ")
     wait_for_value(lambda: sum(name.startswith("urgent") for name in running(cluster)), 3, **POLLING)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
+def test_rollback_on_tainted_nodes_preempts_nothing(unharmed, guide, version):
+    def change_version(blocks, expected):
+        guide.run(blocks)
+        wait_for_agents(cluster)
+        for node in nodes(cluster):
+            assert in_agent(cluster, node, "--version").startswith(f"pinfold {expected}")
+            assert "damaged" not in node.run("ls", "/var/lib/pinfold")
+
+    cluster, upgrade = unharmed, bash_blocks("upgrade.md", "Upgrade the Helm release")
+    chart = import_release(cluster, version, "charts") / "charts/pinfold"
+    for each in cluster.get("pods", "--field-selector=status.phase=Pending")["items"]:
+        cluster.kubectl("patch", "pod", each["metadata"]["name"], "--type=json", "-p", json.dumps([TOLERATE_POOL]))
+    cluster.kubectl("taint", "nodes", "--all", "pool:NoSchedule")
+    try:
+        change_version(
+            [each.replace("OLD_CHART", str(chart)) for each in bash_blocks("upgrade.md", "Roll back")], version
+        )
+        change_version(upgrade, __version__)
+        if version != "0.2.0":
+            change_version(["helm rollback pinfold -n kube-system"], version)
+            change_version(upgrade, __version__)
+    finally:
+        cluster.kubectl("taint", "nodes", "--all", "pool-")
 
 
 def test_value_changed_during_a_partition_reaches_every_node(unharmed):

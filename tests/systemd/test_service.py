@@ -13,7 +13,6 @@ import json
 import os
 import re
 import shutil
-import subprocess
 from collections.abc import Mapping
 from itertools import pairwise
 from pathlib import Path
@@ -23,7 +22,7 @@ import pytest
 
 from agent import __version__
 from release.bundle import build_wheel
-from tests.e2e.releases import COMMITS
+from tests.release.earlier import extract_release
 from tests.systemd.cache import REPOSITORY, dependency_wheels, root_file_system
 from tests.systemd.container import boot
 from tests.systemd.document import GUIDES, blocks, matches, select
@@ -73,7 +72,7 @@ def everything(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
     job, out, dist = (directory / name for name in ("job", "out", "dist"))
     for made in (job, out, dist):
         made.mkdir()
-    earlier = _check_out_release(directory / "source", OLD_VERSION)
+    earlier = extract_release(OLD_VERSION, directory / "source", ":!tests", ":!fixtures")
     build_wheel(dist, earlier)
     shutil.copy(package, dist)
     for name in ("inside.py", "units.py", "../waiting.py"):
@@ -87,16 +86,6 @@ def everything(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
     seen: Seen = json.loads((out / "seen.json").read_text())
     print(json.dumps({step: facts["took"] for step, facts in seen.items()}))
     return seen
-
-
-def _check_out_release(directory: Path, version: str) -> Path:
-    command = ["git", "-C", REPOSITORY, "archive", COMMITS[version], ":!tests", ":!fixtures"]
-    archive = subprocess.run(command, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"the checkout lacks commit {COMMITS[version]}")
-    directory.mkdir()
-    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
-    return directory
 
 
 def _skip_without_prerequisites() -> None:

@@ -1,0 +1,55 @@
+"""The configurations that earlier releases accepted pass `config check`, and an agent pins pods with them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import yaml
+from click.testing import CliRunner
+
+from agent.commands.config import check
+from agent.model.cpuset import CPUSet
+from tests.agents import TWO_SOCKETS, Agent, launched, pod_text
+from tests.release.earlier import COMMITS
+
+STORED = Path(__file__).resolve().parents[2] / "fixtures/configurations"
+CONFIGURATIONS = [
+    pytest.param(text, id=f"{path.stem}: {text.splitlines()[0].removeprefix('# ')}")
+    for path in sorted(STORED.glob("*.yaml"))
+    for text in path.read_text().split("---\n")
+]
+
+
+def without_the_host(values, directory):
+    """Replace the settings that name the host's files, ports and servers. The test's agent then sets its own."""
+    own = ("sources", "state", "podResources", "control", "nodeService", "http", "metrics", "reports")
+    replaced = {
+        "node": {"root": str(TWO_SOCKETS), "kubeletRoot": str(directory / "kubelet")},
+        "enforcement": {"backend": "none", "nri": None, "runtimeEndpoint": "", "unplaced": "share"},
+        "queues": {"api": {"port": 0}},
+    }
+    kept = {key: value for key, value in values.items() if key not in own}
+    return kept | {key: values.get(key, {}) | value for key, value in replaced.items()}
+
+
+def test_every_release_has_stored_configurations():
+    assert COMMITS.keys() <= {path.stem for path in STORED.glob("*.yaml")}
+
+
+@pytest.mark.parametrize("text", CONFIGURATIONS)
+def test_config_check_accepts_it(tmp_path, text):
+    (path := tmp_path / "config.yaml").write_text(text)
+    options = [f"--config={path}", f"--sysroot={TWO_SOCKETS}", f"--set=node.kubeletRoot={tmp_path}"]
+    assert CliRunner().invoke(check, options, standalone_mode=False, catch_exceptions=False).return_value == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("text", CONFIGURATIONS)
+def test_agent_pins_a_pod_and_reports_no_problem(tmp_path, text):
+    values = {"reservedSystemCPUs": ""} | without_the_host(yaml.safe_load(text), tmp_path)
+    with launched(Agent(tmp_path, values)) as agent:
+        agent.manifest("db", pod_text("db", "2"))
+        agent.until_pod("db")
+        assert len(CPUSet.parse(agent.cpus()["db"])) == 2
+        assert agent.until(lambda status: status["ready"])["problems"] == []

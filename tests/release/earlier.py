@@ -1,0 +1,26 @@
+"""The source trees of earlier releases, from the git history."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from tests.systemd.cache import REPOSITORY
+
+COMMITS = {"0.1.0": "cebf10e", "0.2.0": "8a4be03", "0.3.0": "c5f1b90e"}
+PREVIOUS = list(COMMITS)[-1]
+
+
+def extract_release(version: str, directory: Path, *paths: str) -> Path:
+    """Extract these paths of a release, or all of it, into the directory, and return that."""
+    command = ["git", "-C", REPOSITORY, "archive", COMMITS[version], *paths]
+    archive = subprocess.run(command, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"the checkout lacks commit {COMMITS[version]}")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
+        tar.extractall(directory)
+    return directory

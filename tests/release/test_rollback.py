@@ -1,0 +1,210 @@
+"""The previous release, installed from the git history, reads everything that this one stores, and keeps every allocation."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from contextlib import suppress
+from dataclasses import replace
+from importlib.resources import files
+
+import pytest
+
+from agent.client import connect_pod_resources
+from agent.formats.pods import PodError, decode_pod, encode_pod
+from tests.agents import TWO_SOCKETS, Agent, launched, pod_text, queued_pod_text
+from tests.e2e import unusual_pods
+from tests.kube.servers import pod
+from tests.kube.sources.pods_service import Kubelet, serving
+from tests.release.earlier import PREVIOUS, extract_release
+
+pytestmark = pytest.mark.real  # for the git history
+POLICIES = {
+    "memoryManagerPolicy": "Static",
+    "reservedMemory": [{"numaNode": 0, "limits": {"memory": "100Mi"}}],
+    "topologyManagerPolicy": "best-effort",
+    "topologyManagerScope": "pod",
+    "featureGates": {"PodLevelResourceManagers": True},
+    "resize": {"exclusive": True},
+}
+STORED_ENUMERATIONS = (
+    "agent.model.state:PodPhase",
+    "agent.model.state:ResizeState",
+    "agent.node.state.mode:Mode",
+    "agent.policy.host_isolation:IsolationTarget",
+)
+UNUSUAL_VALUES = (
+    "",
+    "a" * 64,
+    "a" * 254,
+    "a" * 5000,
+    "A_b.c",
+    "é \n",
+    "1e99",
+    "-1",
+    -1,
+    2**40,
+    2**63,
+    0.5,
+    [],
+    {},
+    None,
+)
+
+
+@pytest.fixture(scope="module")
+def previous(tmp_path_factory):
+    """The environment in which `python -P` runs the previous release."""
+    source = extract_release(PREVIOUS, tmp_path_factory.mktemp("source"), ":!tests")
+    target = tmp_path_factory.mktemp("installed")
+    options = ("--quiet", "--no-deps", "--no-index", "--no-build-isolation", "--no-compile", f"--target={target}")
+    subprocess.run([sys.executable, "-m", "pip", "install", *options, source], check=True)
+    environment = {"PYTHONPATH": str(target)}
+    assert run(environment, "-m", "agent", "--version").startswith(f"pinfold {PREVIOUS} ")
+    return environment
+
+
+def run(environment, *arguments, given=""):
+    command = [sys.executable, "-P", *arguments]
+    done = subprocess.run(command, env=environment, input=given, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def agents(directory, previous, **config):
+    """Return this release's agent and the previous release's, with the same directory."""
+    node = {"root": str(TWO_SOCKETS), "kubeletRoot": str(directory / "kubelet")}
+    current = Agent(directory, {"node": node, **config})
+    return current, replace(current, launcher=("-P", "-m", "agent"), environment=previous)
+
+
+def allocations(agent):
+    """Return each pod's exclusive CPUs and memory, as a monitoring agent sees them."""
+    with connect_pod_resources(agent.socket) as connection:
+        return {each.name: each for each in connection.list_pods()}
+
+
+def until_pods(agent, count):
+    return agent.until(lambda status: len(status["pods"]) == count)
+
+
+def assert_nothing_set_aside(agent):
+    assert [each.name for each in agent.directory.rglob("*") if "damaged" in each.name or "newer" in each.name] == []
+
+
+def kubernetes_pods():
+    """Return a pod for each unusual trait, and some ordinary pods."""
+    pods = list(unusual_pods.generate(1, "group", "n1"))[: len(unusual_pods.TRAITS)]
+    for number, each in enumerate(pods):
+        each["metadata"] |= {"namespace": "default", "uid": f"uid-{number}"}
+    return [*pods, pod("resized", cpu="2"), pod("waiting", cpu="2"), pod("shared"), pod("unplaced", 2, "31")]
+
+
+def test_kubernetes_pods_keep_their_allocations_through_a_rollback_and_the_next_upgrade(tmp_path, previous):
+    sources = {"manifests": None, "pods": {"socket": str(tmp_path / "pods.sock")}}
+    current, earlier = agents(tmp_path, previous, sources=sources, **POLICIES)
+    kubelet, pods = Kubelet(), kubernetes_pods()
+    kubelet.add(pod("first", cpu="3"), *pods)
+    with serving(tmp_path / "pods.sock", kubelet), launched(current):
+        until_pods(current, len(pods) + 1)
+        kubelet.add(pod("resized", 2, "4"), pod("waiting", 2, "30"))
+        kubelet.remove("uid-first")  # an agent without the state would now choose other CPUs
+        until_pods(current, len(pods))
+        before = allocations(current)
+    assert len(before["resized"].containers[0].cpu_ids) == 4
+    assert sum(bool(each.cpu_ids or each.containers[0].cpu_ids) for each in before.values()) >= 10
+
+    with launched(earlier):
+        assert len(earlier.status()["pods"]) == len(pods)  # without a kubelet, they come from the state alone
+        with serving(tmp_path / "pods.sock", kubelet):
+            earlier.until(lambda status: status["ready"])
+            assert allocations(earlier) == before
+            kubelet.remove("uid-waiting")  # its resize reserves the free CPUs
+            kubelet.add(pod("new", 3, "2"))
+            earlier.until_pod("new")
+            after = allocations(earlier)
+    assert len(after["new"].containers[0].cpu_ids) == 2
+    with serving(tmp_path / "pods.sock", kubelet), launched(current):
+        current.until(lambda status: status["ready"])
+        assert allocations(current) == after
+    assert_nothing_set_aside(current)
+
+
+def test_host_with_queues_keeps_its_allocations_and_its_mode_after_a_reclaim(tmp_path, previous):
+    queues = {
+        "enabled": True,
+        "objects": [str(files("agent.examples") / "queues.yaml")],
+        "api": {"port": 0},
+        "queuePriorityInQuotaReclaim": True,
+        "stateDirectory": str(tmp_path / "accountant"),
+        "ledger": True,
+    }
+    current, earlier = agents(tmp_path, previous, reservedSystemCPUs="0-25", queues=queues)
+    current.config = current.config | {"queues": queues | {"reclaim": True}}
+    with launched(current):
+        current.manifest("z", pod_text("z", "2"))
+        current.until_pod("z")
+        preemptible = {"kai.scheduler/preemptibility": "preemptible"}
+        current.manifest("batch", queued_pod_text("batch", "4", "research", preemptible))
+        current.until_pod("batch")
+        current.manifest("urgent", queued_pod_text("urgent", "4", "prod"))
+        assert [each["name"] for each in current.until_pod("urgent")["refused"]] == ["batch"]
+        run({}, "-m", "agent", "pause", f"--socket={tmp_path / 'control.sock'}")
+        before = allocations(current)
+    with launched(earlier):
+        status = earlier.until(lambda status: status["refused"])
+        assert (allocations(earlier), status["paused"]) == (before, True)
+    assert_nothing_set_aside(current)
+    run(previous, "-m", "agent", "replay", "--check", *map(str, current.state.glob("decisions*")))
+
+
+def test_stored_enumerations_have_no_new_value(previous):
+    program = (
+        "import json, pkgutil, sys\n"
+        "print(json.dumps({name: [each.value for each in pkgutil.resolve_name(name)] for name in sys.argv[1:]}))"
+    )
+    known = json.loads(run(previous, "-c", program, *STORED_ENUMERATIONS))
+    assert json.loads(run({}, "-c", program, *STORED_ENUMERATIONS)) == known
+
+
+def variants(value):
+    """Yield copies of a JSON value, in each of which one member or key is unusual."""
+    if isinstance(value, dict):
+        for key, inner in value.items():
+            yield from (value | {key: each} for each in variants(inner))
+            yield from (value | {each: inner} for each in UNUSUAL_VALUES if isinstance(each, str))
+    elif isinstance(value, list):
+        yield from ([each, *value[1:]] for each in variants(value[0]))
+    yield from UNUSUAL_VALUES
+
+
+def test_every_pod_that_can_be_stored_is_decoded_alike(previous):
+    """A decoder that accepts more than before changes the state's format, although no field is new."""
+    amounts = {"cpu": "1", "memory": "1Gi"}
+    sized = {"resources": {"requests": amounts, "limits": amounts}}
+    reported = {"name": "main", "allocatedResources": amounts, "containerID": "a://b", "restartCount": 1, **sized}
+    condition = {"type": "Ready", "status": "True", "reason": "a", "message": "a", "observedGeneration": 1}
+    usual = pod(
+        "web",
+        cpu="1",
+        metadata={"labels": {"a": "b"}, "annotations": {"a": "b"}, "generation": 1},
+        status={"containerStatuses": [reported], "conditions": [condition], "allocatedResources": amounts, **sized},
+    )
+    usual["spec"] |= {
+        "initContainers": [{"name": "init", "restartPolicy": "Always"}],
+        "ephemeralContainers": [{"name": "debug"}],
+        "overhead": amounts,
+        "priority": 1,
+        **sized,
+    }
+    stored = []
+    for each in (*variants(usual), *unusual_pods.generate(2, "group", "n1")):
+        with suppress(PodError):
+            stored.append(json.loads(json.dumps(encode_pod(decode_pod(each)))))
+    assert len(stored) > 500
+    program = (
+        "import json, sys; from agent.formats.pods import decode_pod, encode_pod\n"
+        "json.dump([encode_pod(decode_pod(each)) for each in json.load(sys.stdin)], sys.stdout)"
+    )
+    assert json.loads(run(previous, "-c", program, given=json.dumps(stored))) == stored

@@ -3,7 +3,8 @@
 
 # The slow tests in these directories run against the wheel, and all others against the source.
 WHEEL_TESTS=(tests/{accountant,commands,config,daemon,formats,kube,model,policy,queues,replay,serve})
-WORKERS=3 # of the slow tests, which share half a core for most of a full run
+export WORKERS=3 # of the unprivileged tests, which share half a core for most of a full run
+export PYTEST_ADDOPTS=--durations=15
 
 stage_packages() {
     apt-get -qq update
@@ -14,6 +15,19 @@ stage_packages() {
 stage_lint() {
     make lint
     .venv/bin/python -m release.api_docs "$work/api"
+}
+
+# Runs a command in a cgroup with a CPU weight. A nice value would not protect a stage from the cluster's nodes, which have
+# cgroups of their own. When all three are busy, the cluster has 1.2 cores, a virtual machine 0.6 and the tests 0.2.
+declare -A WEIGHTS=([cluster]=4096 [vm]=2048 [tests]=768)
+weighted() { # a key of WEIGHTS, the command
+    local group
+    group=/sys/fs/cgroup/cpu$(awk -F: '$2 ~ /(^|,)cpu(,|$)/ { print $3 }' /proc/self/cgroup)
+    [ -w "$group/cpu.shares" ] || { "${@:2}"; return; } # cgroup v2, which runs no cluster
+    mkdir -p "$group/pinfold-ci-$1"
+    echo "${WEIGHTS[$1]}" > "$group/pinfold-ci-$1/cpu.shares"
+    (echo 0 > "$group/pinfold-ci-$1/cgroup.procs" && "${@:2}") || return
+    rmdir "$group/pinfold-ci-$1" 2> /dev/null || true
 }
 
 copy_checkout() { # the name of the copy, pathspecs
@@ -29,8 +43,9 @@ copy_checkout() { # the name of the copy, pathspecs
 unprivileged() ( # the name of the copy, commands
     cd "$work/home/$1"
     ulimit -n 1024
-    unshare --pid --fork --kill-child --mount-proc bash -c '"$@"; exit' init setpriv --reuid=nobody --regid=nogroup --clear-groups \
-        --no-new-privs env -u XDG_CACHE_HOME HOME="$work/home" USER=nobody LOGNAME=nobody PATH=/usr/local/bin:/usr/bin:/bin bash -euc "$2"
+    weighted tests unshare --pid --fork --kill-child --mount-proc bash -c '"$@"; exit' init \
+        setpriv --reuid=nobody --regid=nogroup --clear-groups --no-new-privs \
+        env -u XDG_CACHE_HOME HOME="$work/home" USER=nobody LOGNAME=nobody PATH=/usr/local/bin:/usr/bin:/bin bash -euc "$2"
 )
 
 stage_test() {
@@ -50,15 +65,15 @@ copy_test_vectors() { [ ! -d ../shared ] || [ -d "$work/home/shared" ] || cp -rL
 stage_slow() {
     copy_checkout pinfold
     copy_test_vectors
-    unprivileged pinfold "PYTEST_ADDOPTS='${WHEEL_TESTS[*]/#/--ignore=}' make test-long WORKERS=$WORKERS"
+    unprivileged pinfold "PYTEST_ADDOPTS+=' ${WHEEL_TESTS[*]/#/--ignore=}' make test-long"
 }
 
 stage_root() { make test-root; }
 
 stage_tools() { make test-tools; }
 
-# The longest stage. Its many short commands must not queue behind the tests of other stages.
-stage_cluster() { TMPDIR=$work nice -n -10 make test-e2e; }
+# The longest stage. Its many short commands must not queue behind the cluster's nodes.
+stage_cluster() { TMPDIR=$work weighted cluster nice -n -10 make test-e2e; }
 
 # The installed wheel, on the Python of the image.
 stage_wheel() {
@@ -75,5 +90,4 @@ stage_wheel() {
         pytest --long -m 'long and not real' ${WHEEL_TESTS[*]}"
 }
 
-# A virtual machine needs one whole core, or the guest's timeouts expire.
-stage_vm() { nice -n -19 .venv/bin/python -m pytest -q --long --basetemp="$work/vm" "tests/node_vm/test_$1.py"; }
+stage_vm() { weighted vm .venv/bin/python -m pytest -q --long --basetemp="$work/vm" "tests/node_vm/test_$1.py"; }

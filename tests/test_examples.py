@@ -61,6 +61,7 @@ def test_daemonset_mounts_the_paths_in_its_configuration() -> None:
                 ("pods", "patch"),
                 ("events", "create"),
                 ("nodes", "get"),
+                ("nodes", "patch"),
                 *(("noderesourcetopologies", verb) for verb in ("create", "patch", "get", "delete")),
             },
         ),
@@ -73,7 +74,9 @@ def test_rbac_rules_are_least_privilege(name: str, allowed: set[tuple[str, str]]
 
 
 def test_kustomization_includes_everything_the_daemonset_needs() -> None:
-    resources = yaml.safe_load((KUBERNETES / "kustomization.yaml").read_text())["resources"]
+    kustomization = yaml.safe_load((KUBERNETES / "kustomization.yaml").read_text())
+    assert kustomization["sortOptions"] == {"order": "fifo"}
+    resources = kustomization["resources"]
     kinds = [each["kind"] for name in resources for each in yaml.safe_load_all((KUBERNETES / name).read_text())]
     assert kinds[:2] == ["ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"]
     assert kinds[2:] == ["ServiceAccount", "ClusterRole", "ClusterRoleBinding", "ConfigMap", "DaemonSet"]

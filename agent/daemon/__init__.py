@@ -8,6 +8,7 @@ writes cgroups (`enforcement`), evicts (`reclaim`), checks the cgroups (`verific
     main                          state, rules, mode, cgroups     runs the loop
     source-*, hotplug, signals    a connection, its latest view   sets an inbox flag without blocking
     kubelet-settings              the kubelet's settings          sets an inbox flag without blocking
+    startup-taint                 a connection; the Node's taint  sets an inbox flag; reads the snapshot
     control, control-client       the socket; one request         answers a query from the view, or queues a change
     nri                           the runtime's connection        queues a request with a deadline; reads the snapshot
     serving and its pool          gRPC, HTTP                      reads the snapshot and the published view

@@ -53,6 +53,7 @@ from agent.daemon.report import build_remote_sinks, build_reporter, start_event_
 from agent.daemon.server_settings import configured_sockets, status_page_url
 from agent.daemon.servers import AgentServers, bind_http
 from agent.daemon.source_settings import node_name
+from agent.daemon.startup_taint import StartupTaint
 from agent.daemon.state import NodeRules, Snapshot, StateManager
 from agent.log import log_event
 from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource
@@ -135,7 +136,10 @@ def run(
             if enforces and is_start_gate_enabled(config)
             else None
         )
-        serving = AgentServers(config, loop, get_snapshot, counters, health_checks, inbox, gate, lambda: watch.kubelet)
+        taint = StartupTaint(config, get_snapshot, health_checks, gate, inbox.notify)
+        serving = AgentServers(
+            config, loop, get_snapshot, counters, health_checks, inbox, gate, lambda: watch.kubelet, taint.is_present
+        )
         reclaim = HostReclaim(state_manager, enforcement, counters) if enforces else None
         queues = _start_queue_server(config, loop, get_snapshot, reclaim, stack)
         announce = start_event_writer(config, stack)
@@ -181,7 +185,7 @@ def run(
             host=host if state_manager.frozen is None else None,
             restart=start_restart_worker(config.enforcement.runtimeEndpoint, stack) if restarts else None,
             recreate_sockets=serving.recreate_sockets,
-            server_problems=lambda: (*serving.problems(), *reporter.problems(), *files.problems()),
+            server_problems=lambda: (*taint.problems(), *serving.problems(), *reporter.problems(), *files.problems()),
             page=status_page_url(config),
         )
         daemon = Daemon(inbox, state_manager, enforcement, inputs, outputs)
@@ -193,9 +197,10 @@ def run(
             target.sender.worker.start()
             stack.callback(target.sender.worker.stop)
         serving.start(daemon, listening, stack)
-        if gate is not None:  # started last, because container starts now wait for the reconcile loop
+        if gate is not None:  # started after the servers, because container starts now wait for the reconcile loop
             gate.start()
             stack.callback(gate.stop)
+        taint.start(stack)
         _log_started(config, state_manager.rules)
         on_started()
         daemon.run()

@@ -70,11 +70,13 @@ class AgentServers:
         inbox: Inbox,
         gate: StartGate | None,
         get_kubelet: Callable[[], Kubelet],
+        has_startup_taint: Callable[[], bool] = lambda: False,
     ) -> None:
         self._config = config
         self._loop = loop
         self._snapshot = get_snapshot
         self._gate = gate
+        self._has_startup_taint = has_startup_taint
         self._counters = counters
         self._health_checks = health_checks
         self.resources = PodResourcesServer(loop, podresources_endpoints(config))
@@ -212,6 +214,7 @@ class AgentServers:
             misaligned=len(view.misaligned),
             nri_enabled=self._gate is not None,
             nri_connected=self._gate is not None and self._gate.is_connected,
+            has_startup_taint=self._has_startup_taint(),
             started_unpinned=sum(map(len, view.late_starts.values())),
             verification=view.verification,
             paused=view.paused,

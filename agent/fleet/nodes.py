@@ -20,6 +20,7 @@ from agent.formats.table import format_age
 from agent.model.occupancy import STATUS_ANNOTATION, Amounts, NodePolicies
 from agent.model.plurals import format_count
 from agent.model.quantity import Quantity
+from agent.policy.startup_taint import STARTUP_TAINT
 
 _POLICY_ATTRIBUTES = ("cpuManagerPolicy", "memoryManagerPolicy", "topologyManagerPolicy", "topologyManagerScope")
 ENABLE_STATUS = "set reports.kubernetes.status: true"
@@ -37,6 +38,12 @@ class AgentHealth(StrEnum):
     DOWN = "Down"
     UNKNOWN = "Unknown"
     NO_AGENT = "NoAgent"
+
+
+_TAINT_NOTES = {
+    AgentHealth.READY: "the agent has not noticed the startup taint; if this lasts a minute, check its version and its log",
+    AgentHealth.NO_AGENT: "nothing removes the startup taint; compare the node with the agent's nodeSelector and tolerations",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +78,7 @@ class FleetNode:
     reason: str = ""
     published: PublishedTopology = field(default_factory=PublishedTopology)
     pod: AgentPod | None = None
+    has_startup_taint: bool = False  # set only by `with_startup_taint`
 
     @property
     def has_current_data(self) -> bool:
@@ -89,10 +97,24 @@ class FleetNode:
 
     @property
     def health_summary(self) -> str:
-        """The agent's health, followed by its mode unless that is Enforcing. Examples: "Ready" and "Ready,Paused"."""
+        """The agent's health, its mode unless that is Enforcing, and a startup taint. Examples: "Ready" and "Down,Tainted"."""
         status = self.published.status
         unusual = self.has_current_data and status is not None and status.mode is not AgentMode.ENFORCING
-        return f"{self.health},{status.mode}" if unusual and status is not None else str(self.health)
+        summary = f"{self.health},{status.mode}" if unusual and status is not None else str(self.health)
+        return f"{summary},Tainted" if self.has_startup_taint else summary
+
+
+def has_startup_taint(node_object: JSONObject) -> bool:
+    """Return whether a Node has the startup taint, with any value and effect. Raises FieldError."""
+    return any(
+        each.get("key").text() == STARTUP_TAINT for each in Field(node_object).get("spec").get("taints").elements()
+    )
+
+
+def with_startup_taint(node: FleetNode) -> FleetNode:
+    """Mark a node as tainted. An agent that knows of the taint has published why it stays, or is evidently not working."""
+    note = _TAINT_NOTES.get(node.health, "")
+    return replace(node, has_startup_taint=True, reason="; ".join(filter(None, [node.reason, note])))
 
 
 def decode_object_name(document: JSONObject) -> str:

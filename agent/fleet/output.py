@@ -58,6 +58,7 @@ def build_node_output(node: FleetNode, now_seconds: float) -> OutputItem:
         **_build_object_header("NodeStatus", node.name),
         "health": str(node.health),
         "reason": node.reason,
+        "startupTaint": node.has_startup_taint,
         "current": node.has_current_data,
         "mode": status and str(status.mode),
         "version": status and status.version,

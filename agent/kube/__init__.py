@@ -8,6 +8,6 @@ Where to find what:
 * list and watch: `list_watch`, with `list_reader`; in a thread that detects a stall: `supervised_watch`; backoff: `agent.worker`
 * pod sources: `sources/`
 * writes to the API server: `reports` (the thread), with `topology_object` and `placements`; `events`, `evictor`,
-  `token_withdrawal`
+  `token_withdrawal`, `startup_taint`
 * reports to a queue accountant: `accountant_client`
 """

@@ -20,7 +20,14 @@ from agent.commands.output import print_line
 from agent.commands.pods import MAX_FILE_BYTES, add_filename_option, read_manifest_files
 from agent.errors import AgentError
 from agent.fleet.fit import evaluate_workload_fit
-from agent.fleet.nodes import Fleet, decode_object_name, decode_published_topology, index_agent_pods_by_node
+from agent.fleet.nodes import (
+    Fleet,
+    decode_object_name,
+    decode_published_topology,
+    has_startup_taint,
+    index_agent_pods_by_node,
+    with_startup_taint,
+)
 from agent.fleet.output import (
     NODE_COLUMNS_WIDE,
     POD_COLUMNS_WIDE,
@@ -205,15 +212,18 @@ def nodes(session: Session, names: tuple[str, ...], selector: str, output: str, 
     """
     printer, names = Printer(output, no_headers, sort_by), _strip_kind_prefix(names, "node", "nodes", "no")
     only = names[0] if len(names) == 1 else ""
-    found = [
-        decode_object_name(each)
+    is_tainted = {
+        decode_object_name(each): has_startup_taint(each)
         for each in session.kubectl.list(
             NODES, label_selector=selector, field_selector=only and f"metadata.name={only}"
         )
-    ]
-    _raise_if_not_found(names, found, "nodes")
+    }
+    _raise_if_not_found(names, is_tainted, "nodes")
     fleet = session.fetch_fleet(only)
-    results = [build_node_output(fleet.get_node(name), fleet.now_seconds) for name in names or found]
+    results = [
+        build_node_output(with_startup_taint(node) if is_tainted[node.name] else node, fleet.now_seconds)
+        for node in map(fleet.get_node, names or is_tainted)
+    ]
     printer.print(results, wide_columns=NODE_COLUMNS_WIDE, single=bool(only))
     if not results and printer.is_table:
         print_line("No resources found", err=True)

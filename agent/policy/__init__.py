@@ -15,5 +15,5 @@ grants.py releases a pod's allocation, room.py reserves what waiting resizes nee
 more pod could be allocated.
 confinement.py finds the host units that are confined to certain CPUs, and own_affinity.py the processes that confine
 themselves. avoidance.py keeps new allocations off those CPUs, and host_isolation.py keeps the host off exclusive CPUs.
-occupancy.py and podresources.py report the current allocations.
+occupancy.py and podresources.py report the current allocations. startup_taint.py decides when a new node may get pods.
 """

@@ -59,6 +59,7 @@ class NodeMetricsInput:
     paused: bool = False  # also true while the node is released
     released: bool = False
     interference: NodeInterference = field(default_factory=NodeInterference)
+    has_startup_taint: bool = False
 
 
 def _kubelet_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
@@ -155,6 +156,8 @@ def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
     )
     text = "1 if the agent is connected to the runtime through NRI, so that containers start only after their cpuset is applied."
     yield build_gauge_family("pinfold_nri_connected", text, [({}, int(snapshot.nri_connected))])
+    text = "1 if the agent's Node has the startup taint, which keeps new pods off it."
+    yield build_gauge_family("pinfold_startup_taint", text, [({}, int(snapshot.has_startup_taint))])
     text = "Running exclusive containers that started before their cpuset was applied."
     yield build_gauge_family("pinfold_containers_started_unpinned", text, [({}, snapshot.started_unpinned)])
     counts = snapshot.verification.count_by_outcome(snapshot.state)

@@ -60,6 +60,14 @@ groups:
         annotations:
           summary: "pinfold on {{ or $labels.node $labels.instance }} is not connected to the runtime's NRI socket"
           description: "Containers start before they are pinned. Enable NRI in the container runtime, and check enforcement.nri.socket."
+      - alert: PinfoldNodeStaysTainted
+        # Only kube-state-metrics reports a node whose agent does not run.
+        expr: kube_node_spec_taint{key="startup-taint.cluster-autoscaler.kubernetes.io/pinfold"} or on (node) pinfold_startup_taint == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ or $labels.node $labels.instance }} still has pinfold's startup taint"
+          description: "The node gets no new pods. `kubectl pinfold nodes` shows why the taint stays."
       - alert: PinfoldStartedUnpinned
         expr: pinfold_containers_started_unpinned > 0
         for: 2m

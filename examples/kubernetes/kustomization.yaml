@@ -5,6 +5,7 @@ resources:
   - own-node-policy.yaml
   - rbac.yaml
   - daemonset.yaml
+sortOptions: {order: fifo} # applies the policy before the permissions that it limits
 # Copies the configuration into the pod template, so that applying a change starts a rollout.
 replacements:
   - source: {kind: ConfigMap, name: pinfold, fieldPath: "data.[config.yaml]"}

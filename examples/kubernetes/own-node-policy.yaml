@@ -1,6 +1,7 @@
 # Generated from charts/pinfold by `make generate`.
-# Limits the writes of this account to the agent's own node: pinfold's annotations of its pods, Events from it, and its
-# NodeResourceTopology object. A pod's token names its node (Kubernetes 1.30 or later); writes with any other token are denied.
+# Limits the writes of this account to the agent's own node: pinfold's annotations of its pods, Events from it, its
+# NodeResourceTopology object, and the removal of its startup taint. A pod's token names its node (Kubernetes 1.30 or later);
+# writes with any other token are denied.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -8,7 +9,7 @@ metadata:
 spec:
   matchConstraints:
     resourceRules:
-      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [pods]}
+      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [pods, nodes]}
       - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [events]}
       - apiGroups: [topology.node.k8s.io]
         apiVersions: ["*"]
@@ -18,7 +19,7 @@ spec:
     - {name: agent, expression: 'request.userInfo.username == "system:serviceaccount:kube-system:pinfold"'}
   variables:
     - {name: node, expression: 'request.userInfo.extra[?"authentication.kubernetes.io/node-name"][0].orValue("-")'}
-    - {name: resource, expression: request.resource.resource}
+    - {name: resource, expression: 'request.resource.resource + (request.?subResource.orValue("") == "" ? "" : "/" + request.subResource)'}
     - name: target
       expression: >
         variables.resource == "pods" ? dyn(oldObject).spec.?nodeName.orValue("")
@@ -38,6 +39,13 @@ spec:
                key in ["pinfold.dev/not-pinned", "pinfold.dev/status",
                        "kai.scheduler/numa-placement-observed", "kai.scheduler/numa-memory-groups-observed"]
                  || variables.before[?key] == variables.after[?key])))
+    - message: the agent may change nothing of a Node but remove its startup taint
+      expression: >
+        variables.resource != "nodes" || ([dyn(oldObject), dyn(object)].all(each,
+               each.metadata.all(key, key == "managedFields" || dyn(object).metadata[?key] == dyn(oldObject).metadata[?key])
+                 && each.spec.all(key, key == "taints" || dyn(object).spec[?key] == dyn(oldObject).spec[?key]))
+          && dyn(object).spec.?taints.orValue([])
+               == dyn(oldObject).spec.?taints.orValue([]).filter(each, each.key != "startup-taint.cluster-autoscaler.kubernetes.io/pinfold"))
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

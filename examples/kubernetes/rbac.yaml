@@ -8,7 +8,8 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: pinfold}
 rules:
-  - {apiGroups: [""], resources: [nodes], verbs: [get]} # the owner of the topology object; the kubelet's version
+  - {apiGroups: [""], resources: [nodes], verbs: [get]} # the startup taint; the owner of the topology object; the kubelet's version
+  - {apiGroups: [""], resources: [nodes], verbs: [patch]} # reports.kubernetes: removes the startup taint
   - {apiGroups: [""], resources: [nodes/pods, nodes/configz], verbs: [get]} # sources.kubelet
   - {apiGroups: [""], resources: [pods], verbs: [list, watch]} # sources.apiserver
   - {apiGroups: [""], resources: [pods], verbs: [list, patch]} # reports.kubernetes: annotations

@@ -17,6 +17,7 @@ from agent.config.schema import Config
 from agent.daemon.kubelet_devices import upstream_socket
 from agent.daemon.rules import build_local_rules
 from agent.node.host.settings import HOST_MOUNTS
+from agent.policy.startup_taint import STARTUP_TAINT
 from release.chart import CHART, ROOT, WITH_ACCOUNTANT, render
 from tests.chart.helm import helm_with_cluster, objects_by_name
 from tests.e2e import packages
@@ -147,6 +148,14 @@ def test_status_reporting_requires_noderesourcetopology_reporting(rendered):
 def test_eviction_permission_is_granted_only_if_a_node_pool_enables_eviction(rendered):
     evicting = rendered({"pools": {"a": {"config": {"enforcement": {"eviction": {}}}}}})
     assert granted_permissions(evicting) - granted_permissions(rendered({})) == {"create pods/eviction"}
+
+
+@pytest.mark.parametrize("tolerations", [None, [], [{"key": "dedicated", "operator": "Exists"}]], ids=str)
+def test_agent_and_cleanup_tolerate_the_startup_taint_whatever_the_values_say(rendered, tolerations):
+    objects = rendered({"tolerations": tolerations, "pools": {"a": {}}})
+    for name in ("pinfold", "pinfold-pool-a", "pinfold-cleanup"):
+        found = pod(objects, name)["spec"]["tolerations"]
+        assert found == [*(tolerations or ()), {"key": STARTUP_TAINT, "operator": "Exists"}]
 
 
 def test_invalid_agent_config_does_not_affect_the_cleanup_pod(rendered):

@@ -19,6 +19,7 @@ from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
 from agent.extender.cluster import LiveCluster
 from agent.extender.metrics import ExtenderMetrics
 from agent.kube.access import ConnectionSettings
+from agent.policy.startup_taint import STARTUP_TAINT
 from agent.serve.routes import Request
 from agent.serve.series import Counters
 from release.reference.metrics import Family, parse
@@ -209,6 +210,7 @@ FIRST, SECOND = ({**QUEUES, "instance": f"10.0.1.{number}:9558", "node": f"n{num
 OVER = {"queue": "team", "resource": "cpu", "bound": "limit"}
 UNNAMED = {"job": "pinfold", "instance": "127.0.0.1:9557"}
 OWNER = {**AGENT, "cpus": "2-3", "level": "container"}
+TAINT = {"job": "kube-state-metrics", "node": "n1", "key": STARTUP_TAINT, "effect": "NoSchedule"}
 ZERO, ONE, RISING = "0x40", "1x40", "0+1x40"
 
 
@@ -219,6 +221,15 @@ ZERO, ONE, RISING = "0x40", "1x40", "0+1x40"
         ("PinfoldDown", [("up", AGENT, ZERO), ("up", FIRST, ZERO)], AGENT),
         ("PinfoldNotReady", [("pinfold_ready", AGENT, ZERO)], AGENT),
         ("PinfoldNotReady", [("pinfold_ready", UNNAMED, ZERO)], UNNAMED),
+        ("PinfoldNodeStaysTainted", [("pinfold_startup_taint", AGENT, ONE)], AGENT),
+        ("PinfoldNodeStaysTainted", [("kube_node_spec_taint", TAINT, ONE)], TAINT),
+        (
+            "PinfoldNodeStaysTainted",
+            [("kube_node_spec_taint", TAINT, ONE), ("pinfold_startup_taint", AGENT, ONE)],
+            TAINT,
+        ),
+        ("PinfoldNodeStaysTainted", [("kube_node_spec_taint", TAINT | {"key": "dedicated"}, ONE)], None),
+        ("PinfoldNodeStaysTainted", [("pinfold_startup_taint", AGENT, "0x27 1x3")], None),
         ("PinfoldCPUsLeaked", [("pinfold_leaked_cpus", AGENT, ZERO)], None),
         (
             "PinfoldNRIDisconnected",

@@ -8,6 +8,7 @@ import re
 import pytest
 
 from agent import __version__
+from tests.e2e.agent_token import AgentToken
 from tests.e2e.cluster import AGENT, NODE
 from tests.e2e.guide import snippet
 from tests.e2e.node import POLLING, allowed_cpus
@@ -91,7 +92,7 @@ def test_the_service_account_has_the_documented_permissions_and_no_others(cluste
     expected = {
         "nodes/pods [] [] [get]",
         "nodes/configz [] [] [get]",
-        "nodes [] [] [get]",
+        "nodes [] [] [get patch]",
         "pods [] [] [list watch patch]",
         "noderesourcetopologies.topology.node.k8s.io [] [] [create patch get delete]",
         "events [] [] [create]",
@@ -101,27 +102,7 @@ def test_the_service_account_has_the_documented_permissions_and_no_others(cluste
 
 def test_agent_token_can_modify_only_objects_of_its_own_node(cluster):
     cluster.apply(pod("here", nodeName=NODE), pod("elsewhere", nodeName="node2"))
-    agent = cluster.get("pods", *AGENT)["items"][0]["metadata"]["name"]
-    bound = ("--bound-object-kind=Pod", f"--bound-object-name={agent}")
-    token = cluster.kubectl("-n", "kube-system", "create", "token", "pinfold", *bound).strip()
-    server = cluster.kubectl("config", "view", "-o", "jsonpath={.clusters[0].cluster.server}")
-    curl = (
-        "curl",
-        "--silent",
-        "--noproxy",
-        "*",
-        "--cacert",
-        cluster.directory / "pki/ca.crt",
-        "-H",
-        f"Authorization: Bearer {token}",
-    )
-
-    def denial(method, path, body, kind, base="api/v1/namespaces/default"):
-        url = f"{server}/{base}/{path}?dryRun=All&fieldManager=pinfold"
-        response = json.loads(
-            cluster.run(*curl, "-X", method, "-H", f"Content-Type: application/{kind}", "-d", json.dumps(body), url)
-        )
-        return response["message"].rpartition("the agent may ")[2] if response["kind"] == "Status" else ""
+    denial = AgentToken(cluster, NODE).denial
 
     def patch(name, body):
         return denial("PATCH", f"pods/{name}", body, "merge-patch+json")

@@ -1,12 +1,22 @@
-"""A worker has its own agent and allocations, and keeps them during a network partition. The scheduler uses both nodes."""
+"""A worker joins with the startup taint, has its own allocations, and keeps them during a network partition.
+
+The scheduler uses both nodes.
+"""
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
-from tests.e2e.cluster import NODE
+from agent.policy.startup_taint import STARTUP_TAINT
+from tests.e2e.agent_token import AgentToken
+from tests.e2e.cluster import AGENT, NODE
+from tests.e2e.guide import snippet
 from tests.e2e.node import POLLING
+from tests.e2e.test_kubectl_plugin import plugin
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_pinned, pod
+from tests.systemd.document import GUIDES
 from tests.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
@@ -16,12 +26,92 @@ SCHEDULER = ("--namespace=kube-system", "--selector=app.kubernetes.io/name=pinfo
 
 
 @pytest.fixture(scope="module")
-def worker(machine, guide):
-    """A second node with a running agent. Its kubelet listens only on the node's address, as with Kubespray."""
-    with machine.worker("node2", "address: 10.200.0.2\n") as worker:
+def joined(machine, guide):
+    """A second node that joins while a pinned Job waits for it. Its agent comes late, as after a slow image pull.
+
+    Yields the node, its row in `kubectl pinfold nodes` before it had an agent, and the CPUs on which the Job started.
+    Its kubelet listens only on the node's address, as with Kubespray.
+    """
+    spec = pod("", ONE_CPU, "true", restartPolicy="Never", nodeSelector={"kubernetes.io/hostname": "node2"})["spec"]
+    machine.apply(
+        {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "backlog"}, "spec": {"template": {"spec": spec}}}
+    )
+    taint = snippet(GUIDES / "kubernetes.md", "yaml", "registerWithTaints")
+    with machine.worker("node2", f"address: 10.200.0.2\n{taint}") as worker:
+        # Without the taint, the Job would now start together with this pod, which waits only for the node.
+        toleration = {"key": STARTUP_TAINT, "operator": "Exists"}
+        machine.start(pod("tolerant", nodeSelector=spec["nodeSelector"], tolerations=[toleration]))
+        row = plugin(machine, "nodes", worker.name, "--no-headers")
         machine.kubectl("label", "node", worker.name, "pinfold/enabled=true")
+        machine.wait("condition=Complete", "job/backlog")
+        cpus = machine.first_cpus("job/backlog")
+        machine.kubectl("delete", "job/backlog", "pod/tolerant")
         worker.wait_until_pinning()
-        yield worker
+        yield worker, row, cpus
+
+
+@pytest.fixture
+def worker(joined):
+    """The second node, with a running agent."""
+    return joined[0]
+
+
+def test_first_pod_of_a_new_node_waits_for_the_agent_and_starts_pinned(joined):
+    _, row, cpus = joined
+    assert_pinned(cpus)
+    assert row.split()[1] == "NoAgent,Tainted"
+
+
+def test_agent_can_change_nothing_of_a_node_but_remove_its_own_startup_taint(cluster, worker):
+    (agent,) = cluster.get("pods", *AGENT, f"--field-selector=spec.nodeName={worker.name}")["items"]
+    token = AgentToken(cluster, worker.name)
+    other, second = ({"key": key, "effect": "NoSchedule"} for key in ("dedicated", "maintenance"))
+    startup = {"key": STARTUP_TAINT, "value": "again", "effect": "NoExecute"}
+
+    def pause(*flags):
+        cluster.kubectl("-n", "kube-system", "exec", agent["metadata"]["name"], "--", "pinfold", "pause", *flags)
+
+    def set_taints(*taints):
+        cluster.kubectl("patch", "node", worker.name, "-p", json.dumps({"spec": {"taints": taints}}))
+
+    def denial(*taints, node=worker.name, metadata=None, **spec):
+        body = {"metadata": metadata or {}, "spec": {"taints": taints, **spec}}
+        return token.denial("PATCH", f"nodes/{node}", body, "merge-patch+json", "api/v1")
+
+    denied = "change nothing of a Node but remove its startup taint"
+    assert denial(startup) == denied
+    try:
+        pause()
+        set_taints(other, startup, second)
+        wait_until(
+            lambda: "because the node is paused" in plugin(cluster, "nodes", worker.name), "the reason", **POLLING
+        )
+        assert (denial(other, second), worker.metric("pinfold_startup_taint")) == ("", 1)
+        assert denial(node=NODE) == "change objects of its own node only"
+        owner = {"apiVersion": "v1", "kind": "Node", "name": "gone", "uid": "1"}
+        changes = (
+            {"labels": {"a": "b"}},
+            {"labels": {"pinfold/enabled": None}},
+            {"annotations": {"a": "b"}},
+            {"finalizers": ["example.com/a"]},
+            {"ownerReferences": [owner]},
+        )
+        assert {
+            denial(),
+            denial(other),
+            denial(other, second | {"effect": "NoExecute"}),
+            denial(other, second, other | {"key": "new"}),
+            denial(other, startup | {"value": "changed"}, second),
+            denial(other, second, unschedulable=True),
+            denial(other, second, providerID="other://1"),
+            *(denial(other, second, metadata=each) for each in changes),
+        } == {denied}
+
+        pause("--off")
+        wait_for_value(lambda: cluster.get("node", worker.name)["spec"]["taints"], [other, second], **POLLING)
+    finally:
+        pause("--off")
+        set_taints()
 
 
 def test_each_node_pins_only_its_own_pods(cluster, worker):

@@ -19,6 +19,7 @@ from agent.formats.heartbeat import Heartbeat
 from tests.agents import PATIENCE_SECONDS, pod_text
 from tests.e2e import packages
 from tests.fleet.agents import Worker, agent_pod, small
+from tests.kube.tainted_node import DEDICATED, STARTUP
 from tests.kubectl.api_server import APIServer, User, user_of
 from tests.nodes import named, node
 from tests.pods import app, guaranteed
@@ -65,6 +66,18 @@ def test_nodes_command_prints_a_table(user: User) -> None:
             "no agent pod and no NodeResourceTopology object"
         ),
     ]
+
+
+def test_nodes_command_shows_a_startup_taint_and_what_to_check(server: APIServer, user: User) -> None:
+    for each, taint in zip(
+        server.objects["nodes"], (STARTUP, DEDICATED, STARTUP | {"effect": "NoExecute"}), strict=True
+    ):
+        each["spec"] = {"taints": [taint]}
+    first, second, third = output(user, "nodes", "--no-headers").splitlines()
+    assert [row.split()[1] for row in (first, second, third)] == ["Ready,Tainted", "Degraded", "NoAgent,Tainted"]
+    assert "check its version and its log" in first
+    assert "nodeSelector and tolerations" in third
+    assert output(user, "nodes", "-o", "jsonpath={.items[*].startupTaint}").split() == ["true", "false", "true"]
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ affinity:
       nodeSelectorTerms:
         - matchExpressions: [{{ toJson . }}]
 {{- end }}
-{{- with $root.Values.tolerations }}
+{{- with include "pinfold.withStartupToleration" $root.Values.tolerations | fromJsonArray }}
 tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}

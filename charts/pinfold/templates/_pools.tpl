@@ -117,6 +117,7 @@ mountsHost (whether its pods mount the files of host isolation), and kubeletPath
   {{- if .hasTokens }}{{ $_ := set $used "tokens" true }}{{ end }}
   {{- $reports := (.config.reports).kubernetes }}
   {{- if kindIs "map" $reports }}
+    {{- $_ := set $used "reports" true }}
     {{- if dig "events" true $reports }}{{ $_ := set $used "events" true }}{{ end }}
     {{- if dig "nodeResourceTopology" true $reports }}{{ $_ := set $used "topology" true }}{{ end }}
     {{- if or (dig "placementAnnotations" true $reports) $reports.unplacedAnnotations $reports.status }}{{ $_ := set $used "annotations" true }}{{ end }}

@@ -8,7 +8,10 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: pinfold}
 rules:
-  - {apiGroups: [""], resources: [nodes], verbs: [get]} # the owner of the topology object; the kubelet's version
+  - {apiGroups: [""], resources: [nodes], verbs: [get]} # the startup taint; the owner of the topology object; the kubelet's version
+  {{- if $used.reports }}
+  - {apiGroups: [""], resources: [nodes], verbs: [patch]} # reports.kubernetes: removes the startup taint
+  {{- end }}
   {{- if $used.kubelet }}
   - {apiGroups: [""], resources: [nodes/pods, nodes/configz], verbs: [get]} # sources.kubelet
   {{- end }}

@@ -10,6 +10,7 @@ from agent.config.schema import Config
 from agent.daemon.source_settings import node_name, resolve_apiserver_connection
 from agent.daemon.state import Snapshot
 from agent.node.state.mode import Mode
+from agent.own_pod import own_pod_name
 from agent.policy.startup_taint import why_taint_stays
 from agent.serve.health import HealthChecks
 
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class StartupTaint:
-    """The startup taint of the agent's Node. It does nothing if the agent uses no API server.
+    """The startup taint of the agent's Node. It does nothing unless the agent has a reason to access that Node.
 
     gate: None if the agent does not delay container starts.
     on_change: called when `problems` has changed.
@@ -36,7 +37,8 @@ class StartupTaint:
         self._health_checks = health_checks
         self._gate = gate
         self._remover = None
-        if config.sources.apiserver is not None or config.reports.kubernetes is not None:
+        # The chart always lets the agent read its Node, so that it can at least say why the taint stays.
+        if config.reports.kubernetes is not None or (config.sources.apiserver is not None and own_pod_name()):
             from agent.kube.client import HTTPClient
             from agent.kube.startup_taint import StartupTaintRemover
 

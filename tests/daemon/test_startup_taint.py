@@ -31,7 +31,8 @@ def test_taint_stays_until_nri_is_connected(tmp_path, state_manager):
     node, options = TaintedNode([STARTUP]), GateOptions(socket=tmp_path / "nri.sock", wait_seconds=1)
     gate = StartGate(options, lambda: state_manager.snapshot, Counters(), print, lambda: None, lambda _: None)
     with served(node.answer) as server, ExitStack() as stack:
-        config = Config.model_validate({"node": {"name": "n1"}, "sources": {"apiserver": {"url": server.url}}})
+        sources = {"apiserver": {"url": server.url}}
+        config = Config.model_validate({"node": {"name": "n1"}, "sources": sources, "reports": {"kubernetes": {}}})
         taint = StartupTaint(config, lambda: state_manager.snapshot, HealthChecks(), gate, lambda: None)
         gate.start()
         stack.callback(gate.stop)
@@ -47,7 +48,8 @@ def test_taint_stays_until_nri_is_connected(tmp_path, state_manager):
 
 
 @pytest.mark.long
-def test_agent_without_nri_removes_the_taint_only_while_it_is_ready_and_not_paused(tmp_path):
+def test_agent_without_nri_removes_the_taint_only_while_it_is_ready_and_not_paused(tmp_path, monkeypatch):
+    monkeypatch.setenv("PINFOLD_POD", "pinfold-x7k2p")
     node, port, unavailable = TaintedNode([STARTUP, DEDICATED]), reserve_port(), {"/api/v1/pods"}
 
     def answer(asked, to):

@@ -156,6 +156,7 @@ def test_agent_and_cleanup_tolerate_the_startup_taint_whatever_the_values_say(re
     for name in ("pinfold", "pinfold-pool-a", "pinfold-cleanup"):
         found = pod(objects, name)["spec"]["tolerations"]
         assert found == [*(tolerations or ()), {"key": STARTUP_TAINT, "operator": "Exists"}]
+    assert found[-1] in objects["Pod/pinfold-cleanup"]["spec"]["tolerations"]
 
 
 def test_invalid_agent_config_does_not_affect_the_cleanup_pod(rendered):

@@ -138,7 +138,7 @@ taint, and a toleration cannot exclude a key. A toleration of all NoExecute tain
 {{- define "pinfold.hookTolerations" -}}
 {{- $down := list "node.kubernetes.io/not-ready" "node.kubernetes.io/unreachable" }}
 {{- $all := list }}
-{{- range .Values.tolerations }}
+{{- range include "pinfold.withStartupToleration" .Values.tolerations | fromJsonArray }}
   {{- if .key }}
     {{- if not (has .key $down) }}{{ $all = append $all . }}{{ end }}
   {{- else }}

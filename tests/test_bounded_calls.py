@@ -11,6 +11,13 @@ import pytest
 from agent.bounded_calls import BoundedCalls
 
 
+def completed(calls: BoundedCalls, name: str, result: str) -> str:
+    """Run a call that returns `result`, however long its thread waits for a CPU."""
+    call = calls.start_call(name, lambda: result)
+    call.result.result(30)
+    return calls.wait(call)
+
+
 def test_result_or_exception_is_propagated() -> None:
     calls = BoundedCalls()
     assert calls.run("sum", lambda: 1 + 1) == 2
@@ -31,13 +38,13 @@ def test_timed_out_call_completes_in_the_background_without_restarting() -> None
             calls.wait(call)
     with pytest.raises(TimeoutError):
         calls.run("slow", lambda: True)
-    assert calls.run("other", lambda: "well") == "well"
+    assert completed(calls, "other", "well") == "well"
     assert calls.timed_out_count == 1
     free.set()
     assert ended.wait(30)
     assert calls.wait(call) is True
     assert calls.timed_out_count == 0
-    assert calls.run("slow", lambda: "again") == "again"
+    assert completed(calls, "slow", "again") == "again"
 
 
 def test_number_of_blocked_calls_is_limited() -> None:

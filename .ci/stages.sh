@@ -3,8 +3,8 @@
 
 # The slow tests in these directories run against the wheel, and all others against the source.
 WHEEL_TESTS=(tests/{accountant,commands,config,daemon,formats,kube,model,policy,queues,replay,serve})
-export WORKERS=3 # of the unprivileged tests, which share half a core for most of a full run
-export PYTEST_ADDOPTS=--durations=15
+WORKERS=3 # of the unprivileged tests, which share half a core for most of a full run
+export PYTEST_ADDOPTS="--durations=15 --maxprocesses=$WORKERS"
 
 stage_packages() {
     apt-get -qq update
@@ -18,8 +18,9 @@ stage_lint() {
 }
 
 # Runs a command in a cgroup with a CPU weight. A nice value would not protect a stage from the cluster's nodes, which have
-# cgroups of their own. When all three are busy, the cluster has 1.2 cores, a virtual machine 0.6 and the tests 0.2.
-declare -A WEIGHTS=([cluster]=4096 [vm]=2048 [tests]=768)
+# cgroups of their own. When all three are busy, the cluster and a virtual machine have 0.85 cores each, and the tests 0.3.
+# A starved virtual machine needs more CPU time in total, because its timers fire at the same rate.
+declare -A WEIGHTS=([cluster]=4096 [vm]=4096 [tests]=1536)
 weighted() { # a key of WEIGHTS, the command
     local group
     group=/sys/fs/cgroup/cpu$(awk -F: '$2 ~ /(^|,)cpu(,|$)/ { print $3 }' /proc/self/cgroup)
@@ -70,9 +71,9 @@ stage_slow() {
 
 stage_root() { make test-root; }
 
-stage_tools() { make test-tools; }
+stage_tools() { weighted cluster make test-tools; }
 
-# The longest stage. Its many short commands must not queue behind the cluster's nodes.
+# Its many short commands must not queue behind the cluster's nodes.
 stage_cluster() { TMPDIR=$work weighted cluster nice -n -10 make test-e2e; }
 
 # The installed wheel, on the Python of the image.
@@ -86,7 +87,7 @@ stage_wheel() {
     copy_test_vectors
     unprivileged wheel "$work/venv/bin/pinfold demo > /dev/null
         pytest() { $work/venv/bin/python -m pytest -q -n $WORKERS \"\$@\"; }
-        pytest tests/commands tests/daemon/test_run.py
+        pytest tests/commands/test_{about,docs,help,run_directory}.py tests/daemon/test_run.py
         pytest --long -m 'long and not real' ${WHEEL_TESTS[*]}"
 }
 

@@ -128,7 +128,7 @@ def agent_with_both_sources(directory, listed):
             done.set()
 
 
-QUICK = ("labels", "huge strings", "most values")
+QUICK = ("most values",)
 
 
 @pytest.mark.parametrize(

@@ -26,6 +26,7 @@ ROW = Row(
     target=Target("p50 < 1 ms", "p50", 1.0),
 )
 NEED_ROOT = ("enforce", "gate", "gate_busy", "idle_cgroups", "latency", "pod_event_cgroups", "startup")
+SLOW = ("accountant", "pods", "queue_rules", "startup")  # each takes over 30 s at its smallest size
 CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0, 10.0), (1000.0, 100.0))),))
 
 
@@ -33,7 +34,7 @@ CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0,
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param(name, marks=[pytest.mark.real] * (name in NEED_ROOT))
+        pytest.param(name, marks=[pytest.mark.real] * (name in NEED_ROOT) + [pytest.mark.exhaustive] * (name in SLOW))
         for name in (*BENCHMARKS, *CURVES)
         if name
         not in (

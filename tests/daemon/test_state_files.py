@@ -233,9 +233,16 @@ def kubelet_pod(uid: str, cpu: str) -> dict[str, Any]:
     }
 
 
-@pytest.mark.parametrize("version", [CPUVersion.V2, CPUVersion.V3, CPUVersion.V4])
 @pytest.mark.parametrize(
-    "last", ["0,3-15", "0,3-31"], ids=["file of a machine with 16 CPUs (kubernetes#79823)", "same machine"]
+    ("version", "last"),
+    [
+        (CPUVersion.V2, "0,3-15"),  # the file of a machine with 16 CPUs (kubernetes#79823)
+        (CPUVersion.V3, "0,3-31"),
+        (CPUVersion.V4, "0,3-31"),
+        pytest.param(CPUVersion.V2, "0,3-31", marks=pytest.mark.exhaustive),
+        pytest.param(CPUVersion.V3, "0,3-15", marks=pytest.mark.exhaustive),
+        pytest.param(CPUVersion.V4, "0,3-15", marks=pytest.mark.exhaustive),
+    ],
 )
 def test_node_is_migrated_from_kubelet_and_rolled_back(tmp_path: Path, version: CPUVersion, last: str) -> None:
     kubelet, back, directory = tmp_path / "kubelet", tmp_path / "back", tmp_path / "agent"

@@ -152,6 +152,7 @@ def test_rollback_on_tainted_nodes_preempts_nothing(unharmed, guide, version):
         cluster.kubectl("taint", "nodes", "--all", "pool-")
 
 
+@pytest.mark.exhaustive
 def test_value_changed_during_a_partition_reaches_every_node(unharmed):
     cluster, cut = unharmed, unharmed.workers["node3"]
     with cut.partitioned():
@@ -163,6 +164,7 @@ def test_value_changed_during_a_partition_reaches_every_node(unharmed):
     assert [policy(cluster, node) for node in nodes(cluster)] == ["restricted"] * 3
 
 
+@pytest.mark.exhaustive
 def test_failed_uninstall_on_tainted_nodes_can_be_repeated_and_a_new_release_pins_again(unharmed):
     cluster, (crowded, cut) = unharmed, unharmed.workers.values()
     tolerations = [{"operator": "Exists", "effect": effect} for effect in ("NoSchedule", "NoExecute")]

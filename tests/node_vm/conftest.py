@@ -32,7 +32,7 @@ def pytest_terminal_summary(terminalreporter, config: pytest.Config) -> None:
 
 
 @pytest.fixture(scope="session")
-def pinfold_job(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def pinfold_job(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Path:
     """A directory with the installed wheel, the shipped unit files and the guest's scripts."""
     absent = "; ".join(f"{tool} (apt-get install {name})" for tool, name in TOOLS.items() if shutil.which(tool) is None)
     if needs := absent or ("" if os.geteuid() == 0 else "root, to make a root file system"):
@@ -43,6 +43,8 @@ def pinfold_job(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for name in ("systemd", "tests/node_vm", "tests/twin"):
         shutil.copytree(REPOSITORY / name, job / name)
     shutil.copy(REPOSITORY / "tests/waiting.py", job / "tests")
+    if pytestconfig.getoption("--exhaustive"):
+        (job / "exhaustive").touch()  # see guest.exhaustive
     return job
 
 

@@ -28,6 +28,13 @@ _LONGEST_PAUSE_SECONDS = 1.5
 QUIET_GO = "CPUAffinity=0\nTimerSlackNSec=10ms"
 
 Step = Callable[[], Any]
+_EXHAUSTIVE: set[Step] = set()
+
+
+def exhaustive(step: Step) -> Step:
+    """Run this step only with `--exhaustive`. Its tests need the mark of that name, and no other step may depend on it."""
+    _EXHAUSTIVE.add(step)
+    return step
 
 
 def sh(*command: str, seconds: float = TIMEOUT_SECONDS) -> dict[str, Any]:
@@ -130,6 +137,8 @@ def run_steps(first_boot: Sequence[Step], second_boot: Sequence[Step], *, with_p
     sys.path.insert(0, "/opt/pinfold/site")
     seen, durations = {}, {f"boot {boot}": time.monotonic()}
     for step in first_boot if boot == 1 else second_boot:
+        if step in _EXHAUSTIVE and not (JOB / "exhaustive").exists():
+            continue
         started = time.monotonic()
         try:
             seen[step.__name__] = step()

@@ -17,6 +17,7 @@ from typing import Any
 from tests.node_vm.guest import (
     CGROUP,
     cgroup_settings,
+    exhaustive,
     guide_blocks,
     install_unit,
     properties,
@@ -257,10 +258,12 @@ def restart() -> Any:
     }
 
 
+@exhaustive
 def reload() -> Any:
     return {**sh("systemctl", "reload", "pinfold"), **show("ActiveState")}
 
 
+@exhaustive
 def host_services() -> Any:
     """Confine the host's services to the reserved CPUs and undo that, recording the affinities at each stage."""
 
@@ -323,14 +326,17 @@ def _restarted(kill: int) -> Any:
     return {"before": before, "after": after, "pods": allocations() == held, **show("ActiveState", "NRestarts")}
 
 
+@exhaustive
 def killed() -> Any:
     return _restarted(signal.SIGKILL)
 
 
+@exhaustive
 def watchdog() -> Any:
     return _restarted(signal.SIGSTOP)
 
 
+@exhaustive
 def beside() -> Any:
     """Simulate a kubelet with the systemd cgroup driver: its slices, its scopes and its /pods endpoint."""
 

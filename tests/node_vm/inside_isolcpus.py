@@ -11,7 +11,17 @@ from pathlib import Path
 from typing import Any
 
 from tests.node_vm import inside_host_twin, inside_package
-from tests.node_vm.guest import CGROUP, install_program, install_unit, properties, run_steps, sh, status, until
+from tests.node_vm.guest import (
+    CGROUP,
+    exhaustive,
+    install_program,
+    install_unit,
+    properties,
+    run_steps,
+    sh,
+    status,
+    until,
+)
 from tests.node_vm.inside import BESIDE, INSTANCE, manifest, pod, scope_of
 
 CONFIG = """\
@@ -73,6 +83,7 @@ def daemon_reload() -> Any:
     return {"weight": int((SLICE / "cpu.weight").read_text()), **properties(SLICE.name, "CPUWeight")}
 
 
+@exhaustive
 def uninstall() -> Any:
     """Remove pinfold from a node whose kubelet does not answer, while one of its containers has a cpuset."""
     Path("/etc/pinfold/config.yaml").write_text(CONFIG + BESIDE)

@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from tests.node_vm.guest import CGROUP, JOB, guide_blocks, properties, run_block, sh, status, until
+from tests.node_vm.guest import CGROUP, JOB, exhaustive, guide_blocks, properties, run_block, sh, status, until
 from tests.node_vm.inside import allocations, manifest, pod, scope_of
 
 UNITS = Path("/etc/systemd/system")
@@ -152,6 +152,7 @@ def package_pin() -> Any:
     return {"ran": ran, **agent()}
 
 
+@exhaustive
 def package_upgrade() -> Any:
     Path("/root/pinfold_first.deb").unlink()
     Path("/root/pinfold_newer.deb").symlink_to(JOB / "newer.deb")

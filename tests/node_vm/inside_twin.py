@@ -15,7 +15,7 @@ from typing import Any
 from urllib.request import urlopen
 
 from tests.node_vm import device_hook
-from tests.node_vm.guest import JOB, properties, sh, status, until
+from tests.node_vm.guest import JOB, exhaustive, properties, sh, status, until
 from tests.node_vm.inside_kubelet import (
     FILES,
     MANIFESTS,
@@ -236,6 +236,7 @@ def twin_kubelet() -> Any:
     return run_pod_events(has_pinfold=False) | run_agent_events(has_pinfold=False)
 
 
+@exhaustive
 def twin_cri() -> Any:
     reset_node_for_pinfold("cri")
     start_agent()

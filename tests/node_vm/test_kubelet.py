@@ -182,6 +182,7 @@ def test_agent_pod_measures_interference(everything: Seen) -> None:
     assert None not in (reading["lost"], reading["others"])
 
 
+@pytest.mark.exhaustive
 def test_kubelet_keeps_existing_allocations_after_a_rollback(everything: Seen) -> None:
     seen = step(everything, "roll_back")
     assert (seen["ActiveState"], seen["UnitFileState"]) == ("inactive", "disabled")
@@ -190,6 +191,7 @@ def test_kubelet_keeps_existing_allocations_after_a_rollback(everything: Seen) -
     assert {seen["running"][name]["cpus"] for name in SHARED} == {SHARED_POOL}
 
 
+@pytest.mark.exhaustive
 def test_migration_from_the_kubelet_moves_no_container(everything: Seen) -> None:
     seen = step(everything, "migrate")
     assert seen["UnitFileState"] == "enabled"
@@ -233,6 +235,7 @@ def test_cgroups_equal_those_of_the_static_kubelet(everything: Seen, event: str)
     assert unexplained(event, kubelet, pinfold, [*ALLOWED, *SETTINGS_STAY, *exact_quota(everything, event)]) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("event", ["agent start", "pinning", "daemon-reload", "resize"])
 def test_cri_backend_is_no_worse_than_the_static_kubelet(everything: Seen, event: str) -> None:
     kubelet, pinfold = (step(everything, side)[event] for side in ("twin_kubelet", "twin_cri"))

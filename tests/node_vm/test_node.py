@@ -1,7 +1,7 @@
 """Tests the installed unit on a virtual node with cgroup v2, systemd and two NUMA nodes, across hotplug, kills and a reboot.
 
-All tests share two boots: `inside.py` runs the scenario and records the results, and each test checks one part of them:
-    .venv/bin/python -m pytest tests/node_vm --long
+`inside.py` runs the scenario once and records the results, and each test checks one part of them:
+    .venv/bin/python -m pytest tests/node_vm/test_node.py --exhaustive
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]  # not `real`: .ci/ru
 
 
 @pytest.fixture(scope="module")
-def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
+def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Seen:
     guides = {"host services": bash_blocks("host-isolation.md", "Confine services to the reserved CPUs")}
-    return run_scenario("inside", pinfold_job, tmp_path_factory.mktemp("node"), guides=guides)
+    boots = ("", "") if pytestconfig.getoption("--exhaustive") else ("",)
+    return run_scenario("inside", pinfold_job, tmp_path_factory.mktemp("node"), boots=boots, guides=guides)
 
 
 def cpus(text: str) -> CPUSet:
@@ -114,11 +115,13 @@ def test_exec_processes_and_allocations_survive_an_agent_restart(everything: See
     assert seen["repairs"] == []
 
 
+@pytest.mark.exhaustive
 def test_reload_succeeds_and_the_unit_stays_active(everything: Seen) -> None:
     seen = step(everything, "reload")
     assert (seen["code"], seen["ActiveState"]) == (0, "active")
 
 
+@pytest.mark.exhaustive
 def test_host_services_are_confined_to_reserved_cpus_and_restored(everything: Seen) -> None:
     seen = step(everything, "host_services")
     assert [each for each in seen["ran"] if each["code"] != 0] == []
@@ -144,6 +147,7 @@ def test_offline_cpu_is_removed_from_shared_container_affinity(everything: Seen)
     assert cpus(seen["during"]) == cpus(seen["before"]) - cpus(seen["cpu"])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["killed", "watchdog"])
 def test_agent_restarts_without_moving_containers(everything: Seen, name: str) -> None:
     seen = step(everything, name)
@@ -152,6 +156,7 @@ def test_agent_restarts_without_moving_containers(everything: Seen, name: str) -
     assert (seen["ActiveState"], int(seen["NRestarts"]) > 0) == ("active", True)
 
 
+@pytest.mark.exhaustive
 def test_pins_kubelet_containers_under_the_systemd_cgroup_driver(everything: Seen) -> None:
     seen = step(everything, "beside")
     assert seen["code"] == 0
@@ -167,6 +172,7 @@ def test_pins_kubelet_containers_under_the_systemd_cgroup_driver(everything: See
     assert seen["problems"] == []
 
 
+@pytest.mark.exhaustive
 def test_a_reboot_keeps_the_state(everything: Seen) -> None:
     before, after = step(everything, "before_reboot"), step(everything, "after_reboot")
     held = [[(pod["uid"], pod["name"], pod["containers"]) for pod in each["pods"]] for each in (before, after)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -11,14 +12,13 @@ import click
 
 from agent import __version__
 from agent.commands.explain_interference import add_interference_findings
+from agent.commands.explain_offline import open_offline_node
 from agent.commands.options import add_config_options, add_namespace_option, add_socket_option, parse_config_overrides
 from agent.commands.output import add_output_option, join_paragraphs, print_line, print_result, terminal_width
 from agent.commands.pods import MAX_FILE_BYTES, add_filename_option, is_file_argument, read_manifest_files
 from agent.config.load import load
 from agent.config.schema import Config
-from agent.daemon.confined_units import avoid_local_units
-from agent.daemon.node_kubelet import load_with_kubelet_defaults
-from agent.daemon.settings import feature_gates, manager_config, node_capacity, read_free_hugepages
+from agent.daemon.settings import feature_gates
 from agent.errors import AgentError
 from agent.formats.pod_names import full_names
 from agent.formats.pod_templates import (
@@ -31,15 +31,10 @@ from agent.formats.pod_templates import (
 from agent.formats.table import Tone, toned
 from agent.model.plurals import format_count
 from agent.model.pod import Pod
-from agent.model.state import Epoch, State
-from agent.node.machine.capture import open_sysroot
-from agent.node.machine.topology import read_topology
-from agent.node.state.direct_access import read_state
+from agent.node.machine.devices import locate_device
 from agent.policy.admission.lint import LintFinding, LintSeverity, lint_pod
-from agent.policy.discovery import policy_machine
 from agent.policy.feature_gates import FeatureGates
-from agent.policy.grants import refit
-from agent.policy.managers import start
+from agent.policy.pods.cpu_preferences import valid_preferences
 from agent.policy.reconcile.queue_gate import is_queued
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 from agent.replay.snapshot import AdmissionSnapshot, decode_snapshot
@@ -57,13 +52,21 @@ _OFFLINE_HINT = "to check the file without an agent, add --offline or --lint"
     "--lint", is_flag=True, help="Only check the manifests for mistakes. This does not require an agent or a node."
 )
 @click.option(
-    "--offline", is_flag=True, help="Do not contact the agent. Implied by --sysroot, --config, --set and --state."
+    "--offline",
+    is_flag=True,
+    help="Do not contact the agent. Implied by --sysroot, --sample, --config, --set and --state.",
 )
 @click.option(
     "--sysroot",
     "root",
     type=click.Path(path_type=Path),
-    help="Read the machine topology from a sysfs capture (directory or archive).",
+    help="Read the machine from a sysfs capture (directory or archive). A support bundle of `pinfold gather` also provides the "
+    "configuration, unless --config is set.",
+)
+@click.option(
+    "--sample",
+    is_flag=True,
+    help="Use a sample machine with 32 CPUs in two NUMA nodes, as `pinfold run --sample` does.",
 )
 @add_config_options
 @click.option(
@@ -81,6 +84,7 @@ def command(
     lint: bool,
     offline: bool,
     root: Path | None,
+    sample: bool,
     config: Path | None,
     flags: tuple[str, ...],
     state_path: Path | None,
@@ -92,9 +96,10 @@ def command(
     POD is a manifest file, a directory of manifests, - for standard input, or the name of an admitted or rejected pod on this
     node. Manifests may contain Pods, Deployments, StatefulSets, DaemonSets, Jobs and CronJobs; other kinds are
     skipped. The pods are evaluated in order, against the running agent's allocations. With --offline, no agent is needed.
+    For a workload, the result says how many of its replicas fit.
     Nothing is changed. On a terminal, other pods are listed only for a resource that is lacking; -o wide lists them all.
 
-    The exit status is 1 if a pod or a resize does not fit. With --lint, it is 1 if a pod would be rejected on every node.
+    The exit status is 1 if a pod, a workload's first replica or a resize does not fit. With --lint, it is 1 if a pod would be rejected on every node.
 
     \b
     Examples:
@@ -102,17 +107,22 @@ def command(
       pinfold explain default/web
       helm template ./chart | pinfold explain -
       pinfold explain --lint web.yaml
-      pinfold explain --sysroot capture.tar.gz --set cpuManagerPolicy=static \\
-          --set reservedSystemCPUs=0 web.yaml
+      pinfold explain --sample web.yaml
+      pinfold explain --sysroot node.tar.gz web.yaml
     """
     if not pods and not files:
         raise click.UsageError("specify a pod or a manifest file, for example: `pinfold explain web.yaml`")
     if lint:
         return lint_files(dict(_read_manifest_arguments(pods, files)), _load_config_for_lint(config, flags), output)
-    if offline or root is not None or config is not None or flags or state_path is not None:
-        results = _explain_offline(
-            dict(_read_manifest_arguments(pods, files)), _load_offline_node_snapshot(root, config, flags, state_path)
-        )
+    if sample and root is not None:
+        raise click.UsageError("--sample and --sysroot cannot be used together")
+    if offline or sample or root is not None or config is not None or flags or state_path is not None:
+        manifests = dict(_read_manifest_arguments(pods, files))
+        with open_offline_node(root, config, parse_config_overrides(flags), state_path, sample=sample) as (
+            node,
+            directory,
+        ):
+            results = _explain_offline(manifests, node, directory)
     else:
         subjects = [*(Path(pod) if is_file_argument(pod) else pod for pod in pods), *files]
         results = list(_explain_via_agent(socket, subjects, namespace))
@@ -126,7 +136,10 @@ def _format_explanation(text: str) -> list[str]:
     """Return the lines of an explanation, and colour the verdict, such as "admitted", at the end of the first line."""
     first, *rest = text.split("\n")
     subject, comma, verdict = first.rpartition(", ")
-    return [subject + comma + toned(verdict, Tone.GOOD if verdict in _POSITIVE_VERDICTS else Tone.BAD), *rest]
+    tone = Tone.GOOD if verdict in _POSITIVE_VERDICTS else Tone.BAD
+    if counts := re.match(r"(\d+) of (\d+) replicas", verdict):
+        tone = Tone.GOOD if counts[1] == counts[2] else Tone.WARNING
+    return [subject + comma + toned(verdict, tone), *rest]
 
 
 def _read_manifest_arguments(pods: Iterable[str], files: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
@@ -173,7 +186,7 @@ def _explain_via_agent(
 
 
 def _fetch_snapshot(client: ControlClient, pods: Sequence[Pod]) -> AdmissionSnapshot | None:
-    """Return the agent's snapshot; None if only the agent can decide, because it has another version or may check a queue."""
+    """Return the agent's snapshot; None if only the agent can decide, because of its version, a queue or a device."""
     try:
         answer = client.call("snapshot", {})
     except AgentNotRunningError as error:
@@ -183,6 +196,8 @@ def _fetch_snapshot(client: ControlClient, pods: Sequence[Pod]) -> AdmissionSnap
             raise
         return None
     if (label := answer.get("queueLabel")) and any(is_queued(pod, label) for pod in pods):
+        return None
+    if any(valid_preferences(pod).device for pod in pods):
         return None
     return decode_snapshot(answer["snapshot"]) if answer["version"] == __version__ else None
 
@@ -202,9 +217,11 @@ def _explain_manifest_file(
     return results
 
 
-def _explain_offline(files: Mapping[str, bytes], node: AdmissionSnapshot) -> list[Mapping[str, Any]]:
-    decoded = _decode_manifest_files(files, node.managers.gates).values()
-    return _explain_templates(node, [each for found in decoded for each in found.templates])
+def _explain_offline(files: Mapping[str, bytes], node: AdmissionSnapshot, root: Path) -> list[Mapping[str, Any]]:
+    templates = (
+        each for found in _decode_manifest_files(files, node.managers.gates).values() for each in found.templates
+    )
+    return _explain_templates(node, [replace(each, desired=locate_device(each.desired, root)) for each in templates])
 
 
 def _explain_templates(node: AdmissionSnapshot, templates: Iterable[PodTemplate]) -> list[Mapping[str, Any]]:
@@ -217,25 +234,6 @@ def _load_config_for_lint(path: Path | None, flags: tuple[str, ...]) -> Config:
     This node's configuration is ignored, because the manifest may be meant for another node.
     """
     return load(path, parse_config_overrides(flags)).config if path is not None or flags else Config()
-
-
-def _load_offline_node_snapshot(
-    root: Path | None, config_path: Path | None, flags: tuple[str, ...], state_path: Path | None
-) -> AdmissionSnapshot:
-    config = load_with_kubelet_defaults(config_path, parse_config_overrides(flags)).config
-    with open_sysroot(root if root is not None else Path(config.node.root)) as directory:
-        machine = policy_machine(read_topology(directory))
-        hugepages = read_free_hugepages(config, directory)
-    managers = start(machine, manager_config(machine, config))
-    if root is None:
-        managers = avoid_local_units(managers, config)
-    state = State(Epoch(0, "0" * 16))
-    if state_path is not None:
-        state = read_state(state_path)
-    fitted = replace(state, grants=refit(managers, state.grants))
-    # the manifest may be meant for a Kubernetes node
-    capacity = replace(node_capacity(machine, config), has_kubelet=True)
-    return AdmissionSnapshot(managers, capacity, fitted, hugepages)
 
 
 def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:

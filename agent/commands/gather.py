@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import os
 import platform
+import re
 import secrets
 import shlex
 import sys
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib import metadata
@@ -32,13 +34,15 @@ from agent.formats.state import decode, encode
 from agent.formats.terminal_text import unwrapped
 from agent.formats.topology_json import render_json
 from agent.node.machine.capture import capture_topology_files
+from agent.node.machine.devices import capture_device_files
 from agent.node.machine.topology import read_topology
 from agent.node.state.decision_log import CURRENT, PREVIOUS
 from agent.node.state.store import NAME
-from agent.node.state.support_archive import DECISIONS, SupportArchive
+from agent.node.state.support_archive import CONFIG, DECISIONS, SupportArchive
 from agent.own_pod import own_pod_name
 from agent.serve.control_client import ControlClient
 
+_MAC_ADDRESS_IN_NAME = re.compile(r"/[a-z]{2}x[0-9a-f]{12}")  # systemd.net-naming-scheme(7)
 _PACKAGES = ("click", "grpcio", "jeepney", "protobuf", "prometheus-client", "psutil", "pydantic", "pyudev", "PyYAML")
 
 
@@ -65,8 +69,8 @@ def command(
     """Collect a support bundle with the machine's topology, the configuration, the state and recent decisions.
 
     The names of pods, namespaces and containers are replaced with pseudonyms. Labels and annotations are omitted, except
-    those that request isolated CPUs. `pinfold replay --check` and `pinfold topology --sysroot` can read the bundle. The agent
-    does not need to be running.
+    those that affect the choice of CPUs. `pinfold replay --check`, `pinfold topology --sysroot` and `pinfold explain --sysroot`
+    can read the bundle. The agent does not need to be running.
 
     \b
     Examples:
@@ -107,12 +111,16 @@ class _BundleCollector:
 
     def collect(self, socket: Path) -> None:
         self._add_file("versions.json", lambda: _encode_json(_collect_versions()))
-        self._add_file("config.json", lambda: _encode_json(self._dump_config()))
+        self._add_file(CONFIG, lambda: _encode_json(self._dump_config()))
         self._add_file(NAME, self._read_state_file)
         self._add_file("status.json", lambda: _encode_json(self._fetch_agent_status(socket)))
         self._add_file("topology.json", lambda: render_json(read_topology(Path(self.config.node.root))).encode())
         for name, content in capture_topology_files(Path(self.config.node.root)):
             self.archive.add(name, content)
+        with suppress(AgentError):  # the same error is listed for the topology
+            for name, content in capture_device_files(Path(self.config.node.root)):
+                if self.redaction is None or not _MAC_ADDRESS_IN_NAME.search(name):
+                    self.archive.add(name, content)
         self._add_file(DECISIONS, self._read_decision_logs)  # last, because the decision log fills the remaining space
 
     def _add_file(self, name: str, read_content: Any) -> None:

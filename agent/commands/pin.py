@@ -19,9 +19,10 @@ from agent.commands.options import add_socket_option
 from agent.commands.output import print_line
 from agent.errors import AgentError, BadInputError
 from agent.formats.manifests import decode_manifests
+from agent.formats.table import describe_granted
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count, format_cpus
-from agent.model.pod import CPU, MEMORY, Pod, QOSClass
+from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Pod, QOSClass
 from agent.model.quantity import Quantity, QuantityError
 from agent.model.queue import QUEUE_LABEL, Preemptibility
 from agent.node import host_services, services
@@ -32,6 +33,11 @@ from agent.node.host.processes import AffinityReader
 from agent.policy.cgroups.limits import Size
 from agent.policy.cgroups.pins import RECLAIM_IN_PROGRESS
 from agent.policy.confinement import conflicts_of_pod
+from agent.policy.pods.cpu_preferences import (
+    CPUPreferences,
+    InvalidPreferenceError,
+    parse_preferences,
+)
 from agent.policy.pods.host_workloads import (
     CONTAINER,
     UNIT_ANNOTATION,
@@ -94,6 +100,15 @@ def _parse_queue(context: click.Context, option: click.Parameter, text: str | No
     return text
 
 
+def _parse_preferences(
+    context: click.Context, option: click.Parameter, texts: tuple[str, ...]
+) -> CPUPreferences | None:
+    try:
+        return parse_preferences(",".join(texts)) if texts else None
+    except InvalidPreferenceError as error:
+        raise click.BadParameter(error.hint) from error
+
+
 _container_option = click.option(
     "--container", is_flag=True, help="Treat NAME as a Podman or Docker container instead of a service."
 )
@@ -121,6 +136,16 @@ _container_option = click.option(
     default=None,
     help="Whether the workload may exceed its queue's quota, and be stopped for another queue. A new pin may not.",
 )
+@click.option(
+    "--prefer",
+    "preferences",
+    metavar="PREFERENCE,...",
+    multiple=True,
+    callback=_parse_preferences,
+    help="Which CPUs the workload must get: whole-cores, one-thread-per-core, performance-cores, efficiency-cores, one-l3-cache, "
+    "numa-node=ID, or near=DEVICE (a network interface, block device or PCI address). The list replaces the earlier one, and a "
+    "change can move a running workload. An empty list removes it.",
+)
 @_container_option
 @add_socket_option
 def pin(
@@ -129,6 +154,7 @@ def pin(
     memory: Quantity | None,
     queue: str | None,
     preemptible: bool | None,
+    preferences: CPUPreferences | None,
     container: bool,
     socket: Path,
 ) -> int:
@@ -143,13 +169,16 @@ def pin(
     Examples:
       pinfold pin redis-server.service --cpu 2 && systemctl restart redis-server
       pinfold pin redis-server.service --cpu 4 --memory 4Gi
+      pinfold pin haproxy.service --cpu 4 --prefer whole-cores,near=eth0
       pinfold pin --container shop --cpu 2 --memory 1Gi
     """
     if container and not name.strip():
         raise click.BadParameter("the container name is empty", param_hint="NAME")
     sizes = {resource: amount for resource, amount in ((CPU, cpu), (MEMORY, memory)) if amount is not None}
     clients = _create_host_clients(socket)
-    for line in pin_workload(clients, name, sizes, container=container, queue=queue, preemptible=preemptible):
+    for line in pin_workload(
+        clients, name, sizes, container=container, queue=queue, preemptible=preemptible, preferences=preferences
+    ):
         print_line(line)
     return 0
 
@@ -185,10 +214,11 @@ def pin_workload(
     container: bool,
     queue: str | None = None,
     preemptible: bool | None = None,
+    preferences: CPUPreferences | None = None,
 ) -> list[str]:
     """Pin or resize a workload, and return the lines to print.
 
-    queue, preemptible: None keeps the earlier value. An empty queue removes it.
+    queue, preemptible, preferences: None keeps the earlier value. An empty queue removes it.
     Raises AgentError on failure, after rolling back the changed files.
     """
     clients.agent.call("pin-slice", {})  # fail early if the node does not support pinning
@@ -203,7 +233,8 @@ def pin_workload(
     limits = {**(before.containers[0].resources.limits if before else {}), **resource_limits}
     _check_required_resources(clients, limits)
     labels = _merge_labels(before.labels if before else {}, queue, preemptible, answer.get("queueLabel", QUEUE_LABEL))
-    text = _build_pod_manifest(pod, service, limits, labels)
+    earlier = before.annotations.get(CPU_PREFERENCES, "") if before else ""
+    text = _build_pod_manifest(pod, service, limits, labels, earlier if preferences is None else str(preferences))
     _check_settings(clients, service, unit, path, text)
     # Pins without a unit make room, but only once the manifest is written.
     holders = (
@@ -228,6 +259,10 @@ def pin_workload(
         status = _fetch_pod_status(clients, pod)
         if status is None:
             raise AgentError(f"{path} was removed while the command was running", hint="run the command again")
+        if preferences and not status.get("cpuPreferences"):
+            raise AgentError(
+                "the running agent is too old for --prefer", hint="restart it: `systemctl restart pinfold`"
+            )
         node = clients.agent.call("status", {})
         conflicts = conflicts_of_pod(node["problems"], f"default/{pod}")
         undo.pop_all()
@@ -373,9 +408,10 @@ def _merge_labels(
 
 
 def _build_pod_manifest(
-    pod: str, service: str, resource_limits: Mapping[str, Quantity], labels: Mapping[str, str]
+    pod: str, service: str, resource_limits: Mapping[str, Quantity], labels: Mapping[str, str], preferences: str = ""
 ) -> str:
-    annotations = {"annotations": {UNIT_ANNOTATION: service}} if service else {}
+    values = {key: text for key, text in ((UNIT_ANNOTATION, service), (CPU_PREFERENCES, preferences)) if text}
+    annotations = {"annotations": values} if values else {}
     limits = {resource: str(amount) for resource, amount in resource_limits.items()}
     manifest = {
         "apiVersion": "v1",
@@ -446,6 +482,8 @@ def _format_pin_result(subject: str, service: str, slice_name: str, status: Mapp
     container = status["containers"][0]
     kind = "shared" if container["isolation"] == "host" else "exclusive"
     yield f"{subject}: {kind} {format_cpus(CPUSet.parse(container['cpus']))} (pod default/{status['name']})"
+    if granted := status.get("cpuPreferences"):
+        yield f"CPU preferences: {describe_granted(granted, CPUSet.parse(container.get('idleCpus', '')))}"
     if status["notPinned"]:
         yield f"No exclusive CPUs: {status['notPinned']}"
     if container["enforcement"] == "applied":

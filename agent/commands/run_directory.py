@@ -9,7 +9,6 @@ import shlex
 import shutil
 import socket
 from collections.abc import Iterator, Mapping
-from importlib.resources import as_file, files
 from pathlib import Path, PurePosixPath
 from typing import Any
 from zlib import crc32
@@ -34,7 +33,7 @@ from agent.errors import AgentError, BadInputError
 from agent.formats.terminal_text import unwrapped
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
-from agent.node.machine.capture import open_sysroot
+from agent.node.machine.capture import open_sample_machine
 from agent.node.machine.topology import read_topology
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
@@ -106,7 +105,7 @@ def unpack_sample_machine(directory: Path) -> dict[str, Any]:
     """
     root = directory / SAMPLE_NAME
     try:
-        with as_file(files("agent.examples") / "two-socket-smt.tar.gz") as archive, open_sysroot(archive) as unpacked:
+        with open_sample_machine() as unpacked:
             shutil.copytree(unpacked, root, dirs_exist_ok=True)
     except OSError as error:
         raise BadInputError(f"{root}: {error.strerror or error}", hint="choose a writable directory") from error

@@ -21,9 +21,19 @@ from agent.formats.interference import (
     summarize_measurement,
 )
 from agent.formats.pod_names import full_names, similar_pod
-from agent.formats.table import POD_MARKS, Cell, TableLayout, Tone, format_age, format_core_types, table_lines, toned
+from agent.formats.table import (
+    POD_MARKS,
+    Cell,
+    TableLayout,
+    Tone,
+    describe_granted,
+    format_age,
+    format_core_types,
+    table_lines,
+    toned,
+)
 from agent.formats.topology_text import format_bytes
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUSet, union
 from agent.model.isolation import Isolation
 from agent.model.plurals import format_count, format_cpus
 from agent.serve.control_client import ControlClient
@@ -349,6 +359,11 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
         for mark, word in {**POD_MARKS, "resizeMessage": f"resize {pod['resize']}"}.items():
             if pod.get(mark):
                 yield f"{name} " + toned(word, Tone.WARNING) + f": {pod[mark]}"
+        if granted := pod.get("cpuPreferences"):
+            idle = union(CPUSet.parse(each.get("idleCpus", "")) for each in pod["containers"])
+            yield f"{name} has the CPU preferences {describe_granted(granted, idle)}"
+        if unmet := pod.get("unmetPreferences"):
+            yield f"{name} " + toned("preferences not met", Tone.WARNING) + f": {unmet}"
         if pod.get("resizeHint"):
             yield f"  hint: {pod['resizeHint']}"
         if reservation := pod.get("reservation"):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import click
@@ -12,20 +11,9 @@ from agent.commands.output import print_document, print_lines, serialize_json_or
 from agent.formats.topology_json import render_json
 from agent.formats.topology_svg import render_svg
 from agent.formats.topology_text import render_lines
-from agent.model.topology import Topology
 from agent.node.machine.capture import open_sysroot
+from agent.node.machine.devices import list_devices
 from agent.node.machine.topology import read_topology
-
-
-def _render_yaml(topology: Topology) -> str:
-    return serialize_json_or_yaml("yaml", json.loads(render_json(topology))) + "\n"
-
-
-_RENDER: Mapping[str, Callable[[Topology], str]] = {
-    "json": render_json,
-    "yaml": _render_yaml,
-    "svg": render_svg,
-}
 
 _EPILOG = """\b
 Examples:
@@ -46,7 +34,7 @@ Examples:
 @click.option(
     "-o",
     "--output",
-    type=click.Choice(sorted(["text", *_RENDER])),
+    type=click.Choice(["json", "svg", "text", "yaml"]),
     default="text",
     show_default=True,
     help="Output format: a text tree, JSON or YAML with all details, or an SVG diagram.",
@@ -54,11 +42,15 @@ Examples:
 def command(sysroot: Path, output: str) -> None:
     """Show the sockets, NUMA nodes, caches and CPUs of the machine, as read from sysfs.
 
-    The output includes the memory and hugepages of each NUMA node, NUMA distances, and notes about unusual topologies.
+    The output includes the memory and hugepages of each NUMA node, NUMA distances, the NUMA node of each network interface,
+    GPU and NVMe drive, and notes about unusual topologies.
     """
     with open_sysroot(sysroot) as root:
-        topology = read_topology(root)
+        topology, devices = read_topology(root), list_devices(root)
     if output == "text":
-        print_lines(render_lines(topology, terminal_width()))
+        print_lines(render_lines(topology, terminal_width(), devices))
+    elif output == "svg":
+        print_document(render_svg(topology))
     else:
-        print_document(_RENDER[output](topology))
+        text = render_json(topology, devices)
+        print_document(text if output == "json" else serialize_json_or_yaml("yaml", json.loads(text)) + "\n")

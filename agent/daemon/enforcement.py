@@ -88,6 +88,7 @@ class EnforcementTarget:
             self.state.policy.reserved_cpus,
             cfs_quota=self.cfs_quota,
             lift_quotas=self.lift_quotas,
+            topology=self.machine.topology,
         )
 
 

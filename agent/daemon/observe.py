@@ -20,6 +20,7 @@ from agent.model.derived import find_changed_slices
 from agent.model.eviction import Eviction
 from agent.model.state import State
 from agent.node.cgroups.kubepods import Instances
+from agent.node.machine.devices import locate_device
 from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.memorymanager.hugepages import asks_for_hugepages
@@ -261,6 +262,7 @@ class InputCollector:
         if self.manifests is None or self.manifests.path != rules.options.manifests:
             self.manifests = ManifestDirectory(rules.options.manifests)
         self.manifests.gates = rules.managers.gates
+        self.manifests.locate_device = lambda pod: locate_device(pod, rules.options.root)
         if self.manifests.on_device:  # local disk: read in this thread, because a worker would add a wakeup per poll
             return self.manifests.list_pods()
         try:

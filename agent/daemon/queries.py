@@ -21,6 +21,7 @@ from agent.daemon.state import Snapshot
 from agent.formats.explanation import Explanation
 from agent.formats.pod_names import full_names
 from agent.formats.pod_templates import decode_templates
+from agent.node.machine.devices import locate_device
 from agent.serve.control import Caller
 from agent.serve.health import HealthChecks
 from agent.serve.node_view import NodeSnapshots, NodeView
@@ -112,7 +113,9 @@ class ControlQueries:
         found = []
         with self._explaining:
             decoded = decode_templates(text, str(params.get("file", "manifest")), gates=view.managers.gates)
-            for each in self._take_snapshot(view).explain(decoded.templates, view.preview_queues(view)):
+            root = self.get_snapshot().rules.options.root
+            templates = (replace(each, desired=locate_device(each.desired, root)) for each in decoded.templates)
+            for each in self._take_snapshot(view).explain(templates, view.preview_queues(view)):
                 if caller.is_gone():
                     raise RequestCancelledError("the client has disconnected")
                 found.append(each)

@@ -158,6 +158,7 @@ def _build_loop_options(config: Config) -> LoopOptions:
         ),
         free_hugepages=partial(read_free_hugepages, config),
         reported_hugepages=partial(hugepages_for_report, config),
+        root=Path(config.node.root),
     )
 
 

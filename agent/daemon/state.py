@@ -49,6 +49,7 @@ class LoopOptions:
     free_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # reads the kernel's counts; None if ignored
     # like `free_hugepages`, but set only if a hugepage shortage rejects pods
     reported_hugepages: Callable[[], FreeHugepages | None] = lambda: None
+    root: Path = Path("/")  # contains the sys/ in which devices are looked up
 
 
 @dataclass(frozen=True, slots=True)

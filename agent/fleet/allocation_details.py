@@ -1,7 +1,8 @@
 """The annotation in which an agent publishes what a scheduler needs to predict a release: devices, reservations and waiting pods.
 
 It supplements the allocations annotation, whose schema stays readable for the extender of 0.3.0. A pod that has no device and
-waits for nothing is usually not listed.
+waits for nothing is usually not listed. The annotation also has what CPU preferences need to know about the machine, and its
+presence shows that the agent supports them.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from math import inf
 
 from agent.fleet.admission_inputs import decode_device_counts, encode_device_counts
 from agent.fleet.status import SCHEMA, parse_annotation
+from agent.formats.decision_record import encode_core_facts
 from agent.formats.fields import Field, integer, numbered
 from agent.formats.json_text import compact
 from agent.formats.state import decode_grants, decode_record, decode_set, encode_grants, encode_record
@@ -49,7 +51,8 @@ def encode_allocation_details(managers: Managers, state: State, devices: NodeDev
         "devices": {
             uid: {name: encode_device_counts(held) for name, held in containers.items()}
             for uid, containers in devices.pods.items()
-        }
+        },
+        "machine": encode_core_facts(managers.machine),
     }
     if waiting:
         uids = {each.pod.namespaced_name: uid for uid, each in waiting.items()}

@@ -13,10 +13,12 @@ from itertools import count, islice
 
 from agent.errors import BadInputError
 from agent.fleet.admission_inputs import ADMISSION, AdmissionInputs, decode_admission_inputs
+from agent.fleet.allocation_details import ALLOCATION_DETAILS
 from agent.fleet.estimate import estimate_admission_inputs, estimate_devices
 from agent.fleet.nodes import ENABLE_STATUS, AgentHealth, FleetNode, PublishedTopology
-from agent.fleet.status import AgentMode
+from agent.fleet.status import AgentMode, parse_annotation
 from agent.fleet.workloads import Workload
+from agent.formats.decision_record import with_core_facts
 from agent.model.cpuset import CPUSet, node_mask
 from agent.model.pod import Container, Pod, ResourceRequirements, add
 from agent.model.podresources import CPU_TOKENS
@@ -171,13 +173,28 @@ def get_admission_inputs(published: PublishedTopology) -> tuple[AdmissionInputs,
             inputs = decode_admission_inputs(published.admission)
         except BadInputError as error:
             raise BadInputError(f"annotation {ADMISSION}: {error}") from error
+        inputs = _with_core_facts(inputs, published.details)
         return (
             inputs if inputs.devices.allocatable else replace(inputs, devices=estimate_devices(published.zones))
         ), ()
     assert published.policies is not None
     why = f"the agent publishes only resource totals per NUMA node; {ENABLE_STATUS}"
     inputs = estimate_admission_inputs(published.policies, published.zones)
-    return replace(inputs, devices=estimate_devices(published.zones)), (why,)
+    return replace(_with_core_facts(inputs, ""), devices=estimate_devices(published.zones)), (why,)
+
+
+def _with_core_facts(inputs: AdmissionInputs, details: str) -> AdmissionInputs:
+    """Add what the allocation details say about the machine. Without them, no pod with CPU preferences fits."""
+    if '"machine"' in details:
+        try:
+            machine = with_core_facts(inputs.managers.machine, parse_annotation(details).get("machine"))
+        except BadInputError as error:
+            raise BadInputError(f"annotation {ALLOCATION_DETAILS}: {error}") from error
+    elif details:
+        return inputs
+    else:
+        machine = replace(inputs.managers.machine, is_described=False)
+    return replace(inputs, managers=replace(inputs.managers, machine=machine))
 
 
 def _find_insufficient_resource(node: ClusterNode, inputs: AdmissionInputs, pod: Pod) -> OutOfResource | None:

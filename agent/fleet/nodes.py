@@ -12,6 +12,7 @@ from functools import lru_cache
 
 from agent.errors import BadInputError
 from agent.fleet.admission_inputs import ADMISSION
+from agent.fleet.allocation_details import ALLOCATION_DETAILS
 from agent.fleet.status import AgentMode, AgentStatus, PodState, decode_agent_status
 from agent.formats.fields import Field
 from agent.formats.heartbeat import HEARTBEAT, Heartbeat, decode_heartbeat
@@ -57,6 +58,7 @@ class PublishedTopology:
     heartbeat: Heartbeat | None = None
     admission: str = ""  # the raw admission annotation; decoded only where it is needed
     error: str = ""  # why the object cannot be used
+    details: str = ""  # the raw annotation with the allocation details
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +143,8 @@ def decode_published_topology(document: JSONObject) -> PublishedTopology:
         status = decode_agent_status(annotations[STATUS_ANNOTATION].text())
         place = f"annotation {HEARTBEAT}: "
         heartbeat = decode_heartbeat(annotations[HEARTBEAT].text())
-        return PublishedTopology(policies, zones, status, heartbeat, annotations.get(ADMISSION).text())
+        admission, details = (annotations.get(key).text() for key in (ADMISSION, ALLOCATION_DETAILS))
+        return PublishedTopology(policies, zones, status, heartbeat, admission, details=details)
     except BadInputError as error:
         return PublishedTopology(error=f"the NodeResourceTopology object cannot be read: {place}{error}")
 

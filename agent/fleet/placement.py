@@ -162,7 +162,7 @@ class Placement:
                 self._read_report(name, published, Field(document)["metadata"].get("annotations"), now)
         except BadInputError as error:
             published = replace(published, error=str(error))
-        node.published = replace(published, zones={}, admission="")
+        node.published = replace(published, zones={}, admission="", details="")
         self._check_health(name, now)
         return published.error if published.error != before else ""
 

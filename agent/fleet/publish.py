@@ -34,6 +34,7 @@ from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.qos import pod_qos
+from agent.policy.preferences import describe_unmet
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
 from agent.policy.reconcile.device_choice import DeviceInventory
 from agent.policy.room import free_for_new_pods
@@ -182,6 +183,7 @@ def _build_pinning_status(
         degraded,
         no_cpus and f"only the pod's memory is pinned: {no_cpus}",
         describe_missing_load_balancing(managers.cpu, grants.cpu, pod),
+        describe_unmet(managers, grants, pod),
         describe_unpinned_start(agent_status.late_starts.get(pod.uid, ())),
         misaligned.message if misaligned is not None else "",
     )

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from agent.formats.fields import Field
 from agent.formats.json_text import compact
 from agent.formats.pods import JSONObject, decode_pod
-from agent.model.pod import LOAD_BALANCING, MEMORY, PREFER_ISOLATED, Pod, QOSClass, most_at_once
+from agent.model.pod import MEMORY, PLACEMENT_ANNOTATIONS, Pod, QOSClass, most_at_once
 from agent.model.podresources import CPU_TOKENS
 from agent.policy.admission.eligibility import exclusive_requests_in_scope
 from agent.policy.managers import Managers
@@ -68,7 +68,7 @@ def decode_shape(document: JSONObject, *, or_devices: bool = False) -> Shape | N
         for kind in ("initContainers", "containers")
         if (listed := spec.get(kind)).present
     }
-    kept = {key: each.value for key, each in annotations if key.startswith((PREFER_ISOLATED, LOAD_BALANCING))}
+    kept = {key: each.value for key, each in annotations if key.startswith(PLACEMENT_ANNOTATIONS)}
     return _decode_shape(
         compact(
             {

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from agent.errors import BadInputError
 from agent.formats.documents import MAX_BYTES
 from agent.formats.fields import Field
 from agent.formats.manifests import apply_defaults
-from agent.formats.pod_templates import PodTemplate, decode_templates, describe_skipped_objects
+from agent.formats.pod_templates import (
+    PodTemplate,
+    decode_templates,
+    describe_skipped_objects,
+    find_unevaluated_constraints,
+)
 from agent.formats.pods import decode_pod
 from agent.formats.queue_pods import QueuePods
 from agent.model.pod import Pod, Toleration
 from agent.policy.feature_gates import FeatureGates
+from agent.policy.pods.cpu_preferences import InvalidPreferenceError, requested_preferences
 from agent.policy.pods.validation import require_valid
 
 # The tolerations that the DaemonSet controller adds (pkg/controller/daemon/util, AddOrUpdateDaemonPodTolerations).
@@ -64,8 +69,9 @@ def _build_workload(template: PodTemplate, file_name: str) -> Workload:
     document = {"metadata": metadata, "spec": spec.value}
     try:
         require_valid(template.desired.pod, pod_level_resources=True)
-        placed, unevaluated = QueuePods().read(document), [*_find_unevaluated_constraints(spec)]
-    except BadInputError as error:
+        requested_preferences(template.desired.pod)
+        placed, unevaluated = QueuePods().read(document), [*find_unevaluated_constraints(spec)]
+    except (BadInputError, InvalidPreferenceError) as error:
         raise WorkloadError(f"{file_name}:{template.desired.line}: {name}: {error}", hint=error.hint or None) from error
     tolerations = (*placed.tolerations, *(_DAEMON_TOLERATIONS if template.replicas is None else ()))
     pod = replace(decode_pod(document), node_affinity=placed.node_affinity, tolerations=tolerations)
@@ -75,24 +81,3 @@ def _build_workload(template: PodTemplate, file_name: str) -> Workload:
         unevaluated.append("volumes")
     # For a workload that is scaled to zero, check whether its first pod would fit.
     return Workload(name, pod, None if template.replicas is None else max(template.replicas, 1), tuple(unevaluated))
-
-
-def _find_unevaluated_constraints(spec: Field) -> Iterator[str]:
-    """Yield the scheduling constraints that cannot be evaluated from Node objects alone."""
-    required, affinity = "requiredDuringSchedulingIgnoredDuringExecution", spec.get("affinity")
-    containers = [*spec.get("initContainers").elements(), *spec.get("containers").elements()]
-    ports = [port for each in containers for port in each.get("ports").elements()]
-    terms = affinity.get("nodeAffinity").get(required).get("nodeSelectorTerms").elements()
-    spread = spec.get("topologySpreadConstraints").elements()
-    used = {
-        "pod affinity": any(affinity.get(key).get(required).value for key in ("podAffinity", "podAntiAffinity")),
-        "matchFields": any(each.get("matchFields").value for each in terms),
-        "topology spread": any(each.get("whenUnsatisfiable").value == "DoNotSchedule" for each in spread),
-        "volumes": any(
-            "persistentVolumeClaim" in each or "ephemeral" in each for each in spec.get("volumes").elements()
-        ),
-        "host ports": any(port.get("hostPort").value or spec.get("hostNetwork").value for port in ports),
-        "resource claims": spec.get("resourceClaims").value,
-        "runtime class": spec.get("runtimeClassName").value,
-    }
-    return (name for name, is_used in used.items() if is_used)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from agent.formats.explanation import block_objects
@@ -18,7 +19,7 @@ from agent.formats.fields import Field, integer, mapping, numbered
 from agent.formats.json_text import JSONText, compact, encode_object
 from agent.formats.pods import encode_pod
 from agent.formats.resource_lists import encode_resources
-from agent.formats.state import GrantsEncoder, encode_grants
+from agent.formats.state import GrantsEncoder, decode_set, encode_grants, encode_sets
 from agent.model.cpuset import MAX_NODES, CPUSet, NodeMask, node_ids, node_mask
 from agent.model.derived import IncrementalCache, find_changed_keys
 from agent.model.device_counts import CountedDevices, count_by_nodes
@@ -124,7 +125,7 @@ class SnapshotEncoder:
 
 def topology_record(machine: Machine) -> dict[str, Any]:
     """Return a machine's topology as a `pinfold replay` record. The record's ID is a hash of its content."""
-    content = {
+    content: dict[str, Any] = {
         "cpus": [
             {"id": cpu.id, "core": cpu.core, "socket": cpu.socket, "numa": cpu.numa, "uncore": cpu.uncore}
             for cpu in machine.topology.cpus
@@ -132,8 +133,21 @@ def topology_record(machine: Machine) -> dict[str, Any]:
         "numa_memory": {str(node): dict(amounts) for node, amounts in machine.numa_memory.items()},
         "distances": {str(node): list(row) for node, row in machine.distances.items()},
     }
+    content |= encode_core_facts(machine)
     digest = hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()[:16]
     return {"kind": "topology", "id": f"machine-{digest}", "input": content, "want": {}}
+
+
+def encode_core_facts(machine: Machine) -> dict[str, Any]:
+    """Encode what only CPU preferences need to know about a machine. For most machines, the result is empty."""
+    types = {"core_types": encode_sets(machine.core_types)} if machine.core_types else {}
+    return types if machine.has_l3 else {**types, "has_l3": False}
+
+
+def with_core_facts(machine: Machine, root: Field) -> Machine:
+    """Return the machine with the fields of `encode_core_facts`. Raises FieldError."""
+    types = {name: each.decoded(decode_set) for name, each in root.get("core_types").entries()}
+    return replace(machine, core_types=types, has_l3=root.get("has_l3").value is not False)
 
 
 def decision_record(

@@ -6,16 +6,20 @@ The offline command and the running agent both use it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 from agent.formats.evictions import encode_eviction
 from agent.formats.explanation_text import render_explanation
-from agent.formats.pod_templates import PodTemplate
+from agent.formats.fields import Field, FieldError
+from agent.formats.pod_templates import PodTemplate, find_unevaluated_constraints
 from agent.formats.queue_finding import QueueFinding
+from agent.formats.replicas import ReplicaFit, count_replicas
 from agent.formats.safe_text import visible
-from agent.model.cpuset import CPUSet, node_ids
+from agent.formats.table import describe_granted
+from agent.model.cpuset import CPUSet, node_ids, union
 from agent.model.derived import without_key
 from agent.model.eviction import Eviction
 from agent.model.isolation import Isolation
@@ -38,8 +42,10 @@ from agent.policy.feature_gates import FeatureGates
 from agent.policy.grants import holds, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, missing_hugepages
+from agent.policy.pods.cpu_preferences import granted_preferences, valid_preferences, with_granted
 from agent.policy.pods.foreign_annotations import describe_ignored_annotations
 from agent.policy.pods.requests import SizingOptions, pod_requests
+from agent.policy.preferences import describe_unmet, find_idle_cpus, with_whole_cores
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, paused
 from agent.policy.reconcile.device_choice import NO_INVENTORY, DeviceInventory, predict_admission
 from agent.policy.reconcile.devices import devices_for_admission
@@ -133,7 +139,7 @@ def explain_each(
     """Simulate admitting the pods in order, and explain each result.
 
     Each admitted pod reduces the resources available to later pods, unless it is a Helm hook or belongs to a workload
-    that currently creates no pods. For each workload, one replica is checked. A manifest with the name of a running pod
+    that currently creates no pods. A workload's replicas are counted, but only the first one affects later pods. A manifest with the name of a running pod
     is checked as a resize or a replacement of that pod.
     """
     inventory = DeviceInventory.of(devices)
@@ -244,10 +250,14 @@ def _explain_new_pod(
         notes.append("a pod with this name is running and would be recreated; this is the result for the new pod")
     if not pod.uid or template is not None:
         pod = replace(pod, uid=f"explained-{len(state.pods)}-{pod.namespace}-{pod.name}")
+    pod = with_granted(pod, valid_preferences(pod))  # as in its record, if it is admitted
     amounts, inventory = PodAmounts(), node.inventory
+    is_workload = template is not None and template.kind != "Pod"  # only a kubelet runs its pods
     if replaced_pod is not None:  # its devices become free
         inventory = DeviceInventory.of(replace(node.devices, pods=without_key(node.devices.pods, replaced_pod.pod.uid)))
-    admit = partial(admit_pod, managers, capacity, state, pod, hugepages, amounts=amounts)
+    admit = partial(
+        admit_pod, managers, capacity, state, pod, hugepages, amounts=amounts, is_standalone=not is_workload
+    )
     predicted = predict_admission(managers, state, pod, inventory, admit)
     verdict, held_devices = predicted.verdict, predicted.devices
     if not predicted.is_rejected_by_kubelet:
@@ -258,7 +268,11 @@ def _explain_new_pod(
     derivation = _analyze_admission(
         managers, capacity, state, pod, verdict, hugepages, held_devices, amounts, is_paused=node.is_paused
     )
-    if predicted.is_rejected_by_kubelet:  # the trial admissions know nothing about the kubelet's choice
+    names_numa_node = valid_preferences(pod).names_numa_node
+    if names_numa_node and capacity.has_kubelet and not is_workload:
+        notes.append("a pod can choose its NUMA node only in the agent's manifest directory, and not through a kubelet")
+    # the trial admissions know nothing about the kubelet's choice, or about where the pod comes from
+    if predicted.is_rejected_by_kubelet or (names_numa_node and is_workload):
         derivation = replace(derivation, nearest=None, pods_in_the_way=(), all_in_the_way=())
     if (
         replaced_pod is not None
@@ -287,7 +301,16 @@ def _explain_new_pod(
         )
     if hugepages is not None and verdict.admitted and hugepages.rule is FreeHugepagesRule.WARN:
         notes += [f"too few free hugepages, {each}" for each in missing_hugepages(verdict.grants, pod, hugepages.free)]
-    found = _build_explanation(managers, verdict, derivation, notes, template)
+    replicas = None
+    if (
+        template is not None
+        and (count := template.replicas or 0) > 1
+        and not template.idle
+        and queue.verdict.allowed is not False
+    ):
+        replicas = count_replicas(managers, capacity, state, pod, count, inventory, hugepages, is_paused=node.is_paused)
+        notes += _describe_unevaluated_constraints(template)
+    found = _build_explanation(managers, verdict, derivation, notes, template, replicas=replicas)
     found = replace(found, encoded={**found.encoded, **queue.encode()})
     # cannot clash with a Pod's name
     named = pod if template is None else replace(pod, name=f"{template.kind.lower()}/{pod.name}")
@@ -325,10 +348,14 @@ def with_queue_history(found: Explanation, refused: Refused | None, evictions: S
 def _describe_workload(template: PodTemplate) -> Iterator[str]:
     if template.idle:
         yield f"{template.idle}, so the workload creates no pods now; the result is for its first pod"
-    elif (template.replicas or 0) > 1:
-        yield f"the result is for one of {template.replicas} replicas; `kubectl pinfold fit` checks all replicas in a cluster"
     if template.hook:
         yield f"Helm hook ({template.hook}): the hook's resources are not counted when later pods are checked"
+
+
+def _describe_unevaluated_constraints(template: PodTemplate) -> Iterator[str]:
+    with suppress(FieldError):  # the API server rejects such a workload
+        if names := ", ".join(find_unevaluated_constraints(Field(template.manifest.value).get("spec"))):
+            yield f"fewer replicas may fit, because these scheduling constraints are not evaluated: {names}"
 
 
 def _format_lint_findings(findings: Iterable[LintFinding]) -> list[str]:
@@ -430,7 +457,7 @@ def _collect_pod_warnings(managers: Managers, pod: Pod, template: PodTemplate | 
         notes.append(
             "containers are allocated individually: topologyManagerScope `pod` has no effect when topologyManagerPolicy is `none`"
         )
-    manager = managers.cpu
+    manager = with_whole_cores(managers, valid_preferences(pod)).cpu
     if manager is not None and managers.effective_scope is TopologyScope.POD:
         loose = [name for name, cpus in asked.cpus.items() if asked.pod_level and not manager.allows(cpus)]
         if loose:
@@ -448,11 +475,26 @@ def _build_explanation(
     notes: Sequence[str],
     template: PodTemplate | None = None,
     resize: ResizeOutcome | None = None,
+    *,
+    replicas: ReplicaFit | None = None,
 ) -> Explanation:
     grants, kind = with_shared_pool(managers, admission_result.grants), "Pod" if template is None else template.kind
     outcome = "" if resize is None else f"resize {resize}"
     if unbalanced := describe_missing_load_balancing(managers.cpu, grants.cpu, derivation.pod):
         notes = [*notes, unbalanced]
+    pod, preferences = (
+        derivation.pod,
+        encode_preferences(managers, grants, derivation.pod) if derivation.admitted else {},
+    )
+    if granted := preferences.get("cpuPreferences"):
+        idle = union(find_idle_cpus(managers.machine, grants, pod, each.name) for each in pod.containers)
+        notes = [*notes, f"CPU preferences: {describe_granted(granted, idle)}"]
+    if (unmet := preferences.get("unmetPreferences")) and grants.cpu.held_by(
+        pod.uid
+    ):  # otherwise a lint finding says so
+        notes = [*notes, f"preferences not met: {unmet}"]
+    if replicas is not None and replicas.fit:
+        outcome = replicas.verdict
     template_path = "" if template is None else template.manifest.prefix
     encoded: dict[str, Any] = {
         **_encode_explanation(derivation, grants, managers.gates, template_path, machine=managers.machine),
@@ -460,12 +502,20 @@ def _build_explanation(
         "replicas": 1 if template is None else template.replicas,
         "resize": resize and str(resize),
         "notes": notes,
+        **preferences,
+        **({} if replicas is None else {"capacity": replicas.encode()}),
     }
     core_types = {each["name"]: each.get("coreTypes", {}) for each in encoded["containers"]}
 
     def render(*, brief: bool) -> str:
+        heading, *details = render_explanation(
+            derivation, grants, managers.gates, kind, outcome, core_types, brief=brief
+        )
+        counted = [] if replicas is None else [*replicas.describe(), "the first replica:"]
         lines = [
-            *render_explanation(derivation, grants, managers.gates, kind, outcome, core_types, brief=brief),
+            heading,
+            *(f"  {each}" for each in counted),
+            *details,
             *(f"  {note}" if note.startswith(_SEVERITY_PREFIXES) else f"  note: {note}" for note in notes),
         ]
         return "\n".join(map(visible, lines))
@@ -512,6 +562,7 @@ def _encode_explanation(
                 "memory": block_objects(placed.memory),
                 "whyShared": shared.get(placed.container),
                 **encode_core_types(machine, placed.cpus, placed.isolation),
+                **(encode_idle_cpus(machine, grants, derivation.pod, placed.container) if machine else {}),
             }
             for placed in (placements(grants, derivation.pod, gates) if derivation.admitted else ())
         ],
@@ -574,6 +625,20 @@ def encode_core_types(machine: Machine | None, cpus: CPUSet, isolation: Isolatio
     """Return the `coreTypes` field for these CPUs. It is omitted for the node's shared pool, and if the CPU is not hybrid."""
     types = {} if machine is None or isolation is Isolation.HOST else machine.split_by_core_type(cpus)
     return {"coreTypes": {name: str(own) for name, own in types.items()}} if types else {}
+
+
+def encode_preferences(managers: Managers, grants: Grants, pod: Pod) -> dict[str, str]:
+    """Return the fields `cpuPreferences` and `unmetPreferences` of an admitted pod. Empty ones are omitted."""
+    granted = str(granted_preferences(pod)) if pod.annotations and grants.cpu.held_by(pod.uid) else ""
+    fields = {"cpuPreferences": granted, "unmetPreferences": describe_unmet(managers, grants, pod)}
+    return {name: text for name, text in fields.items() if text}
+
+
+def encode_idle_cpus(machine: Machine, grants: Grants, pod: Pod, container: str) -> dict[str, str]:
+    """Return the `idleCpus` field of a container that runs on one thread per core; it is omitted for others."""
+    return (
+        {"idleCpus": str(idle)} if pod.annotations and (idle := find_idle_cpus(machine, grants, pod, container)) else {}
+    )
 
 
 def block_objects(blocks: Blocks) -> list[dict[str, Any]]:

@@ -118,6 +118,27 @@ def describe_skipped_objects(skipped: Sequence[SkippedObject]) -> str:
     return visible(line)
 
 
+def find_unevaluated_constraints(spec: Field) -> Iterator[str]:
+    """Yield the scheduling constraints that cannot be evaluated from Node objects alone."""
+    required, affinity = "requiredDuringSchedulingIgnoredDuringExecution", spec.get("affinity")
+    containers = [*spec.get("initContainers").elements(), *spec.get("containers").elements()]
+    ports = [port for each in containers for port in each.get("ports").elements()]
+    terms = affinity.get("nodeAffinity").get(required).get("nodeSelectorTerms").elements()
+    spread = spec.get("topologySpreadConstraints").elements()
+    used = {
+        "pod affinity": any(affinity.get(key).get(required).value for key in ("podAffinity", "podAntiAffinity")),
+        "matchFields": any(each.get("matchFields").value for each in terms),
+        "topology spread": any(each.get("whenUnsatisfiable").value == "DoNotSchedule" for each in spread),
+        "volumes": any(
+            "persistentVolumeClaim" in each or "ephemeral" in each for each in spec.get("volumes").elements()
+        ),
+        "host ports": any(port.get("hostPort").value or spec.get("hostNetwork").value for port in ports),
+        "resource claims": spec.get("resourceClaims").value,
+        "runtime class": spec.get("runtimeClassName").value,
+    }
+    return (name for name, is_used in used.items() if is_used)
+
+
 class _TemplateReader:
     """A collector for the pod templates of one file."""
 

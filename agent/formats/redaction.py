@@ -15,9 +15,24 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from agent.formats.pods import decode_pod
-from agent.model.pod import PREFER_ISOLATED, Container, ContainerStatus, Pod
+from agent.model.pod import (
+    CPU_PREFERENCES,
+    DEVICE_NUMA_NODE,
+    GRANTED_PREFERENCES,
+    PREFER_ISOLATED,
+    Container,
+    ContainerStatus,
+    Pod,
+)
 from agent.model.state import FirstGrant, Grants, PodRecord, State
 from agent.policy.cpumanager.isolated import requests_isolated_cpus
+from agent.policy.pods.cpu_preferences import (
+    CPUPreferences,
+    InvalidPreferenceError,
+    granted_preferences,
+    parse_preferences,
+    requested_preferences,
+)
 
 REDACTED = "(redacted)"
 _TOKEN = re.compile(r"[A-Za-z0-9](?:[-A-Za-z0-9._]*[A-Za-z0-9])?", re.ASCII)
@@ -106,7 +121,7 @@ class Redaction:
             containers=tuple(self._redact_container(container) for container in pod.containers),
             ephemeral_containers=tuple(self.name(name, "c") for name in pod.ephemeral_containers),
             labels={},
-            annotations=self._redact_isolated_cpu_annotations(pod),
+            annotations=self._redact_isolated_cpu_annotations(pod) | self._redact_preference_annotations(pod),
             node_name=self.name(pod.node_name, "node"),
             status=replace(
                 pod.status, container_statuses=statuses, conditions=(), message=self.text(pod.status.message)
@@ -120,6 +135,24 @@ class Redaction:
             for each in pod.containers
             if (wish := requests_isolated_cpus(pod, each.name)) is not None
         }
+
+    def _redact_preference_annotations(self, pod: Pod) -> dict[str, str]:
+        """Return annotations with the same CPU preferences, without the pod's own text."""
+        try:
+            wanted = requested_preferences(pod)
+        except InvalidPreferenceError:
+            return {CPU_PREFERENCES: "invalid"}
+        node = wanted.numa_node if wanted.device else None
+        found = {
+            CPU_PREFERENCES: self._redact_preferences(replace(wanted, numa_node=None) if wanted.device else wanted),
+            DEVICE_NUMA_NODE: "" if node is None else str(node),
+            GRANTED_PREFERENCES: self._redact_preferences(granted_preferences(pod)),
+        }
+        return {key: text for key, text in found.items() if text}
+
+    def _redact_preferences(self, preferences: CPUPreferences) -> str:
+        names = frozenset(name and self.name(name, "c") for name in preferences.one_thread)
+        return str(replace(preferences, one_thread=names, device=preferences.device and "device"))
 
     def _redact_container(self, container: Container) -> Container:
         return replace(container, name=self.name(container.name, "c"))
@@ -243,9 +276,11 @@ class Redaction:
     def _redact_pod_status_entry(self, pod: Mapping[str, Any]) -> Mapping[str, Any]:
         named = [{**each, "name": self.name(each["name"], "c")} for each in pod["containers"]]
         containers = [{**each, **self._redact_messages(each), **_redact_cgroup_paths(each)} for each in named]
+        granted = parse_preferences(pod.get("cpuPreferences", ""), is_granted=True)
         return {
             **self._redact_pod_name_and_uid(pod),
             **self._redact_messages(pod),
+            **({"cpuPreferences": self._redact_preferences(granted)} if granted else {}),
             **_redact_cgroup_paths(pod),
             "containers": containers,
         }

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from agent.formats.explanation import block_objects, encode_core_types
+from agent.formats.explanation import block_objects, encode_core_types, encode_idle_cpus, encode_preferences
 from agent.formats.interference import encode_measurement
 from agent.model.cpuset import CPUSet, NodeMask, node_ids, union
 from agent.model.derived import without_key
@@ -165,6 +165,7 @@ def _encode_pod(
         "degraded": record.degraded.message + (blocking if is_short else "") if record.degraded else "",
         "misaligned": misalignment.message if misalignment else "",
         "unbalanced": describe_missing_load_balancing(managers.cpu, state.grants.cpu, pod),
+        **encode_preferences(managers, state.grants, pod),
         "startedUnpinned": describe_unpinned_start(late_started_containers),
         **_explain_missing_exclusive_cpus(record, {} if state.grants.cpu.held_by(pod.uid) else shared),
         "containers": [
@@ -175,6 +176,7 @@ def _encode_pod(
                 "memory": block_objects(placed.memory),
                 "whyShared": str(shared.get(placed.container, "")),
                 **encode_core_types(managers.machine, placed.cpus, placed.isolation),
+                **encode_idle_cpus(managers.machine, state.grants, pod, placed.container),
             }
             for placed in placements(with_shared_pool(managers, state.grants), pod, managers.gates)
         ],

@@ -24,6 +24,8 @@ from itertools import zip_longest
 
 from agent.formats.safe_text import visible
 from agent.formats.terminal_text import Styled, Unwrapped, display_width, leading_part, split_to_width, wrap_line
+from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_cpus
 
 _GAP = 2  # between the columns of a narrowed table
 _WRAP_WIDTH = 20  # cells other than names wrap at this width before an optional column is omitted
@@ -227,6 +229,11 @@ def _format_row(row: Sequence[Cell], widths: Sequence[int], gap: int) -> Iterato
             for text, cell, width in zip(texts, row, widths, strict=True)
         )
         yield Unwrapped((" " * gap).join(padded).rstrip())
+
+
+def describe_granted(preferences: str, idle: CPUSet) -> str:
+    """Format a pod's granted CPU preferences, with the CPUs that stay idle because of them."""
+    return preferences + (f" (idle: {format_cpus(idle)})" if idle else "")
 
 
 def format_core_types(cpus_by_type: Mapping[str, str]) -> str:

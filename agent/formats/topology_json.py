@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from typing import TypeAlias
 
 from agent.model.cpuset import CPUSet, format_list
-from agent.model.topology import CPU, Cache, Hybrid, NodeKind, NUMANode, Topology
+from agent.model.topology import CPU, Cache, Device, Hybrid, NodeKind, NUMANode, Topology
 
 JSON: TypeAlias = "str | int | bool | Sequence[JSON] | dict[str, JSON] | None"
 FORMAT = 1
@@ -36,9 +36,10 @@ def topology_object(topology: Topology) -> dict[str, JSON]:
     }
 
 
-def render_json(topology: Topology) -> str:
+def render_json(topology: Topology, devices: Sequence[Device] = ()) -> str:
     """Serialize the topology as JSON with one line per CPU, CPU group and NUMA node, to keep diffs small and readable."""
-    return f"{_serialize(topology_object(topology), depth=0)}\n"
+    rows: list[JSON] = [{"kind": each.kind, "name": each.name, "numa": list(each.nodes)} for each in devices]
+    return f"{_serialize(topology_object(topology) | ({'devices': rows} if rows else {}), depth=0)}\n"
 
 
 def _serialize(value: JSON, depth: int) -> str:

@@ -11,10 +11,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
+from agent.formats.safe_text import visible
 from agent.formats.terminal_text import unwrapped
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
-from agent.model.topology import Cache, NUMANode, Topology
+from agent.model.topology import Cache, Device, NUMANode, Topology
 
 
 class TreeLevel(StrEnum):
@@ -158,6 +159,7 @@ def format_bytes(count: int) -> str:
     return f"{amount:.0f} {unit}" if amount == int(amount) or amount >= 100 else f"{amount:.1f} {unit}"
 
 
+_DEVICE_KINDS = {"network": "network", "gpu": "GPU", "nvme": "NVMe"}
 WIDTH = 100
 _CPUS_WIDTH = 28  # a longer CPU list shifts only the details on its own line
 
@@ -167,7 +169,7 @@ def render_text(topology: Topology) -> str:
     return "".join(f"{line}\n" for line in render_lines(topology))
 
 
-def render_lines(topology: Topology, terminal_width: int | None = None) -> list[str]:
+def render_lines(topology: Topology, terminal_width: int | None = None, devices: Sequence[Device] = ()) -> list[str]:
     """Return the lines of `render_text`. Lists and notes wrap at `WIDTH` columns, or earlier on a narrower terminal."""
     width = min(terminal_width or WIDTH, WIDTH)
     sections = (
@@ -175,6 +177,7 @@ def render_lines(topology: Topology, terminal_width: int | None = None) -> list[
         _render_tree(topology_blocks(topology), width),
         _render_cpuless_nodes(topology),
         _render_numa_distances(topology),
+        _render_devices(devices, width),
         _render_notes(topology, width),
     )
     return [line for lines in sections if lines for line in ("", *lines)][1:]
@@ -270,6 +273,18 @@ def _render_numa_distances(topology: Topology) -> list[str]:
     lines = ["distances" + "".join(f"{node:>{width}}" for node in ids)]
     lines += [f"{f'node {node}':>9}" + "".join(f"{cell:>{width}}" for cell in row) for node, row in rows]
     return [unwrapped(line) for line in lines]
+
+
+def _render_devices(devices: Sequence[Device], width: int) -> list[str]:
+    """List the devices with one entry for each NUMA node and kind."""
+    names: dict[tuple[tuple[int, ...], str], list[str]] = {}
+    for each in devices:
+        names.setdefault((each.nodes, _DEVICE_KINDS[each.kind]), []).append(visible(each.name))
+    lines = ["Devices"] if devices else []
+    for (nodes, kind), own in sorted(names.items(), key=lambda each: (not each[0][0], each[0][0])):
+        text = f"NUMA {','.join(map(str, nodes)) or 'unknown'}, {kind}: {' '.join(own)}"
+        lines += textwrap.wrap(text, width, initial_indent="  ", subsequent_indent="    ", break_on_hyphens=False)
+    return lines
 
 
 def _render_notes(topology: Topology, width: int) -> list[str]:

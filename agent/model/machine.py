@@ -83,6 +83,10 @@ class CPUTopology:
         """Whether cores differ in their number of threads."""
         return len({mask.bit_count() for mask in self.core_masks.values()}) > 1
 
+    def whole_cores_of(self, cpus: CPUSet) -> CPUSet:
+        """Return these CPUs together with their SMT siblings."""
+        return cpus | CPUSet(sum(_find_overlapping_masks(cpus.mask, self.core_masks)))
+
     @property
     def num_cpus(self) -> int:
         return len(self.cpus)
@@ -177,6 +181,8 @@ class Machine:
     isolated: CPUSet = field(default_factory=CPUSet)  # by the boot option `isolcpus=`; may include offline CPUs
     # "performance" and "efficiency" -> their online CPUs; empty unless the kernel reports both types
     core_types: Mapping[str, CPUSet] = field(default_factory=dict)
+    has_l3: bool = True  # False if sockets stand in for the uncore caches, because the kernel reports none
+    is_described: bool = True  # False if the machine is known from a report that lacks the two fields above
 
     def split_by_core_type(self, cpus: CPUSet) -> dict[str, CPUSet]:
         """Return these CPUs by core type, omitting unused types. The result is empty unless the CPU is hybrid."""

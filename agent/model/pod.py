@@ -17,6 +17,16 @@ ResourceList = Mapping[str, Quantity]  # resource name ("cpu", "memory", "hugepa
 # The annotations by which a pod requests isolated CPUs. Both accept a "/" suffix that selects a container.
 PREFER_ISOLATED = "prefer-isolated-cpus.resource-policy.nri.io"
 LOAD_BALANCING = "cpu-load-balancing.crio.io"
+# The annotations of CPU preferences (`agent.policy.pods.cpu_preferences`). The agent itself adds the last two, to its own copy.
+CPU_PREFERENCES = "pinfold.dev/cpu-preferences"
+HIDE_HYPERTHREADS = "hide-hyperthreads.resource-policy.nri.io"
+GRANTED_PREFERENCES = "pinfold.dev/granted-cpu-preferences"
+DEVICE_NUMA_NODE = "pinfold.dev/device-numa-node"  # the NUMA node of the device in `near=`, or why it is unknown
+# The prefixes of all annotations that affect which CPUs a pod gets. One omits its last letter, to find that misspelling.
+PLACEMENT_ANNOTATIONS = (
+    *(PREFER_ISOLATED, LOAD_BALANCING),
+    *(CPU_PREFERENCES[:-1], HIDE_HYPERTHREADS, GRANTED_PREFERENCES, DEVICE_NUMA_NODE),
+)
 
 
 class QOSClass(StrEnum):
@@ -204,8 +214,7 @@ class Pod:
     @property
     def placement_annotations(self) -> dict[str, str]:
         """The annotations that affect which CPUs the pod is allocated."""
-        keys = (PREFER_ISOLATED, LOAD_BALANCING)
-        return {key: text for key, text in self.annotations.items() if key.partition("/")[0] in keys}
+        return {key: text for key, text in self.annotations.items() if key.startswith(PLACEMENT_ANNOTATIONS)}
 
     @property
     def as_asked(self) -> Pod:

@@ -168,6 +168,15 @@ class Topology:
         return tuple(sorted({len(core) for core in self.cores}))
 
 
+@dataclass(frozen=True, slots=True)
+class Device:
+    """A network interface, GPU or NVMe drive. It is not part of `Topology`, because devices come and go without notice."""
+
+    kind: str  # "network", "gpu" or "nvme"
+    name: str  # the PCI address of a GPU
+    nodes: tuple[int, ...]  # its NUMA nodes; empty if the firmware reports none
+
+
 def is_container_share(total_bytes: int, on_nodes: int) -> bool:
     """Return whether MemTotal reports a system container's memory limit rather than the machine's memory.
 

@@ -40,6 +40,7 @@ def policy_machine(topology: Topology) -> Machine:
         memory_bytes=topology.memory_bytes,
         isolated=topology.lists.isolated or CPUSet(),
         core_types=_cpus_by_core_type(topology),
+        has_l3=bool(uncore_groups(topology)),
     )
 
 

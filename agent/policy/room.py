@@ -26,6 +26,7 @@ from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import pod_request
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pod_sources import KUBELET_SOURCES as KUBELET_SOURCES
+from agent.policy.preferences import restrict_for_advice
 from agent.policy.refusal import SMTAlignmentError
 from agent.policy.resize.feasibility import fits_alone
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
@@ -98,8 +99,9 @@ def _reserve_for_pod(
         give up its room on another node, and could do so again and again.
     """
     cpus, memory = CPUSet(), dict[int, int]()
-    for unit in _units(managers, grants, record, target):
-        if (part := _reserve_for_unit(managers, grants, unit, avoided)) is None:
+    restricted = restrict_for_advice(managers, grants, target)[-1]
+    for unit in _units(restricted, grants, record, target):
+        if (part := _reserve_for_unit(restricted, grants, unit, avoided)) is None:
             return None
         grants, cpus = without_reserved(grants, [part]), cpus | part.cpus
         memory |= {node: memory.get(node, 0) + size for node, size in part.memory.items()}
@@ -205,7 +207,8 @@ def _reserve_for_unit(managers: Managers, grants: Grants, unit: _Unit, avoided: 
         if nodes := required_numa_nodes(managers, free, own, unit.cpu_target, avoided):
             pool &= cpus_of_numa_nodes(manager, nodes)
             free &= pool
-        if count > len(pool - unit.cpus) or not manager.allows(unit.cpu_target):
+        # `fits_alone` decides for a pod with CPU preferences, whose pool lacks the cores that are partly allocated now
+        if (count > len(pool - unit.cpus) and manager.unaccepted is None) or not manager.allows(unit.cpu_target):
             return None
         cpus = _nearest_cpus(manager, free, unit.cpus, count, nodes or own or None)
     return Reservation("", cpus, _memory_for_unit(managers, grants, unit, nodes, avoided))

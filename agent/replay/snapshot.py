@@ -55,7 +55,6 @@ def encode_snapshot(node: AdmissionSnapshot) -> dict[str, Any]:
         "machine": topology_record(machine)["input"],
         "memoryBytes": machine.memory_bytes,
         "isolated": str(machine.isolated),
-        "coreTypes": state_format.encode_sets(machine.core_types),
         "config": encode_config(node.managers.config),
         "capacity": encode_resources(node.capacity.capacity),
         "allocatable": encode_resources(node.capacity.allocatable),
@@ -87,7 +86,6 @@ def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
         decode_machine(fields["machine"]),
         memory_bytes=fields["memoryBytes"],
         isolated=CPUSet.parse(fields["isolated"]),
-        core_types=root["coreTypes"].decoded(state_format.decode_sets),
     )
     config = replace(decode_config(fields["config"]), feature_gates=fields["config"]["feature_gates"])
     amounts = decode_resources(root["capacity"]), decode_resources(root["allocatable"])

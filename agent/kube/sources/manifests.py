@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -18,6 +18,7 @@ from agent.file_sizes import FileTooLargeError, check_file_size
 from agent.formats.documents import MAX_BYTES
 from agent.formats.manifests import decode_manifests
 from agent.policy.feature_gates import FeatureGates
+from agent.policy.pods.cpu_preferences import valid_preferences
 from agent.policy.reconcile.observation import DesiredPod
 
 SUFFIXES = (".yaml", ".yml", ".json")
@@ -55,9 +56,11 @@ class ManifestDirectory:
 
     path: Path
     gates: FeatureGates = field(default_factory=FeatureGates)  # for defaulting
+    locate_device: Callable[[DesiredPod], DesiredPod] = lambda pod: pod  # resolves a `near=` preference
     on_device: bool = False  # whether it was last seen on a local block device, not on a network file system
     _files: dict[str, _CachedManifestFile] = field(default_factory=dict)
     _last: ManifestListing = field(default_factory=ManifestListing)
+    _near: list[DesiredPod] = field(default_factory=list)  # the pods whose device was not found
     _skipped: tuple[str, ...] = ()
     _ignored: tuple[str, ...] = ()  # files that contain pods but are ignored because of their names
     # for other files: whether each contains a pod
@@ -78,17 +81,24 @@ class ManifestDirectory:
             self._files[name].signature != signature for name, signature in found.items()
         )
         same = (passed_over, ignored) == (self._skipped, self._ignored)
-        if not changed and same and not self._last.problems:
+        if not changed and same and not self._last.problems and not self._has_found_a_device():
             return self._last
         self._files = {name: self._read(name, signature) for name, signature in found.items()}
         files = self._files.values()
         problems = [text for file in files for text in file.problems]
         self._last = ManifestListing(
-            tuple(pod for file in files for pod in file.pods),
+            tuple(self.locate_device(pod) for file in files for pod in file.pods),
             (*problems, *self._skipped, *self._duplicate_pod_errors()),
             (*self._ignored_field_warnings(), *self._ignored),
         )
+        self._near = [
+            pod for pod in self._last.pods if (wanted := valid_preferences(pod.pod)).device and wanted.numa_node is None
+        ]
         return self._last
+
+    def _has_found_a_device(self) -> bool:
+        """Return whether a missing device has appeared, as a network interface can long after a boot."""
+        return any(self.locate_device(pod) != pod for pod in self._near)
 
     def _scan_directory(self) -> Mapping[str, _Signature]:
         found: dict[str, _Signature] = {}

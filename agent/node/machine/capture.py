@@ -16,6 +16,7 @@ import tempfile
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib.resources import as_file, files
 from pathlib import Path
 from typing import IO, cast
 
@@ -34,6 +35,7 @@ WANTED = re.compile(
     r"|sys/devices/system/cpu/cpu\d+/cache/index\d+/(?:level|type|size|id|shared_cpu_\w+)"
     r"|sys/devices/system/node/node\d+/(?:cpu\w+|meminfo|distance|hugepages/.+|access\d+/initiators/.+)"
     r"|sys/devices/cpu_[^/]+/cpus"
+    r"|sys/(?:class/net|class/block|bus/pci/devices)/[^/]+/(?:numa_node|class)"
     r"|sys/kernel/mm/hugepages/.+"
     r"|proc/meminfo)"
 )
@@ -76,6 +78,13 @@ def open_sysroot(path: Path) -> Iterator[Path]:
         except (tarfile.TarError, lzma.LZMAError, zlib.error, EOFError, OSError) as error:
             raise ArchiveError(f"{path}: cannot be unpacked: {error}") from error
         yield Path(directory)
+
+
+@contextmanager
+def open_sample_machine() -> Iterator[Path]:
+    """Yield the root directory of the sample machine, which has 32 CPUs in two NUMA nodes."""
+    with as_file(files("agent.examples") / "two-socket-smt.tar.gz") as archive, open_sysroot(archive) as root:
+        yield root
 
 
 def _unpack_archive(path: Path, directory: Path) -> None:
@@ -147,10 +156,10 @@ def capture_topology_files(root: Path) -> Iterator[tuple[str, bytes]]:
     """
     seen: set[str] = set()
     for top in _SEARCH_ROOTS:
-        for directory, names, files in os.walk(root / top):
+        for directory, names, leaves in os.walk(root / top):
             names[:] = sorted(name for name in names if _SEARCHED_DIRECTORIES.fullmatch(name))
             links = [name for name in names if Path(directory, name).is_symlink()]
-            for name in sorted((*files, *links)):
+            for name in sorted((*leaves, *links)):
                 path = Path(directory, name)
                 relative = path.relative_to(root).as_posix()
                 if relative not in seen and WANTED.fullmatch(relative):

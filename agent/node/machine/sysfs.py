@@ -1,6 +1,6 @@
 """Reads and parses the small files of a sysfs tree, with a size limit, and records a warning for every invalid file.
 
-`cpus`, `caches` and `numa` interpret the files. No other code reads the topology from /sys or /proc.
+`cpus`, `caches`, `numa` and `devices` interpret the files. No other code reads the topology from /sys or /proc.
 """
 
 from __future__ import annotations

@@ -21,6 +21,7 @@ from agent.errors import AgentError, BadInputError
 LAYOUT = 1
 TOP = "pinfold"
 CONTENTS = "contents.json"
+CONFIG = "config.json"
 DECISIONS = "decisions.jsonl"
 MAX_DECISIONS_BYTES = 1 << 30  # far larger than any decision log
 
@@ -103,14 +104,20 @@ def is_support_archive(path: Path) -> bool:
 
 def open_decision_log(path: Path) -> IO[bytes]:
     """Return the decision log in a support archive. Raises SupportArchiveError."""
-    wanted = f"{TOP}/{DECISIONS}"
+    if (content := read_member(path, DECISIONS)) is None:
+        raise SupportArchiveError(
+            f"{path}: contains no decisions", hint="run `pinfold gather` again after the agent has logged a decision"
+        )
+    return io.BytesIO(content)
+
+
+def read_member(path: Path, name: str) -> bytes | None:
+    """Return one file of a support archive; None if it has none of that name. Raises SupportArchiveError."""
     try:
         with tarfile.open(path, mode="r|gz") as tar:
             for member in tar:
-                if member.name == wanted and member.isfile() and member.size <= MAX_DECISIONS_BYTES:
-                    return io.BytesIO(cast(IO[bytes], tar.extractfile(member)).read())
+                if member.name == f"{TOP}/{name}" and member.isfile() and member.size <= MAX_DECISIONS_BYTES:
+                    return cast(IO[bytes], tar.extractfile(member)).read()
     except (tarfile.TarError, OSError, EOFError) as error:
         raise SupportArchiveError(f"{path}: {error}") from error
-    raise SupportArchiveError(
-        f"{path}: contains no decisions", hint="run `pinfold gather` again after the agent has logged a decision"
-    )
+    return None

@@ -6,6 +6,7 @@ Start in pod.py: `admit_pod` runs these checks in order, and the first one that 
 | --- | --- | --- |
 | would the API server accept the resources | `InvalidPod` | ../pods/validation.py |
 | which containers get exclusive CPUs and memory | - | eligibility.py |
+| can the node meet the pod's CPU preferences | `InvalidCPUPreference`, `CPUPreferenceUnavailable` | ../preferences.py |
 | is there an acceptable set of NUMA nodes | `TopologyAffinityError` | ../topologymanager, misalignment.py explains |
 | pod-level resources: are CPUs left for the pod shared pool | `EmptyPodSharedPoolError` | pod_level.py |
 | `full-pcpus-only`: can the CPUs be whole cores | `SMTAlignmentError` | ../cpumanager |

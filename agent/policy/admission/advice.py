@@ -16,6 +16,7 @@ from agent.policy.admission.pod import admit_pod, name_ending_pods
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
+from agent.policy.preferences import restrict_for_advice
 from agent.policy.room import free_for_new_pods, waiting_target
 from agent.policy.topologymanager.devices import describe_devices
 from agent.policy.topologymanager.options import TopologyPolicyName
@@ -135,13 +136,15 @@ def _largest_admitted_cpu_count(
     if managers.cpu is None or len(asked.cpus) != 1 or asked.pod_cpus:
         return 0
     ((name, count),) = asked.cpus.items()
-    step, sizes = managers.cpu.allocation_granularity, set[int]()
     grants = free_for_new_pods(managers, state.grants, state.pods.values())
-    for kind in managers.cpu.ordinary_and_isolated_pools:
-        free = (managers.cpu.unallocated_cpus(grants.cpu) - managers.cpu.reserved) & kind
+    restricted = restrict_for_advice(managers, grants, pod)[-1]
+    manager, sizes = restricted.cpu or managers.cpu, set[int]()
+    step = manager.allocation_granularity
+    for kind in manager.ordinary_and_isolated_pools:
+        free = (manager.unallocated_cpus(grants.cpu) - manager.reserved) & kind
         widest = max((free.mask & mask).bit_count() for mask in managers.machine.topology.numa_masks.values())
         sizes |= {len(free) // step * step, widest // step * step}
-    for most in uneven_core_counts(managers, grants) or sorted(sizes, reverse=True):
+    for most in uneven_core_counts(restricted, grants) or sorted(sizes, reverse=True):
         fewer = _pod_with_cpu_count(pod, name, most)
         if (
             0 < most < count

@@ -24,6 +24,7 @@ from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.memorymanager.static import pod_request
 from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.preferences import restrict_for_advice
 
 Judge = Callable[[Grants, Pod], AdmissionResult]
 _MEMORY_STEP_BYTES = 2**20  # bytes; the granularity of suggested memory requests
@@ -127,6 +128,7 @@ def derive(
     if verdict.admitted:
         return derivation
     anyone = pods_in_the_way(managers, grants, pod, owners, judge)
+    restricted = restrict_for_advice(managers, grants, pod)[-1]
     return replace(
         derivation,
         nearest=nearest_fit(
@@ -134,8 +136,8 @@ def derive(
             pod,
             asked,
             judge,
-            1 if managers.cpu is None else managers.cpu.allocation_granularity,
-            cpu_counts=uneven_core_counts(managers, grants),
+            1 if restricted.cpu is None else restricted.cpu.allocation_granularity,
+            cpu_counts=uneven_core_counts(restricted, grants),
         ),
         pods_in_the_way=anyone,
         all_in_the_way=() if anyone else all_in_the_way(managers, grants, pod, owners, judge),

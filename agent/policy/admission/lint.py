@@ -17,6 +17,7 @@ from agent.policy.admission.node_fit import in_words
 from agent.policy.admission.pod_level import check_shared_pool
 from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.feature_gates import FeatureGates
+from agent.policy.pods.cpu_preferences import InvalidPreferenceError, requested_preferences
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
 from agent.policy.pods.requests import pod_level_resources_set
@@ -71,6 +72,7 @@ def lint_pod(pod: Pod, gates: FeatureGates, scope: TopologyScope | None = None) 
     scope: the topology manager's scope. If None, both scopes are checked, and each message names its scope.
     """
     findings = [*_lint_invalid_fields(pod, gates), *_lint_implausible_amounts(pod), *_lint_cpu_tokens(pod)]
+    findings += _lint_cpu_preferences(pod, gates)
     if gates.pod_level_resources and pod.resources is not None:
         findings += _lint_pod_level_resources(pod, gates, scope)
     elif qos_class(pod, pod_level_resources=False) is QOSClass.GUARANTEED:
@@ -91,6 +93,18 @@ def _lint_invalid_fields(pod: Pod, gates: FeatureGates) -> Iterator[LintFinding]
             f"did you mean {meant}?" if meant != written else "correct the field; the API server would also reject it"
         )
         yield LintFinding("invalid", LintSeverity.ERROR, violation.path, rule, advice)
+
+
+def _lint_cpu_preferences(pod: Pod, gates: FeatureGates) -> Iterator[LintFinding]:
+    rule, path = "cpu-preferences", "metadata.annotations"
+    try:
+        wanted = requested_preferences(pod)
+    except InvalidPreferenceError as error:
+        yield LintFinding(rule, LintSeverity.ERROR, path, str(error), error.hint)
+        return
+    if wanted and not ((asked := exclusive_requests(pod, gates)).cpus or asked.pod_cpus):
+        message = "CPU preferences apply only to exclusive CPUs, and the pod gets none"
+        yield LintFinding(rule, LintSeverity.WARNING, path, message, "request exclusive CPUs, or remove the annotation")
 
 
 def _lint_cpu_tokens(pod: Pod) -> Iterator[LintFinding]:

@@ -30,6 +30,7 @@ from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, check_free_hugepages
 from agent.policy.pods.charge import pod_with_admission_requests
 from agent.policy.pods.validation import InvalidPodError, require_valid
+from agent.policy.preferences import check_source
 from agent.policy.refusal import Refusal
 from agent.policy.room import describe_reservations, find_reservations
 from agent.policy.topologymanager.devices import device_hints
@@ -48,6 +49,7 @@ def admit_pod(
     amounts: PodAmounts | None = None,
     *,
     reserved: Sequence[Reservation] | None = None,
+    is_standalone: bool | None = None,
 ) -> AdmissionResult:
     """Decide whether a pod is admitted now: check API validation, the resource managers, node fit and free hugepages.
 
@@ -58,6 +60,7 @@ def admit_pod(
     devices: the devices that a kubelet has allocated to the pod; None if they are unknown, or if the node has none.
     amounts: a cache of the pods' requests, to reuse when checking many pods.
     reserved: the reservations of the waiting resizes, if the state does not have them.
+    is_standalone: whether the pod comes from a manifest of this host; by default, whether `node` is set.
     """
     gates = managers.gates
     try:
@@ -67,6 +70,11 @@ def admit_pod(
         return AdmissionResult(
             False, state.grants, exclusive_requests(pod, gates), INVALID_POD, str(error), error.hint, rule=rule
         )
+    try:
+        if not holds(state.grants, pod.uid):
+            check_source(managers, pod, is_standalone=node is not None if is_standalone is None else is_standalone)
+    except Refusal as refusal:
+        return AdmissionResult.refused(state.grants, exclusive_requests(pod, gates), refusal)
     held = hold_back(state.grants, state.pods.values())
     hints = device_hints(managers.machine.numa_mask, devices, last=managers.machine.incomplete_nodes)
 

@@ -30,6 +30,15 @@ from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.placement import allocate_memory
+from agent.policy.pods.cpu_preferences import CPUPreferences
+from agent.policy.preferences import (
+    count_exclusive_cpus,
+    describe_restriction,
+    finish_restricted,
+    hide_other_memory,
+    preferences_in_force,
+    restrict_managers,
+)
 from agent.policy.refusal import AllocationError, Refusal, SMTAlignmentError, TopologyAffinityError
 from agent.policy.topologymanager.devices import NO_HINTS, DeviceHints
 from agent.policy.topologymanager.hints import Hint
@@ -52,18 +61,53 @@ def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = N
     asked = exclusive_requests(pod, managers.gates)
     if holds(grants, pod.uid):
         return AdmissionResult(True, grants, asked)
-    usual = _admit_with_whole_cores(managers, grants, pod, asked, devices)
+    usual = _admit_with_preferences(managers, grants, pod, asked, devices)
     if not usual.admitted or not managers.config.confined_cpus:
         return usual
 
     def admit_again(managers: Managers, grants: Grants) -> AdmissionResult | None:
-        result = _admit_with_whole_cores(managers, grants, pod, asked, devices)
+        result = _admit_with_preferences(managers, grants, pod, asked, devices)
         return result if result.admitted else None
 
     best, after = avoid_confined_cpus(
         managers, grants, pod.uid, usual, admit_again, has_devices=bool(devices.containers)
     )
     return replace(best, grants=after)
+
+
+def _admit_with_preferences(
+    managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests, devices: DeviceHints
+) -> AdmissionResult:
+    """Admit the pod to the CPUs that it accepts. Among several L3 caches, the first with a preferred alignment wins."""
+    try:
+        if not (wanted := preferences_in_force(managers, grants, pod)):
+            return _admit_with_whole_cores(managers, grants, pod, asked, devices)
+        choices = restrict_managers(managers, grants, pod, wanted, count=count_exclusive_cpus(managers, pod))
+    except Refusal as refusal:
+        return AdmissionResult.refused(grants, asked, refusal)
+    results = []
+    for restricted in choices:
+        results.append(result := _admit_restricted(restricted, grants, pod, wanted, asked, devices))
+        if result.admitted and all(step.merged.best.preferred for step in result.merges):
+            return result
+    return next((each for each in results if each.admitted), results[-1])
+
+
+def _admit_restricted(
+    managers: Managers,
+    grants: Grants,
+    pod: Pod,
+    wanted: CPUPreferences,
+    asked: ExclusiveRequests,
+    devices: DeviceHints,
+) -> AdmissionResult:
+    result = _admit_with_whole_cores(managers, hide_other_memory(grants, wanted), pod, asked, devices)
+    try:
+        if result.admitted:
+            return replace(result, grants=finish_restricted(managers, grants, result.grants, pod, wanted))
+    except Refusal as refusal:
+        result = AdmissionResult.refused(grants, asked, refusal, result.merges)
+    return replace(result, grants=grants, message=result.message + describe_restriction(managers, grants, wanted))
 
 
 def _admit_with_whole_cores(

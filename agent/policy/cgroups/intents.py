@@ -3,7 +3,8 @@
 CPUs: a container runs on its allocated CPUs, or in the shared pool if it has none. OpenShift platform containers run
 on the reserved CPUs. A pod's cpuset includes the CPUs of all its containers. The cpuset of the QoS cgroups is the
 shared pool, so that a new container does not start on exclusive CPUs. A container to which the kubelet has granted more
-CPUs than it is allocated runs on its own CPUs and the shared pool, limited by its CFS quota.
+CPUs than it is allocated runs on its own CPUs and the shared pool, limited by its CFS quota, unless its pod has CPU
+preferences.
 
 Quotas: containers with exclusive CPUs have no CFS quota, because it would throttle them on CPUs that no other
 container can use (kubernetes/kubernetes#70585). A container in a pod shared pool keeps its quota.
@@ -19,6 +20,7 @@ from dataclasses import dataclass, field, replace
 from typing import assert_never
 
 from agent.model.cpuset import CPUSet, NodeMask, union
+from agent.model.machine import CPUTopology
 from agent.model.pod import (
     Container,
     ContainerKind,
@@ -30,6 +32,7 @@ from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QO
 from agent.policy.cgroups.settings import NO_LIMIT, Settings, quota_of, shares_of
 from agent.policy.cpumanager import static as cpu_static
 from agent.policy.grants import holds
+from agent.policy.pods.cpu_preferences import granted_preferences, usable_threads
 from agent.policy.pods.partitions import is_partitioned
 from agent.policy.pods.qos import container_equivalent_guaranteed
 from agent.policy.pods.requests import SizingOptions, pod_limits, pod_requests
@@ -51,6 +54,7 @@ class CgroupOptions:
     unpinned: frozenset[str] = frozenset()  # UIDs of pods whose kubelet-set quotas are restored
     cfs_quota: bool = True  # the kubelet's `cpuCFSQuota`; without it no cgroup has a quota
     lift_quotas: bool = True  # the feature gate DisableCPUQuotaWithExclusiveCPUs
+    topology: CPUTopology | None = None  # for the containers that run on one thread per core
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +152,8 @@ def has_slice(cpu: CPUState, pod: Pod, container: Container) -> bool:
 
 def _lacks_cpus(cpu_state: CPUState, pod: Pod, container: Container, options: CgroupOptions) -> bool:
     """Return whether the kubelet has granted more CPUs than the container, or its pod-level allocation, has."""
+    if granted_preferences(pod):  # the shared pool would not meet them
+        return False
     if pod.uid in options.owned or not (own := cpu_state.entries.get(pod.uid, {}).get(container.name)):
         return False
     resources = container.resources
@@ -202,7 +208,11 @@ def _pod_cfs_quota(pod_totals: _PodRequestAndLimits, *, quota_disabled: bool) ->
 def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | None, options: CgroupOptions) -> Intent:
     own = grants.cpu.entries.get(uid, {}).get(name, CPUSet())
     shared = options.reserved if pod is not None and is_partitioned(pod) else CPUSet()
-    cpus = own or _pod_shared_pool(grants.cpu, uid, pod) or shared or grants.cpu.default or None
+    pool = own or _pod_shared_pool(grants.cpu, uid, pod)
+    if pool and pod is not None and options.topology is not None:
+        pool = usable_threads(options.topology, pod, name, pool)
+    own &= pool
+    cpus = pool or shared or grants.cpu.default or None
     mems = nodes_of(grants.memory.entries.get(uid, {}).get(name) or grants.memory.pod_entries.get(uid, ()))
     base = Settings(cpus=cpus, mems=mems or None)
     container = next((one for one in pod.containers if one.name == name), None) if pod else None

@@ -43,6 +43,8 @@ class CPUManager:
     isolated: CPUSet = field(default_factory=CPUSet)
     # set only for the second attempt at a request that the kubelet's order could not make of whole cores (whole_cores.py)
     searches_cores: bool = False
+    # the CPUs that are in `reserved` only for one pod, whose preferences exclude them (`agent.policy.preferences`)
+    unaccepted: CPUSet | None = None
 
     def unallocated_cpus(self, cpu_state: CPUState) -> CPUSet:
         """Return the CPUs of the shared pool, plus the isolated CPUs that are neither reserved nor allocated."""
@@ -114,7 +116,10 @@ class CPUManager:
     @property
     def managed(self) -> CPUSet:
         """The shared pool of an empty node: all CPUs except isolated and strictly reserved ones."""
-        return (self.allocatable if self.options.strict_reservation else self.topology.all) - self.isolated
+        cpus = (
+            self.allocatable | (self.unaccepted or _NO_CPUS) if self.options.strict_reservation else self.topology.all
+        )
+        return cpus - self.isolated
 
     @property
     def uneven_cores(self) -> bool:

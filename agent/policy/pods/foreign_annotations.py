@@ -14,7 +14,6 @@ _OWNERS = {
     "cpu-shared.crio.io": _CRI_O,
     "cpu-freq-governor.crio.io": _CRI_O,
     "cpu-c-states.crio.io": _CRI_O,
-    "hide-hyperthreads.resource-policy.nri.io": _NRI_PLUGINS,
     "irq-affinity.resource-policy.nri.io": _NRI_PLUGINS,
 }
 

@@ -36,5 +36,6 @@ Pod a terminates, and the list has b and c:
 
 Other files: desired.py decides which pods continue, completeness.py when a list proves that a pod is gone, steady.py
 which pods can be skipped, devices.py which wait for their devices, holding.py which containers wait for CPUs, and
-eviction.py which pods may be evicted. events.py and resize_events.py define the messages of Kubernetes Events.
+eviction.py which pods may be evicted. preferences.py tracks the CPU preferences that a pod was granted.
+events.py and resize_events.py define the messages of Kubernetes Events.
 """

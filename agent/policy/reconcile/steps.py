@@ -23,6 +23,7 @@ from agent.policy.grants import Reservation, free_again, hold_back, holds, init_
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
 from agent.policy.pods.charge import largest, pod_with_resources_in_use
+from agent.policy.pods.cpu_preferences import granted_preferences, has_other_request, with_requests_of
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import (
@@ -40,6 +41,7 @@ from agent.policy.reconcile.beside_kubelet import (
 from agent.policy.reconcile.desired import goes_on, speakers, without_record
 from agent.policy.reconcile.devices import asks_for_a_place, awaited, awaiting, devices_for_admission, is_awaiting
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Refused
+from agent.policy.reconcile.preferences import follow_preferences, grant_preferences
 from agent.policy.reconcile.queue_gate import (
     AWAITING_QUEUE,
     ROOM_RESERVED,
@@ -115,6 +117,7 @@ class Reconciliation:
         """Commit an admission: store the pod's allocation and its record."""
         self.hold(verdict.grants)
         affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in verdict.affinities.items()}
+        record = grant_preferences(record, verdict.grants)
         self.put(replace(record, first=FirstGrant.of(verdict.grants, record.pod.uid), affinities=affinities))
 
     def free(self, uid: str) -> None:
@@ -206,6 +209,10 @@ def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
             elif not _is_pod_confirmed_gone(run, uid):
                 continue
         if each is not None and goes_on(record, each):
+            if is_host_workload(uid) and _has_new_preferences(record.pod, each.pod):
+                _admit_again(run, record, each)
+                continue
+            record, each = _update_preferences(run, record, each)
             record = _update_kubelet_pod_record(run, record, each)
             if admitted_by_kubelet(each.source):
                 _record_kubelet_resize(run, record, each)
@@ -228,6 +235,30 @@ def _is_pod_confirmed_gone(run: Reconciliation, uid: str) -> bool:
     """
     alive = any(other == uid for other, _ in run.seen.alive)
     return run.seen.cgroups_seen and not run.seen.silent_sources and not alive
+
+
+def _update_preferences(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> tuple[PodRecord, DesiredPod]:
+    after, desired = follow_preferences(record, desired)
+    if after is not record:
+        run.put(after)
+        run.resized |= not run.state.grants.cpu.held_by(record.pod.uid)  # it may fit now
+    return after, desired
+
+
+def _has_new_preferences(pod: Pod, desired: Pod) -> bool:
+    return with_requests_of(pod, desired) is not pod and has_other_request(desired, granted_preferences(pod))
+
+
+def _admit_again(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> None:
+    """Give a pin a new allocation, because its CPU preferences have changed. If it is rejected, it stays as it is."""
+    trial = replace(run, refused={}, decisions=[])
+    trial.release(record)
+    try_admit(trial, desired)
+    if desired.pod.uid in trial.state.pods:
+        run.state, run.released = trial.state, True
+        run.decisions += trial.decisions
+    elif (rejection := trial.refused.get(desired.pod.namespaced_name)) is not None:
+        run.refused[desired.pod.namespaced_name] = rejection
 
 
 def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> PodRecord:
@@ -429,6 +460,8 @@ def _apply_kubelet_resize(run: Reconciliation, record: PodRecord, previous_pod: 
         after = replace(pins_follow(record), affinities={**record.affinities, **affinities})
         if refusal is not None:
             after = pins_stay(record, refusal, pinned_shortfall(managers, found.grants, pod))
+    if not grants.cpu.held_by(pod.uid):
+        after = grant_preferences(after, run.state.grants)
     after = replace(after, first=record.first.within(run.state.grants, pod.uid))
     if after != record:
         run.put(after)

@@ -27,6 +27,8 @@ from agent.policy.grants import holds, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import blocks_on, fresh_machine_state
 from agent.policy.memorymanager.tables import charged_blocks, count
+from agent.policy.pods.cpu_preferences import NO_PREFERENCES, usable_threads, valid_preferences, with_granted
+from agent.policy.preferences import is_met
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.desired import with_uids
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Refused
@@ -102,7 +104,7 @@ def recover(
     decisions += held
     records = {
         uid: PodRecord(
-            each.pod,
+            _with_observed_preferences(managers, grants, everything[uid]),
             PodPhase.RUNNING,
             seen.now_seconds,
             each.source,
@@ -127,6 +129,20 @@ def recover(
         manifest_uids={**before.state.manifest_uids, **uids},
     )
     return (state if after == state else after), tuple(decisions)
+
+
+def _with_observed_preferences(managers: Managers, grants: Grants, running: RunningPod) -> Pod:
+    """Return an adopted pod with its requested preferences granted, unless its cgroups show that it was pinned without them."""
+    wanted, topology = valid_preferences(running.pod), managers.machine.topology
+    pod, held = with_granted(running.pod, wanted), grants.cpu.held_by(running.pod.uid)
+    is_kept = all(
+        usable_threads(topology, pod, name, each.cpus) == each.cpus
+        for name, each in running.containers.items()
+        if each.cpus <= held
+    )
+    return (
+        pod if held and is_kept and is_met(managers.machine, pod, wanted, held) else with_granted(pod, NO_PREFERENCES)
+    )
 
 
 def select_complete_records(
@@ -281,16 +297,24 @@ def _recover_cpu_allocation(
         return {}, CPUSet()
     own = cpu_state.held_by(running_pod.pod.uid)
     free = ((manager.unallocated_cpus(cpu_state) | own) & manager.allocatable) - other_pods_cpus
-    seen = {name: observed.cpus for name, observed in running_pod.containers.items()}
+    wanted = valid_preferences(running_pod.pod)
+    seen = {
+        name: manager.topology.whole_cores_of(observed.cpus) if wanted.uses_one_thread(name) else observed.cpus
+        for name, observed in running_pod.containers.items()
+    }
+    if wanted.one_thread and any(len(seen[name]) > count for name, count in requests.cpus.items() if name in seen):
+        seen = {
+            name: observed.cpus for name, observed in running_pod.containers.items()
+        }  # pinned without the preference
     if pod_level:
         whole = union(seen.values())
         is_proven = requests.pod_cpus and len(whole) == requests.pod_cpus and own <= whole <= free
         return (seen, whole) if is_proven else ({}, CPUSet())
     found: dict[str, CPUSet] = {}
-    for name, wanted in requests.cpus.items():
+    for name, size in requests.cpus.items():
         cpus = seen.get(name, CPUSet())
         kin = union(other for container, other in seen.items() if container != name)
-        if len(cpus) == wanted and cpus <= free and not cpus & kin:
+        if len(cpus) == size and cpus <= free and not cpus & kin:
             found[name] = cpus
     return found, CPUSet()
 

@@ -37,6 +37,7 @@ def plan_repair(managers: Managers, grants: Grants, records: Mapping[str, PodRec
         managers.min_shared_cpus,
         managers.machine.isolated,
         managers.config.confined_cpus,
+        managers,
     )
     memory = repair_memory(managers.memory, grants.memory, change, holders)
     unknown = tuple(

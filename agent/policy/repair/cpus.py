@@ -7,14 +7,19 @@ The shared pool is recomputed as all managed CPUs minus the allocated ones.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from agent.model.cpuset import CPUSet, NodeMask, union
 from agent.model.plurals import format_cpus
-from agent.model.state import CPUState, PodProblem
+from agent.model.pod import Pod
+from agent.model.state import CPUState, Grants, PodProblem
 from agent.policy.avoidance import avoid_in_replacement
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
 from agent.policy.cpumanager.static import CPUManager, allocate, numa_nodes_of
+from agent.policy.managers import Managers
+from agent.policy.pods.cpu_preferences import granted_preferences
+from agent.policy.preferences import restrict_managers
 from agent.policy.refusal import Refusal
 from agent.policy.repair.plan import Change, Holders, RepairRule, RepairStep
 
@@ -38,6 +43,7 @@ def repair_cpus(
     min_shared_cpus: int,
     isolated: CPUSet | None = None,
     confined: Sequence[CPUSet] = (),
+    managers: Managers | None = None,
 ) -> CPURepair:
     """Plan the repair of the CPU state.
 
@@ -45,6 +51,7 @@ def repair_cpus(
     min_shared_cpus: the number of CPUs that must stay in the shared pool when lost CPUs are replaced.
     isolated: the CPUs of the boot option `isolcpus=`, even if the manager treats them as ordinary CPUs.
     confined: the CPUs of host units, which replacements avoid.
+    managers: all of the node's managers. Without them, replacements ignore the pods' CPU preferences.
     """
     held = {uid: cpu.held_by(uid) for uid in holders.order if cpu.held_by(uid)}
     if manager is None:
@@ -65,7 +72,7 @@ def repair_cpus(
             )
         )
     whole, marks_after = replace_lost_cpus(
-        manager, replace(safe, default=pool), lost, holders, min_shared_cpus, confined
+        manager, replace(safe, default=pool), lost, holders, min_shared_cpus, confined, managers
     )
     return CPURepair(tuple(steps), safe, whole, marks, marks_after)
 
@@ -228,6 +235,7 @@ def replace_lost_cpus(
     allocated_pods: Holders,
     min_shared_cpus: int,
     confined: Sequence[CPUSet],
+    managers: Managers | None = None,
 ) -> tuple[CPUState, dict[str, PodProblem]]:
     """Replace the pods' offline, reserved or doubly allocated CPUs with free ones, preferably on the same NUMA nodes.
 
@@ -235,7 +243,11 @@ def replace_lost_cpus(
     """
     state, marks = cpu_state, {}
     for uid, cpus in lost_cpus_by_pod.items():
-        swap = _map_lost_cpus_to_replacements(manager, state, state.held_by(uid), cpus, min_shared_cpus, confined)
+        record = allocated_pods.records.get(uid)
+        if managers is not None and record is not None and granted_preferences(record.pod):
+            swap = _map_to_preferred_cpus(managers, state, record.pod, cpus)
+        else:
+            swap = _map_lost_cpus_to_replacements(manager, state, state.held_by(uid), cpus, min_shared_cpus, confined)
         state = _apply_cpu_replacements(state, uid, swap)
         others = union(state.held_by(other) for other in allocated_pods.order)
         state = replace(state, default=manager.managed - others)
@@ -244,6 +256,28 @@ def replace_lost_cpus(
             text = f"pod {allocated_pods.name(uid)} lost {missing} of its exclusive CPUs: no replacements are free"
             marks[uid] = PodProblem("CPUsMissing", text)
     return state, marks
+
+
+def _map_to_preferred_cpus(managers: Managers, state: CPUState, pod: Pod, lost_cpus: CPUSet) -> dict[int, int | None]:
+    """Map a pod's lost CPUs to CPUs that meet its preferences. Each container's CPUs are replaced separately."""
+    wanted, topology, held = granted_preferences(pod), managers.machine.topology, state.held_by(pod.uid)
+    if wanted.needs_whole_cores:  # a thread that is online, but reserved or another pod's, spoils its core
+        lost_cpus = topology.whole_cores_of(lost_cpus) & held
+    parts = [lost_cpus]
+    for cpus in state.entries.get(pod.uid, {}).values():
+        parts = [each for part in parts for each in (part & cpus, part - cpus) if each]
+    swaps = []
+    for restricted in restrict_managers(managers, Grants(state), pod, wanted, lost=lost_cpus):
+        assert restricted.cpu is not None
+        swap, left = dict[int, int | None](), state
+        for part in parts:
+            swap |= _map_lost_cpus_to_replacements(
+                restricted.cpu, left, held, part, managers.min_shared_cpus, managers.config.confined_cpus
+            )
+            taken = CPUSet.of(cpu for cpu in swap.values() if cpu is not None)
+            left = CPUState(state.default - taken, state.entries, {**state.pod_entries, "": taken})
+        swaps.append(swap)
+    return min(swaps, key=lambda swap: list(swap.values()).count(None))
 
 
 def _map_lost_cpus_to_replacements(
@@ -288,14 +322,18 @@ def pick_replacement_cpus(
     count = min(max_count, len(shared - manager.reserved))
     if not cpu_pool <= manager.isolated:
         count = min(count, len(free_cpus - manager.isolated) - min_shared_cpus)
+    if has_preferences := manager.unaccepted is not None:
+        count -= count % manager.allocation_granularity
     if count <= 0:
         return CPUSet()
 
     def pick(cpus: CPUSet) -> CPUSet:
-        try:
-            return allocate(manager, cpus, count, nodes, CPUSet())
-        except (NotEnoughCPUs, Refusal):
-            return CPUSet()
+        # As in an admission, a second attempt searches for whole cores of different sizes.
+        searches = has_preferences and manager.allocates_uneven_cores
+        for each in (manager, replace(manager, searches_cores=True)) if searches else (manager,):
+            with suppress(NotEnoughCPUs, Refusal):
+                return allocate(each, cpus, count, nodes, CPUSet())
+        return CPUSet()
 
     return avoid_in_replacement(manager, confined, shared, pick)
 

@@ -29,7 +29,9 @@ from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import fresh_machine_state
 from agent.policy.memorymanager.tables import charged_blocks, count
 from agent.policy.pods.host_workloads import is_host_workload
+from agent.policy.preferences import restrict_for_advice
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+from agent.policy.reconcile.preferences import grant_preferences
 from agent.policy.repair.cpus import pick_replacement_cpus, replace_lost_cpus
 from agent.policy.repair.plan import HARDWARE_GONE, Holders
 
@@ -72,8 +74,9 @@ def replace_allocation(managers: Managers, state: State, uid: str) -> State | No
         grants = _add_missing_cpus(managers, state, uid)
     elif (grants := _replace_on_same_nodes(managers, state, uid)) is None:
         without = replace(state, grants=_remove_allocation(managers, state.grants, uid))
-        verdict = admit_pod(managers, None, without, record.pod)
+        verdict = admit_pod(managers, None, without, record.pod, is_standalone=True)
         affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in verdict.affinities.items()}
+        record = grant_preferences(record, verdict.grants)
         grants, record = verdict.grants if verdict.admitted else None, replace(record, affinities=affinities)
     if grants is None:
         return None
@@ -83,7 +86,7 @@ def replace_allocation(managers: Managers, state: State, uid: str) -> State | No
 
 def _add_missing_cpus(managers: Managers, state: State, uid: str) -> Grants | None:
     """Add free CPUs to the only container of a `pinfold pin` pod until it has as many as it requests."""
-    manager, cpu = managers.cpu, state.grants.cpu
+    manager, cpu = restrict_for_advice(managers, state.grants, state.pods[uid].pod)[0].cpu, state.grants.cpu
     held = cpu.held_by(uid)
     if (missing := exclusive_cpus(state.pods[uid].pod.containers[0]) - len(held)) <= 0:
         return state.grants  # it was resized to the CPUs that it had left
@@ -111,7 +114,13 @@ def _replace_on_same_nodes(managers: Managers, state: State, uid: str) -> Grants
         return None
     holders = Holders.of(grants, state.pods)
     cpu, missing = replace_lost_cpus(
-        manager, grants.cpu, {uid: held - kept}, holders, managers.min_shared_cpus, managers.config.confined_cpus
+        manager,
+        grants.cpu,
+        {uid: held - kept},
+        holders,
+        managers.min_shared_cpus,
+        managers.config.confined_cpus,
+        managers,
     )
     if missing or numa_nodes_of(machine.topology, cpu.held_by(uid)) != numa_nodes_of(machine.topology, kept):
         return None

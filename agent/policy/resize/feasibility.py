@@ -10,6 +10,7 @@ from agent.model.state import Affinity, Grants, PodRecord
 from agent.policy.admission.scopes import admit
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
+from agent.policy.pods.cpu_preferences import valid_preferences
 from agent.policy.resize.granted import resize_granted, unpin_ineligible
 from agent.policy.resize.pinned import alone
 from agent.policy.topologymanager.devices import device_hints
@@ -27,6 +28,8 @@ def fits_alone(managers: Managers, grants: Grants, record: PodRecord, target: Po
             and not all(each.preferred for each in record.affinities.values())
         ):
             return False  # its devices are on more NUMA nodes than necessary
+        if valid_preferences(target).names_numa_node:
+            return False  # only a kubelet's pods are unplaced
         return admit(managers, own, target, device_hints(managers.machine.numa_mask, devices)).admitted
     return resize_granted(managers, own, record.first, record.pod, target, devices)[1] is None
 

@@ -20,7 +20,9 @@ from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requ
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.cpumanager.whole_cores import whole_core_counts
 from agent.policy.managers import Managers
-from agent.policy.refusal import SMTAlignmentError
+from agent.policy.pods.cpu_preferences import granted_preferences, valid_preferences
+from agent.policy.preferences import check_source, with_whole_cores
+from agent.policy.refusal import Refusal, SMTAlignmentError
 from agent.policy.resize.pinned import PinnedResize, PinnedResizeRefusal, resize_freely, resize_pinned
 from agent.policy.topologymanager.options import TopologyScope
 
@@ -57,8 +59,12 @@ def resize_granted(
             return resize_pinned(managers, grants, first, old, pod, keep_first=False), None
         except PinnedResizeRefusal as refusal:
             return PinnedResize(grants, {}), refusal
-    asked = _requests(managers, grants, pod)
+    asked, has_cpus = _requests(managers, grants, pod), bool(grants.cpu.held_by(pod.uid))
+    managers = with_whole_cores(managers, (granted_preferences if has_cpus else valid_preferences)(pod))
+    assert managers.cpu is not None
     try:
+        if not has_cpus:
+            _check_source(managers, pod)
         _check_whole_cores(managers.cpu, grants, pod, asked)
         return resize_freely(managers, grants, first, asked, pod, devices), None
     except PinnedResizeRefusal as refusal:
@@ -66,6 +72,13 @@ def resize_granted(
             smaller = _without_increases(managers, grants, pod, asked)
             grants = resize_freely(managers, grants, first, smaller, pod, devices).grants
         return PinnedResize(grants, {}), refusal
+
+
+def _check_source(managers: Managers, pod: Pod) -> None:
+    try:
+        check_source(managers, pod, is_standalone=False)
+    except Refusal as error:
+        raise PinnedResizeRefusal(str(error), never=True, detail=error.reason, hint=error.hint) from error
 
 
 def _check_whole_cores(manager: CPUManager, grants: Grants, pod: Pod, asked: ExclusiveRequests) -> None:

@@ -9,6 +9,7 @@ the allocation unchanged.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -28,6 +29,16 @@ from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.growth import bytes_of
 from agent.policy.memorymanager.static import pod_request
+from agent.policy.pods.cpu_preferences import granted_preferences, valid_preferences
+from agent.policy.preferences import (
+    describe_restriction,
+    finish_restricted,
+    hide_other_memory,
+    preferences_in_force,
+    restrict_for_advice,
+    restrict_managers,
+    with_whole_cores,
+)
 from agent.policy.refusal import Refusal, SMTAlignmentError, TopologyAffinityError
 from agent.policy.resize.draft import ResizeDraft
 from agent.policy.resize.init_containers import resize_init_containers
@@ -71,6 +82,7 @@ def resize_pinned(
 
     Raises PinnedResizeRefusal if the resize is deferred or infeasible.
     """
+    managers = with_whole_cores(managers, granted_preferences(new))
     asked = exclusive_requests(new, managers.gates)
     initial = _minimum_allocation(grants, first, new.uid)
     floor = initial if keep_first else _relax_minimum_allocation(initial, asked)
@@ -105,6 +117,8 @@ def _resize_or_reject(managers: Managers, grants: Grants, new_draft: _NewDraft) 
         note, draft = "", new_draft(managers, grants)
         if managers.cpu is not None and managers.cpu.isolated and (draft.asked.cpus or draft.asked.pod_cpus):
             note = describe_free_ordinary_and_isolated_cpus(managers.cpu, managers.cpu.unallocated_cpus(grants.cpu))
+        wanted = (granted_preferences if grants.cpu.held_by(draft.pod.uid) else valid_preferences)(draft.pod)
+        note += describe_restriction(restrict_for_advice(managers, grants, draft.pod)[-1], grants, wanted)
         try:
             _try_resize(managers, alone(managers, grants, draft.pod.uid), new_draft)
         except (Refusal, NotEnoughCPUs) as never:
@@ -286,6 +300,23 @@ def _validate_memory_resize(display_name: str, desired_bytes: Mapping[str, int],
 
 
 def _try_resize(managers: Managers, grants: Grants, new_draft: _NewDraft) -> PinnedResize:
+    """Resize within the CPUs that the pod accepts. There are several choices only for its first exclusive CPUs."""
+    pod = new_draft(managers, grants).pod
+    if not (wanted := preferences_in_force(managers, grants, pod)):
+        return _resize_with_whole_cores(managers, grants, new_draft)
+
+    def attempt(restricted: Managers) -> PinnedResize:
+        found = _resize_with_whole_cores(restricted, hide_other_memory(grants, wanted), new_draft)
+        return replace(found, grants=finish_restricted(restricted, grants, found.grants, pod, wanted))
+
+    *first, last = restrict_managers(managers, grants, pod, wanted)
+    for each in first:
+        with suppress(Refusal, NotEnoughCPUs):
+            return attempt(each)
+    return attempt(last)
+
+
+def _resize_with_whole_cores(managers: Managers, grants: Grants, new_draft: _NewDraft) -> PinnedResize:
     """Resize in the kubelet's selection order. If that splits one of several uneven cores, search for whole cores."""
     try:
         return _resize(new_draft(managers, grants), grants)

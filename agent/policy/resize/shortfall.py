@@ -16,6 +16,7 @@ from agent.policy.admission.node_fit import OutOfResource
 from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import pod_request, release
+from agent.policy.preferences import restrict_for_advice
 from agent.policy.room import STRICT_POLICIES, required_numa_nodes
 from agent.policy.topologymanager.options import TopologyScope
 from agent.policy.topologymanager.providers import memory_family
@@ -30,7 +31,7 @@ def pinned_shortfall(managers: Managers, grants: Grants, pod: Pod) -> tuple[Shor
     """Return the exclusive CPUs and pinned memory that the node lacks for scaling a pod up to the requests in `pod`."""
     asked = exclusive_requests(pod, managers.gates)
     return (
-        *_compute_cpu_shortfalls(managers, grants, pod, asked),
+        *_compute_cpu_shortfalls(restrict_for_advice(managers, grants, pod)[-1], grants, pod, asked),
         *_compute_memory_shortfalls(managers, grants, pod, asked),
     )
 

@@ -99,7 +99,8 @@ def command(
     For a workload, the result says how many of its replicas fit.
     Nothing is changed. On a terminal, other pods are listed only for a resource that is lacking; -o wide lists them all.
 
-    The exit status is 1 if a pod, a workload's first replica or a resize does not fit. With --lint, it is 1 if a pod would be rejected on every node.
+    The exit status is 1 if a pod, a workload's first replica or a resize does not fit.
+    With --lint, it is 1 if a pod would be rejected on every node.
 
     \b
     Examples:

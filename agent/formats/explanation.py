@@ -139,8 +139,8 @@ def explain_each(
     """Simulate admitting the pods in order, and explain each result.
 
     Each admitted pod reduces the resources available to later pods, unless it is a Helm hook or belongs to a workload
-    that currently creates no pods. A workload's replicas are counted, but only the first one affects later pods. A manifest with the name of a running pod
-    is checked as a resize or a replacement of that pod.
+    that currently creates no pods. A workload's replicas are counted, but only the first one affects later pods.
+    A manifest with the name of a running pod is checked as a resize or a replacement of that pod.
     """
     inventory = DeviceInventory.of(devices)
     for each in pods:

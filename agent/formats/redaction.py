@@ -121,12 +121,15 @@ class Redaction:
             containers=tuple(self._redact_container(container) for container in pod.containers),
             ephemeral_containers=tuple(self.name(name, "c") for name in pod.ephemeral_containers),
             labels={},
-            annotations=self._redact_isolated_cpu_annotations(pod) | self._redact_preference_annotations(pod),
+            annotations=self._redact_annotations(pod),
             node_name=self.name(pod.node_name, "node"),
             status=replace(
                 pod.status, container_statuses=statuses, conditions=(), message=self.text(pod.status.message)
             ),
         )
+
+    def _redact_annotations(self, pod: Pod) -> dict[str, str]:
+        return self._redact_isolated_cpu_annotations(pod) | self._redact_preference_annotations(pod)
 
     def _redact_isolated_cpu_annotations(self, pod: Pod) -> dict[str, str]:
         """Return the pod's isolated-CPU annotations, with container names replaced by pseudonyms."""
@@ -213,9 +216,7 @@ class Redaction:
                 spec[listed] = [{**each, "name": self.name(each["name"], "c")} for each in spec[listed]]
         names = {"name": self.name(meta["name"], "pod"), "namespace": self.name(meta.get("namespace", ""), "ns")}
         status = {"status": {"qosClass": qos}} if (qos := pod.get("status", {}).get("qosClass")) else {}
-        requests = (
-            {"annotations": self._redact_isolated_cpu_annotations(decode_pod(pod))} if meta.get("annotations") else {}
-        )
+        requests = {"annotations": self._redact_annotations(decode_pod(pod))} if meta.get("annotations") else {}
         return {"metadata": {**names, **requests, "uid": self.uid(meta.get("uid", ""))}, "spec": spec, **status}
 
     def _redact_grants_json(self, grants: Mapping[str, Any]) -> Mapping[str, Any]:

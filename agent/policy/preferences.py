@@ -191,7 +191,7 @@ def hide_other_memory(grants: Grants, wanted: CPUPreferences) -> Grants:
 def finish_restricted(managers: Managers, before: Grants, after: Grants, pod: Pod, wanted: CPUPreferences) -> Grants:
     """Check what the restricted managers cannot ensure, and return the node's allocations. Raises Refusal.
 
-    The memory manager can add NUMA nodes that lack free memory, and a container's part of a pod-level allocation can split a core.
+    The memory manager can add NUMA nodes without free memory, and a part of a pod-level allocation can split a core.
     """
     assert managers.cpu is not None
     old, entries = before.cpu.entries.get(pod.uid, {}), after.cpu.entries.get(pod.uid, {})

@@ -222,7 +222,6 @@ def test_unsupported_crio_and_nri_annotations_are_reported_as_ignored():
     keys = (
         "cpu-freq-governor.crio.io",
         "cpu-shared.crio.io/main",
-        "hide-hyperthreads.resource-policy.nri.io/container.main",
         "irq-affinity.resource-policy.nri.io",
     )
     pod = Pod("uid", "db", annotations=dict.fromkeys((*keys, "cpu-quota.crio.io", "team"), "enable"))

@@ -64,7 +64,7 @@ def test_explain_evaluates_the_workloads_in_a_rendered_helm_chart(run: Run) -> N
     assert (
         "no exclusive CPUs for load, main: QoS class Burstable: init container load has no cpu or memory limit" in out
     )
-    assert "one of 3 replicas" in out
+    assert "3 of 3 replicas fit on this node" in out
     first = json.loads(run("explain", *STATIC, "-o", "json", "-", stdin=text)[1])[0]
     change = first["containers"][1]["whyShared"]["changes"][0]
     assert change == {"field": "spec.template.spec.initContainers[0].resources.requests[cpu]", "value": None}

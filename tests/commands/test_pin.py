@@ -28,6 +28,7 @@ from agent.daemon.state import LoopOptions
 from agent.errors import AgentError
 from agent.kube.sources.manifests import ManifestDirectory
 from agent.model.cpuset import CPUSet
+from agent.model.machine import RawCPU, discover
 from agent.model.quantity import Quantity
 from agent.node.cgroups.enforcer import CgroupEnforcer, NoOpEnforcer
 from agent.node.cgroups.exec import ExecCgroups
@@ -37,6 +38,7 @@ from agent.node.cgroups.systemd import SystemdBus
 from agent.node.cgroups.units import UnitWriter
 from agent.node.host.processes import AffinityReader
 from agent.policy.managers import ManagerConfig, start
+from agent.policy.pods.cpu_preferences import parse_preferences
 from agent.serve.control import ControlServer
 from agent.serve.control_client import ControlClient
 from tests.daemon.loops import looping
@@ -178,9 +180,14 @@ class Node:
         ):
             yield
 
-    def pin(self, name="db", *, container=False, queue=None, preemptible=None, **sizes):
+    def pin(self, name="db", *, container=False, queue=None, preemptible=None, prefer=None, **sizes):
         amounts = {resource: Quantity.parse(text) for resource, text in sizes.items()}
-        return pin_workload(self.host, name, amounts, container=container, queue=queue, preemptible=preemptible)
+        options = {
+            "queue": queue,
+            "preemptible": preemptible,
+            "preferences": prefer if prefer is None else parse_preferences(prefer),
+        }
+        return pin_workload(self.host, name, amounts, container=container, **options)
 
     def unpin(self, name="db", *, container=False):
         return unpin_workload(self.host, name, container=container)
@@ -923,3 +930,21 @@ def test_an_invalid_size_is_a_usage_error(tmp_path, option):
 def test_cpu_list_and_empty_container_name_are_usage_errors(tmp_path, arguments, advice):
     result = CliRunner().invoke(pin, [*arguments, f"--socket={tmp_path}/control.sock"])
     assert (result.exit_code, advice in result.output) == (2, True)
+
+
+def test_change_of_preferences_moves_a_running_service_unless_it_does_not_fit(machine):
+    node, topology = machine, discover(RawCPU(cpu, cpu % 4, cpu % 4 // 2, cpu % 4 // 2) for cpu in range(8))
+    with node.agent(managers=nodes.managers(replace(nodes.machine({0: "0-3", 1: "4-7"}), topology=topology))):
+        pinned = node.pin(cpu="2", prefer="one-thread-per-core")
+        node.restart()
+        assert (pinned[1], node.cpus()) == ("CPU preferences: one-thread-per-core (idle: CPU 5)", "1")
+        node.pin(cpu="4")
+        assert (node.cpus(), node.pods()["db"]["cpus"]) == ("1-2", "1-2,5-6")
+        files = node.files()
+        with pytest.raises(AgentError, match="does not have both performance and efficiency cores"):
+            node.pin(prefer="efficiency-cores")
+        assert (node.files(), node.cpus(), node.host.agent.call("status", {})["refused"]) == (files, "1-2", [])
+        node.pin(cpu="2", prefer="numa-node=1")
+        assert node.cpus() == "2,6"
+        node.pin(cpu="1", prefer="")
+        assert (node.cpus(), "cpu-preferences" in str(node.files())) == ("4", False)

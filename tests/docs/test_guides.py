@@ -37,6 +37,7 @@ RUN_ELSEWHERE = {
 # The guides that this module runs, with the CPU request of each pod that exists before their first command.
 INITIAL_PODS: dict[str, dict[str, str]] = {
     "explain.md": {},
+    "preferences.md": {},
     "queues.md": {},
     "troubleshooting.md": {"web": "2"},
     "upgrade.md": {"web": "2"},

@@ -13,14 +13,20 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any
 
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUSet, union
+from agent.model.pod import CPU_PREFERENCES
 from agent.model.quantity import Quantity
 from tests.e2e.numa_node import DEVICES_PER_NUMA_NODE, GPU, NUMA_CPUS, RESERVED
 
 PLACEMENT = "kai.scheduler/numa-placement-observed"
 MEMORY_GROUPS = "kai.scheduler/numa-memory-groups-observed"
 MEMORY_BYTES = 64 << 20  # of each pod
+CORES = 16  # CPUs n and n + 16 are one core
 ASSIGNABLE = [each - CPUSet.parse(RESERVED) for each in NUMA_CPUS]
+
+
+def siblings(cpus: CPUSet) -> CPUSet:
+    return CPUSet.of((cpu + CORES) % (2 * CORES) for cpu in cpus)
 
 
 def number(quantity: str) -> Fraction:
@@ -40,6 +46,8 @@ class APIPod:
         self.node, self.priority, self.phase = spec.get("nodeName", ""), spec["priority"], status["phase"]
         self.message = status.get("message", "")
         self.queue = self.annotations["pod-group-name"]  # each group is named after its queue
+        self.preferences = self.annotations.get(CPU_PREFERENCES, "")
+        self.has_whole_cores = "core" in self.preferences
         self.is_guaranteed = status["qosClass"] == "Guaranteed"
         requests = spec["containers"][0]["resources"]["requests"]
         self.gpus, self.desired = int(requests.get(GPU, 0)), number(requests["cpu"])
@@ -84,8 +92,9 @@ class Worker:
         own = (each for each in container.devices if each.resource_name == GPU)
         return [each.topology.nodes[0].ID for each in own for _ in each.device_ids]
 
-    def free_cpus(self, node: int) -> int:
-        return len(ASSIGNABLE[node]) - sum(len(self.cpus(name) & NUMA_CPUS[node]) for name in self.pods)
+    def free_cpus(self, node: int, *, in_whole_cores: bool = False) -> int:
+        free = ASSIGNABLE[node] - union(map(self.cpus, self.pods))
+        return len(free & siblings(free) if in_whole_cores else free)
 
     def free_gpus(self, node: int) -> int:
         return DEVICES_PER_NUMA_NODE[GPU] - sum(self.gpu_nodes(name).count(node) for name in self.pods)
@@ -95,8 +104,9 @@ class Worker:
         here = (each for each in self.pods.values() if self.cpus(each.name) & NUMA_CPUS[node])
         return sum(max(int(each.effective) - len(self.cpus(each.name)), 0) for each in here)
 
-    def has_room(self, node: int, cpus: int) -> bool:
-        return max(self.free_cpus(node) - self.awaited_cpus(node), 0) >= cpus
+    def has_room(self, node: int, pod: APIPod) -> bool:
+        awaited = self.awaited_cpus(node) * (1 + pod.has_whole_cores)  # each may spoil a core
+        return max(self.free_cpus(node, in_whole_cores=pod.has_whole_cores) - awaited, 0) >= pod.exclusive
 
 
 def check_status(worker: Worker) -> None:
@@ -111,12 +121,16 @@ def check_status(worker: Worker) -> None:
         assert len(gpus) == pod.gpus, name
         if entry["unplaced"]:
             assert not cpus, name
-            assert not any(worker.has_room(node, pod.exclusive) for node in gpus or range(len(NUMA_CPUS))), entry
+            assert not any(worker.has_room(node, pod) for node in gpus or range(len(NUMA_CPUS))), entry
             continue
         nodes = {*gpus, *(node for node, own in enumerate(NUMA_CPUS) if cpus & own)}
         assert len(nodes) == (1 if pod.exclusive or gpus else 0), entry
+        assert entry.get("cpuPreferences", "") == pod.preferences, entry
+        assert not pod.has_whole_cores or cpus == siblings(cpus), entry
+        idle = CPUSet.of(cpu for cpu in cpus if cpu >= CORES and "one-thread" in pod.preferences)
+        assert entry["containers"][0].get("idleCpus", "") == str(idle), entry
         if entry["degraded"]:
-            assert worker.free_cpus(min(nodes)) < pod.exclusive - len(cpus), entry
+            assert worker.free_cpus(min(nodes), in_whole_cores=pod.has_whole_cores) < pod.exclusive - len(cpus), entry
         else:
             assert len(cpus) == pod.exclusive, entry
 
@@ -160,7 +174,7 @@ def check_pending_pod(pod: APIPod, workers: Sequence[Worker]) -> None:
             continue
         if sum(each.effective for each in worker.pods.values()) + pod.desired <= sum(map(len, ASSIGNABLE)):
             for node in range(len(NUMA_CPUS)):
-                fits = worker.has_room(node, pod.exclusive) and worker.free_gpus(node) >= pod.gpus
+                fits = worker.has_room(node, pod) and worker.free_gpus(node) >= pod.gpus
                 assert not fits, f"{pod.name} is pending, but fits NUMA node {node} of {worker.name}"
 
 

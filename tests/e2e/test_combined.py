@@ -14,12 +14,13 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from fractions import Fraction
-from itertools import count, product
+from itertools import count, cycle, product
 
 import grpc
 import pytest
 
 from agent.errors import AgentError
+from agent.model.pod import CPU_PREFERENCES
 from tests.e2e import expected_totals as expected
 from tests.e2e.api import API, PODS
 from tests.e2e.cluster import NODE
@@ -114,6 +115,7 @@ class Mix:
     def __init__(self, cluster, workers, seed: int) -> None:
         self._cluster, self._workers, self._request = cluster, workers, API(cluster).request
         self._chance, self._names = random.Random(seed), (f"mix-{seed}-{number}" for number in count())
+        self._preferences = cycle(("", "whole-cores", "", "one-thread-per-core,one-l3-cache", "one-l3-cache"))
         self._began = time.monotonic()
         self._address = cluster.get(*SYSTEM, "service/pinfold-queues")["spec"]["clusterIP"]
         self._ca = cluster.directory / "queues-ca.crt"
@@ -198,6 +200,7 @@ class Mix:
         assert versions[0] == versions[1]
         self._pods, self._unplaced = pods, {name for each in workers for name in each.unplaced}
         self.seen.update(gpus=sum(each.gpus for each in pods.values() if each.node))
+        self.seen.update(preferences=sum(bool(each.preferences) for each in pods.values() if each.node))
         self.seen.update(degraded=sum(bool(entry["degraded"]) for each in workers for entry in each.entries.values()))
 
     def _compare_queues(self, pods) -> None:
@@ -234,6 +237,8 @@ class Mix:
         }
         manifest = pod(name, resources, nodeSelector={"pinfold/pool": "numa"}, **spec)
         manifest["metadata"]["annotations"] = {"pod-group-name": group}
+        if kind == "limits" and cpus.isdecimal() and (preferences := next(self._preferences)):
+            manifest["metadata"]["annotations"][CPU_PREFERENCES] = preferences
         self._request("POST", PODS, manifest)
         self._log(f"create {name} in {group} with priority {priority}: {resources}")
         return {name: priority}
@@ -241,6 +246,7 @@ class Mix:
     def _resize(self, found: APIPod) -> bool:
         """Resize a pod, and return whether it grows. The accountant may reject that."""
         cpus = max(found.desired + self._chance.choice((-3, -1, 1, 2, 4)), 1 + found.desired % 1)
+        cpus += cpus % 2 if found.has_whole_cores else 0
         error = self._patch_cpus(found, cpus)
         self._log(f"resize {found.name} from {found.desired} to {cpus} {error}")
         assert not error or "not found" in error or (cpus > found.desired and "resize.queues.pinfold.dev" in error)
@@ -284,4 +290,4 @@ def test_all_interfaces_agree_with_the_pods_after_changes_and_restarts(cluster, 
     mix.run_round("c" * 12)
     for changes, restart in random.Random(seed).sample(rounds, len(rounds)):
         mix.run_round(changes, restart)
-    assert {"gpus", "resized", "limits checked"} <= (+mix.seen).keys()
+    assert {"gpus", "preferences", "resized", "limits checked"} <= (+mix.seen).keys()

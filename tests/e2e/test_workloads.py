@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from agent.model.pod import CPU_PREFERENCES
 from tests.e2e.cluster import AGENT
-from tests.e2e.node import allowed_cpus
+from tests.e2e.node import POLLING, allowed_cpus
 from tests.e2e.workloads import IDLE, ONE_CPU, assert_pinned, container, pod
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
@@ -103,3 +105,13 @@ def test_new_shared_containers_start_outside_exclusive_cpus(cluster):
     }
     cluster.start(*(pod(name, resources) for name, resources in pods.items()))
     assert {name: cluster.first_cpus(name) for name in pods} == dict.fromkeys(pods, shared)
+
+
+def test_pod_with_an_invalid_preference_starts_pinned_once_that_is_corrected(cluster):
+    manifest = pod("choosy", ONE_CPU)
+    manifest["metadata"]["annotations"] = {CPU_PREFERENCES: "whole-core"}
+    cluster.apply(manifest)
+    wait_until(lambda: "is not a CPU preference" in str(cluster.events("choosy")), "the pod's Event", **POLLING)
+    cluster.kubectl("annotate", "--overwrite", "pod/choosy", f"{CPU_PREFERENCES}=")
+    cluster.wait("condition=Ready", "pod/choosy")
+    assert_pinned(cluster.first_cpus("choosy"))

@@ -16,6 +16,7 @@ from agent.config.schema import Config
 from agent.daemon.rules import read_machine
 from agent.errors import BadInputError
 from agent.fleet.admission_inputs import ADMISSION, AdmissionInputs, decode_admission_inputs, encode_admission_inputs
+from agent.fleet.allocation_details import ALLOCATION_DETAILS
 from agent.fleet.fit import NodeFit, WorkloadFit, evaluate_workload_fit
 from agent.fleet.nodes import FleetNode
 from agent.fleet.workloads import Workload, decode_workloads
@@ -23,11 +24,14 @@ from agent.formats.heartbeat import Heartbeat
 from agent.formats.queue_objects import decode_node
 from agent.model.cpuset import CPUSet
 from agent.model.occupancy import Pinning
+from agent.model.pod import CPU_PREFERENCES
 from agent.node.machine.capture import open_sysroot
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, start
 from tests.agents import TWO_SOCKETS
 from tests.fleet.agents import NOW, Worker, node_view, small
+from tests.machines import read_machine as read_captured
+from tests.node.machine.sysfs_machines import FIXTURES
 from tests.nodes import named
 from tests.pods import app, guaranteed
 
@@ -65,10 +69,15 @@ def test_admission_inputs_round_trip_for_every_captured_machine(path: Path) -> N
         machine = read_machine(Config.model_validate({"node": {"root": str(root)}}))
     managers = start(machine, ManagerConfig("static", reserved_cpu_millis=1000))
     inputs = AdmissionInputs(managers, fresh(managers), {}, 0)
-    expected = replace(inputs, managers=replace(managers, machine=replace(machine, memory_bytes=None, core_types={})))
+    expected = replace(
+        inputs, managers=replace(managers, machine=replace(machine, memory_bytes=None, core_types={}, has_l3=True))
+    )
     assert decode_admission_inputs(encode_admission_inputs(inputs)) == expected
 
 
+PREFERENCES = st.sampled_from(
+    ["", "", "", "whole-cores", "one-thread-per-core,one-l3-cache", "one-l3-cache", "efficiency-cores", "numa-node=0"]
+)
 SIZES = st.lists(st.tuples(st.integers(1, 9), st.sampled_from(["1Gi", "3Gi", "7Gi"])), min_size=1, max_size=2)
 
 
@@ -77,21 +86,23 @@ SIZES = st.lists(st.tuples(st.integers(1, 9), st.sampled_from(["1Gi", "3Gi", "7G
     st.sampled_from(["container", "pod"]),
     st.sampled_from([{}, {"full-pcpus-only": "true"}, {"strict-cpu-reservation": "true"}]),
     st.sampled_from(["None", "Static"]),
-    st.lists(SIZES, min_size=1, max_size=6),
+    st.lists(st.tuples(SIZES, PREFERENCES), min_size=1, max_size=6),
+    st.sampled_from(["two-socket-smt", "two-socket-smt", "hybrid-p-e-cores", "q-no-l3", "q-l3-per-die-l2-per-module"]),
 )
 def test_exact_fit_prediction_matches_the_agents_decision(
-    policy: str, scope: str, options: Any, memory: str, pods: Any
+    policy: str, scope: str, options: Any, memory: str, pods: Any, captured: str
 ) -> None:
-    machine = read_machine(Config.model_validate({"node": {"root": str(TWO_SOCKETS)}}))
+    machine = read_captured(FIXTURES / captured)
     machine = replace(machine, numa_memory={node: {"memory": 8 << 30} for node in machine.numa_nodes})
     config = ManagerConfig(
         "static", options, CPUSet.parse("0"), None, memory, {0: {"memory": 1 << 30}}, None, policy, scope
     )
     worker = Worker(start(machine, config))
-    for number, sizes in enumerate(pods):
+    for number, (sizes, preferences) in enumerate(pods):
         pod = named(
             f"p{number}", *(guaranteed(str(cpus), size, f"c{index}") for index, (cpus, size) in enumerate(sizes))
         )
+        pod = replace(pod, annotations={CPU_PREFERENCES: preferences})
         nodes = [(decode_node(worker.node(allocatable={"cpu": "999", "memory": "1Ti"})), worker.node_view())]
         (predicted,) = evaluate_workload_fit(Workload("pod/p", pod, 1), nodes).nodes
         worker.run(pod)
@@ -301,3 +312,15 @@ def test_full_node_is_not_described_as_unexpected() -> None:
     nodes = [(decode_node(worker.node()), worker.node_view())]
     (found,) = evaluate_workload_fit(workload(manifest("Pod", spec("4"))), nodes).nodes
     assert found.reason.endswith(": not enough cpus available to satisfy request: requested=4, available=3")
+
+
+def test_agent_that_would_ignore_preferences_does_not_fit_a_pod_that_has_some() -> None:
+    worker = Worker()
+    topology, pod = worker.topology(), named("p", guaranteed("2"))
+    del topology["metadata"]["annotations"][ALLOCATION_DETAILS]  # as from 0.3.0
+    nodes = [(decode_node(worker.node()), node_view(topology, None))]
+    fits = (
+        evaluate_workload_fit(Workload("pod/p", replace(pod, annotations=each), 1), nodes).nodes[0].fits
+        for each in ({}, {CPU_PREFERENCES: "whole-cores"})
+    )
+    assert list(fits) == ["Yes", "No"]

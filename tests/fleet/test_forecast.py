@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import random
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
@@ -13,6 +14,7 @@ from agent.fleet.allocations import ALLOCATIONS
 from agent.fleet.forecast import AWAITS_REPORT, PREEMPTING, Forecast
 from agent.fleet.placement import UNREADABLE
 from agent.fleet.room import NO_DEVICES, NO_NUMA_NODE
+from agent.model.pod import CPU_PREFERENCES
 from agent.model.podresources import CPU_TOKENS, NodeDevices
 from agent.policy.reconcile.devices import is_awaiting
 from tests.fleet.agents import NOW, small
@@ -256,6 +258,8 @@ def simulate(seed):
             rng.random(),
             node.worker.state.pods,
         )
+        if seed >= 1000:
+            pod = replace(pod, annotations={CPU_PREFERENCES: rng.choice(["", "whole-cores", "one-l3-cache"])})
         running = [uid for uid, each in node.pods.items() if not each.terminating]
         stopped = [uid for uid in node.pods if uid not in running and records[uid].phase == "terminating"]
         is_quiet = not is_behind and not passed  # nothing can protect a pod from what happens after its binding
@@ -303,7 +307,7 @@ def simulate(seed):
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(4), *(pytest.param(range(first, first + 12), marks=pytest.mark.long) for first in (48, 80, 120))]
+    "seeds", [range(4), *(pytest.param(range(first, first + 12), marks=pytest.mark.long) for first in (48, 80, 1000))]
 )
 def test_forecast_agrees_with_the_agent_although_the_agent_and_its_reports_lag(seeds):
     seen = sum(map(simulate, seeds), Counter())

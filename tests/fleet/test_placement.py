@@ -17,7 +17,9 @@ from agent.fleet.placement import UNREADABLE, UNREPORTED_SECONDS, Placement, dec
 from agent.formats.heartbeat import Heartbeat
 from agent.formats.pods import encode_pod
 from agent.model.cpuset import CPUSet
+from agent.model.machine import RawCPU, discover
 from agent.model.occupancy import Pinning
+from agent.model.pod import CPU_PREFERENCES
 from agent.model.podresources import NodeDevices
 from agent.model.state import Resize, ResizeState
 from agent.policy.admission.pod import admit
@@ -439,14 +441,26 @@ CONFIGURATIONS = [
 ]
 
 
+WITH_PREFERENCES = [  # for the seeds from 1000 on
+    node(machine, memory_policy="Static", topology_policy=policy, topology_scope=scope, feature_gates=gates)
+    for gates in [{"PodLevelResourceManagers": True}]
+    for machine in [discover(RawCPU(cpu, cpu % 12, cpu % 12 // 6, cpu % 12 // 6, cpu % 12 // 3) for cpu in range(24))]
+    for policy, scope in (("none", "container"), ("best-effort", "pod"), ("single-numa-node", "container"))
+]
+
+
 @pytest.mark.parametrize(
-    "seed", [*range(12), 113, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(12, 60))]
+    "seed",
+    [*range(12), 113, *range(1000, 1006), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(12, 60))],
 )
 def test_no_pod_is_rejected_or_overlooked_although_the_agent_and_its_reports_lag(seed):
-    rng, cluster = random.Random(seed), Cluster(managers=CONFIGURATIONS[seed % len(CONFIGURATIONS)])
+    choices = WITH_PREFERENCES if seed >= 1000 else CONFIGURATIONS
+    rng, cluster = random.Random(seed), Cluster(managers=choices[seed % len(choices)])
     worker, live, reports, admitted = cluster.worker, {}, [], 0
     for number in range(120):
         pod, draw = random_pod(rng, f"p{number}"), rng.random()
+        if seed >= 1000:
+            pod = replace(pod, annotations={CPU_PREFERENCES: rng.choice(["", "whole-cores", "one-l3-cache"])})
         if draw < 0.55 and not cluster.placement.check(pending(pod), "n1").reason:
             live[pod.name], admitted = pod, admitted + 1
             cluster.show(pod)

@@ -239,6 +239,19 @@ def manager_affinity() -> Any:
     return seen
 
 
+def preferences() -> Any:
+    """Change the preferences of a running workload. The emulated firmware gives the disk no NUMA node."""
+    pin = ("pin", "--container", "choosy")
+    seen: dict[str, Any] = {"first": pinfold(*pin, "--cpu=4", "--prefer=one-thread-per-core,numa-node=1")}
+    sh("systemd-run", "--unit=choosy", "--slice=pinfold-pin.choosy.slice", "sleep", "7783")
+    (pid,) = until(lambda: sleepers("7783"), "the workload")
+    seen |= {"kernel": process(pid), "pod": pods()["choosy"], "disk": pinfold(*pin, "--prefer=near=vda")}
+    seen |= {"moved": pinfold(*pin, "--cpu=2", "--prefer=whole-cores,numa-node=0"), "later": process(pid)}
+    sh("systemctl", "stop", "choosy")
+    pinfold("unpin", "--container", "choosy")
+    return seen
+
+
 def out_of_memory() -> Any:
     sh("redis-cli", "setrange", "a", "30000000", "x")
     seen: dict[str, Any] = {"redis": pinfold("pin", REDIS, "--cpu=2", "--memory=24Mi"), "files": files()}
@@ -511,6 +524,7 @@ if __name__ == "__main__":
             install,
             hand_pinned,
             manager_affinity,
+            preferences,
             out_of_memory,
             pin_service,
             resize,

@@ -94,6 +94,13 @@ def test_a_container_on_a_part_of_its_cpus_is_reported_if_systemd_is_the_cause(e
     assert f"only CPU {last} of {seen['cpus']}, because they inherit" in seen["inherited"]["enforcementReason"]
 
 
+def test_a_running_workload_follows_its_preferences(everything: Seen) -> None:
+    seen = step(everything, "preferences")
+    assert (seen["kernel"][CPUS], seen["pod"]["cpus"], seen["pod"]["enforcement"]) == ("4,6", "4-7", "applied")
+    assert "the firmware reports no NUMA node" in seen["disk"]["hint"]
+    assert (seen["moved"]["error"], seen["later"][CPUS]) == ("", "2-3")
+
+
 def test_a_first_limit_below_the_usage_is_rejected(everything: Seen) -> None:
     seen = step(everything, "out_of_memory")
     (usage,) = re.findall(r"uses (\d+)Mi of memory", seen["redis"]["error"])

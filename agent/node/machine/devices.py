@@ -20,6 +20,7 @@ from agent.policy.pods.cpu_preferences import valid_preferences
 from agent.policy.reconcile.observation import DesiredPod
 
 NET, BLOCK, PCI = "sys/class/net", "sys/class/block", "sys/bus/pci/devices"
+_DIRECTORIES = {"network": NET, "gpu": PCI, "nvme": BLOCK}
 _NVME_DRIVE = re.compile(r"nvme\d+n\d+")
 _SHORT_ADDRESS = re.compile(r"[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")  # as lspci prints it, without the domain 0000
 _GPU_CLASSES = ("0x03", "0x12")  # display controllers and processing accelerators
@@ -45,7 +46,7 @@ def list_devices(root: Path) -> list[Device]:
 def capture_device_files(root: Path) -> Iterator[tuple[str, bytes]]:
     """Yield files from which `list_devices` returns the same devices, except those on several NUMA nodes."""
     for each in list_devices(root):
-        directory = f"{dict(network=NET, gpu=PCI, nvme=BLOCK)[each.kind]}/{each.name}"
+        directory = f"{_DIRECTORIES[each.kind]}/{each.name}"
         if len(each.nodes) <= 1:
             yield f"{directory}/numa_node", f"{min(each.nodes, default=-1)}\n".encode()
             if each.kind == "gpu":

@@ -58,13 +58,12 @@ def test_explain_evaluates_the_workloads_in_a_rendered_helm_chart(run: Run) -> N
     status, out, err = run("explain", *STATIC, "-", stdin=text)
     assert (status, err) == (0, "note: skipped 2 Service\n")
     assert [line for line in out.splitlines() if line[:1].strip()] == [
-        "deployment default/web  Burstable, admitted",
+        "deployment default/web  Burstable, 3 of 3 replicas fit on this node",
         "cronjob default/web  Guaranteed, admitted",
     ]
     assert (
         "no exclusive CPUs for load, main: QoS class Burstable: init container load has no cpu or memory limit" in out
     )
-    assert "3 of 3 replicas fit on this node" in out
     first = json.loads(run("explain", *STATIC, "-o", "json", "-", stdin=text)[1])[0]
     change = first["containers"][1]["whyShared"]["changes"][0]
     assert change == {"field": "spec.template.spec.initContainers[0].resources.requests[cpu]", "value": None}

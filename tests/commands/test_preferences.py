@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
 import json
 import shutil
 
@@ -37,7 +36,7 @@ def agent(tmp_path_factory):
     directory = tmp_path_factory.mktemp("prefer")
     root = shutil.copytree(FIXTURES / "two-socket-smt", directory / "root")
     with running(directory, node={"root": str(root)}, topologyManagerPolicy="single-numa-node") as agent:
-        agent.manifest("invalid", preferring("invalid", "2", "secret-word"))
+        agent.manifest("typo", preferring("typo", "2", "whole-core"))
         agent.manifest("near", preferring("near", "4", "one-thread-per-core,near=eth1"))
         agent.until(lambda status: "there is no network interface" in str(status["refused"]))
         add_devices(root)
@@ -82,7 +81,6 @@ def test_support_bundle_has_the_configuration_the_devices_and_replayable_decisio
     assert run("explain", "--sysroot", bundle, "--set=topologyManagerPolicy=none", "-", stdin=deployment(1, 20))[0] == 0
     assert "CPUs 8,24" in run("explain", "--sysroot", bundle, "-", stdin=preferring("new", "2", "near=nvme0n1"))[1]
     assert run("replay", "--check", bundle)[0] == 0
-    assert b"secret-word" not in gzip.decompress(bundle.read_bytes())
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ _USAGE = (
 
 
 class InvalidPreferenceError(Refusal):
-    """A pod's CPU preferences cannot be read. The pod's own text is in the hint, which a support bundle can redact."""
+    """A pod's CPU preferences cannot be read. Only the hint quotes the pod, so that a redacted decision can be replayed."""
 
     reason = "InvalidCPUPreference"
     rule = "a CPU preference is never ignored"

@@ -81,6 +81,7 @@ class Node:
     ("annotations", "hint"),
     [
         ({CPU_PREFERENCES: "whole-core"}, "'whole-core' is not a CPU preference; use whole-cores, "),
+        ({CPU_PREFERENCES: "whole-cores," * 100}, "longer than 1000 characters"),
         ({CPU_PREFERENCES: "numa-node=-1"}, "is not a CPU preference"),
         ({CPU_PREFERENCES: "near=../../etc"}, "is not a CPU preference"),
         ({CPU_PREFERENCES: "one-thread-per-core=other"}, "no container 'other'"),

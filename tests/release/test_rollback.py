@@ -10,9 +10,11 @@ from dataclasses import replace
 from importlib.resources import files
 
 import pytest
+import yaml
 
 from agent.client import connect_pod_resources
 from agent.formats.pods import PodError, decode_pod, encode_pod
+from agent.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS
 from tests.agents import TWO_SOCKETS, Agent, launched, pod_text, queued_pod_text
 from tests.e2e import unusual_pods
 from tests.kube.servers import pod
@@ -99,6 +101,28 @@ def kubernetes_pods():
     for number, each in enumerate(pods):
         each["metadata"] |= {"namespace": "default", "uid": f"uid-{number}"}
     return [*pods, pod("resized", cpu="2"), pod("waiting", cpu="2"), pod("shared"), pod("unplaced", 2, "31")]
+
+
+def test_preferences_survive_a_rollback_and_do_not_move_the_pods_of_the_previous_release(tmp_path, previous):
+    def annotated(name, annotations):
+        manifest = yaml.safe_load(pod_text(name, "2"))
+        manifest["metadata"]["annotations"] = annotations
+        return yaml.safe_dump(manifest)
+
+    current, earlier = agents(tmp_path, previous, **POLICIES)
+    with launched(current):
+        current.manifest("new", annotated("new", {CPU_PREFERENCES: "one-thread-per-core,numa-node=1"}))
+        current.until_pod("new")
+    with launched(earlier):
+        earlier.manifest("old", annotated("old", {HIDE_HYPERTHREADS: "true"}))
+        earlier.until_pod("old")
+        before = allocations(earlier)
+    with launched(current):
+        new, old = current.until(lambda status: status["ready"])["pods"]
+        assert allocations(current) == before
+    assert list(before["new"].containers[0].cpu_ids) == [8, 24]
+    assert [each["containers"][0].get("idleCpus") for each in (new, old)] == ["24", None]
+    assert "recreate the pod" in old["unmetPreferences"]
 
 
 def test_kubernetes_pods_keep_their_allocations_through_a_rollback_and_the_next_upgrade(tmp_path, previous):

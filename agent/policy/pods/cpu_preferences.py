@@ -21,6 +21,7 @@ NUMA_NODE, NEAR = "numa-node", "near"
 CORE_TYPES = ("performance", "efficiency")  # the keys of `Machine.core_types`
 _DEVICE = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:+@-]{0,63}")
 _NODE_ID = re.compile(r"[0-9]{1,3}")
+_MAX_LENGTH = 1000
 _USAGE = (
     f"use {WHOLE_CORES}, {ONE_THREAD}, performance-cores, efficiency-cores, {ONE_L3}, {NUMA_NODE}=ID or {NEAR}=DEVICE, "
     "separated by commas"
@@ -89,6 +90,8 @@ def parse_preferences(text: str, *, is_granted: bool = False) -> CPUPreferences:
 
     is_granted: the value may have a device together with its NUMA node.
     """
+    if len(text) > _MAX_LENGTH and not is_granted:
+        raise InvalidPreferenceError(f"the list is longer than {_MAX_LENGTH} characters; {_USAGE}")
     found = NO_PREFERENCES
     for word in filter(None, (each.strip() for each in text.split(","))):
         name, equals, value = word.partition("=")

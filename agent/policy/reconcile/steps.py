@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from agent.model.derived import without_key
 from agent.model.plurals import format_cpus
-from agent.model.pod import Pod
+from agent.model.pod import CPU_PREFERENCES, Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import Affinity, FirstGrant, Grants, PodPhase, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
@@ -209,7 +209,7 @@ def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
             elif not _is_pod_confirmed_gone(run, uid):
                 continue
         if each is not None and goes_on(record, each):
-            if is_host_workload(uid) and _has_new_preferences(record.pod, each.pod):
+            if is_host_workload(uid) and _has_new_preferences(run, record.pod, each.pod):
                 _admit_again(run, record, each)
                 continue
             record, each = _update_preferences(run, record, each)
@@ -245,8 +245,11 @@ def _update_preferences(run: Reconciliation, record: PodRecord, desired: Desired
     return after, desired
 
 
-def _has_new_preferences(pod: Pod, desired: Pod) -> bool:
-    return with_requests_of(pod, desired) is not pod and has_other_request(desired, granted_preferences(pod))
+def _has_new_preferences(run: Reconciliation, pod: Pod, desired: Pod) -> bool:
+    """Return whether a pin's manifest has changed its preferences, or a rollback has dropped the granted ones."""
+    can_be_granted = CPU_PREFERENCES in desired.annotations and bool(run.state.grants.cpu.held_by(pod.uid))
+    is_edited = with_requests_of(pod, desired) is not pod
+    return (is_edited or can_be_granted) and has_other_request(desired, granted_preferences(pod))
 
 
 def _admit_again(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> None:

@@ -12,12 +12,12 @@ Every function is pure: the caller reads and writes. A module belongs to one of 
 | other programs' protocols | nri.py, admission_review.py, access_review.py, lease.py, unit_files.py |
 | queue objects | queue_objects.py, queue_pods.py, queue_usage.py, kai_settings.py, other_schedulers.py, invalid_objects.py |
 | jobs | workload_manifests.py, pod_constraints.py |
-| results of commands | status.py, explanation.py, queue_finding.py, interference.py, topology_json.py |
+| results of commands | status.py, explanation.py, replicas.py, queue_finding.py, interference.py, topology_json.py |
 | terminal text | terminal_text.py, table.py, safe_text.py, and `*_text.py` for each command |
 | the status page | status_page.py, `status_page_*.py`, topology_map.py, topology_svg.py, cpu_owners.py, html_text.py |
 
 The queue accountant's text and page are in `agent.queues.output`, and the kubectl plugin's tables in `agent.fleet.output`.
-One module is more than a conversion: explanation.py runs the admissions that it describes.
+Two modules are more than conversions: explanation.py and replicas.py run the admissions that they describe.
 
 Rules:
 

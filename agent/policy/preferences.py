@@ -148,9 +148,8 @@ def restrict_managers(
         sets = [held]
     # With the node's own `full-pcpus-only`, no core is partly allocated. Here, other pods may have single threads.
     partial = free - manager.usable(free | held)
-    sets = sorted((each - partial for each in sets if each & held or not held), key=lambda each: len(each & free)) or [
-        held
-    ]
+    sets = [each - partial for each in sets if each & held or not held] or [held]
+    sets.sort(key=lambda each: len(each & free))
     found = []
     for cpus in [each for each in sets if len(each & free) >= count] or sets[-1:]:
         others = online - cpus - held - manager.reserved

@@ -42,7 +42,8 @@ class Node:
 
     def __init__(self, source="kubelet", machine="two-socket-smt", **config):
         config = ManagerConfig("static", reserved_cpus=CPUSet.parse("0"), feature_gates=EXCLUSIVE, **config)
-        self.managers, self.source = start(read_machine(FIXTURES / machine), config), source
+        self.machine = read_machine(FIXTURES / machine)
+        self.managers, self.source = start(self.machine, config), source
         self.capacity, self.pods, self.refused = capacity("cpu=99 memory=1Ti"), {}, {}
         self.state = State(EPOCH, grants=fresh(self.managers))
 
@@ -50,9 +51,9 @@ class Node:
     def seen(self):
         return Observation([DesiredPod(each, self.source) for each in self.pods.values()])
 
-    def run(self, *pods):
+    def run(self, *pods, retry=False):
         self.pods |= {each.name: each for each in pods}
-        plan = decide(self.managers, self.capacity, self.state, self.seen, self.refused)
+        plan = decide(self.managers, self.capacity, self.state, self.seen, self.refused, retry=retry)
         self.state, self.refused = decode(encode(settle(plan.state, Actuation()).state)), plan.refused
         return self
 
@@ -67,7 +68,7 @@ class Node:
         return describe_unmet(self.managers, self.state.grants, self.state.pods[uid].pod)
 
     def take_offline_and_repair(self, text):
-        was, old = policy_in_force(self.managers, self.managers.config), self.managers.machine
+        was, old = policy_in_force(self.managers, self.managers.config), self.machine
         cpus = (each for each in old.topology.cpus if each.id not in CPUSet.parse(text))
         topology = discover(RawCPU(each.id, each.core, each.socket, each.numa, each.uncore) for each in cpus)
         self.managers = start(replace(old, topology=topology), self.managers.config)
@@ -201,6 +202,14 @@ def test_sibling_takes_over_from_an_offline_thread():
         "2,17",
         "CPUsMissing",
     )
+
+
+def test_pin_gets_its_thread_back_after_a_repair_has_given_it_up():
+    node = Node("manifests").run(replace(wanting("p", 4, "whole-cores"), uid="pin.p"))
+    node.take_offline_and_repair("1")
+    assert node.run().held("pin.p") == "2,17-18"
+    node.take_offline_and_repair("")
+    assert (node.run(retry=True).held("pin.p"), node.state.pods["pin.p"].degraded) == ("1-2,17-18", None)
 
 
 @pytest.mark.parametrize(("observed", "held"), [("4-5", "4-5,20-21"), ("4-5,20-21", "4-5,20-21"), ("4-7", "4-7")])

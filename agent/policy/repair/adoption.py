@@ -303,9 +303,8 @@ def _recover_cpu_allocation(
         for name, observed in running_pod.containers.items()
     }
     if wanted.one_thread and any(len(seen[name]) > count for name, count in requests.cpus.items() if name in seen):
-        seen = {
-            name: observed.cpus for name, observed in running_pod.containers.items()
-        }  # pinned without the preference
+        # it was pinned without the preference
+        seen = {name: observed.cpus for name, observed in running_pod.containers.items()}
     if pod_level:
         whole = union(seen.values())
         is_proven = requests.pod_cpus and len(whole) == requests.pod_cpus and own <= whole <= free

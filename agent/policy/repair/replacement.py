@@ -28,6 +28,7 @@ from agent.policy.grants import remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import fresh_machine_state
 from agent.policy.memorymanager.tables import charged_blocks, count
+from agent.policy.pods.cpu_preferences import granted_preferences
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.preferences import restrict_for_advice
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
@@ -97,8 +98,20 @@ def _add_missing_cpus(managers: Managers, state: State, uid: str) -> Grants | No
         manager.cpu_pool_for_resize(held),
         numa_nodes_of(manager.topology, held),
     )
-    gained = pick_replacement_cpus(
-        manager, free, pool, missing, nodes, managers.min_shared_cpus, managers.config.confined_cpus
+    gained = CPUSet()
+    if granted_preferences(state.pods[uid].pod).needs_whole_cores:  # threads of its own cores may have come back online
+        siblings = (manager.topology.whole_cores_of(held) & free) - manager.reserved
+        gained = (
+            siblings if len(siblings) <= missing and len(cpu.default - siblings) >= managers.min_shared_cpus else gained
+        )
+    gained |= pick_replacement_cpus(
+        manager,
+        free - gained,
+        pool,
+        missing - len(gained),
+        nodes,
+        managers.min_shared_cpus,
+        managers.config.confined_cpus,
     )
     if len(gained) < missing:
         return None

@@ -243,7 +243,7 @@ def preferences() -> Any:
     """Change the preferences of a running workload. The emulated firmware gives the disk no NUMA node."""
     pin = ("pin", "--container", "choosy")
     seen: dict[str, Any] = {"first": pinfold(*pin, "--cpu=4", "--prefer=one-thread-per-core,numa-node=1")}
-    sh("systemd-run", "--unit=choosy", "--slice=pinfold-pin.choosy.slice", "sleep", "7783")
+    sh("systemd-run", "--unit=choosy", "--slice=pinfold-pin.choosy.slice", "sh", "-c", "exec sleep 7783")
     (pid,) = until(lambda: sleepers("7783"), "the workload")
     seen |= {"kernel": process(pid), "pod": pods()["choosy"], "disk": pinfold(*pin, "--prefer=near=vda")}
     seen |= {"moved": pinfold(*pin, "--cpu=2", "--prefer=whole-cores,numa-node=0"), "later": process(pid)}

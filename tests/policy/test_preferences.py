@@ -41,7 +41,7 @@ class Node:
     """By default, CPUs n and n + 16 are one core, and each of the two NUMA nodes has eight cores. CPU 0 is reserved."""
 
     def __init__(self, source="kubelet", machine="two-socket-smt", **config):
-        config = ManagerConfig("static", reserved_cpus=CPUSet.parse("0"), feature_gates=EXCLUSIVE, **config)
+        config = ManagerConfig("static", reserved_cpus=CPUSet.parse("0"), **{"feature_gates": EXCLUSIVE, **config})
         self.machine = read_machine(FIXTURES / machine)
         self.managers, self.source = start(self.machine, config), source
         self.capacity, self.pods, self.refused = capacity("cpu=99 memory=1Ti"), {}, {}
@@ -136,6 +136,17 @@ def test_rejection_says_what_would_fit():
 def test_whole_cores_avoid_the_siblings_of_other_pods_and_leave_them_their_single_threads():
     node = Node().run(wanting("a", 1), wanting("b", 1), wanting("whole", 2, "whole-cores"), wanting("c", 1))
     assert [node.held(name) for name in ("a", "b", "whole", "c")] == ["16", "1", "2,18", "17"]
+
+
+def test_free_threads_of_different_cores_are_no_whole_core():
+    node = Node(
+        cpu_options={"distribute-cpus-across-cores": "true"}, feature_gates={"CPUManagerPolicyAlphaOptions": True}
+    )
+    node.run(wanting("a", 7, "one-l3-cache"), wanting("b", 7, "one-l3-cache"), wanting("c", 8, "one-l3-cache"))
+    free = node.state.grants.cpu.default - node.managers.cpu.reserved
+    assert len(free) > len(whole := CPUSet.of(cpu for cpu in free if cpu ^ 16 in free)) + 2
+    node.run(wanting("whole", len(whole) + 2, "whole-cores"))
+    assert node.state.pods["whole"].unplaced.reason == "SMTAlignmentError"
 
 
 def test_pod_of_a_kubelet_cannot_choose_its_numa_node_even_by_a_resize():

@@ -144,7 +144,8 @@ def test_free_threads_of_different_cores_are_no_whole_core():
     )
     node.run(wanting("a", 7, "one-l3-cache"), wanting("b", 7, "one-l3-cache"), wanting("c", 8, "one-l3-cache"))
     free = node.state.grants.cpu.default - node.managers.cpu.reserved
-    assert len(free) > len(whole := CPUSet.of(cpu for cpu in free if cpu ^ 16 in free)) + 2
+    whole = CPUSet.of(cpu for cpu in free if cpu ^ 16 in free)
+    assert len(free) > len(whole) + 2
     node.run(wanting("whole", len(whole) + 2, "whole-cores"))
     assert node.state.pods["whole"].unplaced.reason == "SMTAlignmentError"
 

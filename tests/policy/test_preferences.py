@@ -101,6 +101,14 @@ def test_invalid_preference_is_reported_everywhere(annotations, hint):
     assert [(each.severity, hint in each.advice) for each in lint_pod(pod, Node().managers.gates)] == [("error", True)]
 
 
+def test_annotation_of_nri_plugins_does_not_stop_a_pod_in_the_shared_pool():
+    pod, node = replace(named("p", app("cpu=1")), annotations={HIDE_HYPERTHREADS: "yes"}), Node("manifests")
+    assert "p" in node.run(pod).state.pods
+    assert [each.severity for each in lint_pod(pod, node.managers.gates) if each.rule == "cpu-preferences"] == [
+        "warning"
+    ]
+
+
 def test_most_specific_annotation_of_nri_plugins_wins():
     annotations = {HIDE_HYPERTHREADS: "true", f"{HIDE_HYPERTHREADS}/container.b": "false"}
     pod = replace(named("p", guaranteed("2", name="a"), guaranteed("2", name="b")), annotations=annotations)

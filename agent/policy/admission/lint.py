@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from agent.model.pod import CPU, MEMORY, Container, ContainerKind, Pod, QOSClass, ResourceRequirements
+from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Container, ContainerKind, Pod, QOSClass, ResourceRequirements
 from agent.model.podresources import CPU_TOKENS
 from agent.model.quantity import ZERO
 from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
@@ -97,12 +97,14 @@ def _lint_invalid_fields(pod: Pod, gates: FeatureGates) -> Iterator[LintFinding]
 
 def _lint_cpu_preferences(pod: Pod, gates: FeatureGates) -> Iterator[LintFinding]:
     rule, path = "cpu-preferences", "metadata.annotations"
+    has_cpus = bool((asked := exclusive_requests(pod, gates)).cpus or asked.pod_cpus)
     try:
         wanted = requested_preferences(pod)
     except InvalidPreferenceError as error:
-        yield LintFinding(rule, LintSeverity.ERROR, path, str(error), error.hint)
+        severity = LintSeverity.ERROR if has_cpus or CPU_PREFERENCES in pod.annotations else LintSeverity.WARNING
+        yield LintFinding(rule, severity, path, str(error), error.hint)
         return
-    if wanted and not ((asked := exclusive_requests(pod, gates)).cpus or asked.pod_cpus):
+    if wanted and not has_cpus:
         message = "CPU preferences apply only to exclusive CPUs, and the pod gets none"
         yield LintFinding(rule, LintSeverity.WARNING, path, message, "request exclusive CPUs, or remove the annotation")
 

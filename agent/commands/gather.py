@@ -11,7 +11,6 @@ import shlex
 import sys
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib import metadata
@@ -117,11 +116,17 @@ class _BundleCollector:
         self._add_file("topology.json", lambda: render_json(read_topology(Path(self.config.node.root))).encode())
         for name, content in capture_topology_files(Path(self.config.node.root)):
             self.archive.add(name, content)
-        with suppress(AgentError):  # the same error is listed for the topology
+        self._add_devices()
+        self._add_file(DECISIONS, self._read_decision_logs)  # last, because the decision log fills the remaining space
+
+    def _add_devices(self) -> None:
+        try:
             for name, content in capture_device_files(Path(self.config.node.root)):
                 if self.redaction is None or not _MAC_ADDRESS_IN_NAME.search(name):
                     self.archive.add(name, content)
-        self._add_file(DECISIONS, self._read_decision_logs)  # last, because the decision log fills the remaining space
+        except AgentError as error:  # its path can contain a MAC address
+            redacted = "a device's file in sysfs cannot be read; `pinfold topology` names it"
+            self.archive.left_out["devices"] = str(error) if self.redaction is None else redacted
 
     def _add_file(self, name: str, read_content: Any) -> None:
         try:

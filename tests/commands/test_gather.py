@@ -13,6 +13,7 @@ import yaml
 
 from agent.formats.state import decode
 from agent.node.machine.capture import open_sysroot
+from agent.node.machine.sysfs import MAX_FILE_BYTES
 from agent.node.machine.topology import read_topology
 from agent.node.state.support_archive import SupportArchive
 from tests.agents import TWO_SOCKETS, Agent, running
@@ -184,3 +185,16 @@ def test_an_archive_without_decisions_is_an_error(tmp_path: Path) -> None:
     done = pinfold("replay", tmp_path / "support.tar.gz")
     assert done.returncode == 2
     assert "contains no decisions" in done.stderr
+
+
+@pytest.mark.parametrize("is_redacted", [True, False])
+def test_unreadable_devices_are_listed_as_skipped(tmp_path: Path, is_redacted: bool) -> None:
+    interface = tmp_path / "root/sys/class/net/enx0123456789ab"
+    interface.mkdir(parents=True)
+    (interface / "numa_node").write_bytes(b"0" * (MAX_FILE_BYTES + 1))
+    agent = Agent(tmp_path, {"node": {"root": str(tmp_path / "root")}})
+    agent.write_config()
+    path = tmp_path / "support.tar.gz"
+    done = run_gather(agent, path, *([] if is_redacted else ["--no-redact"]))
+    assert "skipped devices: " in done.stdout
+    assert ("enx0123456789ab" in read_archive_index(path)["leftOut"]["devices"]) is not is_redacted

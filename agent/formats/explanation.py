@@ -46,7 +46,7 @@ from agent.policy.pods.cpu_preferences import granted_preferences, valid_prefere
 from agent.policy.pods.foreign_annotations import describe_ignored_annotations
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.preferences import describe_unmet, find_idle_cpus, with_whole_cores
-from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, paused
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, reject_if_exclusive
 from agent.policy.reconcile.device_choice import NO_INVENTORY, DeviceInventory, predict_admission
 from agent.policy.reconcile.devices import devices_for_admission
 from agent.policy.reconcile.edits import describe_misspelled_fields
@@ -264,7 +264,7 @@ def _explain_new_pod(
         verdict = advised(managers, capacity, state, pod, verdict, held_devices, amounts)
     notes += filter(None, (predicted.caveat, predicted.misaligned and f"misaligned: {predicted.misaligned}"))
     if node.is_paused:
-        verdict = _reject_exclusive_allocation_while_paused(verdict, pod)
+        verdict = reject_if_exclusive(verdict, pod)
     derivation = _analyze_admission(
         managers, capacity, state, pod, verdict, hugepages, held_devices, amounts, is_paused=node.is_paused
     )
@@ -362,14 +362,6 @@ def _format_lint_findings(findings: Iterable[LintFinding]) -> list[str]:
     return [f"{each}: {each.advice}" for each in findings]
 
 
-def _reject_exclusive_allocation_while_paused(admission_result: AdmissionResult, pod: Pod) -> AdmissionResult:
-    return (
-        paused(admission_result)
-        if admission_result.admitted and holds(admission_result.grants, pod.uid)
-        else admission_result
-    )
-
-
 def _explain_admitted_pod(
     managers: Managers,
     capacity: NodeCapacity,
@@ -431,7 +423,7 @@ def _analyze_admission(
         here = {uid: record for uid, record in state.pods.items() if holds(grants, uid) or not holds(state.grants, uid)}
         here_now = replace(state, grants=grants, pods=here)
         found = admit_pod(managers, capacity, here_now, candidate_pod, hugepages, devices, amounts)
-        return _reject_exclusive_allocation_while_paused(found, candidate_pod) if is_paused else found
+        return reject_if_exclusive(found, candidate_pod) if is_paused else found
 
     return derive(
         managers,

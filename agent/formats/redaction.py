@@ -2,7 +2,7 @@
 
 Each pod, namespace and container name becomes a pseudonym that is consistent within one bundle and differs between
 bundles. Decisions can therefore still be replayed, but names cannot be recovered. Labels and annotations are
-removed, except for requests for isolated CPUs.
+removed, except for requests for isolated CPUs and CPU preferences.
 """
 
 from __future__ import annotations

@@ -12,10 +12,10 @@ from agent.model.pod import Pod
 from agent.model.state import PodRecord, State
 from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
 from agent.policy.admission.pod import admit_pod
-from agent.policy.grants import fresh, holds
+from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
-from agent.policy.reconcile.beside_kubelet import paused
+from agent.policy.reconcile.beside_kubelet import reject_if_exclusive
 from agent.policy.reconcile.device_choice import DeviceInventory, predict_admission
 from agent.policy.refusal import describe_cause
 
@@ -84,9 +84,7 @@ def count_replicas(
             copy = replace(pod, uid=f"replica-{number}-{pod.uid}", name=f"{pod.name}-{number}")
             admit = partial(admit_pod, managers, capacity, state, copy, free, amounts=amounts, is_standalone=False)
             found = predict_admission(managers, state, copy, devices, admit)
-            verdict = found.verdict
-            if is_paused and verdict.admitted and holds(verdict.grants, copy.uid):
-                verdict = paused(verdict)
+            verdict = reject_if_exclusive(found.verdict, copy) if is_paused else found.verdict
             if not verdict.admitted:
                 return number, verdict.reason, describe_cause(verdict.message)
             state = replace(state, grants=verdict.grants, pods={**state.pods, copy.uid: PodRecord(copy)})

@@ -26,6 +26,7 @@ from agent.policy.pods.cpu_preferences import (
     has_other_request,
     requested_preferences,
     usable_threads,
+    valid_preferences,
 )
 from agent.policy.refusal import AllocationError, Refusal
 
@@ -54,6 +55,11 @@ def preferences_in_force(managers: Managers, grants: Grants, pod: Pod) -> CPUPre
     if grants.cpu.held_by(pod.uid):
         return granted_preferences(pod)
     return requested_preferences(pod) if count_exclusive_cpus(managers, pod) else NO_PREFERENCES
+
+
+def usable_preferences(grants: Grants, pod: Pod) -> CPUPreferences:
+    """Return the granted preferences of a pod that has exclusive CPUs, and otherwise its valid ones. Never raises."""
+    return granted_preferences(pod) if grants.cpu.held_by(pod.uid) else valid_preferences(pod)
 
 
 def check_source(managers: Managers, pod: Pod, *, is_standalone: bool) -> None:

@@ -12,6 +12,7 @@ from dataclasses import replace
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, PodProblem, PodRecord, ResizeState, Shortfall
 from agent.policy.admission.result import AdmissionResult
+from agent.policy.grants import holds
 from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.refusal import describe_cause
@@ -56,6 +57,11 @@ def admitted_by_kubelet(source: str) -> bool:
 def paused(verdict: AdmissionResult) -> AdmissionResult:
     """Turn a successful admission into a rejection, because a paused agent allocates no exclusive resources."""
     return replace(verdict, admitted=False, reason=PAUSED, message=PAUSED_MESSAGE, hint=PAUSED_HINT)
+
+
+def reject_if_exclusive(verdict: AdmissionResult, pod: Pod) -> AdmissionResult:
+    """Return the verdict of a paused agent on a new pod: a rejection if the pod would get exclusive resources."""
+    return paused(verdict) if verdict.admitted and holds(verdict.grants, pod.uid) else verdict
 
 
 def unplaced(verdict: AdmissionResult) -> PodProblem:

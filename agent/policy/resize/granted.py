@@ -20,8 +20,7 @@ from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requ
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.cpumanager.whole_cores import whole_core_counts
 from agent.policy.managers import Managers
-from agent.policy.pods.cpu_preferences import granted_preferences, valid_preferences
-from agent.policy.preferences import check_source, with_whole_cores
+from agent.policy.preferences import check_source, usable_preferences, with_whole_cores
 from agent.policy.refusal import Refusal, SMTAlignmentError
 from agent.policy.resize.pinned import PinnedResize, PinnedResizeRefusal, resize_freely, resize_pinned
 from agent.policy.topologymanager.options import TopologyScope
@@ -60,7 +59,7 @@ def resize_granted(
         except PinnedResizeRefusal as refusal:
             return PinnedResize(grants, {}), refusal
     asked, has_cpus = _requests(managers, grants, pod), bool(grants.cpu.held_by(pod.uid))
-    managers = with_whole_cores(managers, (granted_preferences if has_cpus else valid_preferences)(pod))
+    managers = with_whole_cores(managers, usable_preferences(grants, pod))
     assert managers.cpu is not None
     try:
         if not has_cpus:

@@ -29,7 +29,7 @@ from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.growth import bytes_of
 from agent.policy.memorymanager.static import pod_request
-from agent.policy.pods.cpu_preferences import granted_preferences, valid_preferences
+from agent.policy.pods.cpu_preferences import granted_preferences
 from agent.policy.preferences import (
     describe_restriction,
     finish_restricted,
@@ -37,6 +37,7 @@ from agent.policy.preferences import (
     preferences_in_force,
     restrict_for_advice,
     restrict_managers,
+    usable_preferences,
     with_whole_cores,
 )
 from agent.policy.refusal import Refusal, SMTAlignmentError, TopologyAffinityError
@@ -117,7 +118,7 @@ def _resize_or_reject(managers: Managers, grants: Grants, new_draft: _NewDraft) 
         note, draft = "", new_draft(managers, grants)
         if managers.cpu is not None and managers.cpu.isolated and (draft.asked.cpus or draft.asked.pod_cpus):
             note = describe_free_ordinary_and_isolated_cpus(managers.cpu, managers.cpu.unallocated_cpus(grants.cpu))
-        wanted = (granted_preferences if grants.cpu.held_by(draft.pod.uid) else valid_preferences)(draft.pod)
+        wanted = usable_preferences(grants, draft.pod)
         note += describe_restriction(restrict_for_advice(managers, grants, draft.pod)[-1], grants, wanted)
         try:
             _try_resize(managers, alone(managers, grants, draft.pod.uid), new_draft)

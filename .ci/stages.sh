@@ -2,7 +2,7 @@
 # shellcheck shell=bash disable=SC2154,SC2164
 
 # The slow tests in these directories run against the wheel, and all others against the source.
-WHEEL_TESTS=(tests/{accountant,commands,config,daemon,formats,kube,model,policy,queues,replay,serve})
+WHEEL_TESTS=(tests/{accountant,commands,config,daemon,formats,kube,model,policy,queues,replay,serve,setup})
 WORKERS=3 # of the unprivileged tests, which share half a core for most of a full run
 export PYTEST_ADDOPTS="--durations=15 --maxprocesses=$WORKERS"
 

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from typing import Any
 
 from agent.config.schema import POLICIES, Config
-from agent.daemon.ignored_settings import HUGEPAGES_PATTERN, MEMORY_TYPES, POLICY_OPTIONS, RESERVATIONS, MapKeys
 from agent.model.versions import NEWER_OPTIONS, NEWEST_MINOR, OLDEST_MINOR
 from agent.policy.feature_gates import known_gates, similar_gates_pattern
+from agent.setup.ignored import HUGEPAGES_PATTERN, MEMORY_TYPES, POLICY_OPTIONS, RESERVATIONS, MapKeys
 
 Schema = dict[str, Any]
 

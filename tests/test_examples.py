@@ -9,13 +9,13 @@ import pytest
 import yaml
 
 from agent.config.load import load
-from agent.daemon.source_settings import build_pod_sources
 from agent.formats.manifests import decode_manifests
 from agent.kube.sources import kubelet as kubelet_source
 from agent.model.pod import QOSClass
 from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.pods.qos import pod_qos
 from agent.serve.loop import ServingLoop
+from agent.setup.sources import build_pod_sources
 
 ROOT = Path(__file__).resolve().parents[1]
 pytestmark = pytest.mark.skipif(

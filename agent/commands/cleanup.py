@@ -12,7 +12,6 @@ from agent.commands.options import add_config_options, parse_config_overrides, r
 from agent.commands.output import print_line
 from agent.commands.release import format_release_changes
 from agent.config.load import load
-from agent.daemon.source_settings import node_name, resolve_apiserver_connection
 from agent.errors import AgentError, BadInputError
 from agent.kube.access import AccessError
 from agent.kube.cleanup import (
@@ -38,6 +37,7 @@ from agent.model.podresources import CPU_TOKENS
 from agent.model.state import Epoch, State
 from agent.node.state.direct_access import lock_state, read_state
 from agent.node.state.store import NAME
+from agent.setup.sources import node_name, resolve_apiserver_connection
 
 _AGENT_EXIT_SECONDS = 60.0  # twice a pod's default grace period
 _POLL_SECONDS = 1.0

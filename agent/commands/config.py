@@ -18,10 +18,7 @@ from agent.config.kubelet.locate import SETTINGS_HINT
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Section
 from agent.config.yaml_file import ConfigError
-from agent.daemon.ignored_settings import find_ignored_settings
-from agent.daemon.node_kubelet import discover_kubelet, load_with_kubelet_defaults
 from agent.daemon.preflight import check_nri_support, config_errors, config_warnings
-from agent.daemon.settings import POD_LEVEL_MANAGERS, compute_reserved_resources, manager_config, node_capacity
 from agent.errors import AgentError
 from agent.formats.terminal_text import unwrapped
 from agent.formats.topology_text import format_bytes
@@ -34,6 +31,9 @@ from agent.policy.discovery import policy_machine
 from agent.policy.managers import Managers, isolcpus_warning, start, why_nothing_is_pinned
 from agent.policy.topologymanager.options import TopologyScope
 from agent.serve.control_client import ControlClient
+from agent.setup.ignored import find_ignored_settings
+from agent.setup.kubelet.settings import discover_kubelet, load_with_kubelet_defaults
+from agent.setup.managers import POD_LEVEL_MANAGERS, compute_reserved_resources, manager_config, node_capacity
 
 
 @click.group(cls=CommandGroup)

@@ -18,20 +18,8 @@ from agent.config.load import load
 from agent.config.schema import Config, EnforcementSection
 from agent.daemon.backends import parse_parent_cgroup_path, probe_systemd
 from agent.daemon.confined_units import read_confined_units
-from agent.daemon.ignored_settings import find_ignored_settings
-from agent.daemon.kubelet_devices import check_device_alignment, read_allocatable_devices
-from agent.daemon.kubelet_policy import KubeletConflictError, detect_kubelet_policy
-from agent.daemon.kubelet_reservation import check_kubelet_reservation
-from agent.daemon.node_kubelet import (
-    apply_kubelet_defaults,
-    discover_kubelet,
-    inherits_kubelet_settings,
-    kubelet_warnings,
-)
 from agent.daemon.preflight import check_nri_support, is_start_gate_enabled
 from agent.daemon.rules import read_machine
-from agent.daemon.settings import manager_config
-from agent.daemon.source_settings import probe_sources
 from agent.errors import AgentError
 from agent.formats.node_resource_topology import SparseNUMAIdsError, check_numa_layout
 from agent.formats.status import CONFIG_DIFFERS, IGNORED_SETTING, UNDELIVERED
@@ -57,6 +45,18 @@ from agent.policy.discovery import policy_machine
 from agent.policy.managers import isolcpus_warning, start
 from agent.policy.pod_sources import source_traits
 from agent.serve.control_client import ControlClient
+from agent.setup.ignored import find_ignored_settings
+from agent.setup.kubelet.devices import check_device_alignment, read_allocatable_devices
+from agent.setup.kubelet.policy import KubeletConflictError, detect_kubelet_policy
+from agent.setup.kubelet.reservation import check_kubelet_reservation
+from agent.setup.kubelet.settings import (
+    apply_kubelet_defaults,
+    discover_kubelet,
+    inherits_kubelet_settings,
+    kubelet_warnings,
+)
+from agent.setup.managers import manager_config
+from agent.setup.sources import probe_sources
 
 _TONES = {Severity.OK: Tone.GOOD, Severity.WARNING: Tone.WARNING, Severity.FAILURE: Tone.BAD}
 

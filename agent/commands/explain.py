@@ -18,7 +18,6 @@ from agent.commands.output import add_output_option, join_paragraphs, print_line
 from agent.commands.pods import MAX_FILE_BYTES, add_filename_option, is_file_argument, read_manifest_files
 from agent.config.load import load
 from agent.config.schema import Config
-from agent.daemon.settings import feature_gates
 from agent.errors import AgentError
 from agent.formats.pod_names import full_names
 from agent.formats.pod_templates import (
@@ -39,6 +38,7 @@ from agent.policy.reconcile.queue_gate import is_queued
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 from agent.replay.snapshot import AdmissionSnapshot, decode_snapshot
 from agent.serve.control_client import AgentNotRunningError, ControlClient, RemoteError
+from agent.setup.managers import feature_gates
 
 _POSITIVE_VERDICTS = ("admitted", "resize accepted")
 _OFFLINE_HINT = "to check the file without an agent, add --offline or --lint"

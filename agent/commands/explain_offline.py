@@ -14,8 +14,6 @@ from agent.commands.output import print_line
 from agent.config.load import load
 from agent.config.schema import Config
 from agent.daemon.confined_units import avoid_local_units
-from agent.daemon.node_kubelet import load_with_kubelet_defaults
-from agent.daemon.settings import manager_config, node_capacity, read_free_hugepages
 from agent.errors import BadInputError
 from agent.model.state import Epoch, State
 from agent.node.machine.capture import open_sample_machine, open_sysroot
@@ -26,6 +24,8 @@ from agent.policy.discovery import policy_machine
 from agent.policy.grants import refit
 from agent.policy.managers import start
 from agent.replay.snapshot import AdmissionSnapshot
+from agent.setup.kubelet.settings import load_with_kubelet_defaults
+from agent.setup.managers import manager_config, node_capacity, read_free_hugepages
 
 _SAMPLE_CONFIG = {"cpuManagerPolicy": "static", "reservedSystemCPUs": "0"}  # as with `pinfold run --sample`
 # A bundle's other keys name files and servers of its node, or may belong to another release.

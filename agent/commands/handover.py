@@ -18,8 +18,6 @@ from agent.config.kubelet.merged import read_kubelet_config
 from agent.config.load import DEFAULT_PATH, load
 from agent.config.schema import Config
 from agent.config.yaml_file import read_yaml
-from agent.daemon.kubelet_devices import migration_warnings
-from agent.daemon.node_kubelet import discover_kubelet
 from agent.daemon.rules import build_local_rules
 from agent.errors import BadInputError
 from agent.formats.kubelet_files.cpu_manager import ContainerKey
@@ -57,6 +55,8 @@ from agent.node.state.store import StateStore
 from agent.policy.repair.adoption import select_complete_records
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Holders
+from agent.setup.kubelet.devices import migration_warnings
+from agent.setup.kubelet.settings import discover_kubelet
 
 
 @click.command("import")

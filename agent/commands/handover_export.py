@@ -13,7 +13,6 @@ from agent.commands.output import print_line
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.load import load
 from agent.config.schema import Config
-from agent.daemon.node_kubelet import discover_kubelet
 from agent.errors import BadInputError
 from agent.formats.kubelet_files.handover import (
     add_isolated_cpus_to_shared_pool,
@@ -41,6 +40,7 @@ from agent.migration.settings import (
 )
 from agent.model.versions import parse_minor_version
 from agent.node.state.direct_access import read_state
+from agent.setup.kubelet.settings import discover_kubelet
 
 
 @click.command("export")

@@ -15,8 +15,6 @@ from agent.config.load import ConfigError, load
 from agent.config.schema import Config
 from agent.daemon.backends import parse_parent_cgroup_path
 from agent.daemon.confined_units import read_confined_units
-from agent.daemon.node_kubelet import kubelet_cgroup_root
-from agent.daemon.settings import manager_config
 from agent.errors import BadInputError
 from agent.formats.terminal_text import unwrapped
 from agent.model.cpuset import CPUSet
@@ -31,6 +29,8 @@ from agent.policy.discovery import policy_machine
 from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import start
 from agent.serve.control_client import ControlClient
+from agent.setup.kubelet.settings import kubelet_cgroup_root
+from agent.setup.managers import manager_config
 
 _IN_POD_HINT = "add the drop-in files to the node's image or configuration management"
 _NEXT_STEP_V2 = (

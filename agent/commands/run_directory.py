@@ -28,13 +28,13 @@ from agent.commands.output import print_lines
 from agent.config.load import load
 from agent.config.schema import HTTPSection
 from agent.daemon.run import run
-from agent.daemon.server_settings import status_page_url
 from agent.errors import AgentError, BadInputError
 from agent.formats.terminal_text import unwrapped
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.machine.capture import open_sample_machine
 from agent.node.machine.topology import read_topology
+from agent.setup.servers import status_page_url
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 SAMPLE_NAME = "sample-machine"  # the subdirectory that contains the sample machine's sys/ and proc/

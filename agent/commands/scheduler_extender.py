@@ -13,7 +13,6 @@ from pathlib import Path
 import click
 
 from agent.config.schema import Config
-from agent.daemon.source_settings import resolve_apiserver_connection
 from agent.extender.api import extender_routes
 from agent.extender.cluster import LiveCluster
 from agent.extender.metrics import ExtenderMetrics
@@ -26,6 +25,7 @@ from agent.serve.health import HealthCheckResult, HealthChecks, check_workers
 from agent.serve.http import HTTPLimits, HTTPServer
 from agent.serve.loop import ServingLoop
 from agent.serve.routes import health_routes
+from agent.setup.sources import resolve_apiserver_connection
 
 DEFAULT_PORT = 9561
 _BIND_THREADS = 16

@@ -1,4 +1,4 @@
 """The agent's configuration: `schema` defines the keys, `files` finds the files, and `load` merges the values.
 
-agent/daemon/settings.py resolves a configuration against a machine's topology.
+agent/setup/managers.py resolves a configuration against a machine's topology.
 """

@@ -3,7 +3,7 @@
 `release.reference` generates docs/reference/configuration.md and the JSON Schema from the field docstrings; the agent
 never reads them. A section field without a docstring uses the docstring of its class.
 
-`agent.config.load` reads the files, and `agent.daemon.settings` applies the values to a machine.
+`agent.config.load` reads the files, and `agent.setup.managers` applies the values to a machine.
 """
 
 from __future__ import annotations

@@ -20,8 +20,6 @@ from agent.config.kubelet.locate import Kubelet
 from agent.config.load import ConfigError
 from agent.config.schema import Config, EnforcementSection
 from agent.daemon.enforcement import Enforcement
-from agent.daemon.kubelet_policy import KubeletConflictError, KubeletPolicyWatch, PolicyConflict, detect_kubelet_policy
-from agent.daemon.node_kubelet import discover_kubelet
 from agent.log import log_event
 from agent.node.cgroups.enforcer import CgroupEnforcer, NoOpEnforcer
 from agent.node.cgroups.exec import ExecCgroups, ExecUnits
@@ -35,6 +33,8 @@ from agent.node.cgroups.units import SystemdDetection, UnitWriter, detect_system
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.settings import Settings
 from agent.policy.cgroups.systemd_units import exec_slice
+from agent.setup.kubelet.policy import KubeletConflictError, KubeletPolicyWatch, PolicyConflict, detect_kubelet_policy
+from agent.setup.kubelet.settings import discover_kubelet
 
 if TYPE_CHECKING:
     from agent.node.cgroups.runtime import CRIClient

@@ -18,7 +18,6 @@ from agent.config.files import find_config_files
 from agent.config.kubelet.keys import KUBELET_KEYS
 from agent.config.load import DEFAULT_PATH, LoadedConfig, load
 from agent.config.schema import Config, Section
-from agent.daemon.ignored_settings import find_ignored_settings
 from agent.daemon.rules import ConfiguredRules, is_reloadable
 from agent.errors import AgentError
 from agent.formats.safe_text import visible
@@ -27,6 +26,7 @@ from agent.log import log_event
 from agent.model.cpuset import CPUSet
 from agent.model.quantity import Quantity
 from agent.own_pod import hint_for_deployment
+from agent.setup.ignored import find_ignored_settings
 
 _log = logging.getLogger("pinfold")
 _MAX_KEYS = 10

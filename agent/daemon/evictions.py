@@ -12,7 +12,6 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 
 from agent.config.schema import Config
-from agent.daemon.source_settings import resolve_apiserver_connection
 from agent.kube.client import HTTPClient
 from agent.kube.evictor import EvictionOutcome, EvictionResult, Evictor
 from agent.log import log_event
@@ -22,6 +21,7 @@ from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.eviction import EvictionRule, next_eviction, waiting_since
 from agent.policy.reconcile.observation import Observation
 from agent.serve.series import Counters
+from agent.setup.sources import resolve_apiserver_connection
 
 _log = logging.getLogger("pinfold")
 _MAX_DOUBLINGS = 6  # caps the exponential backoff for a pod whose eviction failed

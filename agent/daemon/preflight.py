@@ -17,9 +17,6 @@ from agent.config.kubelet.locate import Kubelet
 from agent.config.load import ConfigError, LoadedConfig
 from agent.config.schema import Config
 from agent.daemon.backends import Backend, build_backend
-from agent.daemon.server_settings import build_http_tls, configured_sockets
-from agent.daemon.source_settings import build_pod_sources as pod_sources
-from agent.daemon.source_settings import resolve_accountant_connection, resolve_apiserver_connection
 from agent.errors import AgentError
 from agent.model.versions import NEWEST_MINOR, find_newer_policy_options, is_version_at_least
 from agent.node.host.settings import check_service_isolation_support
@@ -28,6 +25,9 @@ from agent.policy.cpumanager.options import ALIGN_BY_SOCKET
 from agent.policy.feature_gates import known_gates, similar_gates_pattern
 from agent.serve.loop import ServingLoop
 from agent.serve.sockets import SocketFile
+from agent.setup.servers import build_http_tls, configured_sockets
+from agent.setup.sources import build_pod_sources as pod_sources
+from agent.setup.sources import resolve_accountant_connection, resolve_apiserver_connection
 
 if TYPE_CHECKING:
     from agent.formats.nri import NRIError

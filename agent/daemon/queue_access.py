@@ -8,7 +8,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from agent.config.schema import Config
-from agent.daemon.source_settings import resolve_accountant_connection
 from agent.formats.occupancy import encode_occupancy
 from agent.model.pod import Pod
 from agent.model.queue import QUEUE_LABEL
@@ -28,6 +27,7 @@ from agent.policy.reconcile.queue_gate import (
 )
 from agent.policy.reconcile.reclaim import find_victims
 from agent.serve.node_view import NodeView
+from agent.setup.sources import resolve_accountant_connection
 
 if TYPE_CHECKING:
     from agent.accountant.server import QueueServer

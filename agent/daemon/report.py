@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from agent.config.schema import Config, KubernetesReportsSection
-from agent.daemon.source_settings import node_name, resolve_accountant_connection, resolve_apiserver_connection
 from agent.errors import AgentError
 from agent.formats.occupancy import OccupancyEncoder
 from agent.formats.status import UNDELIVERED
@@ -28,6 +27,7 @@ from agent.policy.reconcile.events import PodEvent
 from agent.serve.health import HealthChecks
 from agent.serve.node_view import NodeView
 from agent.serve.series import Counters
+from agent.setup.sources import node_name, resolve_accountant_connection, resolve_apiserver_connection
 
 if TYPE_CHECKING:
     from agent.accountant.server import QueueServer

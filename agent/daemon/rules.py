@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 
 from agent.config.schema import Config
-from agent.daemon.settings import hugepages_for_report, manager_config, node_capacity, read_free_hugepages
 from agent.daemon.state import LoopOptions, NodeRules
 from agent.log import log_event
 from agent.model.machine import Machine
@@ -19,6 +18,7 @@ from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
 from agent.policy.host_isolation import IsolationTarget
 from agent.policy.managers import policy_in_force, start
+from agent.setup.managers import hugepages_for_report, manager_config, node_capacity, read_free_hugepages
 
 _log = logging.getLogger("pinfold")
 

@@ -23,36 +23,21 @@ from agent.config.schema import Config
 from agent.daemon.backends import Backend, build_observe_only_enforcement, parse_parent_cgroup_path
 from agent.daemon.config_watch import ConfigWatch
 from agent.daemon.confined_units import ConfinedUnits
-from agent.daemon.descriptors import agent_connection_limits, reserve_descriptors
 from agent.daemon.devices import DeviceOptions, DeviceWatch
 from agent.daemon.enforcement import Enforcement
-from agent.daemon.foreign_state import require_own_state
 from agent.daemon.host_isolation import HostIsolation, build_isolator
 from agent.daemon.inbox import ChangedInput, Inbox
 from agent.daemon.initial_state import load_saved_state
 from agent.daemon.interference import InterferenceMeter
-from agent.daemon.kubelet_devices import NOT_READ, kubelet_topology
-from agent.daemon.kubelet_policy import is_kubelet_pinning_disabled
-from agent.daemon.kubelet_reservation import check_kubelet_reservation
 from agent.daemon.late_starts import start_restart_worker
 from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
-from agent.daemon.node_kubelet import (
-    KubeletWatch,
-    apply_kubelet_defaults,
-    discover_kubelet,
-    inherits_kubelet_settings,
-    kubelet_cgroup_root_setting,
-    with_kubelet_defaults,
-)
 from agent.daemon.observe import PodSources
 from agent.daemon.preflight import build_sources_and_backend, config_warnings, is_start_gate_enabled
 from agent.daemon.publish import Publisher
 from agent.daemon.queue_access import build_queue_access
 from agent.daemon.reclaim import HostReclaim
 from agent.daemon.report import build_remote_sinks, build_reporter, start_event_writer
-from agent.daemon.server_settings import configured_sockets, status_page_url
 from agent.daemon.servers import AgentServers, bind_http
-from agent.daemon.source_settings import node_name
 from agent.daemon.startup_taint import StartupTaint
 from agent.daemon.state import NodeRules, Snapshot, StateManager
 from agent.log import log_event
@@ -71,6 +56,21 @@ from agent.serve.health import HealthCheckResult, HealthChecks
 from agent.serve.loop import SWITCH_SECONDS, ServingLoop
 from agent.serve.series import Counters
 from agent.serve.sockets import check_sockets_not_in_use
+from agent.setup.descriptors import agent_connection_limits, reserve_descriptors
+from agent.setup.foreign_state import require_own_state
+from agent.setup.kubelet.devices import NOT_READ, kubelet_topology
+from agent.setup.kubelet.policy import is_kubelet_pinning_disabled
+from agent.setup.kubelet.reservation import check_kubelet_reservation
+from agent.setup.kubelet.settings import (
+    KubeletWatch,
+    apply_kubelet_defaults,
+    discover_kubelet,
+    inherits_kubelet_settings,
+    kubelet_cgroup_root_setting,
+    with_kubelet_defaults,
+)
+from agent.setup.servers import configured_sockets, status_page_url
+from agent.setup.sources import node_name
 
 if TYPE_CHECKING:
     from agent.accountant.server import QueueServer

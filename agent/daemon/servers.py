@@ -17,11 +17,8 @@ from agent.config.kubelet.locate import Kubelet
 from agent.config.schema import Config, HTTPSection, MetricsSection
 from agent.daemon.devices import any_pod_awaits_devices, list_awaited_resources
 from agent.daemon.inbox import Inbox
-from agent.daemon.kubelet_devices import upstream_socket
 from agent.daemon.loop import Daemon
 from agent.daemon.report import build_node_identity
-from agent.daemon.server_settings import build_http_tls, node_service_socket_access, podresources_endpoints
-from agent.daemon.source_settings import node_name
 from agent.daemon.state import Snapshot
 from agent.daemon.tokens import TokenAdvertiser
 from agent.model.machine import Machine
@@ -35,6 +32,9 @@ from agent.serve.node_view import NodeSnapshots
 from agent.serve.podresources import PodResourcesServer
 from agent.serve.series import Counters
 from agent.serve.sockets import SocketRecreator
+from agent.setup.kubelet.devices import upstream_socket
+from agent.setup.servers import build_http_tls, node_service_socket_access, podresources_endpoints
+from agent.setup.sources import node_name
 
 if TYPE_CHECKING:
     from agent.daemon.gate import StartGate

@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent.config.schema import Config, DevicePluginSection
-from agent.daemon.source_settings import node_name, resolve_apiserver_connection
 from agent.errors import AgentError
 from agent.log import log_event
 from agent.model.occupancy import Pinning
 from agent.policy.cpu_tokens import CPUToken, decide_tokens
 from agent.serve.loop import ServingLoop
 from agent.serve.node_view import NodeView
+from agent.setup.sources import node_name, resolve_apiserver_connection
 
 if TYPE_CHECKING:
     from agent.serve.device_plugin import DevicePlugin

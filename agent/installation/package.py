@@ -14,14 +14,14 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
-from agent.daemon.foreign_state import is_state_foreign
-from agent.daemon.kubelet_policy import detect_kubelet_policy
 from agent.errors import AgentError
 from agent.installation.affinities import preserving_affinities
 from agent.installation.environment import COMMAND_LINK, COPIES, find_environment
 from agent.installation.first_config import adapt_example
 from agent.installation.host import CONFIG_DIRECTORY, ONLY_THIS_UNIT, UNIT, Host, SystemctlError, read_link
 from agent.installation.settings import find_config_file, read_config
+from agent.setup.foreign_state import is_state_foreign
+from agent.setup.kubelet.policy import detect_kubelet_policy
 
 _EXAMPLE = "/usr/share/pinfold/config.yaml"
 _POLICY_KEYS = re.compile(r"^(?=(cpuManagerPolicy|reservedSystemCPUs|topologyManagerPolicy):)", re.MULTILINE)

@@ -20,9 +20,7 @@ from typing import Any
 from agent.config.schema import Config, ManifestsSource, PodsSourceSection
 from agent.daemon.backends import parse_parent_cgroup_path
 from agent.daemon.confined_units import read_confined_units
-from agent.daemon.foreign_state import has_kubelet_pods, is_state_foreign, read_state_or_empty
 from agent.daemon.host_isolation import restore_host
-from agent.daemon.server_settings import configured_sockets
 from agent.errors import AgentError
 from agent.installation import pins
 from agent.installation.affinities import preserving_affinities, read_command_affinities
@@ -47,6 +45,8 @@ from agent.node.state.direct_access import lock_state
 from agent.node.state.store import StateLockedError
 from agent.policy.cgroups.systemd_units import exec_slice
 from agent.policy.confinement import Confinement
+from agent.setup.foreign_state import has_kubelet_pods, is_state_foreign, read_state_or_empty
+from agent.setup.servers import configured_sockets
 
 _STOP_SECONDS = 15.0  # as TimeoutStopSec= in the unit
 _DEFAULT_STATE = Config().state.directory

@@ -16,10 +16,7 @@ from urllib.parse import quote
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.kubelet.start import KubeletCommandLine
 from agent.config.schema import Config
-from agent.daemon.kubelet_devices import migration_warnings
-from agent.daemon.kubelet_policy import detect_kubelet_policy
 from agent.daemon.rules import build_local_rules, read_machine
-from agent.daemon.source_settings import node_name, resolve_apiserver_connection
 from agent.errors import AgentError
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient
@@ -44,6 +41,9 @@ from agent.node.state.store import StateStore
 from agent.policy.migration import MigrationStep, StaticPolicyFlags, decide_migration
 from agent.policy.repair.apply import plan_repair
 from agent.serve.control_client import AgentNotRunningError, ControlClient, ControlSocketError
+from agent.setup.kubelet.devices import migration_warnings
+from agent.setup.kubelet.policy import detect_kubelet_policy
+from agent.setup.sources import node_name, resolve_apiserver_connection
 
 _log = logging.getLogger("pinfold")
 # seconds between readiness checks of a running kubelet: after a success, and after a failure

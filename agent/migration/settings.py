@@ -16,13 +16,13 @@ from agent.config.kubelet.locate import Kubelet
 from agent.config.kubelet.merged import DEFAULT_EVICTION_HARD, KubeletConfig, count_reserved_cpus
 from agent.config.load import LoadedConfig
 from agent.config.schema import Config
-from agent.daemon.settings import POD_LEVEL_MANAGERS, feature_gates
 from agent.errors import AgentError
 from agent.formats.kubelet_files.handover import CPU_FILE, MEMORY_FILE, Imported
 from agent.model.cpuset import CPUSet
 from agent.model.pod import CPU, is_memory
 from agent.model.versions import OPTION_VERSIONS
 from agent.policy.feature_gates import known_gates, kubelet_has_pod_level_managers
+from agent.setup.managers import POD_LEVEL_MANAGERS, feature_gates
 
 RUNTIME = "enforcement.runtimeEndpoint"
 _HEADER = """\

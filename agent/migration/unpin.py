@@ -21,8 +21,6 @@ from agent.daemon.backends import build_backend, probe_systemd
 from agent.daemon.control import encode_cgroup_write
 from agent.daemon.enforcement import Enforcement, EnforcementTarget
 from agent.daemon.host_isolation import restore_host
-from agent.daemon.kubelet_policy import detect_kubelet_policy
-from agent.daemon.node_kubelet import apply_kubelet_defaults, discover_kubelet, kubelet_cgroup_root
 from agent.daemon.rules import read_machine
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
@@ -34,6 +32,8 @@ from agent.node.cgroups.kubepods import locate_kubepods, scan_kubepods_cgroups
 from agent.node.cgroups.units import UnitWriter, is_runtime_scope
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, KubepodsCgroup, PodCgroup, QOSCgroup, parse_cgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
+from agent.setup.kubelet.policy import detect_kubelet_policy
+from agent.setup.kubelet.settings import apply_kubelet_defaults, discover_kubelet, kubelet_cgroup_root
 
 
 def _locate_kubepods_cgroup(hierarchy: Hierarchy, config: Config, state: State) -> KubepodsCgroup | None:

@@ -1,6 +1,6 @@
 """Detects other programs that pin this node's containers, and would conflict with pinfold.
 
-It also detects KAI-Scheduler's placement exporter. The kubelet's own managers are handled in `agent.daemon.kubelet_policy`.
+It also detects KAI-Scheduler's placement exporter. The kubelet's own managers are handled in `agent.setup.kubelet.policy`.
 """
 
 from __future__ import annotations

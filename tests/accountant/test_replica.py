@@ -17,7 +17,6 @@ from agent.accountant.service import AccountantService
 from agent.commands.queues_serve import build_lease_candidate
 from agent.config.load import ConfigError
 from agent.config.schema import Config
-from agent.daemon.source_settings import read_pod_namespace
 from agent.errors import AgentError
 from agent.kube.access import ConnectionSettings
 from agent.queues.accounting.accountant import AccountantOptions
@@ -26,6 +25,7 @@ from agent.queues.accounting.ledger import LedgerOptions, Reservation
 from agent.queues.accounting.ledger_file import LedgerHandover
 from agent.queues.rules.resize_admission import CPUMemory
 from agent.serve.health import HealthChecks
+from agent.setup.sources import read_pod_namespace
 from tests.accountant.api_server import APIServer
 from tests.accountant.clusters import Clock, pod, pod_group, queue
 from tests.accountant.leases import LeaseStore, serve_leases

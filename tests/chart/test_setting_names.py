@@ -8,8 +8,8 @@ import subprocess
 import pytest
 
 from release.chart import render
-from tests.daemon.test_ignored_settings import IGNORED, VALID
 from tests.e2e import packages
+from tests.setup.test_ignored import IGNORED, VALID
 
 pytestmark = pytest.mark.real
 

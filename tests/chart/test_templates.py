@@ -14,10 +14,10 @@ import yaml
 from agent.config.kubelet.distributions import DISTRIBUTIONS
 from agent.config.kubelet.locate import Kubelet
 from agent.config.schema import Config
-from agent.daemon.kubelet_devices import upstream_socket
 from agent.daemon.rules import build_local_rules
 from agent.node.host.settings import HOST_MOUNTS
 from agent.policy.startup_taint import STARTUP_TAINT
+from agent.setup.kubelet.devices import upstream_socket
 from release.chart import CHART, ROOT, WITH_ACCOUNTANT, render
 from tests.chart.helm import helm_with_cluster, objects_by_name
 from tests.e2e import packages

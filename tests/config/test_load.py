@@ -15,8 +15,8 @@ from agent.commands.options import parse_config_overrides
 from agent.config.load import ConfigError, LoadedConfig, load
 from agent.config.schema import Config
 from agent.config.yaml_file import MAX_VALUES, read_yaml
-from agent.daemon.settings import compute_reserved_resources
 from agent.model.quantity import Quantity
+from agent.setup.managers import compute_reserved_resources
 from tests.nodes import GIB, machine
 from tests.policy.cpu_machines import regular
 

@@ -16,8 +16,8 @@ from agent.config.kubelet.merged import KubeletConfig
 from agent.config.load import load
 from agent.daemon import config_watch
 from agent.daemon.config_watch import ConfigWatch
-from agent.daemon.node_kubelet import apply_kubelet_defaults
 from agent.errors import AgentError
+from agent.setup.kubelet.settings import apply_kubelet_defaults
 from tests.agents import PATIENCE_SECONDS, TWO_SOCKETS, running
 
 DIFFERS = "the configuration files differ from the running configuration: "

@@ -9,7 +9,6 @@ import pytest
 
 from agent.config.load import ConfigError, load
 from agent.daemon.preflight import config_warnings
-from agent.daemon.settings import feature_gates, manager_config, node_capacity
 from agent.formats.manifests import decode_manifests
 from agent.model.cpuset import CPUSet
 from agent.node.machine.topology import read_topology
@@ -20,6 +19,7 @@ from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import start
 from agent.policy.pods.qos import qos_class
 from agent.replay.node import decode_config
+from agent.setup.managers import feature_gates, manager_config, node_capacity
 from tests.node.machine.sysfs_tree import regular, write_tree
 
 SYSFS = Path(__file__).parents[2] / "fixtures/sysfs"

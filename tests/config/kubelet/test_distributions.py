@@ -15,9 +15,9 @@ from agent.commands.handover import import_command
 from agent.commands.handover_export import export_command
 from agent.config.kubelet.locate import locate_kubelet
 from agent.config.load import ConfigError, load
-from agent.daemon.kubelet_policy import detect_kubelet_policy
-from agent.daemon.node_kubelet import load_with_kubelet_defaults
 from agent.errors import BadInputError
+from agent.setup.kubelet.policy import detect_kubelet_policy
+from agent.setup.kubelet.settings import load_with_kubelet_defaults
 from tests.config.kubelet import layouts
 from tests.config.kubelet.layouts import SETTINGS, WITH_UNIT, WITHOUT_UNIT, Host, document
 from tests.kube.servers import served

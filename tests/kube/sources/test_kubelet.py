@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 
 from agent.config.schema import Config
-from agent.daemon.source_settings import build_pod_sources
 from agent.kube.access import ConnectionSettings
 from agent.kube.sources import kubelet as kubelet_source
 from agent.kube.sources.kubelet import KubeletSource
 from agent.kube.sources.source import PodSourceRunner
 from agent.model.pod import LOAD_BALANCING, PREFER_ISOLATED
 from agent.policy.cgroups.names import ContainerCgroup
+from agent.setup.sources import build_pod_sources
 from tests.kube.servers import Answer, Asked, RunningHTTPServer, certificate, pod, pod_list, served
 from tests.shared import SHARED
 from tests.waiting import wait_until

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 from agent.config.schema import Config
-from agent.daemon.settings import read_free_hugepages
 from agent.node.machine.numa import read_hugepages
 from agent.node.machine.sysfs import Sysfs
 from agent.policy.discovery import free_hugepages
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
+from agent.setup.managers import read_free_hugepages
 from tests.node.machine.sysfs_tree import regular, write_tree
 
 MIB = 2**20

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from agent.config.schema import Config
-from agent.daemon.settings import compute_capacity
 from agent.model.cpuset import CPUSet
 from agent.model.topology import NodeKind
 from agent.node.machine.sysfs import SysfsError
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
+from agent.setup.managers import compute_capacity
 from tests.node.machine.sysfs_reading import groups, read_edited
 from tests.node.machine.sysfs_tree import Style, TreeCPU, format_mask, regular, write_tree
 

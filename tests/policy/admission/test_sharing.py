@@ -13,7 +13,6 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from agent.config.schema import Config
-from agent.daemon.settings import manager_config
 from agent.formats.manifests import decode_manifests
 from agent.model.isolation import Isolation
 from agent.model.pod import ContainerKind, Pod, PodStatus
@@ -24,6 +23,7 @@ from agent.policy.admission.result import AdmissionResult
 from agent.policy.admission.sharing import SharedPoolCause, SuggestedChange, find_sharing_reasons, main_sharing_reason
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers, start
+from agent.setup.managers import manager_config
 from tests.nodes import PODS_ON, admitted, machine, named, node
 from tests.pods import app, guaranteed, init, sidecar, sized
 from tests.policy.cpu_machines import regular

@@ -11,8 +11,8 @@ import pytest
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.schema import Config
 from agent.daemon import backends
-from agent.daemon.kubelet_policy import KubeletConflictError, KubeletPolicyWatch, detect_kubelet_policy
-from agent.daemon.node_kubelet import discover_kubelet
+from agent.setup.kubelet.policy import KubeletConflictError, KubeletPolicyWatch, detect_kubelet_policy
+from agent.setup.kubelet.settings import discover_kubelet
 from tests.kube.servers import Answer, Asked, served
 from tests.serve import kubelets
 from tests.shared import SHARED

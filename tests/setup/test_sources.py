@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from agent.config.schema import Config, ServerSource
-from agent.daemon import source_settings
-from agent.daemon.source_settings import probe_sources, resolve_accountant_connection
+from agent.setup import sources as source_settings
+from agent.setup.sources import probe_sources, resolve_accountant_connection
 from tests.certificates import make_ca
 from tests.kube.servers import pod_list, served
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.config.load import load
-from agent.daemon.node_kubelet import KubeletWatch, discover_kubelet
+from agent.setup.kubelet.settings import KubeletWatch, discover_kubelet
 from tests.agents import pod_text, running
 from tests.config.kubelet import layouts
 from tests.config.kubelet.layouts import Host

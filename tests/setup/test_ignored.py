@@ -16,8 +16,8 @@ from agent.commands.config import check
 from agent.commands.doctor import command as doctor
 from agent.config import load as loading
 from agent.config.load import ConfigError, load
-from agent.daemon.ignored_settings import find_ignored_settings
 from agent.daemon.preflight import config_warnings
+from agent.setup.ignored import find_ignored_settings
 from tests.agents import TWO_SOCKETS, running
 
 ROOT = Path(__file__).resolve().parents[2]

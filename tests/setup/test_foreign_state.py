@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from agent.config.schema import Config
-from agent.daemon.foreign_state import is_state_foreign
 from agent.formats.state import encode
+from agent.setup.foreign_state import is_state_foreign
 from tests.agents import PATIENCE_SECONDS, Agent
 from tests.installation.hosts import kubelet_state
 from tests.states import small_state

@@ -12,12 +12,12 @@ from agent.commands.config import describe_config_effects
 from agent.config.load import load
 from agent.config.schema import Config
 from agent.daemon.rules import build_rules
-from agent.daemon.settings import node_capacity
 from agent.formats.node_resource_topology import _zones_with_machine_wide_memory
 from agent.model.machine import Machine
 from agent.model.state import ResizeState, State
 from agent.policy.grants import fresh
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
+from agent.setup.managers import node_capacity
 from tests.node.machine import sysfs_tree
 from tests.nodes import GIB, machine, named
 from tests.pods import app, guaranteed

@@ -1,0 +1,1 @@
+"""The node's kubelet: the `settings` that pinfold inherits, and the checks of its `policy`, `devices` and `reservation`."""

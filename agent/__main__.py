@@ -1,6 +1,6 @@
 """The `pinfold` command, which also runs as `python -m agent`."""
 
-from agent.own_weight import raise_own_cpu_weight
+from agent.process.own_weight import raise_own_cpu_weight
 
 
 def main() -> None:

@@ -30,9 +30,9 @@ from benchmarks.disks import disks
 from benchmarks.figure import Figure, Scale, milliseconds, repeated
 from benchmarks.problems import WrongResultError
 from benchmarks.row import Reference, Row
-from tests.nodes import GIB, named
-from tests.pods import guaranteed
 from tests.policy.admission.reference_admission import ReferenceNode
+from tests.support.nodes import GIB, named
+from tests.support.pods import guaranteed
 
 INITIAL_PODS = 10
 ROOM = NodeCapacity({}, {name: Quantity.of(2**50) for name in ("cpu", "memory", "pods")})

@@ -31,8 +31,8 @@ from benchmarks.placement.nodes import NodeSettings, SimulatedAgent
 from benchmarks.problems import WrongResultError
 from benchmarks.row import Reference, Row, Target
 from tests.kube.servers import Answer, Asked, served, write_kubeconfig
-from tests.ports import reserve_port
-from tests.waiting import wait_until
+from tests.support.ports import reserve_port
+from tests.support.waiting import wait_until
 
 _PODS_PER_NODE, _LAYOUTS, _ROUNDS = 30, 200, 5
 _SIZES = (1, 2, 2, 4, 4, 4, 6, 8, 12)

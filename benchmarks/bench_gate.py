@@ -17,8 +17,8 @@ from benchmarks.problems import CannotRunError, WrongResultError
 from benchmarks.row import Reference, Row
 from tests.daemon.gated_node import gated_node
 from tests.node.cgroups.containerd import Containerd, private_containerd
-from tests.ports import reserve_port
 from tests.serve.test_podresources_upstream import samples
+from tests.support.ports import reserve_port
 
 BLOCKS = 3  # alternate between runs with and without the gate, so that other load affects both equally
 

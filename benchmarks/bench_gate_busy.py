@@ -27,12 +27,12 @@ from benchmarks.machine import ROOT
 from benchmarks.problems import CannotRunError
 from benchmarks.row import Reference, Row, Target
 from benchmarks.soak.api_server import Pods, api_server
-from tests.agents import Agent, launched
 from tests.kube.servers import pod
 from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent
 from tests.node.nri_runtime import FakeRuntime
-from tests.ports import reserve_port
-from tests.waiting import wait_until
+from tests.support.agents import Agent, launched
+from tests.support.ports import reserve_port
+from tests.support.waiting import wait_until
 
 SHARED, EXCLUSIVE = CPUSet.parse("0"), CPUSet.parse("1")
 OTHER_PODS = 30

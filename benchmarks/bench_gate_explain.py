@@ -23,11 +23,11 @@ from benchmarks.figure import Figure, Scale, milliseconds
 from benchmarks.problems import WrongResultError
 from benchmarks.row import Reference, Row, Target
 from benchmarks.soak.api_server import Pods, api_server
-from tests.agents import Agent, launched
 from tests.kube.servers import pod
 from tests.node.machine.sysfs_tree import regular, write_tree
 from tests.node.nri_runtime import FakeRuntime
-from tests.ports import reserve_port
+from tests.support.agents import Agent, launched
+from tests.support.ports import reserve_port
 
 _OTHER_PODS, _PAUSE_SECONDS = 60, 0.04
 

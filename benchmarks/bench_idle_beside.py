@@ -34,14 +34,14 @@ from benchmarks.problems import WrongResultError
 from benchmarks.row import Row, Target
 from benchmarks.soak.samples import cost
 from tests.accountant.clusters import queue
-from tests.agents import Agent, pod_text
 from tests.kube.servers import pod
 from tests.kube.sources.pods_service import Kubelet as PodsKubelet
 from tests.kube.sources.pods_service import serving as serving_pods
-from tests.ports import reserve_port
 from tests.serve.kubelets import Kubelet, device, holding
 from tests.serve.kubelets import serving as serving_resources
-from tests.waiting import wait_until
+from tests.support.agents import Agent, pod_text
+from tests.support.ports import reserve_port
+from tests.support.waiting import wait_until
 
 HALF = 15  # half of the pods come from the kubelet, and half from manifests
 QUEUES = 50

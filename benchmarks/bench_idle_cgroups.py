@@ -26,11 +26,11 @@ from benchmarks.figure import Figure, Scale
 from benchmarks.problems import CannotRunError, WrongResultError
 from benchmarks.row import Reference, Row, Target
 from benchmarks.soak.api_server import Pods, api_server
-from tests.agents import Agent, running
 from tests.kube.servers import pod, pod_list, served
 from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent
 from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.ports import reserve_port
+from tests.support.agents import Agent, running
+from tests.support.ports import reserve_port
 
 
 def rows(scale: Scale) -> Iterator[Row]:

@@ -30,8 +30,8 @@ from benchmarks.curve import Curve, Series
 from benchmarks.figure import Figure, Scale
 from benchmarks.problems import CannotRunError, WrongResultError
 from benchmarks.row import Row, Target
-from tests.agents import Agent, pod_text, running
 from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent
+from tests.support.agents import Agent, pod_text, running
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,8 +27,8 @@ from benchmarks.problems import WrongResultError
 from benchmarks.row import Reference, Row, Target
 from benchmarks.soak.api_server import Pods, api_server
 from tests.kube.servers import pod
-from tests.ports import reserve_port
 from tests.serve.kubelets import device, holding
+from tests.support.ports import reserve_port
 
 RESOURCE = "example.com/gpu-memory"
 MAX_RATIO = 2  # between the costs of an admission beside many devices and beside 8

@@ -22,12 +22,12 @@ from agent.policy.managers import start
 from benchmarks.figure import Figure, Scale
 from benchmarks.problems import CannotRunError, WrongResultError
 from benchmarks.row import Reference, Row, Target
-from tests.agents import pod_text
 from tests.fleet.agents import Worker, agent_pod
 from tests.kubectl.api_server import APIServer, User, user_of
-from tests.nodes import named, node
-from tests.pods import guaranteed
 from tests.policy.cpu_machines import regular
+from tests.support.agents import pod_text
+from tests.support.nodes import named, node
+from tests.support.pods import guaranteed
 
 LIMIT_MS = 10_000.0
 

@@ -31,9 +31,9 @@ from benchmarks.figure import Figure, Scale
 from benchmarks.problems import WrongResultError
 from benchmarks.row import Reference, Row, Target
 from benchmarks.soak.api_server import Pods, api_server
-from tests.agents import Agent
 from tests.kube.servers import pod
-from tests.ports import reserve_port
+from tests.support.agents import Agent
+from tests.support.ports import reserve_port
 
 MAX_RATIO = 3  # between the costs on the largest and the smallest node
 # An event takes at least two such periods, and the topology object is written at most five times a second.

@@ -21,9 +21,9 @@ from benchmarks.figure import Figure, Scale
 from benchmarks.problems import CannotRunError
 from benchmarks.row import Reference, Row, Target
 from benchmarks.soak.api_server import Pods, api_server
-from tests.agents import running
 from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
-from tests.ports import reserve_port
+from tests.support.agents import running
+from tests.support.ports import reserve_port
 
 
 @contextmanager

@@ -36,7 +36,7 @@ from agent.accountant.webhook import PATH
 from agent.formats.occupancy import SCHEMA
 from benchmarks.big_node import cpu_ms
 from benchmarks.https_load import posts
-from tests.ports import reserve_port
+from tests.support.ports import reserve_port
 
 QUEUES, NODES, PODS_PER_NODE = 1000, 2000, 25
 EPOCH = "000000000001-" + "0" * 16

@@ -21,10 +21,10 @@ from benchmarks.machine import ROOT
 from benchmarks.problems import CannotRunError
 from benchmarks.row import Reference, Row, Target
 from benchmarks.soak.api_server import Pods, api_server
-from tests.agents import TWO_SOCKETS, Agent
 from tests.e2e.images import base_archive
 from tests.kube.servers import pod_list, served
-from tests.ports import reserve_port
+from tests.support.agents import TWO_SOCKETS, Agent
+from tests.support.ports import reserve_port
 from tests.systemd.cache import memory_directory
 
 # Arguments: the image's root, the agent's directory, the machine, then the command. `exec` keeps the process id.

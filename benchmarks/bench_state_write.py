@@ -24,8 +24,8 @@ from benchmarks.disks import disks
 from benchmarks.figure import Figure, Scale, repeated
 from benchmarks.problems import WrongResultError
 from benchmarks.row import Row, Target
-from tests.nodes import named
-from tests.pods import guaranteed
+from tests.support.nodes import named
+from tests.support.pods import guaranteed
 
 EXCLUSIVE = 250  # the maximum number of pods with an exclusive CPU; they fit on 512 CPUs
 

@@ -18,9 +18,9 @@ from agent.errors import AgentError
 from benchmarks.disks import disks
 from benchmarks.machine import ROOT
 from benchmarks.problems import WrongResultError
-from tests.agents import Agent
 from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.ports import reserve_port
+from tests.support.agents import Agent
+from tests.support.ports import reserve_port
 
 TIMEOUT_SECONDS = 120.0  # allows for a busy machine
 EXCLUSIVE = 400  # the maximum number of pods with an exclusive CPU; the others use the shared pool

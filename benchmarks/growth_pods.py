@@ -29,7 +29,7 @@ from benchmarks.disks import disks
 from benchmarks.figure import Figure, Scale, least_cpu, repeated
 from benchmarks.http2_load import measure
 from benchmarks.problems import WrongResultError
-from tests.agents import Agent
+from tests.support.agents import Agent
 
 SIZES = (10, 30, 100, 300, 1000)
 LIST = "/v1.PodResourcesLister/List"

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from agent.serve.loop import ServingLoop
-from tests.shared import SHARED
+from tests.support.shared import SHARED
 
 YOUNG_OBJECTS = 20_000  # allocations between two garbage collections; Python's default is 700
 

@@ -16,7 +16,7 @@ from agent.errors import AgentError
 from agent.formats import documents, state
 from agent.kube.sources.manifests import ManifestDirectory
 from agent.node.state.store import StateStore
-from tests.agents import pod_text
+from tests.support.agents import pod_text
 
 
 def grow(path, size):

@@ -18,6 +18,7 @@ from agent.formats.lease import API, MAX_BYTES, LeaseRecord, decode_lease, encod
 from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient, StatusError
 from agent.log import log_event
+from agent.process.worker import Worker
 from agent.queues.accounting.election import (
     ElectionOptions,
     Standing,
@@ -28,7 +29,6 @@ from agent.queues.accounting.election import (
     remaining,
     written,
 )
-from agent.worker import Worker
 
 log = logging.getLogger("pinfold")
 

@@ -39,6 +39,7 @@ from agent.model.eviction import Eviction
 from agent.model.occupancy import Occupancy
 from agent.model.quantity import QuantityError
 from agent.model.queue import ResourceQuantities
+from agent.process.worker import Worker
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.ledger import LedgerOptions
 from agent.queues.accounting.ledger_file import encode_handover
@@ -65,7 +66,6 @@ from agent.serve.routes import (
 from agent.serve.series import Counters
 from agent.serve.sockets import SocketAccess, SocketRecreator
 from agent.serve.tls import GRPCCertificates, ServerTLS
-from agent.worker import Worker
 
 _log = logging.getLogger("pinfold")
 TICK_SECONDS = 5.0

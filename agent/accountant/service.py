@@ -17,11 +17,11 @@ from dataclasses import dataclass
 
 from agent.accountant.lease import seconds_since_boot
 from agent.accountant.store import SLOW_SECONDS, AccountantStore, JournalStatus, LedgerJournal, StoreError
-from agent.bounded_calls import BoundedCalls
 from agent.formats.queue_objects import QueueObjects
 from agent.log import log_event
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
+from agent.process.bounded_calls import BoundedCalls
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
 from agent.queues.accounting.activity import Activity, capture_activity, find_activity
 from agent.queues.accounting.known_objects import PodChanges, compare, split_into_batches

@@ -29,10 +29,10 @@ from typing import Self
 
 from agent.errors import AgentError
 from agent.log import log_event
+from agent.process.worker import Worker
 from agent.queues.accounting.ledger import Ledger, Reservation
 from agent.queues.accounting.ledger_file import SCHEMA, encode_head, encode_line, read_journal
 from agent.queues.accounting.node_report import NodeReport, ReportError, decode_report, encode_report
-from agent.worker import Worker
 
 log = logging.getLogger(__name__)
 

@@ -39,11 +39,11 @@ from agent.node.other_managers import find_misdirected_exporters
 from agent.node.state.direct_access import read_state
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import NAME, lock_holder_pid
-from agent.own_pod import MIGRATE, hint_for_deployment
 from agent.policy.cgroups.systemd_units import exec_slice
 from agent.policy.discovery import policy_machine
 from agent.policy.managers import isolcpus_warning, start
 from agent.policy.pod_sources import source_traits
+from agent.process.own_pod import MIGRATE, hint_for_deployment
 from agent.serve.control_client import ControlClient
 from agent.setup.ignored import find_ignored_settings
 from agent.setup.kubelet.devices import check_device_alignment, read_allocatable_devices

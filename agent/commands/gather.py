@@ -38,7 +38,7 @@ from agent.node.machine.topology import read_topology
 from agent.node.state.decision_log import CURRENT, PREVIOUS
 from agent.node.state.store import NAME
 from agent.node.state.support_archive import CONFIG, DECISIONS, SupportArchive
-from agent.own_pod import own_pod_name
+from agent.process.own_pod import own_pod_name
 from agent.serve.control_client import ControlClient
 
 _MAC_ADDRESS_IN_NAME = re.compile(r"/[a-z]{2}x[0-9a-f]{12}")  # systemd.net-naming-scheme(7)

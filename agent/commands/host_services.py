@@ -23,11 +23,11 @@ from agent.node import host_services as drop_in_files
 from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.host_services import HOST_UNITS, MARK, FileAction, FileChange, drop_ins, every_path, host_unit_of
 from agent.node.machine.topology import read_topology
-from agent.own_pod import hint_for_deployment, own_pod_name
 from agent.policy.confinement import PROCESS, is_system_service
 from agent.policy.discovery import policy_machine
 from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import start
+from agent.process.own_pod import hint_for_deployment, own_pod_name
 from agent.serve.control_client import ControlClient
 from agent.setup.kubelet.settings import kubelet_cgroup_root
 from agent.setup.managers import manager_config

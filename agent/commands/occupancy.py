@@ -18,7 +18,7 @@ from agent.commands.agent_discovery import find_node_socket
 from agent.commands.output import add_output_option, print_document, print_line, print_result, terminal_width
 from agent.errors import AgentError
 from agent.formats.occupancy_text import format_occupancy
-from agent.own_pod import SEE_AGENT_LOG, hint_for_deployment
+from agent.process.own_pod import SEE_AGENT_LOG, hint_for_deployment
 
 
 class NodeServiceError(AgentError):

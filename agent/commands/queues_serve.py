@@ -21,11 +21,11 @@ from agent.accountant.server import QueueServer
 from agent.commands.options import add_config_options, parse_config_overrides
 from agent.config.load import ConfigError, load
 from agent.config.schema import Config, QueuesSection, ServerSource
-from agent.gc_freeze import GarbageCollectionPolicy
 from agent.kube.access_reviews import AccessReviewClient
 from agent.log import configure_logging, log_event
 from agent.node.service_manager import from_environment
 from agent.node.signals import handle_signals
+from agent.process.gc_freeze import GarbageCollectionPolicy
 from agent.queues.accounting.election import ElectionOptions, address_from_identity, format_identity
 from agent.serve.loop import SWITCH_SECONDS, ServingLoop
 from agent.setup.descriptors import accountant_connection_limits, reserve_descriptors

@@ -11,8 +11,8 @@ import click
 
 from agent.commands.options import add_config_options, parse_config_overrides
 from agent.errors import AgentError
-from agent.interning import disable_string_interning
 from agent.log import configure_logging, log_event
+from agent.process.interning import disable_string_interning
 
 
 @click.command()

@@ -16,11 +16,11 @@ from agent.config.schema import Config
 from agent.extender.api import extender_routes
 from agent.extender.cluster import LiveCluster
 from agent.extender.metrics import ExtenderMetrics
-from agent.gc_freeze import GarbageCollectionPolicy
 from agent.kube.access import AccessConfigError, ConnectionSettings
 from agent.kube.kubeconfig import read_kubeconfig
 from agent.log import configure_logging, log_event
 from agent.node.signals import handle_signals
+from agent.process.gc_freeze import GarbageCollectionPolicy
 from agent.serve.health import HealthCheckResult, HealthChecks, check_workers
 from agent.serve.http import HTTPLimits, HTTPServer
 from agent.serve.loop import ServingLoop

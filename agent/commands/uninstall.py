@@ -15,7 +15,7 @@ from agent.installation.host import Host
 from agent.installation.removal import Removal
 from agent.installation.settings import find_config_file, read_config
 from agent.model.plurals import format_count
-from agent.own_pod import own_pod_name
+from agent.process.own_pod import own_pod_name
 
 
 @click.command()

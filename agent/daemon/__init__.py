@@ -25,5 +25,5 @@ Where to add a feature:
 * a fact for the status: a field of `AgentRuntimeStatus`, set in `Daemon._publish`
 * an input of the reports: `NodeView.build_report` and `has_same_report_as`
 * a backend: its `BackendTraits` in `agent.config.schema`, and `backends.build_backend`
-* a thread: an `agent.worker.Worker` that is given the `inbox`
+* a thread: an `agent.process.worker.Worker` that is given the `inbox`
 """

@@ -15,7 +15,6 @@ from functools import cache, partial
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
-from agent.bounded_calls import BoundedCalls
 from agent.config.kubelet.locate import Kubelet
 from agent.config.load import ConfigError
 from agent.config.schema import Config, EnforcementSection
@@ -33,6 +32,7 @@ from agent.node.cgroups.units import SystemdDetection, UnitWriter, detect_system
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.settings import Settings
 from agent.policy.cgroups.systemd_units import exec_slice
+from agent.process.bounded_calls import BoundedCalls
 from agent.setup.kubelet.policy import KubeletConflictError, KubeletPolicyWatch, PolicyConflict, detect_kubelet_policy
 from agent.setup.kubelet.settings import discover_kubelet
 

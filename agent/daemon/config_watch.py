@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from agent.bounded_calls import BoundedCalls
 from agent.config.files import find_config_files
 from agent.config.kubelet.keys import KUBELET_KEYS
 from agent.config.load import DEFAULT_PATH, LoadedConfig, load
@@ -25,7 +24,8 @@ from agent.formats.status import CONFIG_DIFFERS
 from agent.log import log_event
 from agent.model.cpuset import CPUSet
 from agent.model.quantity import Quantity
-from agent.own_pod import hint_for_deployment
+from agent.process.bounded_calls import BoundedCalls
+from agent.process.own_pod import hint_for_deployment
 from agent.setup.ignored import find_ignored_settings
 
 _log = logging.getLogger("pinfold")

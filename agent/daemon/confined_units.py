@@ -15,7 +15,6 @@ from functools import partial
 from math import inf
 from pathlib import PurePosixPath
 
-from agent.bounded_calls import BoundedCalls
 from agent.config.schema import Config
 from agent.daemon.backends import parse_parent_cgroup_path
 from agent.daemon.host_isolation import build_isolator
@@ -32,6 +31,7 @@ from agent.policy.confinement import CONFLICT_HINT, Confinement, describe_confli
 from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import Managers
 from agent.policy.reconcile.observation import Observation
+from agent.process.bounded_calls import BoundedCalls
 
 _log = logging.getLogger("pinfold")
 # How old the last reading may be, unless systemd has reloaded or a unit was added since then.

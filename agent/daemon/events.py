@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Set
 from datetime import UTC, datetime
 from functools import partial
 
-from agent.bounded_calls import BoundedCalls
 from agent.daemon.enforcement import EnforcementResult
 from agent.daemon.initial_state import APPLY, describe_pending_repairs, log_repair_steps
 from agent.daemon.problems import ProblemReporter
@@ -26,6 +25,7 @@ from agent.policy.cgroups.names import CgroupKey
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
 from agent.policy.reconcile.events import PodEvent, PodEvents
 from agent.policy.reconcile.observation import Decision, DecisionKind
+from agent.process.bounded_calls import BoundedCalls
 from agent.serve.counts import ResizeMetrics, count_decision
 from agent.serve.series import Counters
 

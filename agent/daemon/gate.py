@@ -30,7 +30,6 @@ from agent.model.derived import without_key
 from agent.model.pod import QOSClass
 from agent.node.nri import NRIClient
 from agent.node.state.mode import Mode
-from agent.own_weight import raise_own_cpu_weight
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.settings import Settings
 from agent.policy.grants import holds
@@ -41,6 +40,7 @@ from agent.policy.reconcile.holding import (
     needs_cpuset_before_start,
 )
 from agent.policy.reconcile.observation import DesiredPod
+from agent.process.own_weight import raise_own_cpu_weight
 from agent.serve.series import Counters
 
 _log = logging.getLogger("pinfold")

@@ -38,10 +38,10 @@ from agent.node.host.units import UnitReader
 from agent.node.host.watch import FILE_CHANGES, NEW_CHILDREN, WRITES, ChangeWatch
 from agent.node.state.host_record import HostRecordFile
 from agent.node.state.mode import Mode
-from agent.own_pod import own_pod_name
 from agent.policy.confinement import Confinement, parent_cgroup
 from agent.policy.host_isolation import DesiredIsolation, IsolationTarget, is_pod_unit
-from agent.worker import Worker
+from agent.process.own_pod import own_pod_name
+from agent.process.worker import Worker
 
 _log = logging.getLogger("pinfold")
 _WAIT_SECONDS = 2.0  # maximum time after a goal change for which container starts wait for isolation

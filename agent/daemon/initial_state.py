@@ -18,7 +18,6 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from agent.bounded_calls import BoundedCalls
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.state import NodeRules, StateManager
 from agent.log import log_event
@@ -27,6 +26,7 @@ from agent.node.state.store import LoadedState, NewerStateFileError, StateOrigin
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.repair.adoption import EffectiveCpuset, Running
 from agent.policy.repair.plan import RepairPlan, RepairStep
+from agent.process.bounded_calls import BoundedCalls
 
 _log = logging.getLogger("pinfold")
 _EPOCH = re.compile(rb'"epoch":"([0-9a-f]{12}-[0-9a-f]{16})"')

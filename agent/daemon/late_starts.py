@@ -10,7 +10,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from agent.bounded_calls import BoundedCalls
 from agent.daemon.problems import ProblemReporter
 from agent.daemon.starts import exclusive_cgroup_settings
 from agent.daemon.state import StateManager
@@ -24,7 +23,8 @@ from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.holding import describe_missed_wait
 from agent.policy.reconcile.observation import DesiredPod
-from agent.worker import Worker
+from agent.process.bounded_calls import BoundedCalls
+from agent.process.worker import Worker
 
 if TYPE_CHECKING:
     from agent.daemon.gate import StartGate

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from agent.bounded_calls import BoundedCalls
 from agent.daemon.confined_units import BEFORE_ALLOCATING_SECONDS, ConfinedUnits, asks_for_new_cpus
 from agent.daemon.control import ControlMethods
 from agent.daemon.desired import DesiredSettings, RulesSource
@@ -49,7 +48,6 @@ from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.mode import Mode
 from agent.node.state.store import NAME, NewerStateFileError, StateWriteError, detect_storage_problem, needs_saving
-from agent.own_weight import raise_own_cpu_weight
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.managers import isolcpus_warning
@@ -57,6 +55,8 @@ from agent.policy.occupancy import find_pending_pods
 from agent.policy.pods.host_workloads import CONTAINER
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.observation import Decision, Observation
+from agent.process.bounded_calls import BoundedCalls
+from agent.process.own_weight import raise_own_cpu_weight
 from agent.serve.control import PATIENT_CALLER, Caller
 from agent.serve.control_client import FINISHED
 from agent.serve.health import HealthCheckResult, HealthChecks, SourceHealth, check_workers

@@ -8,7 +8,6 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from agent.bounded_calls import BoundedCalls
 from agent.daemon.devices import DeviceWatch
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.host_workloads import PinWatch
@@ -34,6 +33,7 @@ from agent.policy.reconcile.queue_gate import QueueGate
 from agent.policy.reconcile.steady import UnchangedPodTracker
 from agent.policy.repair.replacement import awaits_replacement
 from agent.policy.resize.state import same_sizes
+from agent.process.bounded_calls import BoundedCalls
 from agent.serve.health import HealthCheckResult, HealthChecks, SourceHealth
 
 _log = logging.getLogger("pinfold")

@@ -9,7 +9,6 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from agent.bounded_calls import BackgroundCall, BoundedCalls
 from agent.daemon.problems import ProblemReporter
 from agent.daemon.report import Reporter
 from agent.daemon.state import StateManager
@@ -23,6 +22,7 @@ from agent.node.state.mode import Mode
 from agent.node.state.report_epoch import ReportEpoch
 from agent.policy.managers import Managers
 from agent.policy.podresources import PodResourcesViewBuilder, Shape
+from agent.process.bounded_calls import BackgroundCall, BoundedCalls
 from agent.serve.health import HealthCheckResult, HealthChecks
 from agent.serve.node_view import NodeSnapshots, NodeView
 

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from agent import __version__
-from agent.bounded_calls import BoundedCalls
 from agent.daemon.confined_units import FOR_STATUS_SECONDS, ConfinedUnits
 from agent.daemon.control import REFRESH, find_admitted_pod
 from agent.daemon.host_isolation import HostIsolation
@@ -22,6 +21,7 @@ from agent.formats.explanation import Explanation
 from agent.formats.pod_names import full_names
 from agent.formats.pod_templates import decode_templates
 from agent.node.machine.devices import locate_device
+from agent.process.bounded_calls import BoundedCalls
 from agent.serve.control import Caller
 from agent.serve.health import HealthChecks
 from agent.serve.node_view import NodeSnapshots, NodeView

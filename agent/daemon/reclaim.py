@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from agent.bounded_calls import BoundedCalls
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.state import StateManager
 from agent.log import log_event
@@ -25,6 +24,7 @@ from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.observation import Observation
 from agent.policy.reconcile.queue_gate import ReclaimingGate
 from agent.policy.reconcile.reclaim import decide_evictions, follow_evictions
+from agent.process.bounded_calls import BoundedCalls
 from agent.serve.series import Counters
 
 _log = logging.getLogger("pinfold")

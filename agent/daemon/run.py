@@ -16,7 +16,6 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
-from agent.bounded_calls import BoundedCalls
 from agent.config.kubelet.locate import Kubelet
 from agent.config.load import LoadedConfig
 from agent.config.schema import Config
@@ -48,10 +47,11 @@ from agent.node.signals import handle_signals
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.store import StateStore
-from agent.own_pod import own_pod_name
 from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import why_nothing_is_pinned
 from agent.policy.podresources import Shape
+from agent.process.bounded_calls import BoundedCalls
+from agent.process.own_pod import own_pod_name
 from agent.serve.health import HealthCheckResult, HealthChecks
 from agent.serve.loop import SWITCH_SECONDS, ServingLoop
 from agent.serve.series import Counters

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from agent.config.schema import Config
 from agent.daemon.state import Snapshot
 from agent.node.state.mode import Mode
-from agent.own_pod import own_pod_name
 from agent.policy.startup_taint import why_taint_stays
+from agent.process.own_pod import own_pod_name
 from agent.serve.health import HealthChecks
 from agent.setup.sources import node_name, resolve_apiserver_connection
 

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
-from agent.bounded_calls import BackgroundCall, BoundedCalls
 from agent.daemon.enforcement import EnforcementTarget
 from agent.log import log_event
 from agent.model.occupancy import BoundPod
@@ -31,6 +30,7 @@ from agent.policy.repair.apply import plan_repair, release_abandoned_pins, with_
 from agent.policy.repair.plan import Change, RepairPlan, RepairStep
 from agent.policy.repair.replacement import mark_lost_at_boot
 from agent.policy.resize.state import Actuation
+from agent.process.bounded_calls import BackgroundCall, BoundedCalls
 
 _log = logging.getLogger("pinfold")
 _SLOW_WRITE_SECONDS = 10.0  # a state write that takes longer than this is reported as an error

@@ -28,7 +28,7 @@ from agent.kube.list_watch import ListLimits, Object
 from agent.kube.objects import MAX_OBJECT_BYTES, decode_json, get_metadata_string, uid_of
 from agent.kube.supervised_watch import SupervisedWatch
 from agent.log import log_event
-from agent.worker import RetryLoop
+from agent.process.worker import RetryLoop
 
 WAKE_ANNOTATION = "pinfold.dev/room-found"
 OUTDATED_SECONDS = 30.0  # without contact to the API server

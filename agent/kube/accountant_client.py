@@ -27,7 +27,7 @@ from agent.kube.client import HTTPClient, StatusError
 from agent.kube.newest_report import ReportMailbox
 from agent.model.occupancy import Occupancy, PendingPod
 from agent.policy.reconcile.queue_gate import QueueVerdict, question_of
-from agent.worker import Worker, backoff_seconds
+from agent.process.worker import Worker, backoff_seconds
 
 PATH = "/v1/reports"
 _MAX_ANSWER = 4 << 20

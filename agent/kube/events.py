@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from agent.errors import AgentError
 from agent.kube.client import HTTPClient, StatusError
 from agent.policy.reconcile.events import PodEvent
-from agent.worker import Worker, backoff_seconds
+from agent.process.worker import Worker, backoff_seconds
 
 COMPONENT = "pinfold"
 MAX_WAITING = 200

@@ -15,7 +15,7 @@ from enum import StrEnum
 from agent.errors import AgentError
 from agent.kube.client import HTTPClient, StatusError
 from agent.model.pod import Pod
-from agent.worker import Worker
+from agent.process.worker import Worker
 
 _MAX_ANSWER = 64 << 10
 _RBAC_HINT = "grant the service account `create` on pods/eviction; see `pinfold docs kubelet`"

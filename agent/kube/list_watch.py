@@ -30,7 +30,7 @@ from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient, RequestTimeoutError, StatusError
 from agent.kube.list_reader import ListReader
 from agent.kube.objects import MAX_OBJECT_BYTES, decode_object, get_metadata_string, require_object, room_to_decode
-from agent.worker import STEADY_SECONDS, backoff_seconds
+from agent.process.worker import STEADY_SECONDS, backoff_seconds
 
 WATCH_SECONDS = 300  # the minimum watch timeout; the requested one is up to twice as long, at random
 LATE_SECONDS = 30  # how long a watch may outlast its timeout before it is considered stalled

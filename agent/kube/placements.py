@@ -31,7 +31,7 @@ from agent.kube.report_parts import (
 )
 from agent.model.derived import IncrementalCache
 from agent.model.occupancy import STATUS_ANNOTATION, Occupancy, Pinning
-from agent.worker import backoff_seconds
+from agent.process.worker import backoff_seconds
 
 _FOREIGN_WINDOW_SECONDS = 600.0
 _TRIES = 5

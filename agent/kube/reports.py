@@ -22,7 +22,7 @@ from agent.kube.placements import NOT_PINNED, PLACEMENT, STATUS, PodAnnotationWr
 from agent.kube.report_parts import WriterOptions
 from agent.kube.topology_object import TopologyObjectWriter
 from agent.model.occupancy import Occupancy
-from agent.worker import Worker, backoff_seconds
+from agent.process.worker import Worker, backoff_seconds
 
 _BACKOFF_SECONDS = (1.0, 60.0)  # first and longest wait after a failure
 _PERSISTENT_BACKOFF_SECONDS = 600.0  # maximum backoff after a failure caused by a missing RBAC permission or CRD

@@ -21,7 +21,7 @@ from agent.kube.client import HTTPClient, StatusError
 from agent.kube.objects import MAX_OBJECT_BYTES, WRONG_SERVER_HINT, decode_object
 from agent.kube.report_parts import MANAGER, encode_body
 from agent.policy.startup_taint import STARTUP_TAINT
-from agent.worker import RetryLoop
+from agent.process.worker import RetryLoop
 
 _SHORTEST_POLL_SECONDS = 1.0
 _LONGEST_POLL_SECONDS = 30.0

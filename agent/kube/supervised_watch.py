@@ -10,7 +10,7 @@ from agent.errors import AgentError
 from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient
 from agent.kube.list_watch import ListLimits, ListWatch, Object, WatchTimeouts
-from agent.worker import RetryLoop
+from agent.process.worker import RetryLoop
 
 # A stalled watch is found within 20 s. If it has not recovered 5 s later, its objects are outdated.
 TIMEOUTS = WatchTimeouts(watch_seconds=8, late_seconds=4)

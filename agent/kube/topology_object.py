@@ -33,7 +33,7 @@ from agent.kube.newest_report import ReportMailbox
 from agent.kube.objects import decode_json, get_metadata_string, uid_of
 from agent.kube.report_parts import MANAGER, MAX_ANSWER, MAX_LIST, WriterConflictError, WriterOptions, encode_body
 from agent.model.occupancy import Occupancy
-from agent.worker import backoff_seconds
+from agent.process.worker import backoff_seconds
 
 _CHECK_SECONDS = 60.0
 _EXPORTER_IDLE_SECONDS = 600.0  # another exporter that has written nothing for this long is considered gone

@@ -28,10 +28,10 @@ from agent.node.state.direct_access import read_state, read_state_file
 from agent.node.state.files import FileOps, replace_file
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import StateStore
-from agent.own_pod import MIGRATE, hint_for_deployment
 from agent.policy.managers import Managers
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Holders
+from agent.process.own_pod import MIGRATE, hint_for_deployment
 from agent.serve.control_client import AgentNotRunningError, ControlClient
 
 MANAGER_FILES = (CPU_FILE, MEMORY_FILE)

@@ -15,7 +15,6 @@ from dataclasses import replace
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from agent.bounded_calls import BoundedCalls
 from agent.config.schema import Config
 from agent.daemon.backends import build_backend, probe_systemd
 from agent.daemon.control import encode_cgroup_write
@@ -32,6 +31,7 @@ from agent.node.cgroups.kubepods import locate_kubepods, scan_kubepods_cgroups
 from agent.node.cgroups.units import UnitWriter, is_runtime_scope
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, KubepodsCgroup, PodCgroup, QOSCgroup, parse_cgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
+from agent.process.bounded_calls import BoundedCalls
 from agent.setup.kubelet.policy import detect_kubelet_policy
 from agent.setup.kubelet.settings import apply_kubelet_defaults, discover_kubelet, kubelet_cgroup_root
 

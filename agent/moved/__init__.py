@@ -4,7 +4,7 @@
 stub that forwards each name to its current location, so nothing is loaded twice. pinfold's own commands never load
 this file.
 
-When you move or rename a released name, add the old one to a table below. tests/test_moved.py checks every name in
+When you move or rename a released name, add the old one to a table below. tests/compatibility/test_moved.py checks every name in
 tests/earlier_names.txt, which lists those of 0.1.0 and 0.2.0. Later names are internal, unless `pinfold` exports them.
 """
 
@@ -24,10 +24,10 @@ from typing import Any
 # old module -> current module
 MODULES: Mapping[str, str] = {
     "agent.client.node": "agent.client",
-    "agent.commands.gc_freeze": "agent.gc_freeze",
+    "agent.commands.gc_freeze": "agent.process.gc_freeze",
     "agent.commands.hand_back": "agent.migration.unpin",
     "agent.commands.handover_settings": "agent.migration.settings",
-    "agent.commands.interning": "agent.interning",
+    "agent.commands.interning": "agent.process.interning",
     "agent.commands.state_files": "agent.node.state.direct_access",
     "agent.formats.allocated_pods": "agent.formats.kubelet_files.allocated_pods",
     "agent.formats.checkpoint": "agent.formats.kubelet_files.checksum",

@@ -29,8 +29,8 @@ from agent.node.cgroups.units import SystemdDetection
 from agent.node.host.units import UnitSettings
 from agent.node.machine.processes import find_host_processes_on_cpus
 from agent.node.other_managers import PINNING_PROGRAMS, find_conflicting_programs
-from agent.own_pod import hint_for_deployment
 from agent.policy.confinement import CONFLICT_HINT, Confinement, describe_conflicts, is_narrow
+from agent.process.own_pod import hint_for_deployment
 
 
 class Severity(StrEnum):

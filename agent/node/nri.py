@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from agent.formats import nri
 from agent.formats.nri import ContainerEvent, Event, MessageKind, MuxConnection, NRIContainer, NRIError, Runtime
 from agent.policy.cgroups.settings import Settings
-from agent.worker import Worker, backoff_seconds
+from agent.process.worker import Worker, backoff_seconds
 
 PLUGIN_NAME, PLUGIN_INDEX = "pinfold", "90"  # a high index, so that pinfold runs after other plugins
 _CHUNK = 256 << 10  # bytes

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from agent.errors import AgentError
-from agent.own_pod import SEE_AGENT_LOG, hint_for_deployment
+from agent.process.own_pod import SEE_AGENT_LOG, hint_for_deployment
 
 CONTROL_SOCKET = Path("/run/pinfold/control.sock")
 MAX_ANSWER_BYTES = 64 * 1024 * 1024  # far more than the status of a full node

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from agent.worker import failing_workers
+from agent.process.worker import failing_workers
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ import grpc
 
 from agent.errors import AgentError
 from agent.model.cpuset import MAX_CPUS, CPUSet, node_mask
-from agent.own_pod import SEE_AGENT_LOG, hint_for_deployment
+from agent.process.own_pod import SEE_AGENT_LOG, hint_for_deployment
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
 

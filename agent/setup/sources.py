@@ -18,7 +18,7 @@ from agent.config.kubelet.locate import locate_kubelet
 from agent.config.load import ConfigError
 from agent.config.schema import APIServerSourceSection, Config, PodsSourceSection, ServerSource
 from agent.errors import AgentError
-from agent.own_pod import own_pod_name
+from agent.process.own_pod import own_pod_name
 
 if TYPE_CHECKING:
     from agent.kube.access import ConnectionSettings

@@ -20,8 +20,8 @@ from benchmarks.machine import ROOT
 from benchmarks.problems import CannotRunError, WrongResultError
 from tests.accountant.api_server import APIServer, token
 from tests.accountant.clusters import post, review, trusting
-from tests.certificates import make_ca, make_pair
-from tests.ports import reserve_port
+from tests.support.certificates import make_ca, make_pair
+from tests.support.ports import reserve_port
 
 _TIMEOUT_SECONDS = 1800.0
 

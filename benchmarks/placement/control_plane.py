@@ -24,8 +24,8 @@ from agent.kube.client import HTTPClient
 from release.chart import EXAMPLES, render
 from tests.e2e import packages
 from tests.kube.servers import certificate
-from tests.ports import reserve_port
-from tests.waiting import wait_until
+from tests.support.ports import reserve_port
+from tests.support.waiting import wait_until
 
 STOCK, PINFOLD = "default-scheduler", "pinfold"
 PODS = "/api/v1/namespaces/default/pods"

@@ -29,9 +29,9 @@ from agent.policy.managers import ManagerConfig, Managers, start
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
-from agent.worker import RetryLoop
+from agent.process.worker import RetryLoop
 from benchmarks.placement.control_plane import APPLY, MERGE, PODS, TOPOLOGIES, ControlPlane
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 MACHINE = Path(__file__).resolve().parents[2] / "fixtures/sysfs/two-socket-smt"
 _TERMINATION_SECONDS = 0.5

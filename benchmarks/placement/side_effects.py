@@ -14,7 +14,7 @@ from agent.formats.node_pods import decode_node_pod
 from agent.policy.reconcile.observation import DesiredPod
 from benchmarks.placement.control_plane import MERGE, PINFOLD, PODS, ControlPlane
 from benchmarks.placement.nodes import NodeSettings, SimulatedNodes, pod_manifest, simulated_nodes
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 LOADS = (0.3, 0.5, 0.75)  # shares of the exclusive CPUs
 SIZES = (1, 2, 2, 4, 4, 4, 6, 8)

@@ -16,8 +16,8 @@ from agent.model.pod import QOSClass
 from benchmarks.soak.neighbours import DEVICE, Neighbours
 from benchmarks.soak.runtime import Runtime
 from benchmarks.soak.troubles import DISK_TROUBLES, Troubles
-from tests.agents import Agent, pod_text
 from tests.kube.servers import pod
+from tests.support.agents import Agent, pod_text
 
 MOST_PODS = 25  # per pod source
 _MAX_EXEC_PROCESSES = 3  # concurrent `pinfold exec` processes

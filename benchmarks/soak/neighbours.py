@@ -16,12 +16,12 @@ import yaml
 from benchmarks.problems import CannotRunError
 from benchmarks.soak.api_server import Pods, api_server
 from tests.accountant.clusters import node, pod_group, queue
-from tests.certificates import make_ca, make_pair
 from tests.kube.sources.pods_service import Kubelet as PodsKubelet
 from tests.kube.sources.pods_service import serving as serving_pods
-from tests.ports import reserve_port
 from tests.serve.kubelets import Kubelet, device, holding
 from tests.serve.kubelets import serving as serving_resources
+from tests.support.certificates import make_ca, make_pair
+from tests.support.ports import reserve_port
 
 DEVICE = "example.com/device"
 

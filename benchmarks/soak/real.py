@@ -27,8 +27,8 @@ from benchmarks.soak.result import Part
 from benchmarks.soak.runtime import Runtime, runtime
 from benchmarks.soak.samples import Series, busy, cost
 from benchmarks.soak.troubles import TROUBLES, troubles
-from tests.agents import TWO_SOCKETS, Agent
-from tests.ports import reserve_port
+from tests.support.agents import TWO_SOCKETS, Agent
+from tests.support.ports import reserve_port
 
 _KILLING = 0.2  # the fraction of the time in which the agent is killed repeatedly; no trends are fitted then
 # One-time growth is not a leak: buffers for watchers, queued Events, and the peak of the C heap. Nearly all of it

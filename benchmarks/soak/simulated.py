@@ -57,9 +57,9 @@ from benchmarks.soak.memory_groups import MemoryGroups
 from benchmarks.soak.result import Part
 from benchmarks.soak.samples import entries
 from benchmarks.soak.trend import HOUR, Trend, trend
-from tests.agents import pod_text
 from tests.policy.nodes import machine, managers, pod
-from tests.state_managers import rules
+from tests.support.agents import pod_text
+from tests.support.state_managers import rules
 
 _BEGIN = 1_700_000_000.0  # an arbitrary Unix time
 _RESTARTING = 1 / 3  # of the time

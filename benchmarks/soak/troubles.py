@@ -21,8 +21,8 @@ from pathlib import Path
 
 from agent.daemon import run as assembly
 from agent.node.state.store import StateStore
-from tests.faults import StruckOps
-from tests.faulty_agent import as_told
+from tests.support.faults import StruckOps
+from tests.support.faulty_agent import as_told
 
 TROUBLES = "PINFOLD_SOAK_TROUBLES"  # environment variable: the fault directory
 DISK_TROUBLES = ("disk is full", "disk is read-only", "disk hangs", "disk fails", "state directory is gone")

@@ -31,8 +31,8 @@ from agent.serve.series import Counters
 from agent.serve.sockets import SocketAccess
 from agent.serve.tls import ServerTLS
 from tests.accountant.clusters import node, pod, pod_group, post, queue, report, service, trusting
-from tests.certificates import Pair, make_ca, make_pair
 from tests.queues.node_reports import changes
+from tests.support.certificates import Pair, make_ca, make_pair
 
 
 class AccountantUnderTest:

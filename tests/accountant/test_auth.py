@@ -16,7 +16,7 @@ from agent.queues.accounting.node_report import encode_report
 from tests.accountant.api_server import token
 from tests.accountant.clusters import report
 from tests.accountant.deployment import deployed, growth
-from tests.certificates import make_pair
+from tests.support.certificates import make_pair
 
 CALLS = {
     "read": ("/v1/queues", None),

@@ -17,7 +17,7 @@ from agent.queues.accounting.node_report import encode_report
 from tests.accountant.api_server import token
 from tests.accountant.clusters import pod_group, report
 from tests.accountant.deployment import deployed, growth, running_pod
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.long
 

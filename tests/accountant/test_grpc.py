@@ -40,7 +40,7 @@ from agent.serve.series import Counters
 from agent.serve.sockets import SocketAccess
 from agent.serve.tls import GRPCCertificates
 from tests.accountant.clusters import cluster, node, pod, pod_group, queue, report, service
-from tests.certificates import Pair, make_ca, make_pair
+from tests.support.certificates import Pair, make_ca, make_pair
 
 SECONDS = 30.0
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "queues" / "cluster.yaml"

@@ -31,7 +31,7 @@ from agent.serve.sockets import SocketAccess
 from tests.accountant.clusters import node, pod, pod_group, queue, upsize
 from tests.accountant.leases import LeaseStore, serve_leases
 from tests.kube.servers import RunningHTTPServer
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.long
 

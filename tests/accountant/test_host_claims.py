@@ -20,9 +20,9 @@ from agent.accountant.store import AccountantStore
 from agent.formats.queue_objects import QueueObjects
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.node_report import ReportError, decode_report
-from tests.agents import PATIENCE_SECONDS, TWO_SOCKETS, Agent, queued_pod_text, running
 from tests.daemon.queued_host import queue
-from tests.waiting import wait_until
+from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, Agent, queued_pod_text, running
+from tests.support.waiting import wait_until
 
 QUEUES = QueueObjects(queues=(queue("prod", 4, 12), queue("other", 4, 4)))
 

@@ -10,8 +10,8 @@ import pytest
 
 from agent.accountant.client import QueueClient, QueueRequestError, ServerAddress
 from agent.cli import main
-from tests.agents import Agent, queued_pod_text, running
-from tests.waiting import wait_until
+from tests.support.agents import Agent, queued_pod_text, running
+from tests.support.waiting import wait_until
 
 
 def client(agent: Agent) -> QueueClient:

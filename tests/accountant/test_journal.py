@@ -24,7 +24,7 @@ from agent.queues.rules.resize_admission import CPUMemory
 from agent.serve.routes import Request
 from agent.serve.series import Counters
 from tests.accountant.clusters import Clock, cluster, pod, report, upsize
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 RACERS, ROOM = 400, 57
 LEDGER = AccountantOptions(ledger=LedgerOptions())

@@ -12,9 +12,9 @@ from agent.accountant.lease import LeaseCandidate, LeaseName, seconds_since_boot
 from agent.kube.access import ConnectionSettings
 from agent.queues.accounting.election import ElectionOptions
 from tests.accountant.leases import PATH, LeaseStore, serve_leases
-from tests.faults import crash_once
 from tests.kube.servers import Answer, Asked, RunningHTTPServer
-from tests.waiting import wait_until
+from tests.support.faults import crash_once
+from tests.support.waiting import wait_until
 
 NAME = LeaseName("pinfold", "queues")
 

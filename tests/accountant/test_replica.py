@@ -29,7 +29,7 @@ from agent.setup.sources import read_pod_namespace
 from tests.accountant.api_server import APIServer
 from tests.accountant.clusters import Clock, pod, pod_group, queue
 from tests.accountant.leases import LeaseStore, serve_leases
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 LEDGER = AccountantOptions(ledger=LedgerOptions())
 

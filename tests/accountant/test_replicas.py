@@ -21,9 +21,9 @@ from agent.queues.accounting.node_report import encode_report
 from tests.accountant.clusters import node, pod, pod_group, queue, report, upsize
 from tests.accountant.leases import LeaseStore, serve_leases
 from tests.accountant.test_server import RunningAccountant, serving, write_objects
-from tests.certificates import Pair, make_ca, make_pair
 from tests.kube.servers import Answer, Asked, RunningHTTPServer
-from tests.waiting import wait_until
+from tests.support.certificates import Pair, make_ca, make_pair
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.long
 

@@ -28,11 +28,11 @@ from agent.model.pod import Pod
 from agent.queues.accounting.node_report import encode_report
 from agent.serve.loop import ServingLoop
 from tests.accountant.clusters import node, pod_group, post, queue, report, trusting, upsize
-from tests.agents import PATIENCE_SECONDS, pod_text, running
-from tests.certificates import Pair, make_ca, make_pair
-from tests.ports import reserve_port
 from tests.queues.node_reports import changes
-from tests.waiting import wait_until
+from tests.support.agents import PATIENCE_SECONDS, pod_text, running
+from tests.support.certificates import Pair, make_ca, make_pair
+from tests.support.ports import reserve_port
+from tests.support.waiting import wait_until
 
 CLUSTER = [queue("dept"), queue("leaf", "dept", 10_000), pod_group("pg", "leaf"), node("n1")]
 

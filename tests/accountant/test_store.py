@@ -16,7 +16,7 @@ from agent.queues.accounting.ledger import Ledger, Reservation
 from agent.queues.accounting.ledger_file import encode_head, encode_line, encode_reservation
 from agent.queues.rules.resize_admission import CPUMemory
 from tests.accountant.clusters import report
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 ONE = Reservation("prod/p1", "leaf", True, CPUMemory(2000, 0), CPUMemory(1000, 0), 1e9)
 

@@ -19,7 +19,7 @@ from agent.serve.health import HealthChecks
 from agent.serve.http import HTTPServer
 from agent.serve.routes import health_routes
 from tests.accountant.clusters import report
-from tests.waiting import wait_for_value
+from tests.support.waiting import wait_for_value
 
 
 def test_readiness_counts_nodes_without_computing_fair_shares(loop, monkeypatch):

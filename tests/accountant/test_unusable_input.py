@@ -20,7 +20,7 @@ from agent.serve.health import HealthChecks
 from tests.accountant.clusters import queue
 from tests.accountant.deployment import deployed, growth, running_pod
 from tests.accountant.test_forwarding import review_status_code
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.long
 

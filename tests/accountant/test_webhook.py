@@ -45,8 +45,8 @@ from tests.accountant.clusters import (
     trusting,
     upsize,
 )
-from tests.certificates import Pair, make_ca, make_pair
-from tests.shared import SHARED
+from tests.support.certificates import Pair, make_ca, make_pair
+from tests.support.shared import SHARED
 
 RECORDED = sorted((SHARED / "samples" / "admission").glob("*.review.json"))
 LEDGER = AccountantOptions(ledger=LedgerOptions())

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.problems import WrongResultError
 from benchmarks.service_unit import environment
-from tests.agents import TWO_SOCKETS, Agent, launched
+from tests.support.agents import TWO_SOCKETS, Agent, launched
 
 
 def test_unit_sets_malloc_arena_limit() -> None:

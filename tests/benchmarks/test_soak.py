@@ -24,7 +24,7 @@ from benchmarks.soak.result import Part, text
 from benchmarks.soak.samples import Cost, Series
 from benchmarks.soak.trend import trend
 from tests.policy.nodes import cpus, machine, managers
-from tests.states import EPOCH
+from tests.support.states import EPOCH
 
 
 @pytest.mark.long

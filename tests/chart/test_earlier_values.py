@@ -13,8 +13,8 @@ from click.testing import CliRunner
 from agent import __version__
 from agent.commands.config import check
 from release.chart import CHART, ROOT
-from tests.agents import TWO_SOCKETS
 from tests.chart.helm import helm, objects_by_name
+from tests.support.agents import TWO_SOCKETS
 
 pytestmark = pytest.mark.real
 STORED = {path.parent.name.removeprefix("stored-"): path for path in sorted(ROOT.glob("fixtures/stored-*/chart"))}

@@ -16,8 +16,8 @@ import pytest
 import pinfold.proto
 from agent.proto import podresources_v1_pb2
 from pinfold.client import connect, connect_pod_resources, get_occupancy, parse_quantity, watch, watch_occupancy
-from tests.agents import PATIENCE_SECONDS, Agent, pod_text, running
-from tests.waiting import wait_until
+from tests.support.agents import PATIENCE_SECONDS, Agent, pod_text, running
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

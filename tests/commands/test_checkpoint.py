@@ -22,8 +22,8 @@ from tests.daemon.test_devices import ALL, GPU
 from tests.node.host.scripted_host import ScriptedHost, goal
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.serve.kubelets import Kubelet, serving
-from tests.shared import SHARED
-from tests.states import small_state
+from tests.support.shared import SHARED
+from tests.support.states import small_state
 
 CHECKPOINTS = Path(__file__).parents[2] / "checkpoints"
 MACHINE = FIXTURES / "two-socket-smt"  # 32 CPUs

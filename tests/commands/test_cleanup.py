@@ -7,10 +7,10 @@ import pytest
 from agent.cli import main
 from agent.formats.state import encode
 from agent.policy.host_isolation import IsolationTarget
-from tests.agents import TWO_SOCKETS
 from tests.kube.servers import served
 from tests.node.host.scripted_host import ScriptedHost, goal
-from tests.states import small_state
+from tests.support.agents import TWO_SOCKETS
+from tests.support.states import small_state
 
 DAEMONSETS, PODS = "/apis/apps/v1/daemonsets", "/api/v1/pods"
 TOPOLOGY = "/apis/topology.node.k8s.io/v1alpha2/noderesourcetopologies/n1"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.agents import Agent, running
+from tests.support.agents import Agent, running
 
 
 def reload(agent: Agent) -> subprocess.CompletedProcess[str]:

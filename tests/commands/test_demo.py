@@ -16,7 +16,7 @@ import pytest
 from agent.cli import cli
 from agent.commands.run_directory import find_writable_cgroup_hierarchy
 from agent.model.cpuset import CPUSet
-from tests.marks import real_as_root
+from tests.support.marks import real_as_root
 
 pytestmark = [pytest.mark.skipif(os.cpu_count() == 1, reason="needs a CPU that is not reserved")]
 

@@ -11,10 +11,10 @@ import yaml
 from click.testing import CliRunner
 
 from agent.commands.doctor import command
-from tests.agents import TWO_SOCKETS
 from tests.kube.servers import pod_list, served
 from tests.kube.sources.pods_service import Kubelet, serving
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.support.agents import TWO_SOCKETS
 
 
 def config(directory: Path, **values: object) -> list[str]:

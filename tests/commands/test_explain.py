@@ -12,9 +12,9 @@ import yaml
 from agent.cli import main
 from agent.formats.documents import MAX_BYTES
 from agent.formats.state import encode
-from tests.agents import pod_text
 from tests.node.machine.sysfs_machines import FIXTURES
-from tests.states import small_state
+from tests.support.agents import pod_text
+from tests.support.states import small_state
 
 STATIC = (
     "--sysroot",

@@ -7,7 +7,7 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from agent.commands.explain import command
-from tests.agents import TWO_SOCKETS, pod_text
+from tests.support.agents import TWO_SOCKETS, pod_text
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples/pod-level"
 

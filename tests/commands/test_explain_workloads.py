@@ -13,9 +13,9 @@ import yaml
 
 from agent.cli import main
 from agent.formats.documents import MAX_BYTES
-from tests.agents import Agent, pod_text, running
 from tests.commands.test_explain import STATIC
 from tests.formats.test_pod_templates import SPEC, workload
+from tests.support.agents import Agent, pod_text, running
 
 Run = Callable[..., tuple[object, str, str]]
 SERVICE = {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}}

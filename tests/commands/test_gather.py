@@ -16,7 +16,7 @@ from agent.node.machine.capture import open_sysroot
 from agent.node.machine.sysfs import MAX_FILE_BYTES
 from agent.node.machine.topology import read_topology
 from agent.node.state.support_archive import SupportArchive
-from tests.agents import TWO_SOCKETS, Agent, running
+from tests.support.agents import TWO_SOCKETS, Agent, running
 
 SECRETS = ("payroll", "treasury", "auditor", "hush", "swordfish", "vault-uid-7")
 

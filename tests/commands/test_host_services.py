@@ -18,7 +18,7 @@ from agent.commands.host_services import command
 from agent.config.load import ConfigError
 from agent.model.cpuset import CPUSet
 from agent.node.host_services import FILE_NAME, HOST_UNITS, MARK, DropInError
-from tests.agents import TWO_SOCKETS, pod_text, running
+from tests.support.agents import TWO_SOCKETS, pod_text, running
 
 V2 = {
     f"system/{unit}.d/{FILE_NAME}": f"{MARK}\n[{part}]\nAllowedCPUs=0,16\n"

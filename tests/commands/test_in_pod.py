@@ -8,10 +8,10 @@ import sys
 
 import pytest
 
-from tests.agents import TWO_SOCKETS, Agent, launched, pod_text
 from tests.config.kubelet.layouts import Host, kubeadm
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
-from tests.waiting import wait_until
+from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text
+from tests.support.waiting import wait_until
 
 POD = {"PINFOLD_POD": "pinfold-x", "PINFOLD_NAMESPACE": "ns"}
 # If a test starts an agent by mistake, the agent fails before it touches this machine's default paths.

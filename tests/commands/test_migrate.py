@@ -16,8 +16,8 @@ from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState
 from agent.node.state.direct_access import read_state
 from agent.policy.migration import MigrationStep, StaticPolicyFlags, decide_migration
-from tests.agents import Agent, launched, pod_text
 from tests.config.kubelet.layouts import Host, document
+from tests.support.agents import Agent, launched, pod_text
 
 CONFIG = "/var/lib/kubelet/config.yaml"
 HELD = CPUState(CPUSet.parse("0-1,4-7"), {"uid-db": {"main": CPUSet.parse("2-3")}})

@@ -14,7 +14,7 @@ import pytest
 from agent.cli import main
 from agent.formats.occupancy_text import format_occupancy
 from agent.formats.terminal_text import display_width, wrap_line
-from tests.agents import Agent, pod_text, running
+from tests.support.agents import Agent, pod_text, running
 
 REFERENCE = Path(__file__).resolve().parents[2] / "docs/reference"
 

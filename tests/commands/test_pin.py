@@ -46,7 +46,7 @@ from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.cgroups.scripted_manager import RefusalError, ScriptedManager
 from tests.node.host.scripted_host import ScriptedHost
 from tests.policy import nodes
-from tests.state_managers import T8, rules, started
+from tests.support.state_managers import T8, rules, started
 
 ROOT = PurePosixPath("pinfold.slice")
 SLICE = "pinfold-pin.db.slice"

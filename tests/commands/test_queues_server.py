@@ -16,7 +16,7 @@ from agent.cli import cli
 from agent.config.schema import QueuesSection
 from agent.errors import AgentError
 from agent.serve.loop import ServingLoop
-from tests.terminal import PINFOLD, in_terminal, too_wide
+from tests.support.terminal import PINFOLD, in_terminal, too_wide
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "queues" / "cluster.yaml"
 

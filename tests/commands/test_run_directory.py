@@ -25,10 +25,10 @@ from agent.commands.run_directory import find_free_port, prepare_directory, writ
 from agent.config.load import load
 from agent.config.schema import HTTPSection
 from agent.model.cpuset import CPUSet
-from tests.agents import PATIENCE_SECONDS, pod_text, running
-from tests.marks import real_as_root
 from tests.node.machine.sysfs_machines import EXAMPLE_ARCHIVE
-from tests.ports import reserve_port
+from tests.support.agents import PATIENCE_SECONDS, pod_text, running
+from tests.support.marks import real_as_root
+from tests.support.ports import reserve_port
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from agent.cli import main
 from agent.commands.pods import is_file_argument
 from agent.commands.status import format_node_status
 from agent.formats.documents import MAX_BYTES
-from tests.agents import Agent, pod_text, running
+from tests.support.agents import Agent, pod_text, running
 
 
 @pytest.fixture(scope="module")

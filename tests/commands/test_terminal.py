@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from agent.cli import COMMANDS, main
-from tests.agents import Agent, pod_text, running
 from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.terminal import PINFOLD, in_terminal, too_wide
+from tests.support.agents import Agent, pod_text, running
+from tests.support.terminal import PINFOLD, in_terminal, too_wide
 
 ROOT = Path(__file__).resolve().parents[2]
 QUEUES = str(ROOT / "examples/queues/cluster.yaml")

@@ -10,8 +10,8 @@ from click.testing import CliRunner
 
 from agent.commands.config import check
 from agent.model.cpuset import CPUSet
-from tests.agents import TWO_SOCKETS, Agent, launched, pod_text
 from tests.release.earlier import COMMITS
+from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text
 
 STORED = Path(__file__).resolve().parents[2] / "fixtures/configurations"
 CONFIGURATIONS = [

@@ -17,8 +17,8 @@ from agent.config.schema import Config
 from agent.config.yaml_file import MAX_VALUES, read_yaml
 from agent.model.quantity import Quantity
 from agent.setup.managers import compute_reserved_resources
-from tests.nodes import GIB, machine
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import GIB, machine
 
 
 def loaded(directory: Path, text: str, *set_flags: str, **drop_ins: str) -> LoadedConfig:

@@ -11,11 +11,11 @@ from typing import Any
 
 from agent.model.pod import QOSClass
 from agent.policy.cgroups.names import Driver, pod_cgroup, qos_cgroup
-from tests.agents import Agent, running
 from tests.kube.servers import Answer, Asked, pod, pod_list, served
 from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
 from tests.node.cgroups.containerd import Containerd
-from tests.waiting import wait_until
+from tests.support.agents import Agent, running
+from tests.support.waiting import wait_until
 
 FIRST_ACT = "busybox grep Cpus_allowed_list /proc/self/status"
 

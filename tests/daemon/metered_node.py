@@ -18,7 +18,7 @@ from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters
 from tests.daemon.loops import looping
 from tests.daemon.test_verification import Node
-from tests.state_managers import rules, started
+from tests.support.state_managers import rules, started
 
 PERIOD = 10.0
 

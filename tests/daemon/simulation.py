@@ -21,7 +21,6 @@ from pathlib import Path
 
 import yaml
 
-from agent.bounded_calls import BoundedCalls
 from agent.config.load import load
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.inbox import ChangedInput, ControlRequest, Inbox
@@ -43,6 +42,7 @@ from agent.node.state.store import NAME, StateStore
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.discovery import policy_machine
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
+from agent.process.bounded_calls import BoundedCalls
 from agent.serve.health import HealthChecks
 from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters

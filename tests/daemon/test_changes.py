@@ -28,10 +28,10 @@ from agent.policy.occupancy import NodeIdentity
 from agent.policy.reconcile.observation import DesiredPod
 from agent.serve.node_service import OccupancyFeed
 from tests.daemon.simulation import FAULTS, GIB, Simulation
-from tests.faults import crash_once
 from tests.node.machine.test_hotplug import FakeEvents
 from tests.policy.nodes import pod
-from tests.waiting import wait_until
+from tests.support.faults import crash_once
+from tests.support.waiting import wait_until
 
 
 def failing_checks(node: Simulation) -> list[str]:

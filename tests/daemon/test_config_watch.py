@@ -9,7 +9,6 @@ import threading
 import pytest
 from click.testing import CliRunner
 
-from agent.bounded_calls import BoundedCalls
 from agent.commands.doctor import command as doctor
 from agent.config.kubelet.locate import Kubelet
 from agent.config.kubelet.merged import KubeletConfig
@@ -17,8 +16,9 @@ from agent.config.load import load
 from agent.daemon import config_watch
 from agent.daemon.config_watch import ConfigWatch
 from agent.errors import AgentError
+from agent.process.bounded_calls import BoundedCalls
 from agent.setup.kubelet.settings import apply_kubelet_defaults
-from tests.agents import PATIENCE_SECONDS, TWO_SOCKETS, running
+from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, running
 
 DIFFERS = "the configuration files differ from the running configuration: "
 BASE = "cpuManagerPolicy: static\nreservedSystemCPUs: '0-1'\n"

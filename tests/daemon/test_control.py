@@ -12,7 +12,7 @@ import pytest
 
 from agent.formats.documents import MAX_BYTES
 from agent.serve.control_client import ExecFinished, ExecGrantError, RemoteError
-from tests.agents import TWO_SOCKETS, Agent, pod_text, running
+from tests.support.agents import TWO_SOCKETS, Agent, pod_text, running
 
 
 @pytest.fixture(scope="module")

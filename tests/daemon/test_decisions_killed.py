@@ -19,10 +19,10 @@ from agent.model.pod import Pod
 from agent.model.state import State
 from agent.node.state.store import StateWriteError
 from agent.policy.repair.adoption import EffectiveCpuset, Running
-from tests.faults import StruckOps, fail_at, in_child, kill_at, nothing
 from tests.policy.nodes import machine, managers, pod
-from tests.state_managers import T8, content, reconcile, rules, started, stored
-from tests.states import EPOCH
+from tests.support.faults import StruckOps, fail_at, in_child, kill_at, nothing
+from tests.support.state_managers import T8, content, reconcile, rules, started, stored
+from tests.support.states import EPOCH
 
 pytestmark = pytest.mark.long
 

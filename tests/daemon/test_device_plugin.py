@@ -18,12 +18,12 @@ from agent.cli import cli
 from agent.model.podresources import CPU_TOKENS
 from agent.proto import deviceplugin_v1beta1_pb2 as api
 from agent.proto import deviceplugin_v1beta1_pb2_grpc as rpc
-from tests.agents import running
 from tests.daemon.test_devices import ALL, GPU, NODES, Node, cpus, has_exclusive_cpus, pod_with_device
 from tests.kube.servers import pod as listed
 from tests.kube.servers import served
 from tests.serve.kubelets import Kubelet, device, holding, serving
-from tests.waiting import wait_for_value, wait_until
+from tests.support.agents import running
+from tests.support.waiting import wait_for_value, wait_until
 
 
 @contextmanager

@@ -18,14 +18,14 @@ from agent.client import connect, watch
 from agent.model.cpuset import CPUSet
 from agent.proto import podresources_v1_pb2 as v1
 from agent.serve.podresources_upstream import extract_devices
-from tests.agents import Agent, running
 from tests.formats.test_podresources import recorded
 from tests.kube.servers import Answer, Asked, pod_list, served
 from tests.kube.servers import pod as listed
-from tests.ports import reserve_port
 from tests.serve.kubelets import Kubelet, device, holding, serving
 from tests.serve.test_podresources_upstream import samples
-from tests.waiting import wait_until
+from tests.support.agents import Agent, running
+from tests.support.ports import reserve_port
+from tests.support.waiting import wait_until
 
 GPU = "example.com/gpu"
 NODES = (CPUSet.parse("0-7,16-23"), CPUSet.parse("8-15,24-31"))

@@ -22,9 +22,9 @@ from agent.policy.reconcile.observation import DesiredPod
 from tests.daemon.loops import looping
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.policy.nodes import machine, pod
-from tests.state_managers import started
-from tests.states import EPOCH
-from tests.waiting import wait_until
+from tests.support.state_managers import started
+from tests.support.states import EPOCH
+from tests.support.waiting import wait_until
 
 DB = pod("db", cpu="2")
 KEY = ContainerCgroup("db", "app")

@@ -16,9 +16,9 @@ from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.policy.cgroups.settings import Settings
-from tests.agents import PATIENCE_SECONDS, Agent, affinity, pod_text, running
 from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
-from tests.waiting import wait_until
+from tests.support.agents import PATIENCE_SECONDS, Agent, affinity, pod_text, running
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 

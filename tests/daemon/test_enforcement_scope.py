@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.daemon.test_verification import Node
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

@@ -19,13 +19,13 @@ from agent.model.pod import Pod
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.eviction import EvictionRule
 from agent.serve.series import Counters
-from tests.agents import Agent, running
 from tests.kube.servers import Answer, Asked, event, pod_list, served
 from tests.kube.servers import pod as listed
 from tests.policy.reconcile.test_eviction import node, pod
-from tests.ports import reserve_port
 from tests.serve.test_podresources_upstream import samples
-from tests.waiting import wait_until
+from tests.support.agents import Agent, running
+from tests.support.ports import reserve_port
+from tests.support.waiting import wait_until
 
 
 @dataclass

@@ -36,8 +36,8 @@ from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.nri_runtime import FakeRuntime
 from tests.policy.nodes import machine, pod
 from tests.policy.nodes import managers as managers_of
-from tests.state_managers import rules, started
-from tests.waiting import wait_until
+from tests.support.state_managers import rules, started
+from tests.support.waiting import wait_until
 
 ID = "c" * 64
 

@@ -13,7 +13,7 @@ from agent.policy.reconcile.holding import ANNOTATION
 from agent.proto import nri_v1alpha1_pb2 as nri
 from tests.daemon.test_gate import gated, request
 from tests.policy.nodes import pod
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 LARGE = pod("large", cpu="7")  # db holds one of the seven
 VALIDATION = 1 << 13

@@ -25,9 +25,9 @@ from agent.node.state.host_record import NAME
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.host_isolation import workload_cgroups
 from tests.daemon.simulation import Simulation
-from tests.faults import nothing
 from tests.node.host.scripted_host import ScriptedHost
-from tests.waiting import wait_until
+from tests.support.faults import nothing
+from tests.support.waiting import wait_until
 
 WITHOUT_1 = "0,2-7"
 

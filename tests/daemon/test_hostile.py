@@ -19,9 +19,9 @@ from agent.kube.access import create_tls_client_context
 from agent.proto import node_v1_pb2 as node_v1
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
-from tests.agents import PATIENCE_SECONDS, Agent, pod_text, running
-from tests.certificates import make_ca, make_pair
-from tests.ports import reserve_port
+from tests.support.agents import PATIENCE_SECONDS, Agent, pod_text, running
+from tests.support.certificates import make_ca, make_pair
+from tests.support.ports import reserve_port
 
 ESCAPES = ("\x1b]0;owned\x07", "\x1b[2J", "\u202egnp.exe", "<script>alert(1)</script>", '"} 1\nfake_metric 1')
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from agent.node.machine.hotplug import HotplugError, KernelEventSource
-from tests.agents import TWO_SOCKETS, Agent, pod_text, running
+from tests.support.agents import TWO_SOCKETS, Agent, pod_text, running
 
 pytestmark = pytest.mark.real
 CPUS = "sys/devices/system/cpu"

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.agents import running
 from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.waiting import wait_until
+from tests.support.agents import running
+from tests.support.waiting import wait_until
 
 
 def manifest(name: str) -> str:

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from agent.bounded_calls import BoundedCalls
 from agent.daemon.backends import build_observe_only_enforcement
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.inbox import ChangedInput, Inbox
@@ -25,13 +24,14 @@ from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
 from agent.policy.reconcile.observation import DesiredPod
-from tests.agents import pod_text
+from agent.process.bounded_calls import BoundedCalls
 from tests.daemon.loops import looping
-from tests.faults import StruckOps
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.policy.nodes import pod
-from tests.state_managers import rules, started, stored
-from tests.waiting import wait_until
+from tests.support.agents import pod_text
+from tests.support.faults import StruckOps
+from tests.support.state_managers import rules, started, stored
+from tests.support.waiting import wait_until
 
 SOON = 0.05
 

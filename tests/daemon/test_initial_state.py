@@ -20,7 +20,7 @@ from agent.model.state import Grants
 from agent.node.state.store import StateStore
 from agent.policy.repair.plan import RepairRule
 from tests.policy.nodes import GIB, cpus, machine, managers, pod
-from tests.state_managers import T8, reconcile, rules, started, stored
+from tests.support.state_managers import T8, reconcile, rules, started, stored
 
 A, B = pod("a"), pod("b", cpu="3")  # 1-2 and 3-5 of eight CPUs
 STRICT = {"strict-cpu-reservation": "true"}

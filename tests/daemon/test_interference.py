@@ -14,10 +14,10 @@ from agent.node.machine.topology import read_topology
 from agent.policy.cgroups.settings import Settings
 from agent.serve.routes import Request
 from agent.serve.status_page import StatusPage
-from tests.agents import TWO_SOCKETS, pod_text, running
 from tests.daemon.metered_node import MeteredNode, metered
 from tests.policy.nodes import managers
-from tests.state_managers import T8
+from tests.support.agents import TWO_SOCKETS, pod_text, running
+from tests.support.state_managers import T8
 
 LABELS = '{cpus="1-2",level="container",pod_namespace="default",pod_name="db",container_name="main"}'
 UNKNOWN = ("unknown", None, None, None)

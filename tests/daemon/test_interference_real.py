@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.agents import PATIENCE_SECONDS, pod_text, running
 from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
-from tests.ports import reserve_port
+from tests.support.agents import PATIENCE_SECONDS, pod_text, running
+from tests.support.ports import reserve_port
 
 pytestmark = pytest.mark.real
 

@@ -17,7 +17,7 @@ from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.podresources import Shape, podresources_view
 from agent.policy.reconcile.observation import DecisionKind, DesiredPod, Observation
 from tests.policy.nodes import GIB, machine, managers, pod
-from tests.state_managers import reconcile, rules, started, stored
+from tests.support.state_managers import reconcile, rules, started, stored
 
 A, B = pod("a"), pod("b", cpu="3")
 

@@ -4,11 +4,11 @@ import threading
 
 from agent.daemon.backends import build_observe_only_enforcement
 from agent.kube.sources.source import SourceView
-from agent.worker import Worker
+from agent.process.worker import Worker
 from tests.daemon.loops import looping
-from tests.faults import crash_once
-from tests.state_managers import started
-from tests.waiting import wait_until
+from tests.support.faults import crash_once
+from tests.support.state_managers import started
+from tests.support.waiting import wait_until
 
 
 class HungSource:

@@ -10,9 +10,9 @@ import pytest
 from pydantic import ValidationError
 
 from agent.config.schema import Config
-from tests.agents import PATIENCE_SECONDS, Agent, pod_text, running
-from tests.ports import reserve_port
-from tests.waiting import wait_until
+from tests.support.agents import PATIENCE_SECONDS, Agent, pod_text, running
+from tests.support.ports import reserve_port
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")

@@ -36,7 +36,7 @@ from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.room import reservations_in_force
 from tests.daemon.simulation import FAULTS, Simulation
-from tests.machines import UNUSUAL, UNUSUAL_SHARED
+from tests.support.machines import UNUSUAL, UNUSUAL_SHARED
 
 TMPFS = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # a run replaces thousands of files
 disks = st.sampled_from(["", "", "", "slow", *FAULTS])

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from agent.bounded_calls import BoundedCalls
 from agent.daemon.devices import DeviceWatch
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.inbox import Inbox
@@ -21,13 +20,14 @@ from agent.model.queue import QUEUE_LABEL
 from agent.node.cgroups.enforcer import NoOpEnforcer
 from agent.node.cgroups.errors import CgroupError
 from agent.policy.reconcile.observation import DesiredPod
+from agent.process.bounded_calls import BoundedCalls
 from agent.serve.health import HealthChecks
 from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters
 from tests.kube.servers import pod
-from tests.nodes import named
-from tests.pods import guaranteed
-from tests.state_managers import started
+from tests.support.nodes import named
+from tests.support.pods import guaranteed
+from tests.support.state_managers import started
 
 
 class UnreadableEnforcer(Enforcement):

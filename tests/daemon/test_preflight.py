@@ -18,9 +18,9 @@ import yaml
 
 from agent.config.schema import Config
 from agent.daemon.backends import build_backend
-from tests.agents import TWO_SOCKETS, Agent, launched, pod_text, running
 from tests.node.cgroups.scripted_manager import ScriptedManager
-from tests.ports import reserve_port
+from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, running
+from tests.support.ports import reserve_port
 
 pytestmark = pytest.mark.long
 

@@ -20,14 +20,14 @@ from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRul
 from agent.replay.snapshot import AdmissionSnapshot, decode_snapshot, encode_snapshot
 from agent.serve.control import Caller, ControlServer
 from agent.serve.control_client import ControlClient, ControlSocketError, RemoteError
-from tests.agents import pod_text
 from tests.daemon.loops import looping
 from tests.daemon.test_loop import HungSource
 from tests.fleet.agents import Worker, small
-from tests.nodes import named
-from tests.pods import guaranteed
-from tests.state_managers import started
-from tests.waiting import wait_until
+from tests.support.agents import pod_text
+from tests.support.nodes import named
+from tests.support.pods import guaranteed
+from tests.support.state_managers import started
+from tests.support.waiting import wait_until
 
 MANY = "---\n".join(pod_text(f"p{number}", "1") for number in range(20))
 

@@ -22,7 +22,7 @@ from agent.policy.pods.charge import pod_with_effective_resources
 from agent.queues.rules.reclaim import Reclaimer, Victims
 from agent.queues.rules.reclaim_decision import decide_reclaim
 from tests.daemon.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
-from tests.machines import UNUSUAL
+from tests.support.machines import UNUSUAL
 
 KINDS = ("preemptible", "preemptible", "preemptible", "non-preemptible", "")
 ACTIONS = ("create",) * 6 + ("resize", "resize", "delete", "change_queue", "restart", "exit", "exit", "wait")

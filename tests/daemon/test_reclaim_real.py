@@ -12,9 +12,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.agents import PATIENCE_SECONDS, Agent, affinity, queued_pod_text, running
 from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
-from tests.waiting import wait_until
+from tests.support.agents import PATIENCE_SECONDS, Agent, affinity, queued_pod_text, running
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 MARKED = {"kai.scheduler/preemptibility": "preemptible"}

@@ -7,9 +7,9 @@ import re
 import urllib.request
 from pathlib import Path
 
-from tests.agents import PATIENCE_SECONDS, Agent, pod_text, running
-from tests.ports import reserve_port
-from tests.waiting import wait_until
+from tests.support.agents import PATIENCE_SECONDS, Agent, pod_text, running
+from tests.support.ports import reserve_port
+from tests.support.waiting import wait_until
 
 
 def logged_rejection_reasons(agent: Agent) -> list[str]:

@@ -17,12 +17,12 @@ from agent.queues.accounting.node_report import NodeReport, decode_report
 from agent.queues.rules.charge import NANO
 from tests.accountant.test_server import CLUSTER, write_objects
 from tests.accountant.test_server import serving as running_accountant
-from tests.agents import PATIENCE_SECONDS, TWO_SOCKETS, Agent, pod_text, running
-from tests.certificates import make_ca, make_pair
 from tests.kube.test_accountant_client import Accountant, listening
 from tests.kube.test_reports import Cluster, serving
-from tests.ports import reserve_port
-from tests.waiting import wait_until
+from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, Agent, pod_text, running
+from tests.support.certificates import make_ca, make_pair
+from tests.support.ports import reserve_port
+from tests.support.waiting import wait_until
 
 
 def spool_config(tmp_path: Path, **more: Any) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.agents import Agent, pod_text, running
+from tests.support.agents import Agent, pod_text, running
 
 EXCLUSIVE: dict[str, Any] = {"resize": {"exclusive": True}}
 

@@ -29,13 +29,13 @@ from agent.policy.discovery import policy_machine
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, Managers, policy_in_force, start
 from agent.policy.reconcile.observation import DecisionKind, DesiredPod, Observation
-from tests.agents import PATIENCE_SECONDS, Agent, affinity, pod_text
 from tests.daemon.test_enforcement_real import ROOT, agent
-from tests.nodes import named
-from tests.pods import guaranteed
 from tests.policy.resizing import capacity, sizes
-from tests.states import EPOCH
-from tests.waiting import wait_until
+from tests.support.agents import PATIENCE_SECONDS, Agent, affinity, pod_text
+from tests.support.nodes import named
+from tests.support.pods import guaranteed
+from tests.support.states import EPOCH
+from tests.support.waiting import wait_until
 
 __all__ = ["agent"]
 pytestmark = pytest.mark.real

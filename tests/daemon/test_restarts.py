@@ -13,10 +13,10 @@ from agent.daemon.state import NodeRules
 from agent.model.pod import Pod
 from agent.model.state import Epoch, State
 from agent.node.state.store import StateWriteError
-from tests.agents import pod_text, running
-from tests.faults import StruckOps
 from tests.policy.nodes import GIB, machine, managers, pod
-from tests.state_managers import reconcile, rules, started
+from tests.support.agents import pod_text, running
+from tests.support.faults import StruckOps
+from tests.support.state_managers import reconcile, rules, started
 
 LARGE = machine({0: "0-255", 1: "256-511"}, {node: {"memory": 512 * GIB} for node in (0, 1)})
 

@@ -20,7 +20,7 @@ from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Change
 from tests.daemon.test_initial_state import put
 from tests.policy.nodes import GIB, cpus, machine, managers, pod
-from tests.state_managers import T8, reconcile, rules, started
+from tests.support.state_managers import T8, reconcile, rules, started
 
 CHECKPOINTS = Path(__file__).parents[2] / "checkpoints"
 T4, T6 = machine({0: "0-3"}), machine({0: "0-5"})

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from agent.serve.control_client import RemoteError
-from tests.agents import TWO_SOCKETS, Agent, pod_text, running
 from tests.serve.clients import client, names
-from tests.waiting import wait_until
+from tests.support.agents import TWO_SOCKETS, Agent, pod_text, running
+from tests.support.waiting import wait_until
 
 
 def test_pods_are_added_and_removed_with_their_manifests(tmp_path: Path) -> None:

@@ -12,13 +12,13 @@ from agent.daemon.gate import GateOptions, StartGate
 from agent.daemon.startup_taint import StartupTaint
 from agent.serve.health import HealthChecks
 from agent.serve.series import Counters
-from tests.agents import PATIENCE_SECONDS, TWO_SOCKETS, running
 from tests.kube.servers import served
 from tests.kube.tainted_node import DEDICATED, STARTUP, TaintedNode
 from tests.node.nri_runtime import FakeRuntime
-from tests.ports import reserve_port
-from tests.state_managers import started
-from tests.waiting import wait_for_value, wait_until
+from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, running
+from tests.support.ports import reserve_port
+from tests.support.state_managers import started
+from tests.support.waiting import wait_for_value, wait_until
 
 
 @pytest.fixture

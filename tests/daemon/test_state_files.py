@@ -21,8 +21,8 @@ from agent.formats.state import SCHEMA, decode
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState
 from agent.serve.control_client import RemoteError
-from tests.agents import TWO_SOCKETS, Agent, pod_text, running
-from tests.shared import SHARED
+from tests.support.agents import TWO_SOCKETS, Agent, pod_text, running
+from tests.support.shared import SHARED
 
 pytestmark = pytest.mark.long
 

@@ -18,9 +18,9 @@ from agent.model.occupancy import STATUS_ANNOTATION
 from agent.policy.cgroups.verification import NodeVerification
 from tests.fleet.agents import Worker, small
 from tests.kube.test_reports import Cluster, serving, writing
-from tests.nodes import named
-from tests.pods import app, guaranteed
-from tests.waiting import wait_until
+from tests.support.nodes import named
+from tests.support.pods import app, guaranteed
+from tests.support.waiting import wait_until
 
 DENIALS = [
     (422, "ValidatingAdmissionPolicy 'own-node' with binding 'own-node' denied request: no"),

@@ -33,7 +33,7 @@ from agent.policy.managers import ManagerConfig, start
 from tests.daemon.loops import looping
 from tests.kube import servers
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
-from tests.state_managers import rules, started
+from tests.support.state_managers import rules, started
 
 GUARANTEED = QOSClass.GUARANTEED
 SHARED = "0,3-7"  # beside a container with the exclusive CPUs 1-2

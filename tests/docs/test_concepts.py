@@ -11,8 +11,8 @@ import yaml
 from agent.cli import main
 from agent.model.state import ResizeState
 from agent.policy.cpumanager import options
-from tests.agents import TWO_SOCKETS
 from tests.docs.pages import ROOT, fenced
+from tests.support.agents import TWO_SOCKETS
 
 ALLOCATION = ROOT / "docs/concepts/allocation.md"
 QOS_ROWS = re.findall(r"^\| `(\{.*\})` \| (\w+) \| (.+) \| (.+) \|$", ALLOCATION.read_text(), re.MULTILINE)

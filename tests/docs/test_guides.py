@@ -18,14 +18,14 @@ import pytest
 
 from agent.commands.run_directory import EXAMPLE
 from agent.serve.control_client import CONTROL_SOCKET
-from tests.agents import PATIENCE_SECONDS, pod_text, running
 from tests.docs.pages import ROOT
 from tests.e2e.guide import HEADINGS as CLUSTER_HEADINGS
 from tests.e2e.guide import INSTALLATION
-from tests.ports import reserve_port
+from tests.support.agents import PATIENCE_SECONDS, pod_text, running
+from tests.support.ports import reserve_port
+from tests.support.waiting import wait_until
 from tests.systemd.document import GUIDES, Block, blocks, matches, sections, select
 from tests.systemd.test_service import HEADINGS as SYSTEMD_HEADINGS
-from tests.waiting import wait_until
 
 # The sections that other test directories run. tests/node_vm runs the whole standalone guide.
 RUN_ELSEWHERE = {

@@ -24,11 +24,11 @@ from agent.serve.routes import Request
 from agent.serve.series import Counters
 from release.reference.metrics import Family, parse
 from tests.accountant.clusters import Clock, report, service
-from tests.agents import PATIENCE_SECONDS, pod_text, running
 from tests.daemon.metered_node import metered
 from tests.docs.pages import PAGES, ROOT, fenced
 from tests.docs.pages import name as page_name
-from tests.ports import reserve_port
+from tests.support.agents import PATIENCE_SECONDS, pod_text, running
+from tests.support.ports import reserve_port
 
 MONITORING = ROOT / "docs/monitoring"
 _SERIES = re.compile(r"\b((?:pinfold|kubelet|resource_manager|process)_\w+)(?:\{([^}]*)\})?")

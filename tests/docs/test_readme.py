@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.marks import real_as_root
+from tests.support.marks import real_as_root
 
 README = Path(__file__).resolve().parents[2] / "README.md"
 CAPTURED = "The sample machine"

@@ -14,10 +14,10 @@ from agent.accountant.webhook import PATH as WEBHOOK_PATH
 from agent.config.schema import QueuesSection
 from agent.serve.loop import ServingLoop
 from tests.accountant.clusters import trusting
-from tests.agents import running
-from tests.certificates import make_ca, make_pair
 from tests.docs.pages import ROOT, fenced
-from tests.ports import reserve_port
+from tests.support.agents import running
+from tests.support.certificates import make_ca, make_pair
+from tests.support.ports import reserve_port
 
 PAGE = ROOT / "docs/reference/http.md"
 HEALTH = {"/livez", "/healthz", "/readyz"}

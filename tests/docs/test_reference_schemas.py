@@ -20,12 +20,12 @@ from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.reconcile.queue_gate import describe_claim
 from agent.queues.accounting.node_report import decode_report
 from release.reference.schema_rows import rows
-from tests.agents import pod_text, running
 from tests.docs.pages import PAGES, ROOT, fenced
-from tests.nodes import named, node
-from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import EXCLUSIVE, Node, capacity, sizes
+from tests.support.agents import pod_text, running
+from tests.support.nodes import named, node
+from tests.support.pods import app, guaranteed
 
 REFERENCE = ROOT / "docs/reference"
 

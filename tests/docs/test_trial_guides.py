@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from agent.serve.control_client import CONTROL_SOCKET
-from tests.agents import PATIENCE_SECONDS
 from tests.docs.test_guides import Terminal, local_blocks
-from tests.ports import reserve_port
+from tests.support.agents import PATIENCE_SECONDS
+from tests.support.ports import reserve_port
+from tests.support.waiting import wait_until
 from tests.systemd.document import GUIDES, Block, bash_blocks, blocks, matches
-from tests.waiting import wait_until
 
 pytestmark = [
     pytest.mark.long,

@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.e2e.cluster import Cluster
 from tests.e2e.node import POLLING, TIMEOUT_SECONDS
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 PODS = "/api/v1/namespaces/default/pods"
 

@@ -16,8 +16,8 @@ import yaml
 from agent.model.cpuset import CPUSet
 from tests.e2e import images, packages
 from tests.e2e.node import POLLING, SCRIPT, TIMEOUT_SECONDS, Node, allowed_cpus
+from tests.support.waiting import wait_until
 from tests.systemd.cache import REPOSITORY
-from tests.waiting import wait_until
 
 NODE = "node1"
 EXAMPLES = REPOSITORY / "examples/kubernetes"

@@ -20,8 +20,8 @@ from tests.e2e.cluster import Cluster
 from tests.e2e.guide import INSTALLATION, Guide
 from tests.e2e.node import POLLING, TIMEOUT_SECONDS
 from tests.e2e.numa_node import DEVICES_PER_NUMA_NODE, GPU, NUMA_CPUS, TOKENS, VF, NUMANode, numa_worker
+from tests.support.waiting import wait_until
 from tests.systemd.cache import memory_directory
-from tests.waiting import wait_until
 
 # resource -> the (CPUs, devices) from which a pod is drawn
 MIXES = {

@@ -24,10 +24,10 @@ from agent.kube.client import HTTPClient
 from agent.kube.kubeconfig import read_kubeconfig
 from tests.accountant.clusters import review
 from tests.accountant.test_server import serving
-from tests.agents import TWO_SOCKETS, running
-from tests.certificates import make_ca, make_pair
 from tests.e2e.unusual_pods import generate
-from tests.waiting import wait_for_value, wait_until
+from tests.support.agents import TWO_SOCKETS, running
+from tests.support.certificates import make_ca, make_pair
+from tests.support.waiting import wait_for_value, wait_until
 
 NAMESPACE, NODE = sys.argv[2], "simulated"
 PODS, LIMIT = f"/api/v1/namespaces/{NAMESPACE}/pods", 1 << 26

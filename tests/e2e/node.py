@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from agent.model.cpuset import CPUSet
-from tests.waiting import wait_for_value
+from tests.support.waiting import wait_for_value
 
 SCRIPT = Path(__file__).with_name("node.sh")
 TIMEOUT_SECONDS = 120

@@ -20,8 +20,8 @@ from agent.serve.control_client import ControlClient
 from tests.e2e.cluster import AGENT, Cluster
 from tests.e2e.node import POLLING, Node
 from tests.e2e.workloads import pod
+from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY
-from tests.waiting import wait_for_value, wait_until
 
 MACHINE = REPOSITORY / "fixtures/sysfs/two-socket-smt"
 NUMA_CPUS = (CPUSet.parse("0-7,16-23"), CPUSet.parse("8-15,24-31"))

@@ -14,8 +14,8 @@ from tests.e2e.node import POLLING
 from tests.e2e.releases import import_release
 from tests.e2e.test_kubectl_plugin import plugin
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_never_moved, assert_pinned, pod
+from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks
-from tests.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

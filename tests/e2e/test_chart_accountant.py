@@ -11,8 +11,8 @@ from tests.e2e.cluster import NODE
 from tests.e2e.node import POLLING
 from tests.e2e.prometheus import operator_crds, prometheus, scrape_config
 from tests.e2e.test_queues import GROUP, SYSTEM, definition, member, pod_group, queue
+from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks
-from tests.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

@@ -30,7 +30,7 @@ from tests.e2e.node import POLLING
 from tests.e2e.numa_node import GPU, SIMULATED, bare_numa_worker
 from tests.e2e.test_queues import GROUP, SERVICE, SYSTEM, definition, pod_group, queue, resource
 from tests.e2e.workloads import pod
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

@@ -26,9 +26,9 @@ from tests.e2e.numa_node import DAEMONSET, GPU, TOKENS, VF, numa_worker, start_d
 from tests.e2e.releases import import_release
 from tests.e2e.test_kubectl_plugin import listed
 from tests.e2e.workloads import assert_pinned, container, pod
+from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks
 from tests.twin.compare import unexplained
-from tests.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
-from tests.waiting import wait_for_value, wait_until
+from tests.support.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

@@ -14,8 +14,8 @@ from tests.e2e.guide import snippet
 from tests.e2e.node import POLLING, allowed_cpus
 from tests.e2e.packages import IMAGE_PYTHON
 from tests.e2e.workloads import assert_pinned, pod
+from tests.support.waiting import wait_for_value
 from tests.systemd.document import GUIDES, bash_blocks
-from tests.waiting import wait_for_value
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

@@ -12,8 +12,8 @@ from tests.e2e.cluster import AGENT, KUBELET_CONFIG
 from tests.e2e.node import POLLING
 from tests.e2e.releases import import_release
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
+from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks
-from tests.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

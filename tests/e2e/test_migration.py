@@ -8,7 +8,7 @@ from tests.e2e.cluster import AGENT, NODE
 from tests.e2e.guide import SECTIONS, commands
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_never_moved, assert_pinned, pod
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

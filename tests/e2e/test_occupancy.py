@@ -10,7 +10,7 @@ from agent.model.quantity import Quantity
 from tests.e2e.cluster import NODE
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import pod
-from tests.waiting import wait_for_value
+from tests.support.waiting import wait_for_value
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

@@ -9,7 +9,7 @@ import pytest
 from agent import __version__
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, RESERVED_CPU, assert_pinned, container, pod
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

@@ -17,8 +17,8 @@ from tests.e2e.cluster import EXAMPLES, NODE
 from tests.e2e.guide import SECTIONS
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import pod
+from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY
-from tests.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

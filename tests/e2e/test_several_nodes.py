@@ -16,8 +16,8 @@ from tests.e2e.guide import snippet
 from tests.e2e.node import POLLING
 from tests.e2e.test_kubectl_plugin import plugin
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_pinned, pod
+from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import GUIDES
-from tests.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

@@ -12,11 +12,11 @@ import pytest
 
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import container, pod
+from tests.support.waiting import wait_for_value
 from tests.systemd.cache import REPOSITORY
 from tests.twin.allowed import ALLOWED, side_effects
 from tests.twin.compare import unexplained
 from tests.twin.pods import seeded_pods
-from tests.waiting import wait_for_value
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 

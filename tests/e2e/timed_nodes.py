@@ -22,8 +22,8 @@ from tests.e2e.cluster import NODE, Cluster
 from tests.e2e.guide import INSTALLATION, Guide
 from tests.e2e.node import POLLING, TIMEOUT_SECONDS, Node, allowed_cpus
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
+from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY, memory_directory
-from tests.waiting import wait_for_value, wait_until
 
 KUBELET, PINFOLD, IDLE_PLUGIN = "static kubelet", "pinfold", "static kubelet with an idle NRI plugin"
 _SETTINGS = 'reservedSystemCPUs: "0"\nmaxPods: 300\n'

@@ -25,8 +25,8 @@ from agent.kube.access import AccessConfigError, AccessError, ConnectionSettings
 from agent.kube.client import HTTPClient
 from tests.fleet.agents import Worker
 from tests.kube.servers import event, pod, served, write_kubeconfig
-from tests.ports import reserve_port
-from tests.waiting import wait_for_value, wait_until
+from tests.support.ports import reserve_port
+from tests.support.waiting import wait_for_value, wait_until
 
 
 def unbound(name, cpu):

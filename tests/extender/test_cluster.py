@@ -19,7 +19,7 @@ from agent.kube.list_watch import WatchTimeouts
 from tests.fleet.agents import Worker
 from tests.fleet.pool import VOLUME, pending
 from tests.kube.servers import event, pod, served
-from tests.waiting import wait_for_value, wait_until
+from tests.support.waiting import wait_for_value, wait_until
 
 
 class APIServer:

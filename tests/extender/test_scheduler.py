@@ -10,7 +10,7 @@ from benchmarks.bench_placement import SCENARIOS, compare
 from benchmarks.placement.control_plane import MERGE, PINFOLD, PODS, STOCK, running_control_plane
 from benchmarks.placement.nodes import NodeSettings, pod_manifest, simulated_nodes
 from benchmarks.placement.side_effects import count_resizes, start_pod
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 CLAIMS = "/api/v1/namespaces/default/persistentvolumeclaims"

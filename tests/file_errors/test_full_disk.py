@@ -14,7 +14,7 @@ from agent.node.state.report_spool import ReportSpool, ReportSpoolError
 from agent.node.state.store import StateStore, StateWriteError
 from agent.node.state.support_archive import SupportArchive, is_support_archive
 from tests.accountant.clusters import report
-from tests.states import small_state
+from tests.support.states import small_state
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 LeaveFree = Callable[[int], None]

@@ -13,8 +13,8 @@ from agent.config.load import ConfigError, load
 from agent.kube.sources.manifests import ManifestDirectory
 from agent.node.doctor import Severity, check_writable_directories
 from agent.node.state.store import StateReadError, StateStore
-from tests.agents import pod_text
-from tests.states import small_state
+from tests.support.agents import pod_text
+from tests.support.states import small_state
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 

@@ -23,10 +23,10 @@ from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.serve.node_view import NodeView
 from agent.serve.series import Counters
-from tests.nodes import node
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import capacity
-from tests.states import EPOCH
+from tests.support.nodes import node
+from tests.support.states import EPOCH
 
 NOW = 1_800_000_000.0
 SELECTOR = "app.kubernetes.io/name=pinfold"

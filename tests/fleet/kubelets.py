@@ -13,8 +13,8 @@ from agent.policy.cpu_tokens import decide_tokens
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from tests.fleet.agents import NOW, Worker
-from tests.nodes import named
-from tests.pods import app
+from tests.support.nodes import named
+from tests.support.pods import app
 
 GPU = "example.com/gpu"
 

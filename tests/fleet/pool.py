@@ -8,8 +8,8 @@ from agent.fleet.pending import decode_pending_pod
 from agent.fleet.placement import Placement
 from agent.formats.pods import encode_pod
 from tests.fleet.agents import NOW, Worker
-from tests.nodes import named
-from tests.pods import guaranteed
+from tests.support.nodes import named
+from tests.support.pods import guaranteed
 
 VOLUME = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
 

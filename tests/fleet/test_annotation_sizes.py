@@ -20,8 +20,8 @@ from agent.policy.topologymanager.devices import device_hints
 from tests.fleet.agents import Worker
 from tests.fleet.test_fit import fit_on_node, spec
 from tests.fleet.test_fit_devices import GPU, fit
-from tests.nodes import node
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import node
 
 API_SERVER_LIMIT = 262_144
 STATUS = AgentStatus("0.4.0", True, AgentMode.ENFORCING, "", (), True, {}, {})

@@ -28,12 +28,12 @@ from agent.model.pod import CPU_PREFERENCES
 from agent.node.machine.capture import open_sysroot
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, start
-from tests.agents import TWO_SOCKETS
 from tests.fleet.agents import NOW, Worker, node_view, small
-from tests.machines import read_machine as read_captured
 from tests.node.machine.sysfs_machines import FIXTURES
-from tests.nodes import named
-from tests.pods import app, guaranteed
+from tests.support.agents import TWO_SOCKETS
+from tests.support.machines import read_machine as read_captured
+from tests.support.nodes import named
+from tests.support.pods import app, guaranteed
 
 MACHINES = sorted(each for each in TWO_SOCKETS.parent.iterdir() if each.is_dir() or each.name.endswith(".tar.gz"))
 

@@ -17,9 +17,9 @@ from agent.model.podresources import CPU_TOKENS, NodeDevices
 from agent.policy.admission.node_fit import NodeCapacity
 from tests.fleet.agents import Worker
 from tests.fleet.test_fit import fit_on_node, manifest, spec, workload
-from tests.nodes import named, node
-from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import named, node
+from tests.support.pods import app, guaranteed
 
 GPU = "example.com/gpu"
 ALLOCATABLE = {GPU: "8", CPU_TOKENS: "15"}

@@ -19,8 +19,8 @@ from agent.model.podresources import CPU_TOKENS, NodeDevices
 from agent.policy.reconcile.devices import is_awaiting
 from tests.fleet.agents import NOW, small
 from tests.fleet.kubelets import GPU, Node, document, job, pending, requested
-from tests.nodes import node as managers_of
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import node as managers_of
 
 
 @pytest.mark.parametrize("victim", [job("v", 2, 1), job("v", "1500m", 1), job("v", 2, 1, burstable=True)])

@@ -11,8 +11,8 @@ from agent.formats.heartbeat import HEARTBEAT, Heartbeat
 from agent.model.occupancy import STATUS_ANNOTATION, Pinning
 from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
 from tests.fleet.agents import NOW, Worker, agent_pod, node_view, small
-from tests.nodes import named
-from tests.pods import guaranteed
+from tests.support.nodes import named
+from tests.support.pods import guaranteed
 
 
 def cells(worker: Worker, *columns: str) -> list[str]:

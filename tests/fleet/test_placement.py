@@ -24,9 +24,9 @@ from agent.model.podresources import NodeDevices
 from agent.model.state import Resize, ResizeState
 from agent.policy.admission.pod import admit
 from tests.fleet.agents import NOW, Worker, agent_pod, small
-from tests.nodes import named, node
-from tests.pods import app, guaranteed, init, sidecar, sized
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import named, node
+from tests.support.pods import app, guaranteed, init, sidecar, sized
 
 GPU = "example.com/gpu"
 

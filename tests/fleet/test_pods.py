@@ -15,8 +15,8 @@ from agent.formats.node_pods import MIRROR
 from agent.model.occupancy import STATUS_ANNOTATION, Pinning
 from agent.policy.cgroups.verification import APPLIED, ContainerVerdict, EnforcementStatus, NodeVerification
 from tests.fleet.agents import NOW, Worker, agent_pod, node_view, small
-from tests.nodes import PODS_ON, named
-from tests.pods import app, guaranteed, init, sized
+from tests.support.nodes import PODS_ON, named
+from tests.support.pods import app, guaranteed, init, sized
 
 DB = named("db", guaranteed("4"))
 RELEASED = {"paused": True, "released": True, "pinning": Pinning.OFF}

@@ -11,8 +11,8 @@ from agent.fleet.ranking import Strategy, rank
 from agent.fleet.room import SPLIT_WASTE
 from tests.fleet.agents import NOW
 from tests.fleet.pool import Pool, build_pod, pending
-from tests.nodes import node
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import node
 
 MANAGERS = node(regular(16, numa=2), topology_policy="single-numa-node")
 

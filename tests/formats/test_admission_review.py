@@ -18,7 +18,7 @@ from agent.formats.admission_review import (
     encode_answer,
     reviewed_pods,
 )
-from tests.shared import SHARED
+from tests.support.shared import SHARED
 
 RECORDED = sorted((SHARED / "samples" / "admission").glob("*.review.json"))
 

@@ -18,8 +18,8 @@ from agent.policy.discovery import policy_machine
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, start
 from tests.node.machine.sysfs_machines import FIXTURES
-from tests.nodes import named
-from tests.pods import guaranteed
+from tests.support.nodes import named
+from tests.support.pods import guaranteed
 
 HYBRID = read_topology(FIXTURES / "hybrid-p-e-cores")
 POD = named("p", guaranteed("6"), guaranteed("2", name="two"), guaranteed("500m", name="shared"))

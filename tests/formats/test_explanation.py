@@ -7,10 +7,10 @@ import re
 from agent.formats.explanation import explain
 from agent.model.pod import Pod
 from agent.serve.node_view import NodeView
-from tests.nodes import named, node
-from tests.pods import app
 from tests.policy.cpu_machines import regular
 from tests.serve.views import empty_view, exclusive, with_pods
+from tests.support.nodes import named, node
+from tests.support.pods import app
 
 
 def explanation_lines(view: NodeView, pod: Pod) -> list[str]:

@@ -20,11 +20,11 @@ from agent.model.state import MemoryBlock, PodPhase, PodProblem
 from agent.policy.memorymanager.tables import count
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.reconcile.devices import awaiting
-from tests.nodes import GIB, named, node
-from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import Node, capacity
 from tests.policy.test_occupancy import histories
+from tests.support.nodes import GIB, named, node
+from tests.support.pods import app, guaranteed
 
 GPU, NIC = "example.com/gpu", "example.com/nic"
 

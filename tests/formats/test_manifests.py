@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from agent.formats.manifests import MAX_PODS, Manifests, decode_manifests
 from agent.policy.pods.qos import qos_class
-from tests.shared import SHARED
+from tests.support.shared import SHARED
 
 WEB = """apiVersion: v1
 kind: Pod

@@ -12,8 +12,8 @@ from agent.formats.node_pods import container_id, decode_node_pod
 from agent.model.state import PodRecord, Resize, ResizeState
 from agent.policy.resize.state import conditions as resize_conditions
 from agent.policy.resize.state import effective_requests
-from tests.pods import spelt
-from tests.shared import SHARED
+from tests.support.pods import spelt
+from tests.support.shared import SHARED
 
 ID = "ab" * 32
 

@@ -25,7 +25,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.policy.cgroups.settings import Settings
 from agent.proto import nri_v1alpha1_pb2, ttrpc_pb2
-from tests.shared import SHARED
+from tests.support.shared import SHARED
 
 RECORDED = json.loads(Path(__file__).with_name("nri_messages.json").read_text(encoding="utf-8"))
 

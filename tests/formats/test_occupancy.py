@@ -25,11 +25,11 @@ from agent.model.occupancy import BoundPod, Held, Holdings, Occupancy
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.queues.accounting.node_report import decode_report
 from agent.queues.rules.charge import NANO
-from tests.nodes import GIB, named, node
-from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import EXCLUSIVE, Node, capacity, sizes
 from tests.policy.test_occupancy import histories
+from tests.support.nodes import GIB, named, node
+from tests.support.pods import app, guaranteed
 
 
 def small_node() -> Node:

@@ -20,11 +20,11 @@ from agent.policy.cgroups.verification import NodeVerification
 from agent.policy.discovery import policy_machine
 from agent.policy.managers import ManagerConfig, start
 from agent.serve.node_view import NodeView
-from tests.agents import TWO_SOCKETS
-from tests.html_outline import Outline
-from tests.nodes import GIB, PODS_ON, named
-from tests.pods import app, sized
 from tests.serve.views import empty_view, exclusive, shared, with_pods
+from tests.support.agents import TWO_SOCKETS
+from tests.support.html_outline import Outline
+from tests.support.nodes import GIB, PODS_ON, named
+from tests.support.pods import app, sized
 
 MACHINE = read_topology(TWO_SOCKETS)
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from agent.formats.manifests import apply_defaults
 from agent.model.pod import Container, Pod, ResourceRequirements
 from agent.policy.pods.qos import qos_class
-from tests.pods import app, init, pod, pods, sidecar, sized, spelt
+from tests.support.pods import app, init, pod, pods, sidecar, sized, spelt
 
 
 def test_request_defaults_to_limit() -> None:

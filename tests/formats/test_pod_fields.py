@@ -9,7 +9,7 @@ import pytest
 
 from agent.formats.manifests import decode_manifests
 from agent.formats.pod_fields import unknown_fields
-from tests.agents import pod_text
+from tests.support.agents import pod_text
 
 WHOLE = {"requests": {"cpu": "1"}}
 

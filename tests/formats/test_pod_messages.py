@@ -18,8 +18,8 @@ from agent.formats.pod_messages import PodMessageError, decode_pod_message
 from agent.formats.pods import decode_pod, encode_pod
 from agent.model.pod import ContainerKind, ContainerState, Pod, StatusList
 from tests.kube.sources.pods_service import pod_bytes
-from tests.pods import pods, spelt
-from tests.shared import SHARED
+from tests.support.pods import pods, spelt
+from tests.support.shared import SHARED
 
 times = st.sampled_from(["", "2026-01-01T00:00:00Z", "1999-12-31T23:59:59Z", "9999-12-31T23:59:59Z"])
 

@@ -25,7 +25,7 @@ from agent.model.state import Grants, MemoryBlock
 from agent.policy.podresources import Shape, podresources_view
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto import podresources_v1alpha1_pb2 as v1alpha1
-from tests.shared import SHARED
+from tests.support.shared import SHARED
 
 SAMPLES = SHARED / "samples" / "kubelet"
 

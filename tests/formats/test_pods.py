@@ -11,8 +11,8 @@ from hypothesis import given
 
 from agent.formats.pods import PodError, decode_pod, encode_pod
 from agent.model.pod import ContainerState, Pod, ResourceRequirements, StatusList
-from tests.pods import pods, spelt
-from tests.shared import SHARED
+from tests.support.pods import pods, spelt
+from tests.support.shared import SHARED
 
 
 def manifest(**spec: object) -> dict[str, Any]:

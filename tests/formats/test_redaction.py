@@ -13,8 +13,8 @@ from agent.formats.redaction import REDACTED, Redaction
 from agent.formats.state import decode, encode
 from agent.model.pod import LOAD_BALANCING, PREFER_ISOLATED, ContainerStatus, Pod, PodCondition, PodStatus
 from agent.model.state import Affinity, PodProblem, PodRecord, Resize, State
-from tests.pods import guaranteed
-from tests.states import EPOCH, states
+from tests.support.pods import guaranteed
+from tests.support.states import EPOCH, states
 
 UUID = "0f1e2d3c-4b5a-6978-8796-a5b4c3d2e1f0"
 SECRETS = ("payroll", "treasury", "auditor", "hush")

@@ -22,7 +22,7 @@ from agent.formats.state import (
     encode,
 )
 from agent.model.state import Epoch, EpochError, PodPhase, State
-from tests.states import epochs, small_state, states
+from tests.support.states import epochs, small_state, states
 
 
 def file_with_valid_checksum(payload: object, schema: int = SCHEMA, inner_schema: int | None = None) -> bytes:

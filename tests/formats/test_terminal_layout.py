@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from agent.formats.table import Cell, TableLayout, Tone, table_lines, toned
 from agent.formats.terminal_text import display_width, labelled, unwrapped, wrap_line
-from tests.terminal import too_wide
+from tests.support.terminal import too_wide
 
 TEXT = st.text("ab, -日本", min_size=1, max_size=90)
 

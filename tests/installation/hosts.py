@@ -9,7 +9,7 @@ from pathlib import Path
 
 from agent.formats.state import encode
 from agent.installation.host import PACKAGED_UNIT, UNIT, Host, SystemctlError
-from tests.states import small_state
+from tests.support.states import small_state
 
 SYSTEMD = Path(__file__).resolve().parents[2] / "systemd"
 ENABLEMENT = f"/etc/systemd/system/multi-user.target.wants/{UNIT}"

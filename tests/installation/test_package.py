@@ -13,8 +13,8 @@ from agent.installation.host import PACKAGED_UNIT
 from agent.installation.package import configure
 from agent.model.cpuset import CPUSet
 from agent.node.doctor import Severity, check_reserved_cpus
-from tests.agents import TWO_SOCKETS
 from tests.installation.hosts import ENABLEMENT, FakeHost
+from tests.support.agents import TWO_SOCKETS
 
 CONFIG = "/etc/pinfold/config.yaml"
 UNIT_FILE = "/etc/systemd/system/pinfold.service"

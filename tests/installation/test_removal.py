@@ -13,8 +13,8 @@ from agent.installation.removal import Removal
 from agent.installation.settings import find_config_file, read_config
 from agent.node import host_services
 from agent.node.state.store import StateLockedError, StateStore
-from tests.agents import running
 from tests.installation.hosts import ENABLEMENT, FakeHost
+from tests.support.agents import running
 
 CONFIG = "/etc/pinfold/config.yaml"
 OTHERS = {

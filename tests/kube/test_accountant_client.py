@@ -23,10 +23,10 @@ from agent.policy.reconcile.queue_gate import describe_claim
 from agent.queues.accounting.node_report import ReportedPod, decode_report
 from agent.queues.accounting.sources import Stamp
 from tests.formats.test_occupancy import report_of, small_node
-from tests.nodes import named
-from tests.pods import app
 from tests.policy.resizing import Node, sizes
-from tests.waiting import wait_until
+from tests.support.nodes import named
+from tests.support.pods import app
+from tests.support.waiting import wait_until
 
 
 class Accountant:

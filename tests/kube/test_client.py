@@ -10,8 +10,8 @@ import pytest
 
 from agent.kube.access import AccessError, ConnectionSettings, proxy_url
 from agent.kube.client import HTTPClient
-from tests.certificates import Pair, make_ca, make_pair, sign
 from tests.kube.servers import Answer, Asked, proxy_to, served
+from tests.support.certificates import Pair, make_ca, make_pair, sign
 
 
 def send_get(url: str, ca: Path) -> bytes:

@@ -8,8 +8,8 @@ import pytest
 
 from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient, StatusError
-from tests.certificates import make_ca, make_pair
 from tests.kube.servers import served
+from tests.support.certificates import make_ca, make_pair
 
 
 def echo(asked, to):

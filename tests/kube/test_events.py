@@ -12,10 +12,10 @@ from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient
 from agent.kube.events import MAX_WAITING, EventWriter
 from agent.policy.reconcile.events import PodEvent
-from tests.faults import crash_once
 from tests.kube.servers import Answer, Asked, RunningHTTPServer, served
-from tests.nodes import named
-from tests.waiting import wait_until
+from tests.support.faults import crash_once
+from tests.support.nodes import named
+from tests.support.waiting import wait_until
 
 
 def pod_event(number: int) -> PodEvent:

@@ -12,10 +12,10 @@ import pytest
 from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient
 from agent.kube.evictor import EvictionOutcome, EvictionResult, Evictor
-from tests.faults import crash_once
 from tests.kube.servers import Answer, Asked, RunningHTTPServer, served
-from tests.nodes import named
-from tests.waiting import wait_until
+from tests.support.faults import crash_once
+from tests.support.nodes import named
+from tests.support.waiting import wait_until
 
 POD = replace(named("web-1"), uid="u-1", namespace="shop")
 

@@ -9,7 +9,7 @@ from agent.formats.occupancy import MEMORY_GROUPS, OBSERVED
 from agent.model.occupancy import Pinning
 from tests.formats.test_occupancy import labelled_pod, report_of, small_node
 from tests.kube.test_reports import VALUE, Cluster, busy_node, writing
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 HASH, EARLIER = "a" * 32, "b" * 32  # the UIDs of two versions of a static pod
 BOTH = {OBSERVED: VALUE, MEMORY_GROUPS: '[{"memoryNodes":["node-0"],"amount":{"memory":"1Gi"}}]'}

@@ -13,8 +13,8 @@ import yaml
 from agent.kube.access import AccessConfigError, AccessError, ConnectionSettings
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.kubeconfig import read_kubeconfig
-from tests.certificates import make_ca, make_pair, sign
 from tests.kube.servers import Answer, Asked, certificate, proxy_to, served
+from tests.support.certificates import make_ca, make_pair, sign
 
 API = "client.authentication.k8s.io/v1"
 

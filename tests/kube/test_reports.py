@@ -24,12 +24,12 @@ from agent.kube.report_parts import WriterConflictError, WriterOptions
 from agent.kube.reports import ReportWriter
 from agent.kube.topology_object import TopologyObjectWriter
 from agent.model.occupancy import BoundPod, Occupancy
-from tests.faults import crash_once
 from tests.formats.test_occupancy import labelled_pod, report_of, small_node
-from tests.nodes import named
-from tests.pods import app, guaranteed
 from tests.policy.resizing import Node, sizes
-from tests.waiting import wait_until
+from tests.support.faults import crash_once
+from tests.support.nodes import named
+from tests.support.pods import app, guaranteed
+from tests.support.waiting import wait_until
 
 TOPOLOGIES = "/apis/topology.node.k8s.io/v1alpha2/noderesourcetopologies/"
 

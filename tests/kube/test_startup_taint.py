@@ -12,7 +12,7 @@ from agent.kube.client import HTTPClient
 from agent.kube.startup_taint import StartupTaintRemover, poll_seconds
 from tests.kube.servers import served
 from tests.kube.tainted_node import DEDICATED, STARTUP, TaintedNode
-from tests.waiting import wait_for_value, wait_until
+from tests.support.waiting import wait_for_value, wait_until
 
 UNREACHABLE = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "timeAdded": "2026-01-01T00:00:00Z"}
 

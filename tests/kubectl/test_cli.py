@@ -16,15 +16,15 @@ import pytest
 import yaml
 
 from agent.formats.heartbeat import Heartbeat
-from tests.agents import PATIENCE_SECONDS, pod_text
 from tests.e2e import packages
 from tests.fleet.agents import Worker, agent_pod, small
 from tests.kube.tainted_node import DEDICATED, STARTUP
 from tests.kubectl.api_server import APIServer, User, user_of
-from tests.nodes import named, node
-from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular
-from tests.terminal import in_terminal, too_wide
+from tests.support.agents import PATIENCE_SECONDS, pod_text
+from tests.support.nodes import named, node
+from tests.support.pods import app, guaranteed
+from tests.support.terminal import in_terminal, too_wide
 
 pytestmark = pytest.mark.real
 

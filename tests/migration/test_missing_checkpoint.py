@@ -18,10 +18,10 @@ from agent.model.state import Epoch, FirstGrant, PodPhase, PodRecord, State
 from agent.policy.grants import fresh
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.repair.adoption import EffectiveCpuset, Running, RunningPod, adopt
-from tests.agents import TWO_SOCKETS
 from tests.config.kubelet.layouts import Host, document
 from tests.policy.nodes import pod
-from tests.state_managers import reconcile, started
+from tests.support.agents import TWO_SOCKETS
+from tests.support.state_managers import reconcile, started
 
 RESERVED = {
     "reservedSystemCPUs": "0",

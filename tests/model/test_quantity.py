@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.quantity import MAX_BINARY, Quantity, QuantityError, QuantityFormat
-from tests.pods import quantities
+from tests.support.pods import quantities
 
 
 @pytest.mark.parametrize(

@@ -42,7 +42,8 @@ def pinfold_job(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.C
     run([*install, f"--python-version={PYTHON}", "--only-binary=:all:", f"--target={job / 'site'}", str(wheel)])
     for name in ("systemd", "tests/node_vm", "tests/twin"):
         shutil.copytree(REPOSITORY / name, job / name)
-    shutil.copy(REPOSITORY / "tests/waiting.py", job / "tests")
+    (job / "tests/support").mkdir()
+    shutil.copy(REPOSITORY / "tests/support/waiting.py", job / "tests/support")
     if pytestconfig.getoption("--exhaustive"):
         (job / "exhaustive").touch()  # see guest.exhaustive
     return job

@@ -14,9 +14,9 @@ from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation, Plan, Refused
-from tests.nodes import cpus_of, named, node
-from tests.pods import guaranteed
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import cpus_of, named, node
+from tests.support.pods import guaranteed
 
 ROOM = NodeCapacity({}, {name: Quantity.of(2**50) for name in ("cpu", "memory", "pods")})
 

@@ -16,9 +16,9 @@ from agent.policy.managers import Managers
 from agent.policy.reconcile.decide import decide, settle
 from agent.policy.reconcile.observation import Decision, DesiredPod, Observation, Refused
 from agent.policy.resize.state import Actuation, conditions
-from tests.nodes import node
-from tests.pods import amounts
-from tests.states import EPOCH
+from tests.support.nodes import node
+from tests.support.pods import amounts
+from tests.support.states import EPOCH
 
 EXCLUSIVE = {
     "InPlacePodVerticalScalingExclusiveCPUs": True,
@@ -82,13 +82,13 @@ class Node:
 
 
 def exclusive_node(topology: CPUTopology, reserved: str = "0", **config: Any) -> Node:
-    """Return a node that resizes exclusive CPUs and memory in place. The arguments are those of `tests.nodes.node`."""
+    """Return a node that resizes exclusive CPUs and memory in place. The arguments are those of `tests.support.nodes.node`."""
     managers = node(topology, reserved, feature_gates=EXCLUSIVE, **config)
     return Node(managers, capacity(f"cpu={topology.num_cpus - 1} memory=512Gi"))
 
 
 def cpu(count: int, memory: str = "1Gi") -> str:
-    """Return resource amounts in the format that `tests.pods.amounts` parses."""
+    """Return resource amounts in the format that `tests.support.pods.amounts` parses."""
     return f"cpu={count} memory={memory}"
 
 

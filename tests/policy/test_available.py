@@ -18,10 +18,10 @@ from agent.policy.managers import Managers, start
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from agent.policy.topologymanager.devices import DeviceHints
 from agent.policy.topologymanager.hints import Hint
-from tests.nodes import GIB, admitted, memory_of, named, node
-from tests.pods import guaranteed
 from tests.policy.admission.test_properties import histories, play
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import GIB, admitted, memory_of, named, node
+from tests.support.pods import guaranteed
 
 TWO = regular(8, sockets=2, numa=2)
 

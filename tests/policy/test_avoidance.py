@@ -16,9 +16,9 @@ from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.grants import fresh
 from agent.policy.resize.pinned import resize_pinned
 from agent.policy.topologymanager.devices import device_hints
-from tests.nodes import admitted, named, node
-from tests.pods import guaranteed
 from tests.policy.cpu_machines import drawn, regular
+from tests.support.nodes import admitted, named, node
+from tests.support.pods import guaranteed
 
 MACHINE = drawn("0+1 2+3 |; 4+5 6+7")
 

@@ -13,11 +13,11 @@ from agent.model.podresources import CPU_TOKENS, NodeDevices
 from agent.policy.cpu_tokens import count_free_tokens, decide_tokens
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
-from tests.nodes import named, node
-from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular
 from tests.policy.reconcile.test_beside_kubelet import CAPACITY
 from tests.policy.reconcile.test_devices import BOTH, GPU, Node
+from tests.support.nodes import named, node
+from tests.support.pods import app, guaranteed
 
 ASKS = f"cpu=4 memory=1Gi {GPU}=1 {CPU_TOKENS}=4"
 POD = named("a", app(ASKS, ASKS))

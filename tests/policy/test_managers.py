@@ -9,8 +9,8 @@ import pytest
 from agent.model.cpuset import CPUSet
 from agent.policy.managers import ManagerConfig, StartError, start
 from agent.policy.topologymanager.options import TopologyScope
-from tests.nodes import GIB, machine, node
 from tests.policy.cpu_machines import drawn, regular
+from tests.support.nodes import GIB, machine, node
 
 
 @pytest.mark.parametrize(

@@ -23,14 +23,14 @@ from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import pod_splits
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.resize.state import effective_requests
-from tests.nodes import GIB, named, node
-from tests.pods import app, guaranteed, sized, spelt
 from tests.policy.admission.test_properties import nodes, pods
 from tests.policy.cpu_machines import regular
 from tests.policy.nodes import machine, managers
 from tests.policy.resize.test_properties import edits
 from tests.policy.resizing import EXCLUSIVE, Node, capacity, sizes
-from tests.states import EPOCH
+from tests.support.nodes import GIB, named, node
+from tests.support.pods import app, guaranteed, sized, spelt
+from tests.support.states import EPOCH
 
 ORIGIN = NodeIdentity("worker-1")
 

@@ -12,10 +12,10 @@ import agent.policy.reconcile
 from agent.policy.admission.pod import admit
 from agent.policy.grants import fresh
 from agent.policy.reconcile.observation import DesiredPod
-from tests.nodes import named
-from tests.pods import guaranteed
 from tests.policy.nodes import machine, managers, pod
 from tests.policy.reconciling import Node
+from tests.support.nodes import named
+from tests.support.pods import guaranteed
 
 
 @pytest.mark.parametrize("manager", ["cpumanager", "memorymanager", "topologymanager"])

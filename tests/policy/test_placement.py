@@ -7,9 +7,9 @@ from agent.model.pod import Pod
 from agent.policy.admission.placements import Placement, placements
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers
-from tests.nodes import GIB, PODS_ON, admitted, named, node
-from tests.pods import app, guaranteed, sized
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import GIB, PODS_ON, admitted, named, node
+from tests.support.pods import app, guaranteed, sized
 
 BUDGET = sized("cpu=4 memory=4Gi", "cpu=4 memory=4Gi")
 

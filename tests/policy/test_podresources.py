@@ -11,7 +11,7 @@ from agent.model.pod import Container, Pod, PodStatus
 from agent.model.podresources import PodView
 from agent.model.state import Blocks, CPUState, Grants, MemoryBlock, MemoryState, MemoryTable, NUMANodeState
 from agent.policy.podresources import Shape, podresources_view
-from tests.pods import app, guaranteed, init, pod, sidecar, sized
+from tests.support.pods import app, guaranteed, init, pod, sidecar, sized
 
 GIB = 1 << 30
 WHOLE = sized("cpu=4 memory=4Gi", "cpu=4 memory=4Gi")

@@ -24,12 +24,12 @@ from agent.policy.repair.adoption import EffectiveCpuset, Running, recover
 from agent.policy.repair.apply import plan_repair, with_all_steps
 from agent.policy.repair.plan import Change
 from agent.policy.resize.state import Actuation
-from tests.machines import read_machine
 from tests.node.machine.sysfs_machines import FIXTURES
-from tests.nodes import named
-from tests.pods import app, guaranteed
 from tests.policy.resizing import EXCLUSIVE, capacity
-from tests.states import EPOCH
+from tests.support.machines import read_machine
+from tests.support.nodes import named
+from tests.support.pods import app, guaranteed
+from tests.support.states import EPOCH
 
 
 def wanting(name, cpus, text="", **annotations):

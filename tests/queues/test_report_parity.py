@@ -21,10 +21,10 @@ from agent.policy.pods.kai import pod_preemptibility
 from agent.queues.accounting.node_report import NodeReport, charge_of_reported, decode_report, report_of_occupancy
 from agent.queues.rules.charge import NANO, ChargeOptions, PodCharge, pod_charge
 from agent.queues.rules.workloads import Directory
-from tests.nodes import node
-from tests.pods import app
 from tests.policy.cpu_machines import regular
-from tests.states import EPOCH
+from tests.support.nodes import node
+from tests.support.pods import app
+from tests.support.states import EPOCH
 
 MANAGERS = node(regular(4))
 ROOM: ResourceList = {"cpu": Quantity(Fraction(64))}

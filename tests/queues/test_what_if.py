@@ -20,7 +20,7 @@ from agent.queues.accounting.what_if import (
     resized,
 )
 from agent.queues.rules.options import QueueOptions
-from tests.pods import app, pod, sized, spelt
+from tests.support.pods import app, pod, sized, spelt
 
 WEB = pod(app("cpu=1 memory=1Gi", name="app"), app("cpu=2", name="log"))
 OPTIONS = QueueOptions()

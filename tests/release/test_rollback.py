@@ -15,11 +15,11 @@ import yaml
 from agent.client import connect_pod_resources
 from agent.formats.pods import PodError, decode_pod, encode_pod
 from agent.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS
-from tests.agents import TWO_SOCKETS, Agent, launched, pod_text, queued_pod_text
 from tests.e2e import unusual_pods
 from tests.kube.servers import pod
 from tests.kube.sources.pods_service import Kubelet, serving
 from tests.release.earlier import PREVIOUS, extract_release
+from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, queued_pod_text
 
 pytestmark = pytest.mark.real  # for the git history
 POLICIES = {

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.replay.recorded import lines
-from tests.shared import CONFORMANCE, SELECTED
+from tests.support.shared import CONFORMANCE, SELECTED
 
 ONE_IN = 14
 AT_LEAST = 8

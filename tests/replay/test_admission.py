@@ -10,7 +10,7 @@ import pytest
 from agent.replay.check import Tally, check
 from agent.replay.runner import Context, answer
 from tests.replay.recorded import RECORDS, differences, ids, lines
-from tests.shared import KUBELET
+from tests.support.shared import KUBELET
 
 OURS = RECORDS / "admission.jsonl"
 ADMITTED = {"op": "admit", "pod": {"metadata": {"uid": "a", "name": "a"}, "spec": {"containers": [{"name": "c"}]}}}

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from agent.replay.check import Tally, check
 from agent.replay.runner import Context, answer
 from tests.replay.recorded import RECORDS, answered
-from tests.shared import KUBELET, QUEUES, records
+from tests.support.shared import KUBELET, QUEUES, records
 
 Path = tuple[Any, ...]
 INFORMATION = {"stage"}

@@ -10,7 +10,7 @@ from agent.errors import BadInputError
 from agent.formats.kubelet_files.go_types import fnv1a
 from agent.replay.checkpoint import replay
 from agent.replay.runner import Context
-from tests.shared import KUBELET, records
+from tests.support.shared import KUBELET, records
 
 
 def test_checkpoint_replay_returns_validity_and_decoded_state() -> None:

@@ -25,9 +25,9 @@ from agent.policy.reconcile.devices import DEVICES_AWAITED
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Refused
 from agent.replay.check import Tally, check
 from agent.replay.runner import Context, answer
-from tests.nodes import PODS_ON, named, node
-from tests.pods import app, guaranteed, sized
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import PODS_ON, named, node
+from tests.support.pods import app, guaranteed, sized
 
 ROOM = NodeCapacity({}, {name: Quantity.of(amount) for name, amount in (("cpu", 7), ("memory", 2**50), ("pods", 4))})
 NODE = node(regular(8, sockets=2, numa=2), memory_policy="Static", feature_gates=PODS_ON)

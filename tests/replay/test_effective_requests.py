@@ -7,7 +7,7 @@ import pytest
 from agent.formats.pods import PodError
 from agent.replay.pods import effective_requests as replay
 from agent.replay.runner import Context
-from tests.shared import KUBELET, records
+from tests.support.shared import KUBELET, records
 
 
 def test_returns_one_result_per_set_of_options() -> None:

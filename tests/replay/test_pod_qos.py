@@ -8,7 +8,7 @@ import pytest
 
 from agent.replay.pods import qos_classes as replay
 from agent.replay.runner import Context
-from tests.shared import KUBELET, records
+from tests.support.shared import KUBELET, records
 
 BOTH = {"cpu": "1", "memory": "1Gi"}
 

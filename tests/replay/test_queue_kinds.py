@@ -10,7 +10,7 @@ import pytest
 from agent.queues.rules.options import Profile
 from agent.replay.check import Tally, check
 from agent.replay.runner import Context, answer, handler
-from tests.shared import QUEUES, SELECTED, records
+from tests.support.shared import QUEUES, SELECTED, records
 
 KINDS = ("fair_share", "reclaimable", "queue_order", "resize_admission", "capacity_policy")
 

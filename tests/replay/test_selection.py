@@ -9,7 +9,7 @@ from agent.replay.check import Tally, check
 from agent.replay.runner import Context, answer
 from tests.replay.recorded import differences, lines
 from tests.replay.selection import select, sources
-from tests.shared import CONFORMANCE, SELECTED, records
+from tests.support.shared import CONFORMANCE, SELECTED, records
 
 # `known` counts the deliberate differences of docs/reference/differences.md.
 KUBELET = {

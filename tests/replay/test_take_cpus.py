@@ -10,7 +10,7 @@ from agent.errors import BadInputError
 from agent.model.cpuset import CPUSet
 from agent.replay import take_cpus, topology
 from agent.replay.runner import Context, decode_machine
-from tests.shared import KUBELET, records
+from tests.support.shared import KUBELET, records
 
 TWO_CORES = {
     "cpus": [

@@ -10,7 +10,7 @@ from agent.errors import BadInputError
 from agent.replay.check import Tally, check
 from agent.replay.runner import Context, answer
 from agent.replay.topology_hints import replay
-from tests.shared import KUBELET, records
+from tests.support.shared import KUBELET, records
 
 TWO_NODES = {"cpus": [{"id": cpu, "core": cpu, "socket": cpu // 2, "numa": cpu // 2} for cpu in range(4)]}
 

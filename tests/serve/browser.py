@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.ports import reserve_port
+from tests.support.ports import reserve_port
 
 PATIENCE_SECONDS = 30.0
 # without the networking flags, Chromium makes background requests to its vendor's services

@@ -25,7 +25,7 @@ from agent.serve.sockets import SocketAccess
 from tests.serve.clients import SECONDS, channel, client, names, raw_call
 from tests.serve.raw_http2 import DATA, END_STREAM, PREFACE, SETTINGS, RawClient, frame
 from tests.serve.views import empty_view, shared, with_pods
-from tests.waiting import wait_for_value
+from tests.support.waiting import wait_for_value
 
 pytestmark = pytest.mark.long
 

@@ -24,10 +24,10 @@ from agent.serve.loop import ServingLoop
 from agent.serve.tls import ServerTLS
 from tests.accountant.clusters import report, upsize
 from tests.accountant.test_server import CLUSTER, serving, write_objects
-from tests.agents import TWO_SOCKETS, Agent, launched, pod_text
-from tests.certificates import Pair, make_ca, make_pair
-from tests.ports import reserve_port
-from tests.waiting import TIMEOUT_SECONDS
+from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text
+from tests.support.certificates import Pair, make_ca, make_pair
+from tests.support.ports import reserve_port
+from tests.support.waiting import TIMEOUT_SECONDS
 
 LIMIT = 200
 CLIENTS = 60  # for each socket; within the smallest listen backlog

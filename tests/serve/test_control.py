@@ -30,7 +30,7 @@ from agent.serve.control_client import (
     RemoteError,
 )
 from agent.serve.sockets import SocketInUseError
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 class PodUnknownError(BadInputError):

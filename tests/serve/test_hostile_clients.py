@@ -20,7 +20,7 @@ from agent.serve.podresources import BOUNDS, Endpoint, PodResourcesServer
 from agent.serve.sockets import SocketAccess
 from tests.serve.clients import SECONDS, channel, client, list_status_code, names, raw_call
 from tests.serve.raw_http2 import PREFACE, RawClient
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 LIST = "/v1.PodResourcesLister/List"
 ANSWERS = Answers(list=encode_get(PodView("web", "default")) * 4000)  # about 64 KiB

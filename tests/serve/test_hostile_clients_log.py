@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from tests.agents import pod_text, running
 from tests.serve.clients import client, names
 from tests.serve.raw_http2 import RawClient
+from tests.support.agents import pod_text, running
 
 LEAVERS = 30
 

@@ -13,7 +13,7 @@ import pytest
 from agent.serve.http import HTTPAddressError, HTTPLimits, HTTPServer
 from agent.serve.loop import ServingLoop
 from agent.serve.routes import Request, Response
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 Start = Callable[..., HTTPServer]
 LOOPBACK = "127.0.0.1"

@@ -10,7 +10,7 @@ from agent.serve import podresources_upstream
 from agent.serve.loop import ServingLoop
 from agent.serve.podresources_upstream import UpstreamAccess, UpstreamPoller
 from tests.serve.kubelets import Kubelet, device, holding, serving
-from tests.waiting import wait_for_value
+from tests.support.waiting import wait_for_value
 
 GPU, NIC = "example.com/gpu-memory", "example.com/nic"
 DEVICES = [device(GPU, f"gpu-{number}", numa=number % 2) for number in range(2000)]

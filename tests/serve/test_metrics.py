@@ -42,7 +42,7 @@ from agent.serve.metrics import (
 from agent.serve.podresources import PodResourcesCallLabels
 from agent.serve.routes import Request
 from agent.serve.series import SERIES, Counters
-from tests.states import EPOCH
+from tests.support.states import EPOCH
 
 EIGHT = Machine(discover(RawCPU(cpu, cpu // 2, cpu // 4, cpu // 4, cpu // 4) for cpu in range(8)), {}, {})
 Samples = Mapping[tuple[str, frozenset[tuple[str, str]]], float]

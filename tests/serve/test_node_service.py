@@ -20,9 +20,9 @@ from agent.serve.loop import ServingLoop
 from agent.serve.node_service import SERVICE, NodeService
 from agent.serve.node_view import NodeSnapshots, NodeView
 from agent.serve.sockets import SocketAccess
-from tests.agents import pod_text
-from tests.pods import amounts
 from tests.serve.views import CAPACITY, empty_view, exclusive, shared, with_pods
+from tests.support.agents import pod_text
+from tests.support.pods import amounts
 
 PATIENCE_SECONDS = 30.0
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from agent.model.cpuset import CPUSet
-from tests.agents import Agent, pod_text, running
 from tests.node.machine.sysfs_tree import regular, write_tree
-from tests.ports import reserve_port
 from tests.serve.browser import Browser, browsing, missing
+from tests.support.agents import Agent, pod_text, running
+from tests.support.ports import reserve_port
 
 pytestmark = pytest.mark.real
 

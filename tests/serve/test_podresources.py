@@ -25,7 +25,7 @@ from agent.serve.loop import ServingLoop
 from agent.serve.podresources import KUBELET_LIMIT, Endpoint, PodResourcesServer, RateLimit
 from agent.serve.sockets import SocketAccess, SocketInUseError
 from tests.serve.clients import SECONDS, channel, client, list_status_code, names, raw_call
-from tests.threads import woken
+from tests.support.threads import woken
 
 VIEW = PodResourcesView(
     pods=(

@@ -21,10 +21,10 @@ from agent.proto import podresources_v1alpha1_pb2_grpc as v1alpha1_grpc
 from agent.serve import podresources_upstream
 from agent.serve.loop import ServingLoop
 from agent.serve.podresources_upstream import UpstreamAccess, UpstreamPoller, extract_devices, remove_unknown_numa_nodes
-from tests.agents import PATIENCE_SECONDS, Agent, pod_text, running
-from tests.ports import reserve_port
 from tests.serve.kubelets import Kubelet, serving
-from tests.waiting import wait_for_value
+from tests.support.agents import PATIENCE_SECONDS, Agent, pod_text, running
+from tests.support.ports import reserve_port
+from tests.support.waiting import wait_for_value
 
 GPU = v1.ContainerDevices(
     resource_name="example.com/gpu", device_ids=["gpu-1", "gpu-0"], topology=v1.TopologyInfo(nodes=[v1.NUMANode(ID=1)])

@@ -13,9 +13,9 @@ from agent.policy.managers import Managers
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.serve.node_view import NodeView
-from tests.nodes import named, node
-from tests.pods import amounts, app
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import named, node
+from tests.support.pods import amounts, app
 
 CAPACITY = NodeCapacity(amounts("cpu=1000 memory=1Ti pods=1000"), amounts("cpu=1000 memory=1Ti pods=1000"))
 

@@ -9,9 +9,9 @@ import pytest
 from agent.config.schema import Config
 from agent.formats.state import encode
 from agent.setup.foreign_state import is_state_foreign
-from tests.agents import PATIENCE_SECONDS, Agent
 from tests.installation.hosts import kubelet_state
-from tests.states import small_state
+from tests.support.agents import PATIENCE_SECONDS, Agent
+from tests.support.states import small_state
 
 
 @pytest.mark.parametrize(

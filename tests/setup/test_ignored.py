@@ -18,7 +18,7 @@ from agent.config import load as loading
 from agent.config.load import ConfigError, load
 from agent.daemon.preflight import config_warnings
 from agent.setup.ignored import find_ignored_settings
-from tests.agents import TWO_SOCKETS, running
+from tests.support.agents import TWO_SOCKETS, running
 
 ROOT = Path(__file__).resolve().parents[2]
 # The settings, the ignored key, and a part of the advice. The chart's tests use both tables too.

@@ -19,12 +19,12 @@ from agent.policy.grants import fresh
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.setup.managers import node_capacity
 from tests.node.machine import sysfs_tree
-from tests.nodes import GIB, machine, named
-from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import capacity, said, sizes
-from tests.state_managers import reconcile, started
-from tests.states import EPOCH
+from tests.support.nodes import GIB, machine, named
+from tests.support.pods import app, guaranteed
+from tests.support.state_managers import reconcile, started
+from tests.support.states import EPOCH
 
 MIB = 2**20
 CPUS = regular(8, sockets=2, numa=2)

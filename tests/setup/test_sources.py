@@ -9,8 +9,8 @@ import pytest
 from agent.config.schema import Config, ServerSource
 from agent.setup import sources as source_settings
 from agent.setup.sources import probe_sources, resolve_accountant_connection
-from tests.certificates import make_ca
 from tests.kube.servers import pod_list, served
+from tests.support.certificates import make_ca
 
 
 def test_pods_socket_defaults_to_configured_kubelet_root(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from importlib.util import cache_from_source
 from pathlib import Path
 from typing import Any
 
-from waiting import wait_until  # tests/waiting.py, copied next to this script
+from waiting import wait_until  # tests/support/waiting.py, copied next to this script
 
 UNIT = "pinfold.service"
 OVERRIDE = Path("/run/systemd/system/pinfold.service.d/test.conf")

@@ -12,7 +12,7 @@ import pytest
 from agent.commands.config import describe_config_effects
 from agent.config.kubelet.distributions import DISTRIBUTIONS
 from agent.config.load import load
-from tests.agents import TWO_SOCKETS
+from tests.support.agents import TWO_SOCKETS
 from tests.systemd.cache import REPOSITORY
 
 # Without a checkout, use the copy that the wheel installed.

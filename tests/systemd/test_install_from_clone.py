@@ -16,12 +16,12 @@ from pathlib import Path
 import pytest
 
 from agent import __version__
-from tests.agents import PATIENCE_SECONDS
+from tests.support.agents import PATIENCE_SECONDS
+from tests.support.waiting import wait_until
 from tests.systemd.cache import PYTHON, root_file_system
 from tests.systemd.clone import run_in_clone, shell
 from tests.systemd.container import run_in
 from tests.systemd.document import GUIDES, bash_blocks, sections
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]  # the first run on a machine makes a root file system
 

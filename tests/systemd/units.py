@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from waiting import wait_until  # tests/waiting.py, copied next to this script
+from waiting import wait_until  # tests/support/waiting.py, copied next to this script
 
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.systemd import SystemdBus, SystemdError

@@ -17,7 +17,7 @@ from agent.errors import AgentError
 from agent.model.pod import Pod
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.observation import DesiredPod
-from agent.worker import RetryLoop
+from agent.process.worker import RetryLoop
 
 _log = logging.getLogger("pinfold")
 

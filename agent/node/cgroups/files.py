@@ -12,9 +12,9 @@ from functools import lru_cache, partial
 from pathlib import Path, PurePosixPath
 from typing import Protocol
 
-from agent.bounded_calls import BoundedCalls
 from agent.model.cpuset import CPUSet
 from agent.policy.cgroups.names import CgroupNameError
+from agent.process.bounded_calls import BoundedCalls
 
 MAX_FILE_BYTES = 1 << 20  # cgroup.procs of a cgroup with 100,000 tasks
 

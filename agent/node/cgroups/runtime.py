@@ -14,7 +14,6 @@ from typing import TypeVar
 
 import grpc
 
-from agent.bounded_calls import BoundedCalls
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.enforcer import CgroupOperations
 from agent.node.cgroups.errors import (
@@ -30,6 +29,7 @@ from agent.node.cgroups.kubepods import has_crun_subgroup
 from agent.node.cgroups.units import UnitWriter, is_runtime_scope
 from agent.policy.cgroups.names import ContainerCgroup, parse_cgroup
 from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, Observed, Settings, lacking
+from agent.process.bounded_calls import BoundedCalls
 from agent.proto import cri_runtime_v1_pb2 as cri
 from agent.proto import cri_runtime_v1_pb2_grpc as cri_grpc
 

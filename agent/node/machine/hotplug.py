@@ -16,7 +16,7 @@ from typing import Protocol
 import pyudev
 
 from agent.errors import AgentError
-from agent.worker import Worker
+from agent.process.worker import Worker
 
 SUBSYSTEMS = ("cpu", "memory", "node")
 DEBOUNCE_SECONDS = 0.2  # hotplugging a memory module or a core causes a burst of events

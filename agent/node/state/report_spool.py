@@ -10,9 +10,9 @@ import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.bounded_calls import BoundedCalls
 from agent.errors import AgentError
 from agent.node.state.files import FileOps, replace_file, sync_directory
+from agent.process.bounded_calls import BoundedCalls
 
 _SUFFIX = ".json"
 _PARTIAL = ".partial"

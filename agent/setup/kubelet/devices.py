@@ -15,7 +15,7 @@ from agent.config.schema import POLICIES, Config
 from agent.errors import AgentError
 from agent.model.machine import Machine
 from agent.model.podresources import DeviceNodes
-from agent.own_pod import hint_for_deployment
+from agent.process.own_pod import hint_for_deployment
 
 NOT_READ = "podResources.upstream is null, so the kubelet's devices are not read"
 _COST = "up to half of the pods that the static CPU policy aligns with their devices are not aligned"

@@ -10,7 +10,7 @@ from pathlib import Path
 from agent.config.kubelet.locate import Kubelet
 from agent.config.kubelet.merged import CONFIGZ
 from agent.errors import AgentError
-from agent.own_pod import MIGRATE, hint_for_deployment, own_pod_name
+from agent.process.own_pod import MIGRATE, hint_for_deployment, own_pod_name
 
 MAX_BYTES = 16 << 20
 _KEYS = {"cpuManagerPolicy": ("static", "none"), "memoryManagerPolicy": ("Static", "None")}

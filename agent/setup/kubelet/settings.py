@@ -14,9 +14,9 @@ from typing import Any
 from agent.config.kubelet.locate import POD_RESOURCES_SOCKET, SETTINGS_HINT, Kubelet, locate_kubelet
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Config
-from agent.own_pod import own_pod_name
+from agent.process.own_pod import own_pod_name
+from agent.process.worker import Worker
 from agent.setup.sources import fetch_kubelet_configz
-from agent.worker import Worker
 
 REFRESH_SECONDS = 300.0  # catches a kubelet restart that no pod source has detected
 _TIMEOUT_SECONDS = 2.0

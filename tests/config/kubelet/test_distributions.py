@@ -21,7 +21,7 @@ from agent.setup.kubelet.settings import load_with_kubelet_defaults
 from tests.config.kubelet import layouts
 from tests.config.kubelet.layouts import SETTINGS, WITH_UNIT, WITHOUT_UNIT, Host, document
 from tests.kube.servers import served
-from tests.ports import reserve_port
+from tests.support.ports import reserve_port
 
 TAKEN_OVER = {key: value for key, value in SETTINGS.items() if key not in ("cpuCFSQuota", "maxPods")}
 TAKEN_OVER["featureGates"] = {**SETTINGS["featureGates"], "PodLevelResourceManagers": False}

@@ -19,7 +19,7 @@ from agent.formats.kubelet_files.memory_manager import (
     read_memory_checkpoint,
     write_memory_checkpoint,
 )
-from tests.shared import SHARED
+from tests.support.shared import SHARED
 
 FOLDER = Path(__file__).parents[3] / "checkpoints"
 FILES = sorted(path for path in FOLDER.glob("*/*/*_state") if path.parent.parent.name != "pinfold_state")

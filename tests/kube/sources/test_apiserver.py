@@ -17,10 +17,10 @@ from agent.kube.list_watch import WatchTimeouts
 from agent.kube.sources import listed_pods
 from agent.kube.sources.apiserver import MAX_PAGE_BYTES, APIServerSource
 from agent.kube.sources.source import PodSourceRunner
-from agent.worker import LONGEST_WAIT_SECONDS, backoff_seconds
+from agent.process.worker import LONGEST_WAIT_SECONDS, backoff_seconds
 from tests.kube.servers import Answer, Asked, RunningHTTPServer, bookmark, certificate, event, pod, pod_list, served
-from tests.shared import SHARED
-from tests.waiting import wait_until
+from tests.support.shared import SHARED
+from tests.support.waiting import wait_until
 
 Watch = Callable[[Answer, str], None]  # the stream, the resourceVersion that was asked for
 

@@ -20,8 +20,8 @@ from agent.model.pod import LOAD_BALANCING, PREFER_ISOLATED
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.setup.sources import build_pod_sources
 from tests.kube.servers import Answer, Asked, RunningHTTPServer, certificate, pod, pod_list, served
-from tests.shared import SHARED
-from tests.waiting import wait_until
+from tests.support.shared import SHARED
+from tests.support.waiting import wait_until
 
 
 @contextmanager

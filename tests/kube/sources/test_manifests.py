@@ -9,7 +9,7 @@ import pytest
 
 from agent.kube.sources import manifests as manifest_directory
 from agent.kube.sources.manifests import ManifestDirectory, ManifestListing
-from tests.agents import pod_text
+from tests.support.agents import pod_text
 
 
 def pod_names(listing: ManifestListing) -> list[str]:

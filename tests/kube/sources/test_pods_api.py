@@ -43,9 +43,9 @@ from tests.kube.sources.pods_service import (
     scripted_stream,
     serving,
 )
-from tests.shared import SHARED
-from tests.threads import woken
-from tests.waiting import wait_until
+from tests.support.shared import SHARED
+from tests.support.threads import woken
+from tests.support.waiting import wait_until
 
 A, B, C = pod("a", 1, "2"), pod("b", 2), pod("c", 3)
 CUT = grpc.StatusCode.UNAVAILABLE

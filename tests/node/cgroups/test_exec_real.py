@@ -25,7 +25,7 @@ from agent.policy.cgroups.settings import Settings
 from agent.serve.control import ControlServer
 from agent.serve.control_client import FINISHED, PREPARE, ExecFinished, ExecGrant
 from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 DB = ContainerCgroup("uid-1", "db")

@@ -13,7 +13,7 @@ from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.kubepods import Instances, KubeletCgroups
 from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
-from tests.runtime_names import Runtime, container_leaf
+from tests.support.runtime_names import Runtime, container_leaf
 
 DB, PAUSE, WEB = "a" * 64, "b" * 64, "c" * 64
 

@@ -19,7 +19,7 @@ from agent.policy.cgroups.names import (
     qos_cgroup,
 )
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
-from tests.runtime_names import Runtime, container_leaf
+from tests.support.runtime_names import Runtime, container_leaf
 
 DB, PAUSE, WEB = "a" * 64, "b" * 64, "c" * 64
 IDS = {DB: ContainerCgroup("u-1", "db"), WEB: ContainerCgroup("u-2", "web")}

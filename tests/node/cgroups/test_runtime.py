@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from agent.bounded_calls import BoundedCalls
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.node.cgroups.errors import CgroupGoneError, RuntimeCallError
@@ -14,6 +13,7 @@ from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.runtime import CRIClient, RuntimeCpusetSyncer, RuntimeWriter
 from agent.policy.cgroups.names import Driver, pod_cgroup
 from agent.policy.cgroups.settings import Settings
+from agent.process.bounded_calls import BoundedCalls
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 
 

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from agent.bounded_calls import BoundedCalls
 from agent.errors import BadInputError
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.errors import NoControllerError, NotEffectiveError
@@ -23,9 +22,10 @@ from agent.node.cgroups.units import UnitWriter
 from agent.node.machine.processes import Process, TaskError
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Settings
+from agent.process.bounded_calls import BoundedCalls
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.cgroups.scripted_manager import Answer, RefusalError, ScriptedManager
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 QOS = PurePosixPath("kubepods.slice/kubepods-burstable.slice")
 PLAIN = PurePosixPath("kubepods/burstable")

@@ -24,7 +24,7 @@ from agent.node.exec_process import run_in_cgroups
 from agent.node.machine.processes import read_cpu_affinity
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent, sleeper
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 

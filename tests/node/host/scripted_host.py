@@ -18,7 +18,7 @@ from agent.node.host.units import UnitReader
 from agent.node.machine.sysfs import parse_mask
 from agent.node.state.host_record import HostRecordFile
 from agent.policy.host_isolation import DesiredIsolation, IsolationTarget, workload_cgroups
-from tests.faults import Strike, StruckOps, nothing
+from tests.support.faults import Strike, StruckOps, nothing
 
 NODES = {0: CPUSet.parse("0-3"), 1: CPUSet.parse("4-7")}
 

@@ -14,8 +14,8 @@ from agent.model.cpuset import CPUSet
 from agent.node.host.settings import HOST_MOUNTS
 from agent.node.state.host_record import NAME, DamagedHostRecordError
 from agent.policy.host_isolation import DesiredIsolation, IsolationTarget
-from tests.faults import nothing
 from tests.node.host.scripted_host import ScriptedHost, goal
+from tests.support.faults import nothing
 
 
 @pytest.fixture

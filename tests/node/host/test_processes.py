@@ -8,12 +8,12 @@ import subprocess
 
 import pytest
 
-from agent.bounded_calls import BoundedCalls
 from agent.daemon.confined_units import BEFORE_ALLOCATING_SECONDS, ConfinedUnits
 from agent.model.cpuset import CPUSet
 from agent.node.host.processes import AffinityReader
 from agent.policy.host_isolation import IsolationTarget
 from agent.policy.own_affinity import REMEMBERED_SECONDS
+from agent.process.bounded_calls import BoundedCalls
 from tests.node.host.scripted_host import ScriptedHost, goal
 
 SERVICES = IsolationTarget.SERVICES

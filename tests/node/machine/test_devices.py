@@ -12,8 +12,8 @@ from agent.model.pod import CPU_PREFERENCES, DEVICE_NUMA_NODE
 from agent.node.machine.devices import capture_device_files, list_devices, locate_device
 from agent.policy.reconcile.observation import DesiredPod
 from tests.node.machine.sysfs_machines import FIXTURES
-from tests.nodes import named
-from tests.pods import guaranteed
+from tests.support.nodes import named
+from tests.support.pods import guaranteed
 
 
 def add_devices(root: Path) -> None:

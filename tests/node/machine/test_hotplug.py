@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource
-from tests.faults import crash_once
-from tests.threads import woken
+from tests.support.faults import crash_once
+from tests.support.threads import woken
 
 
 class FakeEvents:

@@ -17,7 +17,7 @@ from agent.node.machine.topology import read_topology
 from tests.node.machine.sysfs_machines import EXAMPLE_ARCHIVE, FIXTURES, MACHINES, tree_files
 from tests.node.machine.sysfs_reading import groups
 from tests.node.machine.sysfs_tree import Style, regular, write_tree
-from tests.shared import SHARED
+from tests.support.shared import SHARED
 
 CPU = "sys/devices/system/cpu"
 MACHINE_DIRECTORIES = sorted(path for path in FIXTURES.iterdir() if path.is_dir())

@@ -19,8 +19,8 @@ from agent.policy.reconcile.observation import DesiredPod, Observation, Plan
 from tests.fleet.agents import small
 from tests.policy.nodes import pod
 from tests.replay.test_decision_record import NODE, ROOM, differences
-from tests.state_managers import reconcile, rules, started
-from tests.states import EPOCH
+from tests.support.state_managers import reconcile, rules, started
+from tests.support.states import EPOCH
 
 
 def decide(directory, name, max_bytes=1 << 20):

@@ -29,7 +29,7 @@ from agent.node.state.store import (
     detect_storage_problem,
     needs_saving,
 )
-from tests.states import small_state
+from tests.support.states import small_state
 
 NOW = datetime(2025, 6, 1, 12, 0, 0, tzinfo=UTC)
 

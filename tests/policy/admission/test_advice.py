@@ -18,9 +18,9 @@ from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.admission.pod import admit_pod
 from agent.policy.grants import fresh, remove
 from agent.policy.managers import Managers
-from tests.nodes import GIB, named, node
-from tests.pods import guaranteed
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import GIB, named, node
+from tests.support.pods import guaranteed
 
 POLICIES = ("none", "best-effort", "restricted", "single-numa-node")
 

@@ -9,9 +9,9 @@ from agent.model.machine import Machine
 from agent.policy.admission.pod import admit
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, Managers, start
-from tests.nodes import GIB, admitted, cpus_of, memory_of, named, node
-from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import drawn, regular
+from tests.support.nodes import GIB, admitted, cpus_of, memory_of, named, node
+from tests.support.pods import app, guaranteed
 
 MIB = 2**20
 

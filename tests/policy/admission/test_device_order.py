@@ -17,10 +17,10 @@ from agent.policy.topologymanager.hints import CapacityHints, Requirement
 from agent.policy.topologymanager.merge import merge
 from agent.policy.topologymanager.options import TopologyPolicy, TopologyPolicyName
 from agent.policy.topologymanager.providers import enumerate_hints
-from tests.nodes import named, node
-from tests.pods import guaranteed
 from tests.policy.cpu_machines import regular
-from tests.states import EPOCH
+from tests.support.nodes import named, node
+from tests.support.pods import guaranteed
+from tests.support.states import EPOCH
 
 GPU = "example.com/gpu"
 

@@ -8,8 +8,8 @@ from agent.model.pod import Pod, PodStatus, QOSClass, ResourceRequirements
 from agent.policy.admission.eligibility import exclusive_requests
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.pods.requests import pod_level_resources_set
-from tests.nodes import GIB
-from tests.pods import app, guaranteed, init, pod, sidecar, sized
+from tests.support.nodes import GIB
+from tests.support.pods import app, guaranteed, init, pod, sidecar, sized
 
 OFF = FeatureGates()
 ON = FeatureGates.of({"PodLevelResourceManagers": True})

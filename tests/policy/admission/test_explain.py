@@ -17,9 +17,9 @@ from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.admission.pod import admit
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.managers import Managers, start
-from tests.nodes import GIB, admitted, named, node
-from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import GIB, admitted, named, node
+from tests.support.pods import app, guaranteed
 
 TWO = regular(16, numa=2)
 

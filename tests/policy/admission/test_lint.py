@@ -11,7 +11,7 @@ from agent.model.pod import Container, Pod, ResourceRequirements
 from agent.policy.admission.lint import LintFinding, LintSeverity, lint_pod
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.topologymanager.options import TopologyScope
-from tests.pods import app, guaranteed, init, pod, pods, sidecar, sized
+from tests.support.pods import app, guaranteed, init, pod, pods, sidecar, sized
 
 MANAGERS = FeatureGates(pod_level_resource_managers=True)
 POD = TopologyScope.POD

@@ -6,9 +6,9 @@ from agent.policy.admission.pod import admit
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.topologymanager.devices import DeviceHints
 from agent.policy.topologymanager.hints import Hint
-from tests.nodes import GIB, admitted, named, node
-from tests.pods import guaranteed, init
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import GIB, admitted, named, node
+from tests.support.pods import guaranteed, init
 
 ONE = "cpu=1 memory=1Gi"
 

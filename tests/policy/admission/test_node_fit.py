@@ -6,8 +6,8 @@ import pytest
 
 from agent.model.pod import Pod
 from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, check_node_fit, in_words
-from tests.nodes import named
-from tests.pods import amounts, app, guaranteed, init, sized
+from tests.support.nodes import named
+from tests.support.pods import amounts, app, guaranteed, init, sized
 
 ROOM = NodeCapacity(
     amounts("cpu=8 memory=16Gi pods=3"),

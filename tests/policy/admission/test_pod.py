@@ -17,9 +17,9 @@ from agent.policy.grants import container_started, fresh, remove
 from agent.policy.refusal import AllocationError
 from agent.policy.topologymanager.devices import DeviceHints
 from agent.policy.topologymanager.hints import Hint
-from tests.nodes import GIB, PODS_ON, admitted, cpus_of, memory_of, named, node, outcome
-from tests.pods import app, guaranteed, init, sidecar, sized
 from tests.policy.cpu_machines import drawn, regular
+from tests.support.nodes import GIB, PODS_ON, admitted, cpus_of, memory_of, named, node, outcome
+from tests.support.pods import app, guaranteed, init, sidecar, sized
 
 T4 = regular(4)
 T6 = regular(6)

@@ -10,9 +10,9 @@ from agent.model.state import Blocks
 from agent.policy.admission.pod_level import check_shared_pool, slice_cpus, slice_memory
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
 from agent.policy.refusal import EmptyPodSharedPoolError
-from tests.nodes import named, node
-from tests.pods import app, init, sidecar
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import named, node
+from tests.support.pods import app, init, sidecar
 
 POD_LEVEL = CPUSet.parse("1-4")
 LONG = "sum of exclusive container cpu requests equals pod budget, leaving no cpus for shared containers"

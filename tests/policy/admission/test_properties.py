@@ -19,9 +19,9 @@ from agent.policy.admission.pod import admit
 from agent.policy.grants import container_started, fresh, refit, remove
 from agent.policy.managers import Managers
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
-from tests.nodes import named, node, renamed
-from tests.pods import app, init, sidecar, sized
 from tests.policy.cpu_machines import drawn, regular
+from tests.support.nodes import named, node, renamed
+from tests.support.pods import app, init, sidecar, sized
 
 topologies = st.builds(
     regular,

@@ -24,9 +24,9 @@ from agent.policy.admission.sharing import SharedPoolCause, SuggestedChange, fin
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers, start
 from agent.setup.managers import manager_config
-from tests.nodes import PODS_ON, admitted, machine, named, node
-from tests.pods import app, guaranteed, init, sidecar, sized
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import PODS_ON, admitted, machine, named, node
+from tests.support.pods import app, guaranteed, init, sidecar, sized
 
 MACHINE = machine(regular(64))
 STATIC = node(regular(8), feature_gates=PODS_ON, topology_policy="best-effort")

@@ -12,7 +12,7 @@ from agent.model.state import CPUState, Grants, MemoryBlock, MemoryState
 from agent.policy.cgroups.intents import CgroupOptions, Intent, intent
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
-from tests.pods import app, guaranteed, init, pod, sidecar, sized
+from tests.support.pods import app, guaranteed, init, pod, sidecar, sized
 
 GIB = 1 << 30
 OURS = CgroupOptions(owned=frozenset({"u1"}))

@@ -12,8 +12,8 @@ from agent.policy.cgroups.intents import CgroupOptions, Intents
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.pins import Pin, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings
-from tests.nodes import named
-from tests.pods import app
+from tests.support.nodes import named
+from tests.support.pods import app
 
 ALL = CPUSet.parse("0-3")
 POD = PodCgroup("p")

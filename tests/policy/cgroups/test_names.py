@@ -21,8 +21,8 @@ from agent.policy.cgroups.names import (
     pod_cgroup,
     qos_cgroup,
 )
-from tests.runtime_names import Runtime, container_leaf
-from tests.shared import SHARED
+from tests.support.runtime_names import Runtime, container_leaf
+from tests.support.shared import SHARED
 
 UID = "5c1d9052-806b-4da6-a978-ab8429bf033c"
 UID_ = UID.replace("-", "_")

@@ -16,7 +16,7 @@ from agent.policy.cgroups.intents import CgroupOptions, Intents, intent
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import Pin, PinPlan, PinStep, pins, pins_of
 from agent.policy.cgroups.settings import NO_LIMIT, Observed
-from tests.pods import app, guaranteed, pod
+from tests.support.pods import app, guaranteed, pod
 
 ALL = CPUSet.parse("0-7")
 OURS = CgroupOptions(owned=frozenset({"u1"}))

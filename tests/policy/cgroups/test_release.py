@@ -9,9 +9,9 @@ from agent.model.pod import QOSClass
 from agent.policy.cgroups.intents import CgroupOptions, released
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.settings import Settings
-from tests.nodes import PODS_ON, admitted, named, node
-from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import PODS_ON, admitted, named, node
+from tests.support.pods import app, guaranteed
 
 ALL = CPUSet.parse("0-7")
 

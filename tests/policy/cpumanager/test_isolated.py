@@ -23,10 +23,10 @@ from agent.policy.repair.adoption import EffectiveCpuset, RunningPod, adopt
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Change
 from agent.policy.resize.pinned import resize_pinned
-from tests.nodes import admitted, cpus_of, named, node, outcome
-from tests.pods import guaranteed, sized
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import EXCLUSIVE, Node, capacity, cpu, sizes
+from tests.support.nodes import admitted, cpus_of, named, node, outcome
+from tests.support.pods import guaranteed, sized
 
 POLICIES = st.sampled_from(["none", "best-effort", "restricted", "single-numa-node"])
 OPTIONS = st.sampled_from(

@@ -22,8 +22,8 @@ from agent.policy.cpumanager.static import (
     reusable_after,
 )
 from agent.policy.refusal import SMTAlignmentError
-from tests.pods import app
 from tests.policy.cpu_machines import drawn, regular
+from tests.support.pods import app
 
 SMT = drawn("0+4 1+5 |; 2+6 3+7")
 HYBRID = drawn("0+1 2+3 4 5")

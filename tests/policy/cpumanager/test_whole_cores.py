@@ -17,9 +17,9 @@ from agent.policy.admission.pod import admit
 from agent.policy.available import available
 from agent.policy.grants import fresh
 from agent.policy.resize.pinned import PinnedResizeRefusal, resize_pinned
-from tests.nodes import PODS_ON, admitted, named, node
-from tests.pods import app, guaranteed, sized
 from tests.policy.cpu_machines import drawn
+from tests.support.nodes import PODS_ON, admitted, named, node
+from tests.support.pods import app, guaranteed, sized
 
 WHOLE = {"full-pcpus-only": "true"}
 HYBRID = drawn("0+1 2+3 4+5 6+7 8 9 10 11")

@@ -14,9 +14,9 @@ from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, asks_for_hugepages, missing_hugepages
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DecisionKind, DesiredPod, Observation, Plan
-from tests.nodes import GIB, named, node
-from tests.pods import app, guaranteed, init
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import GIB, named, node
+from tests.support.pods import app, guaranteed, init
 
 HUGE = "cpu=1 memory=1Gi hugepages-2Mi=512Mi"
 MIB = 2**20

@@ -11,8 +11,8 @@ from agent.policy.memorymanager.placement import allocate_memory, check_page_siz
 from agent.policy.memorymanager.static import charge, fresh_machine_state, reserve
 from agent.policy.refusal import AllocationError
 from agent.policy.topologymanager.hints import Hint
-from tests.nodes import GIB
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import GIB
 
 FOUR = Machine(regular(8, numa=4), {node: {"memory": 4 * GIB} for node in range(4)}, {})
 ANY = Hint(None, False)

@@ -23,9 +23,9 @@ from agent.policy.memorymanager.static import (
     reusable_after,
     shrink_init_blocks,
 )
-from tests.nodes import GIB, named
-from tests.pods import app, guaranteed, init, sidecar
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import GIB, named
+from tests.support.pods import app, guaranteed, init, sidecar
 
 TWO = Machine(regular(8, numa=2), {0: {"memory": 8 * GIB, "hugepages-2Mi": GIB}, 1: {"memory": 8 * GIB}}, {})
 RESERVED = {0: {"memory": GIB}}

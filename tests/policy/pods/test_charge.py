@@ -13,11 +13,11 @@ from agent.model.state import PodRecord, Resize, ResizeState
 from agent.policy.pods.charge import pod_with_admission_requests
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.resize.state import effective_requests
-from tests.nodes import named, node
-from tests.pods import app, sized, spelt
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import Node, capacity, said
 from tests.replay.test_decision_record import differences
+from tests.support.nodes import named, node
+from tests.support.pods import app, sized, spelt
 
 
 def pod(name: str, requests: str) -> Pod:

@@ -9,7 +9,7 @@ from hypothesis import given
 
 from agent.model.pod import Container, Pod, PodStatus, QOSClass, ResourceRequirements
 from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
-from tests.pods import app, guaranteed, init, pod, pods, sidecar, sized
+from tests.support.pods import app, guaranteed, init, pod, pods, sidecar, sized
 
 BOTH = "cpu=1 memory=1Gi"
 

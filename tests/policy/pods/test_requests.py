@@ -21,7 +21,7 @@ from agent.policy.pods.requests import (
     resize_deferred,
     resize_infeasible,
 )
-from tests.pods import amounts, app, init, pod, pods, sidecar, sized, spelt
+from tests.support.pods import amounts, app, init, pod, pods, sidecar, sized, spelt
 
 SPEC = SizingOptions()
 STATUS = SizingOptions(use_status_resources=True)

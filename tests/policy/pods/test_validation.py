@@ -6,7 +6,7 @@ import pytest
 
 from agent.model.pod import Container, Pod, ResourceRequirements
 from agent.policy.pods.validation import InvalidPodError, Violation, require_valid, validate_pod
-from tests.pods import app, init, pod, sidecar, sized
+from tests.support.pods import app, init, pod, sidecar, sized
 
 Expected = tuple[str, str, str]  # field, value, rule
 

@@ -14,11 +14,11 @@ from agent.policy.managers import Managers
 from agent.policy.reconcile.decide import decide, settle
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation
 from agent.policy.resize.state import Actuation, effective_requests
-from tests.nodes import cpus_of, memory_of, named, node
-from tests.pods import amounts, app, guaranteed, init, spelt
 from tests.policy.cpu_machines import regular
 from tests.policy.nodes import machine, managers
-from tests.states import EPOCH
+from tests.support.nodes import cpus_of, memory_of, named, node
+from tests.support.pods import amounts, app, guaranteed, init, spelt
+from tests.support.states import EPOCH
 
 CAPACITY = NodeCapacity(amounts("cpu=8 memory=64Gi pods=110"), amounts("cpu=7 memory=64Gi pods=110"))
 

@@ -15,10 +15,10 @@ from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.admission.pod import admit_pod
 from agent.policy.grants import fresh, refit
 from agent.policy.reconcile.decide import start_container
-from tests.nodes import memory_of, named, node
-from tests.pods import app, guaranteed, init, sized
 from tests.policy.cpu_machines import regular
 from tests.policy.reconciling import ROOM, A, B, C, Node
+from tests.support.nodes import memory_of, named, node
+from tests.support.pods import app, guaranteed, init, sized
 
 INIT = "cpu=1 memory=3Gi"
 

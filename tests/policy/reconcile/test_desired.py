@@ -16,10 +16,10 @@ from agent.policy.grants import fresh
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.desired import MissingPods, ending, with_uids
 from agent.policy.reconcile.observation import DesiredPod, Observation, Plan
-from tests.nodes import named, node
-from tests.pods import amounts, app, guaranteed
 from tests.policy.cpu_machines import regular
 from tests.policy.reconciling import A, B, Node, pod_without_uid
+from tests.support.nodes import named, node
+from tests.support.pods import amounts, app, guaranteed
 
 MANAGERS = node(regular(8))
 ROOM = NodeCapacity(amounts("cpu=8 memory=64Gi pods=10"), amounts("cpu=7 memory=64Gi pods=10"))

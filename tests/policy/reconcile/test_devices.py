@@ -22,11 +22,11 @@ from agent.policy.reconcile.devices import (
 )
 from agent.policy.reconcile.events import PodEvents, device_events
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Plan
-from tests.nodes import named, node
-from tests.pods import app, guaranteed, init
 from tests.policy.cpu_machines import regular
 from tests.policy.reconcile.test_beside_kubelet import CAPACITY
-from tests.states import EPOCH
+from tests.support.nodes import named, node
+from tests.support.pods import app, guaranteed, init
+from tests.support.states import EPOCH
 
 GPU = "example.com/gpu"
 BOTH: DeviceNodes = {GPU: (0b01, 0b10)}

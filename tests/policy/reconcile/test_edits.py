@@ -11,10 +11,10 @@ from agent.model.state import Epoch, PodPhase, PodRecord, State
 from agent.policy.admission.lint import LintFinding, LintSeverity
 from agent.policy.reconcile.edits import keep_running
 from agent.policy.reconcile.observation import DesiredPod
-from tests.nodes import admitted, named, node
-from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular
 from tests.policy.reconciling import ROOM
+from tests.support.nodes import admitted, named, node
+from tests.support.pods import app, guaranteed
 
 MANAGERS = node(regular(8))
 RUNNING = named("a", guaranteed("3"))

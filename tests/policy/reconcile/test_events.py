@@ -9,8 +9,8 @@ import pytest
 
 from agent.model.state import PodPhase, PodProblem, PodRecord
 from agent.policy.reconcile.events import PodEvents
-from tests.nodes import named
-from tests.states import small_state
+from tests.support.nodes import named
+from tests.support.states import small_state
 
 FULL, OFFLINE = PodProblem("UnexpectedAdmissionError", "no room"), PodProblem("CPUsOffline", "CPU 3 is offline")
 

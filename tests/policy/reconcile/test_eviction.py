@@ -11,8 +11,8 @@ from agent.model.pod import Pod
 from agent.model.state import PodPhase, PodProblem, PodRecord, State
 from agent.policy.reconcile.eviction import kept, next_eviction, waiting_since
 from agent.policy.reconcile.observation import DesiredPod, Observation
-from tests.nodes import named
-from tests.states import EPOCH
+from tests.support.nodes import named
+from tests.support.states import EPOCH
 
 FULL = PodProblem("TopologyAffinityError", "no room")
 

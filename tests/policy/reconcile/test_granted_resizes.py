@@ -17,13 +17,13 @@ from agent.policy.grants import fresh
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.events import PodEvents
 from agent.policy.reconcile.observation import DesiredPod, Observation
-from tests.machines import read_machine
 from tests.node.machine.sysfs_machines import FIXTURES
-from tests.nodes import PODS_ON, cpus_of, memory_of, named, node
-from tests.pods import app, guaranteed, init, sized
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import capacity
-from tests.states import EPOCH
+from tests.support.machines import read_machine
+from tests.support.nodes import PODS_ON, cpus_of, memory_of, named, node
+from tests.support.pods import app, guaranteed, init, sized
+from tests.support.states import EPOCH
 
 GPU = "example.com/gpu"
 HYBRID = read_machine(FIXTURES / "hybrid-p-e-cores").topology  # four cores with two threads, and four with one

@@ -7,9 +7,9 @@ from dataclasses import replace
 from agent.model.state import PodPhase
 from agent.policy.reconcile.decide import decide, start_container
 from agent.policy.reconcile.observation import DecisionKind, DesiredPod, Observation
-from tests.nodes import node
 from tests.policy.cpu_machines import regular
 from tests.policy.reconciling import A, B, Node, pod_without_uid
+from tests.support.nodes import node
 
 
 def test_cpus_of_last_pod_are_released_immediately() -> None:

@@ -16,10 +16,10 @@ from agent.policy.admission.pod import admit_pod
 from agent.policy.grants import fresh, refit
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
-from tests.nodes import named, node
-from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular
 from tests.policy.reconciling import ROOM, A, B, C, Node, pod_without_uid
+from tests.support.nodes import named, node
+from tests.support.pods import app, guaranteed
 
 SMALL = NodeCapacity({}, {**ROOM.allocatable, "memory": Quantity.of(8 << 30), "pods": Quantity.of(3)})
 CPUS = named("x", guaranteed("6"))  # leaves no exclusive CPUs for the waiting pod

@@ -12,11 +12,11 @@ from agent.kube.sources.listed_pods import PodCache
 from agent.model.state import Resize, ResizeState
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.resize.state import as_status, effective_container_requests, effective_requests
-from tests import nodes
-from tests.pods import sized, spelt
 from tests.policy.cpu_machines import regular
 from tests.policy.reconciling import Node
 from tests.replay.test_decision_record import differences, record_iterations
+from tests.support import nodes
+from tests.support.pods import sized, spelt
 
 Json = dict[str, Any]
 IN_PROGRESS = [{"type": "PodResizeInProgress", "status": "True"}]

@@ -18,10 +18,10 @@ from agent.policy.managers import policy_in_force, start
 from agent.policy.repair.apply import plan_repair, with_all_steps
 from agent.policy.repair.plan import Change
 from agent.policy.room import free_for_new_pods
-from tests.machines import EVERY, UNUSUAL, UNUSUAL_SHARED
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.policy.reconcile.test_resize_model import Model
-from tests.shared import SHARED
+from tests.support.machines import EVERY, UNUSUAL, UNUSUAL_SHARED
+from tests.support.shared import SHARED
 
 MACHINES = [*UNUSUAL, FIXTURES / "two-socket-smt", FIXTURES / "hybrid-p-e-cores", *sorted(FIXTURES.glob("*l3*"))]
 MACHINES_SHARED = [*UNUSUAL_SHARED, SHARED / "sysfs/x86-epyc-naples-7451-2s.tar.xz"]

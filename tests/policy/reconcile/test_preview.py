@@ -18,9 +18,9 @@ from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
-from tests.nodes import named, node
-from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import named, node
+from tests.support.pods import app, guaranteed
 
 AMOUNTS = {"cpu": Quantity.of(7), "memory": Quantity.parse("16Gi")}
 CAPACITY = NodeCapacity(AMOUNTS, AMOUNTS)

@@ -15,9 +15,9 @@ from agent.model.occupancy import PodOccupancy
 from agent.model.quantity import Quantity
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
-from tests.nodes import node
 from tests.policy.cpu_machines import regular
 from tests.policy.reconciling import Node
+from tests.support.nodes import node
 
 RECORDED = Path(__file__).resolve().parents[3] / "fixtures" / "kubelet" / "pod-lives-1.36.jsonl"
 AMOUNTS = {"cpu": Quantity.of(2), "memory": Quantity.of(16 << 30), "pods": Quantity.of(110)}

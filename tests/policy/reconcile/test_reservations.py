@@ -14,11 +14,11 @@ from agent.policy.grants import fresh
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.room import reservations_in_force
-from tests.nodes import GIB, named, node
-from tests.pods import app, guaranteed, init, sized
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import EXCLUSIVE, capacity
-from tests.states import EPOCH
+from tests.support.nodes import GIB, named, node
+from tests.support.pods import app, guaranteed, init, sized
+from tests.support.states import EPOCH
 
 
 class Node:

@@ -35,12 +35,12 @@ from agent.policy.reconcile.decide import decide, settle
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.resize.state import Actuation
 from agent.policy.room import describe_blocking_pods, free_for_new_pods, reservations_in_force
-from tests.machines import EVERY, UNUSUAL, UNUSUAL_SHARED, read_machine
-from tests.nodes import GIB, machine, named
-from tests.pods import amounts, app, guaranteed, init, sized
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import EXCLUSIVE, capacity
-from tests.states import EPOCH
+from tests.support.machines import EVERY, UNUSUAL, UNUSUAL_SHARED, read_machine
+from tests.support.nodes import GIB, machine, named
+from tests.support.pods import amounts, app, guaranteed, init, sized
+from tests.support.states import EPOCH
 
 GPU = "example.com/gpu"
 

@@ -9,10 +9,10 @@ from agent.model.pod import Pod
 from agent.model.state import ResizeState
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
-from tests.nodes import named, node
-from tests.pods import app, guaranteed, sized
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import Node, capacity, cpu, exclusive_node, sizes
+from tests.support.nodes import named, node
+from tests.support.pods import app, guaranteed, sized
 
 
 def shared_node(cpus: int) -> Node:

@@ -15,7 +15,7 @@ from agent.node.state.store import StateStore
 from agent.policy.reconcile.observation import DecisionKind
 from agent.policy.repair.adoption import EffectiveCpuset, Running
 from tests.policy.nodes import GIB, machine, managers, pod
-from tests.state_managers import T8, reconcile, rules, started
+from tests.support.state_managers import T8, reconcile, rules, started
 
 
 def running_on_cpus(**cpus: str) -> Running:

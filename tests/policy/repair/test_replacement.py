@@ -14,7 +14,7 @@ from agent.policy.cgroups.verification import APPLIED, mark_lost_allocations
 from agent.policy.confinement import AFFINITY, Confinement
 from agent.policy.reconcile.observation import DesiredPod
 from tests.policy.nodes import machine, managers, pod
-from tests.state_managers import reconcile, rules, started
+from tests.support.state_managers import reconcile, rules, started
 
 A, B, C = pod("a", cpu="3"), pod("b", cpu="2"), pod("c", cpu="2")
 

@@ -13,9 +13,9 @@ from agent.policy.admission.pod import admit
 from agent.policy.grants import container_started, fresh, refit, remove
 from agent.policy.managers import ManagerConfig, Managers, start
 from agent.policy.memorymanager.static import MachineState
-from tests.nodes import GIB, PODS_ON, admitted, cpus_of, memory_of, named, node
-from tests.pods import app, guaranteed, init, sized
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import GIB, PODS_ON, admitted, cpus_of, memory_of, named, node
+from tests.support.pods import app, guaranteed, init, sized
 
 T8 = regular(8, numa=2)
 ONE = "cpu=1 memory=3Gi"

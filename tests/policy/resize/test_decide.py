@@ -12,10 +12,10 @@ from agent.model.state import Affinity, FirstGrant, Grants, PodRecord, ResizeSta
 from agent.policy.grants import refit
 from agent.policy.managers import Managers
 from agent.policy.resize.decide import ResizeResult, decide_resize, describe
-from tests.nodes import GIB, admitted, cpus_of, named, node
-from tests.pods import app, guaranteed, sidecar, sized
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import EXCLUSIVE, capacity, cpu, sizes
+from tests.support.nodes import GIB, admitted, cpus_of, named, node
+from tests.support.pods import app, guaranteed, sidecar, sized
 
 SINGLE: dict[str, Any] = {"topology_policy": "single-numa-node"}
 

@@ -12,10 +12,10 @@ from agent.model.state import FirstGrant
 from agent.policy.grants import fresh, holds
 from agent.policy.refusal import EmptyPodSharedPoolError
 from agent.policy.resize.pinned import PinnedResizeRefusal, alone, resize_pinned
-from tests.nodes import admitted, named, node
-from tests.pods import app, guaranteed, init, sized
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import EXCLUSIVE, cpu, sizes
+from tests.support.nodes import admitted, named, node
+from tests.support.pods import app, guaranteed, init, sized
 
 BOTH: dict[str, Any] = {"memory_policy": "Static", "memory_gib": 16}
 POD_LEVEL: dict[str, Any] = {**BOTH, "topology_policy": "best-effort", "topology_scope": "pod"}

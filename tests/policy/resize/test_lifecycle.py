@@ -15,10 +15,10 @@ from agent.model.state import PodRecord, Resize, ResizeState, Shortfall
 from agent.policy.reconcile.observation import DecisionKind
 from agent.policy.resize.decide import retry_order
 from agent.policy.resize.state import effective_requests
-from tests.nodes import GIB, named, node
-from tests.pods import app, guaranteed, init, sized, spelt
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import Node, capacity, exclusive_node, said, sizes
+from tests.support.nodes import GIB, named, node
+from tests.support.pods import app, guaranteed, init, sized, spelt
 
 SMALL = "cpu=1500m memory=8Gi"
 

@@ -13,10 +13,10 @@ from agent.model.state import FirstGrant, Grants
 from agent.policy.grants import refit
 from agent.policy.managers import Managers
 from agent.policy.resize.pinned import PinnedResizeRefusal, resize_pinned
-from tests.nodes import admitted, cpus_of, memory_of, named, node
-from tests.pods import app, guaranteed, sized
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import EXCLUSIVE
+from tests.support.nodes import admitted, cpus_of, memory_of, named, node
+from tests.support.pods import app, guaranteed, sized
 
 BOTH: dict[str, Any] = {"memory_policy": "Static", "memory_gib": 16}
 NO_CPU_POLICY: dict[str, Any] = {**BOTH, "cpu_policy": "none"}

@@ -13,10 +13,10 @@ from agent.model.state import FirstGrant, ResizeState, Shortfall
 from agent.policy.grants import refit
 from agent.policy.resize.pinned import PinnedResizeRefusal, resize_pinned
 from agent.policy.topologymanager.hints import Hint
-from tests.nodes import GIB, admitted, cpus_of, memory_of, named, node
-from tests.pods import guaranteed, init
 from tests.policy.cpu_machines import drawn, regular
 from tests.policy.resizing import EXCLUSIVE, cpu, exclusive_node, said, sizes
+from tests.support.nodes import GIB, admitted, cpus_of, memory_of, named, node
+from tests.support.pods import guaranteed, init
 
 
 @pytest.mark.parametrize(

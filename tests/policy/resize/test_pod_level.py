@@ -12,11 +12,11 @@ from agent.model.state import FirstGrant, Grants, ResizeState, Shortfall
 from agent.policy.reconcile.decide import start_container
 from agent.policy.resize.pinned import PinnedResizeRefusal, resize_pinned
 from agent.policy.topologymanager.hints import Hint
-from tests.nodes import GIB, admitted, cpus_of, memory_of, named
-from tests.nodes import node as managed
-from tests.pods import app, guaranteed, init, sidecar, sized
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import EXCLUSIVE, cpu, exclusive_node, sizes
+from tests.support.nodes import GIB, admitted, cpus_of, memory_of, named
+from tests.support.nodes import node as managed
+from tests.support.pods import app, guaranteed, init, sidecar, sized
 
 
 def pod_with_pod_level_resources(cpus: int, main: int, memory: str = "4Gi") -> Pod:

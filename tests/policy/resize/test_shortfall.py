@@ -11,9 +11,9 @@ from agent.model.state import Shortfall
 from agent.policy.grants import refit, remove
 from agent.policy.managers import Managers
 from agent.policy.resize.shortfall import pinned_shortfall
-from tests.nodes import GIB, admitted, cpus_of, named, node
-from tests.pods import app, guaranteed, init
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import GIB, admitted, cpus_of, named, node
+from tests.support.pods import app, guaranteed, init
 
 NONE: dict[str, Any] = {}
 BEST: dict[str, Any] = {"topology_policy": "best-effort"}

@@ -11,9 +11,9 @@ from agent.model.state import PodRecord, Resize, ResizeState
 from agent.policy.pods.validation import resize_violations
 from agent.policy.resize.decide import retry_order
 from agent.policy.resize.state import as_status, conditions, effective_container_requests, headline, largest
-from tests.nodes import named
-from tests.pods import app, guaranteed, init, sidecar, sized, spelt
 from tests.policy.resizing import sizes
+from tests.support.nodes import named
+from tests.support.pods import app, guaranteed, init, sidecar, sized, spelt
 
 
 def pod(cpus: int, own: str = "") -> Pod:

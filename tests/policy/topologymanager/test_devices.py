@@ -15,9 +15,9 @@ from agent.policy.grants import fresh
 from agent.policy.topologymanager.devices import DeviceHints, device_hints
 from agent.policy.topologymanager.hints import CapacityHints, Hint, ProviderHints
 from agent.policy.topologymanager.providers import enumerate_hints
-from tests.nodes import named, node
-from tests.pods import guaranteed
 from tests.policy.cpu_machines import regular
+from tests.support.nodes import named, node
+from tests.support.pods import guaranteed
 
 GPU, NIC = "example.com/gpu", "example.com/nic"
 

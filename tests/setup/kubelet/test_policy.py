@@ -15,7 +15,7 @@ from agent.setup.kubelet.policy import KubeletConflictError, KubeletPolicyWatch,
 from agent.setup.kubelet.settings import discover_kubelet
 from tests.kube.servers import Answer, Asked, served
 from tests.serve import kubelets
-from tests.shared import SHARED
+from tests.support.shared import SHARED
 
 
 def read_kubelet_policy(directory, root, file=None):

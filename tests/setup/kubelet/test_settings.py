@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from agent.config.load import load
 from agent.setup.kubelet.settings import KubeletWatch, discover_kubelet
-from tests.agents import pod_text, running
 from tests.config.kubelet import layouts
 from tests.config.kubelet.layouts import Host
 from tests.kube.servers import pod_list, served
-from tests.waiting import wait_until
+from tests.support.agents import pod_text, running
+from tests.support.waiting import wait_until
 
 
 def test_kubelet_settings_are_discovered_when_kubelet_starts_late(tmp_path):

@@ -1,4 +1,4 @@
-"""`python -m tests.earlier_names` writes earlier_names.txt from the released commits, so it needs the git history.
+"""`python -m tests.compatibility.earlier_names` writes earlier_names.txt from the released commits, so it needs the git history.
 
 The tests only read that file. It changes only if a commit is added to `RELEASES`, or if this program lists more.
 """
@@ -19,7 +19,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-LIST = Path(__file__).with_name("earlier_names.txt")
+LIST = Path(__file__).parents[1] / "earlier_names.txt"
 RELEASES = {"559022d": "0.1.0, first build", "cebf10e": "0.1.0", "8a4be03": "0.2.0", "c5f1b90e": "0.3.0"}
 WITH_AGENT_NAMES = ("559022d", "cebf10e", "8a4be03")  # later releases add public names only to `pinfold`
 PUBLIC = (

@@ -35,7 +35,7 @@ from agent.policy.reconcile.steady import UnchangedPodTracker
 from agent.policy.resize.state import Actuation
 from agent.proto import podresources_v1_pb2 as v1
 from tests.policy.nodes import machine, managers, pod
-from tests.states import EPOCH
+from tests.support.states import EPOCH
 
 ROOM = NodeCapacity({}, {"cpu": Quantity.of(20), "memory": Quantity.parse("30Gi"), "pods": Quantity.of(20)})
 MACHINE = machine({0: "0-3", 1: "4-7", 2: "8-11", 3: "12-15"})

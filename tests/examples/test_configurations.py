@@ -17,7 +17,7 @@ from agent.policy.pods.qos import pod_qos
 from agent.serve.loop import ServingLoop
 from agent.setup.sources import build_pod_sources
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 pytestmark = pytest.mark.skipif(
     not (ROOT / "examples").is_dir(), reason="the examples are in the checkout, not in the wheel"
 )

@@ -10,7 +10,7 @@ from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
 from tests.node.machine.sysfs_machines import FIXTURES
-from tests.shared import SHARED
+from tests.support.shared import SHARED
 
 UNUSUAL = [
     FIXTURES / "gb200-like",  # NUMA nodes with only memory, and empty ones

@@ -1,4 +1,4 @@
-"""Runs the real agent with injected disk faults: `python -m tests.faulty_agent FAULTS run ...`.
+"""Runs the real agent with injected disk faults: `python -m tests.support.faulty_agent FAULTS run ...`.
 
 The file FAULTS is empty, or contains one of:
     OPERATION ERRNO    this operation always fails
@@ -19,7 +19,7 @@ from pathlib import Path
 from agent.cli import main
 from agent.daemon import run as assembly
 from agent.node.state.store import StateStore
-from tests.faults import Strike, StruckOps
+from tests.support.faults import Strike, StruckOps
 
 
 def as_told(path: Path) -> Strike:

@@ -26,17 +26,17 @@ from agent.proto import nri_v1alpha1_pb2 as messages
 from agent.queues.accounting import node_report
 from tests.accountant import test_server as accountant
 from tests.accountant.clusters import report, trusting, upsize
-from tests.agents import TWO_SOCKETS, running
-from tests.certificates import make_ca, make_pair
 from tests.daemon.test_preflight import cgroup_v1
 from tests.kube.servers import event, pod, pod_list, served
 from tests.kube.sources import pods_service
 from tests.node.nri_runtime import FakeRuntime
-from tests.waiting import wait_until
+from tests.support.agents import TWO_SOCKETS, running
+from tests.support.certificates import make_ca, make_pair
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.long
 
-VALUES = yaml.safe_load((Path(__file__).resolve().parents[1] / "charts/pinfold/values.yaml").read_text())
+VALUES = yaml.safe_load((Path(__file__).resolve().parents[2] / "charts/pinfold/values.yaml").read_text())
 AGENT_LIMIT = Quantity.parse(VALUES["resources"]["limits"]["memory"]).value()
 ACCOUNTANT_LIMIT = Quantity.parse(VALUES["accountant"]["resources"]["limits"]["memory"]).value()
 OBJECT_BYTES = 3 << 20  # the API server's limit

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.bounded_calls import BoundedCalls
+from agent.process.bounded_calls import BoundedCalls
 
 
 def completed(calls: BoundedCalls, name: str, result: str) -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.agents import pod_text, running
+from tests.support.agents import pod_text, running
 
 OWN_AGENT = 'print("own agent imported")\nNAME = "own"\n'
 IMPORT_CLIENT = """\

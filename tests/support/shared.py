@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-SHARED = Path(__file__).resolve().parents[2] / "shared"
+SHARED = Path(__file__).resolve().parents[3] / "shared"
 CONFORMANCE = SHARED / "conformance"
 KUBELET = CONFORMANCE / "kubelet"
 QUEUES = CONFORMANCE / "queues"
-SELECTED = Path(__file__).resolve().parents[1] / "fixtures" / "decisions"
+SELECTED = Path(__file__).resolve().parents[2] / "fixtures" / "decisions"
 
 
 def records(path: Path) -> Iterator[dict[str, Any]]:

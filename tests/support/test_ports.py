@@ -5,7 +5,7 @@ import socket
 import psutil
 import pytest
 
-from tests.ports import MAX_RESERVATIONS, reserve_port
+from tests.support.ports import MAX_RESERVATIONS, reserve_port
 
 
 def kernel_assigned_port():

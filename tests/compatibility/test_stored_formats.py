@@ -36,7 +36,7 @@ from agent.queues.rules.resize_admission import CPUMemory
 from tests.commands.test_pin import SLICE, Node
 from tests.fleet.agents import Worker
 
-STORED = Path(__file__).resolve().parents[1] / "fixtures/stored-0.2.0"
+STORED = Path(__file__).resolve().parents[2] / "fixtures/stored-0.2.0"
 STORED_0_3 = STORED.with_name("stored-0.3.0")
 GPU = "example.com/gpu"
 BOOT_ID = "first"

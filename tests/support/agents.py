@@ -18,10 +18,10 @@ import yaml
 
 from agent.errors import AgentError
 from agent.serve.control_client import ControlClient
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 PATIENCE_SECONDS = 30.0  # an upper bound for a busy machine; a passing test never waits this long
-TWO_SOCKETS = Path(__file__).resolve().parents[1] / "fixtures" / "sysfs" / "two-socket-smt"
+TWO_SOCKETS = Path(__file__).resolve().parents[2] / "fixtures" / "sysfs" / "two-socket-smt"
 
 
 def pod_text(name: str, cpu: str = "", *, uid: str = "", memory: str = "64Mi", label: str = "") -> str:

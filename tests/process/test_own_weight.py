@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from agent.own_weight import raise_own_cpu_weight
 from agent.policy.cgroups.settings import shares_of, weight_of
+from agent.process.own_weight import raise_own_cpu_weight
 
 UID = "0a1b-2c3d"
 V1, V2 = ("cpu.shares", 2, shares_of(1000)), ("cpu.weight", 1, weight_of(shares_of(1000)))
@@ -49,4 +49,4 @@ def test_entry_point_raises_the_weight_before_it_imports_the_commands():
         "import sys, agent.__main__; print(sorted(name for name in sys.modules if name.startswith(('agent', 'click'))))"
     )
     found = subprocess.check_output([sys.executable, "-c", code], text=True)
-    assert found == "['agent', 'agent.__main__', 'agent.own_weight']\n"
+    assert found == "['agent', 'agent.__main__', 'agent.process', 'agent.process.own_weight']\n"

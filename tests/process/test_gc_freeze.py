@@ -3,7 +3,7 @@ import sys
 
 PROGRAM = """
 import gc
-from agent.gc_freeze import GarbageCollectionPolicy
+from agent.process.gc_freeze import GarbageCollectionPolicy
 
 collector, most = GarbageCollectionPolicy(), 0
 for _ in range(40):
@@ -23,7 +23,7 @@ def test_frozen_reference_cycles_are_eventually_garbage_collected():
 
 CONCURRENT_TUPLES = """
 import sys, threading, time
-from agent.gc_freeze import GarbageCollectionPolicy
+from agent.process.gc_freeze import GarbageCollectionPolicy
 
 def slow_items():
     for item in range(30):

@@ -21,7 +21,7 @@ import pytest
 
 from agent import moved
 from agent.model.queue import Queue
-from tests.earlier_names import LIST, RELEASES, members
+from tests.compatibility.earlier_names import LIST, RELEASES, members
 from tests.policy.cpu_machines import regular
 
 

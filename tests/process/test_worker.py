@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from agent import worker
 from agent.errors import AgentError
 from agent.kube.client import StatusError
 from agent.kube.sources.source import PodSourceRunner
+from agent.process import worker
+from agent.process.worker import RetryLoop, Worker, backoff_seconds
 from agent.serve.health import check_workers
-from agent.worker import RetryLoop, Worker, backoff_seconds
-from tests.faults import crash_once
-from tests.waiting import wait_until
+from tests.support.faults import crash_once
+from tests.support.waiting import wait_until
 
 
 def test_stop_wakes_and_joins_a_blocked_worker() -> None:
@@ -146,7 +146,7 @@ def test_restart_delay_increases_after_repeated_crashes(monkeypatch) -> None:
 
 
 def test_eager_retry_loop_skips_backoff_when_triggered_manually(monkeypatch):
-    monkeypatch.setattr("agent.worker.FIRST_WAIT_SECONDS", 3600.0)
+    monkeypatch.setattr("agent.process.worker.FIRST_WAIT_SECONDS", 3600.0)
     errors = []
     follower = RetryLoop("test", lambda: 1 / 0, errors.append, lambda: None, max_backoff_seconds=3600.0, eager=True)
     follower.worker.start()

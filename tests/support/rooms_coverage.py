@@ -1,6 +1,6 @@
 """Prints the branch coverage of each pure (I/O-free) package, and exits with status 1 if it is below the threshold.
 
-    .venv/bin/python -m tests.rooms_coverage [--bound 95] [--keep FILE]
+    .venv/bin/python -m tests.support.rooms_coverage [--bound 95] [--keep FILE]
 
 The external test vectors are not used. Only code that runs in the test process counts, not code in subprocesses.
 """
@@ -17,7 +17,7 @@ from pathlib import Path
 import coverage
 import pytest
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 ROOMS = ("model", "policy", "formats", "queues", "replay")
 TESTS = (*ROOMS, "accountant", "commands", "serve")
 LISTED_BELOW = 90.0  # percent; modules below this are listed

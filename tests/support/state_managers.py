@@ -7,7 +7,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from agent.bounded_calls import BoundedCalls
 from agent.daemon.initial_state import load_saved_state
 from agent.daemon.state import NodeRules, StateManager
 from agent.model.pod import Pod
@@ -19,6 +18,7 @@ from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.managers import Managers
 from agent.policy.reconcile.observation import Decision, DesiredPod, Observation
 from agent.policy.repair.adoption import Running
+from agent.process.bounded_calls import BoundedCalls
 from tests.policy.nodes import machine, managers, policy
 
 T8 = machine({0: "0-7"})

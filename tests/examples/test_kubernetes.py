@@ -15,7 +15,7 @@ from agent.formats.access_review import ACCESS_REVIEWS, TOKEN_REVIEWS
 from agent.formats.lease import API
 from agent.queues.accounting.permissions import ACTIONS, API_GROUP, Permission
 
-EXAMPLES = Path(__file__).resolve().parents[1] / "examples" / "kubernetes"
+EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "kubernetes"
 QUEUES = EXAMPLES / "queues.yaml"
 WEBHOOK = EXAMPLES / "queues-webhook.yaml"
 

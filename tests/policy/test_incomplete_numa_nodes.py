@@ -31,9 +31,9 @@ from agent.policy.repair.adoption import EffectiveCpuset, RunningPod, adopt
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.machine.sysfs_machines import FIXTURES, gb200_like
 from tests.node.machine.sysfs_tree import write_tree
-from tests.nodes import admitted
 from tests.policy.nodes import GIB, machine, managers, pod
-from tests.states import EPOCH
+from tests.support.nodes import admitted
+from tests.support.states import EPOCH
 
 
 def with_memory(cpus: dict[int, str], gib: dict[int, int]) -> Machine:

@@ -13,10 +13,10 @@ import time
 import click
 
 from benchmarks import record
-from benchmarks.figure import NORMAL, QUICK
-from benchmarks.problems import WrongResultError
+from benchmarks.harness.figure import NORMAL, QUICK
+from benchmarks.harness.problems import WrongResultError
+from benchmarks.harness.table import amount, text_table
 from benchmarks.suite import BENCHMARKS, CURVES, Run, run
-from benchmarks.table import amount, text_table
 
 
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})

@@ -9,11 +9,11 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
-from benchmarks.curve import Curve
-from benchmarks.machine import ROOT
-from benchmarks.plot import render
+from benchmarks.harness.curve import Curve
+from benchmarks.harness.machine import ROOT
+from benchmarks.harness.plot import render
+from benchmarks.harness.table import amount, digits, markdown_table
 from benchmarks.suite import BENCHMARKS, CURVES, Run
-from benchmarks.table import amount, digits, markdown_table
 
 DIRECTORY = ROOT / "build" / "performance"
 _SCHEMA = 1

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from importlib import import_module
+from pathlib import Path
+from types import ModuleType
 from typing import Any, Self
 
 from agent.errors import AgentError
-from benchmarks.curve import Curve
-from benchmarks.figure import Scale
-from benchmarks.machine import MachineNote
-from benchmarks.problems import CannotRunError, WrongResultError
-from benchmarks.row import Row
+from benchmarks.harness.curve import Curve
+from benchmarks.harness.figure import Scale
+from benchmarks.harness.machine import MachineNote
+from benchmarks.harness.problems import CannotRunError, WrongResultError
+from benchmarks.harness.row import Row
 
 BENCHMARKS = {
     "latency": "tail latency of a probe with noisy pods and noisy host processes (root)",
@@ -124,6 +126,11 @@ def run(name: str, scale: Scale, clock: Callable[[], float], on_row: Callable[[R
 
 def _measuring(name: str, scale: Scale) -> Iterator[Row | Curve]:
     if name in BENCHMARKS:
-        yield from import_module(f"benchmarks.bench_{name}").rows(scale)
+        yield from _import(f"bench_{name}").rows(scale)
     else:
-        yield from import_module(f"benchmarks.growth_{name}").curves(scale)
+        yield from _import(f"growth_{name}").curves(scale)
+
+
+def _import(module: str) -> ModuleType:
+    (path,) = Path(__file__).parent.glob(f"*/{module}.py")
+    return import_module(f"benchmarks.{path.parent.name}.{module}")

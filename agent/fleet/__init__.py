@@ -1,7 +1,7 @@
 """Views of the cluster, derived from what the agents publish. Their I/O is in `agent.kubectl` and `agent.extender`.
 
 This package is the pure half of the kubectl plugin and of the scheduler extender. It has nothing to do with queues:
-`benchmarks/fleet` simulates many nodes for the queue accountant.
+`benchmarks/queues/fleet` simulates many nodes for the queue accountant.
 
 | file | contents |
 | --- | --- |

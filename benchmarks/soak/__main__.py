@@ -13,7 +13,7 @@ from pathlib import Path
 
 import click
 
-from benchmarks.problems import CannotRunError, WrongResultError
+from benchmarks.harness.problems import CannotRunError, WrongResultError
 from benchmarks.soak import real, simulated
 from benchmarks.soak.result import Part, text
 

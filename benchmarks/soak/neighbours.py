@@ -13,7 +13,7 @@ from typing import Any
 
 import yaml
 
-from benchmarks.problems import CannotRunError
+from benchmarks.harness.problems import CannotRunError
 from benchmarks.soak.api_server import Pods, api_server
 from tests.accountant.clusters import node, pod_group, queue
 from tests.kube.sources.pods_service import Kubelet as PodsKubelet

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from agent.errors import AgentError
-from benchmarks.big_node import process_id, process_of
-from benchmarks.machine import MachineNote
-from benchmarks.problems import WrongResultError
-from benchmarks.service_unit import environment
+from benchmarks.daemon.big_node import process_id, process_of
+from benchmarks.daemon.service_unit import environment
+from benchmarks.harness.machine import MachineNote
+from benchmarks.harness.problems import WrongResultError
 from benchmarks.soak.churn import CAUSES, Churn
 from benchmarks.soak.clients import Clients
 from benchmarks.soak.log_lines import log_kinds

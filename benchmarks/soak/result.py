@@ -6,13 +6,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from benchmarks.machine import MachineNote
+from benchmarks.harness.machine import MachineNote
+from benchmarks.harness.table import digits
 from benchmarks.soak.log_lines import LogKind
 from benchmarks.soak.samples import Cost
 from benchmarks.soak.trend import Trend
-from benchmarks.table import digits
 
-WAKE_UPS = 20.0  # per second; the budget of an idle agent (benchmarks/bench_idle.py)
+WAKE_UPS = 20.0  # per second; the budget of an idle agent (benchmarks/daemon/bench_idle.py)
 IDLE_CPU = 0.5  # percent of one CPU; the same budget
 
 

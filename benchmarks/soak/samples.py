@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from benchmarks.big_node import cpu_ms, resident_mib
+from benchmarks.daemon.big_node import cpu_ms, resident_mib
 from benchmarks.soak.named_agent import poll_blocks
 from benchmarks.soak.trend import Trend, trend
 

@@ -49,8 +49,8 @@ from agent.serve.metrics import NodeCollector, NodeMetricsInput
 from agent.serve.node_service import NodeFeed
 from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters
-from benchmarks.big_node import resident_mib
-from benchmarks.machine import MachineNote
+from benchmarks.daemon.big_node import resident_mib
+from benchmarks.harness.machine import MachineNote
 from benchmarks.soak.invariants import broken
 from benchmarks.soak.log_lines import LogKind
 from benchmarks.soak.memory_groups import MemoryGroups

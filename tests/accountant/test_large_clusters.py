@@ -14,7 +14,7 @@ from agent.queues.accounting.known_objects import KnownObjects, compare
 from agent.queues.accounting.node_report import NodeReport
 from agent.queues.accounting.watched_pods import WatchedPodDecoder
 from agent.queues.rules.workloads import Directory, changed_groups, slim
-from benchmarks.fleet.objects import Fleet
+from benchmarks.queues.fleet.objects import Fleet
 from tests.accountant.clusters import EPOCH, Clock, node, pod, pod_group, queue, report, service
 
 GROUPS = 120  # more than one batch

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.problems import WrongResultError
-from benchmarks.service_unit import environment
+from benchmarks.daemon.service_unit import environment
+from benchmarks.harness.problems import WrongResultError
 from tests.support.agents import TWO_SOCKETS, Agent, launched
 
 

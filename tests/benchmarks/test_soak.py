@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState, Grants, State
-from benchmarks.machine import MachineNote
-from benchmarks.problems import CannotRunError
+from benchmarks.harness.machine import MachineNote
+from benchmarks.harness.problems import CannotRunError
 from benchmarks.soak import real
 from benchmarks.soak.__main__ import main
 from benchmarks.soak.invariants import broken

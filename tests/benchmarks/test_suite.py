@@ -11,13 +11,13 @@ from click.testing import CliRunner
 
 from benchmarks import record
 from benchmarks.__main__ import main
-from benchmarks.curve import Curve, Series, fitted_slope
-from benchmarks.figure import QUICK, Figure, repeated
-from benchmarks.latency_probe import serve
-from benchmarks.plot import render
-from benchmarks.row import Reference, Row, Target
+from benchmarks.harness.curve import Curve, Series, fitted_slope
+from benchmarks.harness.figure import QUICK, Figure, repeated
+from benchmarks.harness.plot import render
+from benchmarks.harness.row import Reference, Row, Target
+from benchmarks.harness.table import HEAD, amount, cells, markdown_table, text_table
+from benchmarks.pinning.latency_probe import serve
 from benchmarks.suite import BENCHMARKS, CURVES, Run, run
-from benchmarks.table import HEAD, amount, cells, markdown_table, text_table
 
 ROW = Row(
     "restart",

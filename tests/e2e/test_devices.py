@@ -1,4 +1,4 @@
-"""CPUs beside devices, with real kubelets that are shown two NUMA nodes. `benchmarks.bench_devices` runs more seeds."""
+"""CPUs beside devices, with real kubelets that are shown two NUMA nodes. `benchmarks.cluster.bench_devices` runs more seeds."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from benchmarks.bench_devices import compare
+from benchmarks.cluster.bench_devices import compare
 from tests.e2e.cluster import AGENT, CHART, NODE
 from tests.e2e.device_sequences import (
     KUBELET,

@@ -1,4 +1,4 @@
-"""Workers on which `benchmarks.bench_kubelet` times what users wait for. Each method returns milliseconds."""
+"""Workers on which `benchmarks.cluster.bench_kubelet` times what users wait for. Each method returns milliseconds."""
 
 from __future__ import annotations
 

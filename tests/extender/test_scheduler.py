@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.bench_placement import SCENARIOS, compare
-from benchmarks.placement.control_plane import MERGE, PINFOLD, PODS, STOCK, running_control_plane
-from benchmarks.placement.nodes import NodeSettings, pod_manifest, simulated_nodes
-from benchmarks.placement.side_effects import count_resizes, start_pod
+from benchmarks.scheduling.bench_placement import SCENARIOS, compare
+from benchmarks.scheduling.placement.control_plane import MERGE, PINFOLD, PODS, STOCK, running_control_plane
+from benchmarks.scheduling.placement.nodes import NodeSettings, pod_manifest, simulated_nodes
+from benchmarks.scheduling.placement.side_effects import count_resizes, start_pod
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real

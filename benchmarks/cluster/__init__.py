@@ -1,0 +1,1 @@
+"""pinfold beside the static kubelet in a real cluster."""

@@ -1,0 +1,1 @@
+"""The running agent: startup, idle cost, pod events and PodResources."""

@@ -1,0 +1,1 @@
+"""Admission, hints, CPU selection and state writes, and how they scale."""

@@ -1,0 +1,1 @@
+"""What the benchmarks share: results (`figure`, `row`, `curve`), their output (`table`, `plot`), baselines and load clients."""

@@ -1,0 +1,115 @@
+"""The runtime's wait for a new pinned pod while `pinfold explain` checks 1,000 workloads, and while nothing else runs.
+
+The agent has a simulated machine with 256 CPUs, 240 of them allocated, and its cpusets are plain files. A sample is the p99 of
+one round, over the runtime's total wait for the three NRI calls of each pod. Idle and busy rounds alternate.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+from agent.model.cpuset import CPUSet
+from agent.proto import nri_v1alpha1_pb2 as nri
+from benchmarks.harness.figure import Figure, Scale, milliseconds
+from benchmarks.harness.problems import WrongResultError
+from benchmarks.harness.row import Reference, Row, Target
+from benchmarks.soak.api_server import Pods, api_server
+from tests.kube.servers import pod
+from tests.node.machine.sysfs_tree import regular, write_tree
+from tests.node.nri_runtime import FakeRuntime
+from tests.support.agents import Agent, launched
+from tests.support.ports import reserve_port
+
+_OTHER_PODS, _PAUSE_SECONDS = 60, 0.04
+
+
+def _create_cpuset(directory: Path, cpus: str = "") -> None:
+    directory.mkdir(parents=True)
+    for name, text in {"cpus": cpus, "effective_cpus": cpus, "mems": "0-7", "effective_mems": "0-7"}.items():
+        (directory / f"cpuset.{name}").write_text(text)
+    (directory / "cgroup.procs").touch()
+
+
+def _time_pod(number: int, pods: Pods, runtime: FakeRuntime, kubepods: Path) -> float:
+    uid, instance = f"uid-job-{number}", f"{number:064x}"
+    sandbox = nri.PodSandbox(id="0" * 64, name=f"job-{number}", uid=uid, namespace="default")
+    sandbox.linux.cgroup_parent = f"/kubepods/pod{uid}"
+    request = nri.StartContainerRequest(pod=sandbox, container=nri.Container(id=instance, name="main"))
+    pods.put(pod(f"job-{number}", cpu="1", status={"phase": "Pending"}))
+    time.sleep(_PAUSE_SECONDS)
+    _create_cpuset(kubepods / f"pod{uid}")
+    took = sum(milliseconds(partial(runtime.call, method, request)) for method in ("RunPodSandbox", "CreateContainer"))
+    _create_cpuset(group := kubepods / f"pod{uid}" / instance)
+    took += milliseconds(partial(runtime.call, "StartContainer", request))
+    if len(CPUSet.parse((group / "cpuset.cpus").read_text())) != 1:
+        raise WrongResultError(f"pod job-{number} started unpinned")
+    runtime.call("StopContainer", request)
+    shutil.rmtree(group.parent)
+    pods.remove(uid)
+    time.sleep(_PAUSE_SECONDS / 2)
+    return took
+
+
+def _write_workloads(path: Path) -> None:
+    templates = ({"spec": pod("", cpu=str(2 + number % 24))["spec"]} for number in range(1000))
+    kind = {"apiVersion": "apps/v1", "kind": "Deployment"}
+    workloads = (
+        {**kind, "metadata": {"name": f"w{n}"}, "spec": {"template": each}} for n, each in enumerate(templates)
+    )
+    path.write_text("\n---\n".join(map(json.dumps, workloads)))
+
+
+def rows(scale: Scale) -> Iterator[Row]:
+    pods, port, numbers, idle, busy = Pods(), reserve_port(), count(), list[float](), list[float]()
+    with tempfile.TemporaryDirectory() as name, api_server(pods, port):
+        folder, runtime = Path(name), FakeRuntime(Path(name) / "nri.sock")
+        write_tree(folder / "machine", regular(packages=2, nodes=4, caches=1, cores=16, threads=2))
+        for group in ("", "pinfold", "kubepods"):
+            _create_cpuset(folder / "cgroup/cpuset" / group, "0-255")
+        for number in range(_OTHER_PODS):
+            pods.put(pod(f"other-{number}", cpu="4", status={"phase": "Pending"}))
+        _write_workloads(folder / "workloads.yaml")
+        config = {
+            "node": {"root": f"{name}/machine", "name": "n1", "kubeletRoot": f"{name}/kubelet"},
+            "topologyManagerPolicy": "restricted",
+            "sources": {"manifests": None, "apiserver": {"url": f"http://127.0.0.1:{port}"}},
+            "enforcement": {"backend": "cgroup", "cgroupRoot": f"{name}/cgroup", "nri": {"socket": str(runtime.path)}},
+        }
+
+        def measure_round() -> float:
+            kubepods = folder / "cgroup/cpuset/kubepods"
+            return Figure.of(_time_pod(next(numbers), pods, runtime, kubepods) for _ in range(scale.pick(101, 2))).p99
+
+        with launched(Agent(folder, config)) as agent:
+            runtime.shake_hands()
+            agent.until(lambda status: len(status["pods"]) == _OTHER_PODS)
+            command = [
+                sys.executable,
+                "-m",
+                "agent",
+                "explain",
+                f"--socket={name}/control.sock",
+                f"{name}/workloads.yaml",
+            ]
+            for _ in range(scale.pick(5, 1)):
+                idle.append(measure_round())
+                with subprocess.Popen(command, stdout=subprocess.DEVNULL) as explain:
+                    time.sleep(scale.pick(0.5, 0.0))
+                    busy.append(measure_round())
+                    if explain.poll() is not None:
+                        raise WrongResultError("`pinfold explain` ended before the round")
+                    explain.terminate()
+        runtime.close()
+    baseline = Figure.of(idle)
+    reference = Reference(f"idle, {baseline.least:.1f} to {baseline.most:.1f} ms", baseline)
+    target = Target("at most twice that", "p50", 2 * baseline.p50)
+    yield Row("p99 of the gate during explain", Figure.of(busy), reference=reference, target=target, compared="p50")

@@ -5,7 +5,8 @@ Where to find what:
 * connection settings (address, certificates, proxies): `access`
 * authentication: `kubeconfig` (the file), `credentials` (tokens, certificates, exec plugins)
 * requests, responses and their errors: `client`
-* list and watch: `list_watch`, with `list_reader`; in a thread that detects a stall: `supervised_watch`; backoff: `agent.process.worker`
+* list and watch: `list_watch`, with `list_reader`; in a thread that detects a stall: `supervised_watch`;
+  backoff: `agent.process.worker`
 * pod sources: `sources/`
 * writes to the API server: `reports` (the thread), with `topology_object` and `placements`; `events`, `evictor`,
   `token_withdrawal`, `startup_taint`

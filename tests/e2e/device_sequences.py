@@ -1,7 +1,7 @@
 """Seeded sequences of pods with and without devices, and how many of the former end beside their devices.
 
-The cluster tests and `benchmarks.cluster.bench_devices` run them on the worker of `numa_node.py`. The devices always come from the
-kubelet's PodResources API, so the result does not depend on pinfold's own check of the alignment.
+The cluster tests and `benchmarks.cluster.bench_devices` run them on the worker of `numa_node.py`. The devices always
+come from the kubelet's PodResources API, so the result does not depend on pinfold's own check of the alignment.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@ stub that forwards each name to its current location, so nothing is loaded twice
 this file.
 
 When you move or rename a released name, add the old one to a table below. tests/compatibility/test_moved.py checks
-every name in tests/earlier_names.txt, which lists those of 0.1.0 and 0.2.0. Later names are internal, unless `pinfold` exports them.
+every name in tests/earlier_names.txt, which lists those of 0.1.0 and 0.2.0. Later names are internal,
+unless `pinfold` exports them.
 """
 
 from __future__ import annotations

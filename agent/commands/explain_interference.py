@@ -25,19 +25,19 @@ from agent.node.machine.activity import (
     read_process_cgroup,
     read_threads,
 )
-from agent.policy.cgroups.causes import (
-    ActivitySnapshot,
-    ActivitySnapshotPair,
-    DiagnosedWorkload,
-    find_busy_threads,
-    find_interference_sources,
-)
 from agent.policy.cgroups.interference import (
     CounterSample,
     MeasurementHistory,
     MeasurementTarget,
     add_sample,
     sum_cpu_times,
+)
+from agent.policy.interference_causes import (
+    ActivitySnapshot,
+    ActivitySnapshotPair,
+    DiagnosedWorkload,
+    find_busy_threads,
+    find_interference_sources,
 )
 from agent.serve.control_client import ControlClient
 

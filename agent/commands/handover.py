@@ -52,7 +52,7 @@ from agent.model.plurals import format_count
 from agent.model.pod import Pod
 from agent.node.state.direct_access import read_state, read_state_file
 from agent.node.state.store import StateStore
-from agent.policy.repair.adoption import select_complete_records
+from agent.policy.reconcile.adoption import select_complete_records
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Holders
 from agent.setup.kubelet.devices import migration_warnings

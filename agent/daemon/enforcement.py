@@ -26,7 +26,6 @@ from agent.node.host.processes import AffinityReader
 from agent.node.machine.processes import Process
 from agent.policy.cgroups.drift import Drift
 from agent.policy.cgroups.intents import CgroupOptions, Intents, released
-from agent.policy.cgroups.late import has_inherited_cpuset
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import Observed, Settings
@@ -42,6 +41,7 @@ from agent.policy.cgroups.verification import (
 )
 from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+from agent.policy.reconcile.late_starts import has_inherited_cpuset
 from agent.policy.resize.state import Actuation, in_progress
 
 _EVERY_POD = "/all"  # not a valid UID

@@ -24,7 +24,7 @@ from agent.log import log_event
 from agent.model.state import Epoch, State
 from agent.node.state.store import LoadedState, NewerStateFileError, StateOrigin, StateStore
 from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.repair.adoption import EffectiveCpuset, Running
+from agent.policy.reconcile.adoption import EffectiveCpuset, Running
 from agent.policy.repair.plan import RepairPlan, RepairStep
 from agent.process.bounded_calls import BoundedCalls
 

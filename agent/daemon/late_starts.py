@@ -18,10 +18,14 @@ from agent.model.derived import find_changed_keys
 from agent.node.cgroups.errors import CgroupError
 from agent.node.state.late_starts import LateStartsError, LateStartsFile
 from agent.node.state.mode import Mode
-from agent.policy.cgroups.late import LatePinnedContainers, describe_unpinned_start, disable_restarts_for_all_containers
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.holding import describe_missed_wait
+from agent.policy.reconcile.late_starts import (
+    LatePinnedContainers,
+    describe_unpinned_start,
+    disable_restarts_for_all_containers,
+)
 from agent.policy.reconcile.observation import DesiredPod
 from agent.process.bounded_calls import BoundedCalls
 from agent.process.worker import Worker

@@ -12,7 +12,7 @@ from agent.formats.occupancy import encode_occupancy
 from agent.model.pod import Pod
 from agent.model.queue import QUEUE_LABEL
 from agent.model.state import State
-from agent.policy.admission.node_fit import NodeCapacity
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import find_waiting_pods
 from agent.policy.reconcile.observation import Observation
 from agent.policy.reconcile.preview import QueuePreview

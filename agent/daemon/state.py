@@ -18,14 +18,14 @@ from agent.model.state import PodProblem, PolicyInForce, State
 from agent.node.state.files import FileOps
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import NewerStateFileError, StateStore, StateWriteError
-from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
 from agent.policy.host_isolation import IsolationTarget
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
+from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.occupancy import bound_pods
+from agent.policy.reconcile.adoption import Running, recover
 from agent.policy.reconcile.decide import decide, settle, start_container
 from agent.policy.reconcile.observation import Decision, Observation, Refused
-from agent.policy.repair.adoption import Running, recover
 from agent.policy.repair.apply import plan_repair, release_abandoned_pins, with_all_steps, with_safe_steps
 from agent.policy.repair.plan import Change, RepairPlan, RepairStep
 from agent.policy.repair.replacement import mark_lost_at_boot

@@ -12,7 +12,7 @@ from agent.config.schema import Config, DevicePluginSection
 from agent.errors import AgentError
 from agent.log import log_event
 from agent.model.occupancy import Pinning
-from agent.policy.cpu_tokens import CPUToken, decide_tokens
+from agent.policy.reconcile.cpu_tokens import CPUToken, decide_tokens
 from agent.serve.loop import ServingLoop
 from agent.serve.node_view import NodeView
 from agent.setup.sources import node_name, resolve_apiserver_connection

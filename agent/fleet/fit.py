@@ -25,13 +25,13 @@ from agent.model.podresources import CPU_TOKENS
 from agent.model.queue import ClusterNode
 from agent.model.state import Epoch, State, nodes_of
 from agent.policy.admission.advice import name_devices
-from agent.policy.admission.eligibility import exclusive_requests_in_scope
-from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, check_node_fit
 from agent.policy.admission.pod import admit_pod
-from agent.policy.admission.result import AdmissionResult
 from agent.policy.admission.sharing import find_sharing_reasons, main_sharing_reason
+from agent.policy.allocation.result import AdmissionResult
+from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.managers import why_nothing_is_pinned
 from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.node_fit import NodeCapacity, OutOfResource, check_node_fit
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.device_choice import predict_admission
 from agent.policy.reconcile.devices import asks_for_a_place

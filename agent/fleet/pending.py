@@ -11,7 +11,7 @@ from agent.formats.fields import Field
 from agent.formats.json_text import compact
 from agent.formats.pods import JSONObject
 from agent.model.pod import most_at_once
-from agent.policy.admission.eligibility import exclusive_requests
+from agent.policy.eligibility import exclusive_requests
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.holding import ANNOTATION, SHARE

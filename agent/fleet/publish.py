@@ -24,12 +24,11 @@ from agent.model.derived import IncrementalCache
 from agent.model.occupancy import STATUS_ANNOTATION, StatusAnnotations
 from agent.model.pod import Pod, QOSClass, ResourceList
 from agent.model.state import Grants, PodPhase, PodRecord, State, nodes_of
-from agent.policy.admission.eligibility import exclusive_requests_in_scope
 from agent.policy.admission.placements import placements
 from agent.policy.admission.sharing import find_sharing_reasons, main_sharing_reason
-from agent.policy.cgroups.late import describe_unpinned_start
 from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
+from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
@@ -37,6 +36,7 @@ from agent.policy.pods.qos import pod_qos
 from agent.policy.preferences import describe_unmet
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
 from agent.policy.reconcile.device_choice import DeviceInventory
+from agent.policy.reconcile.late_starts import describe_unpinned_start
 from agent.policy.room import free_for_new_pods
 from agent.policy.runtime_status import AgentRuntimeStatus as AgentRuntimeStatus
 

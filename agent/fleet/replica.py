@@ -15,10 +15,10 @@ from agent.model.device_counts import combine_devices
 from agent.model.pod import MEMORY, Pod
 from agent.model.podresources import DeviceNodes, NodeDevices, PodDevices
 from agent.model.state import CPUState, Epoch, Grants, MemoryState, PodPhase, PodRecord, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.admission.pod import admit_pod
-from agent.policy.admission.result import AdmissionResult
+from agent.policy.allocation.result import AdmissionResult
 from agent.policy.grants import hold_back, holds, reserve_memory
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.beside_kubelet import lags_resize
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.device_choice import DeviceInventory, Prediction, list_kubelet_choices, predict_admission

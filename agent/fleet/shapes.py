@@ -13,7 +13,7 @@ from agent.formats.json_text import compact
 from agent.formats.pods import JSONObject, decode_pod
 from agent.model.pod import MEMORY, PLACEMENT_ANNOTATIONS, Pod, QOSClass, most_at_once
 from agent.model.podresources import CPU_TOKENS
-from agent.policy.admission.eligibility import exclusive_requests_in_scope
+from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.managers import Managers
 from agent.policy.reconcile.devices import asks_for_a_place, requested_device_resources, requested_tokens
 from agent.policy.topologymanager.options import TopologyScope

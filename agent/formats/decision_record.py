@@ -27,10 +27,10 @@ from agent.model.machine import Machine
 from agent.model.pod import Pod
 from agent.model.podresources import DeviceNodes, PodDevices
 from agent.model.state import Grants, State
-from agent.policy.admission.node_fit import HELD_BY, NodeCapacity
 from agent.policy.grants import Reservation
 from agent.policy.managers import ManagerConfig
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
+from agent.policy.node_fit import HELD_BY, NodeCapacity
 from agent.policy.pods.charge import pod_with_admission_requests
 from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet
 from agent.policy.reconcile.devices import DEVICES_AWAITED

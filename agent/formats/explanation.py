@@ -29,19 +29,19 @@ from agent.model.podresources import CPU_TOKENS, NO_DEVICES, NodeDevices, PodDev
 from agent.model.quantity import Quantity
 from agent.model.state import Blocks, Grants, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
-from agent.policy.admission.eligibility import exclusive_requests
 from agent.policy.admission.explain import Derivation, NUMAReport, derive
 from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, LintSeverity, lint_pod
-from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
 from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.pod import INVALID_POD, admit_pod
-from agent.policy.admission.result import AdmissionResult
 from agent.policy.admission.sharing import SharingReason, find_sharing_reasons
+from agent.policy.allocation.result import AdmissionResult
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
+from agent.policy.eligibility import exclusive_requests
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.grants import holds, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, missing_hugepages
+from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.pods.cpu_preferences import granted_preferences, valid_preferences, with_granted
 from agent.policy.pods.foreign_annotations import describe_ignored_annotations
 from agent.policy.pods.requests import SizingOptions, pod_requests

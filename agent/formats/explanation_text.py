@@ -10,11 +10,11 @@ from agent.model.cpuset import union_of
 from agent.model.plurals import format_count, format_cpus
 from agent.model.state import Grants
 from agent.policy.admission.explain import Derivation, NUMAReport, aligned_nodes
-from agent.policy.admission.node_fit import in_words
 from agent.policy.admission.placements import placements
 from agent.policy.admission.sharing import SharedPoolCause, SharingReason
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.go_text import print_bytes
+from agent.policy.node_fit import in_words
 from agent.policy.topologymanager.hints import CapacityHints, Hint, ResourceHints
 from agent.policy.topologymanager.providers import enumerate_hints
 

@@ -29,7 +29,7 @@ from agent.model.pod import (
 )
 from agent.model.quantity import ZERO, Quantity
 from agent.model.state import Resize, ResizeState
-from agent.policy.pods.read_back import limit_matches_after_rounding, request_matches_after_rounding
+from agent.policy.cgroups.read_back import limit_matches_after_rounding, request_matches_after_rounding
 from agent.policy.pods.requests import RESIZE_PENDING
 
 MIRROR = "kubernetes.io/config.mirror"  # on a mirror pod: the kubelet's UID for the static pod

@@ -10,11 +10,11 @@ from typing import Any
 from agent.model.plurals import format_count
 from agent.model.pod import Pod
 from agent.model.state import PodRecord, State
-from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
 from agent.policy.admission.pod import admit_pod
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
+from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.reconcile.beside_kubelet import reject_if_exclusive
 from agent.policy.reconcile.device_choice import DeviceInventory, predict_admission
 from agent.policy.refusal import describe_cause

@@ -22,13 +22,13 @@ from agent.policy.admission.sharing import (
     main_sharing_reason,
 )
 from agent.policy.cgroups.interference import NodeInterference
-from agent.policy.cgroups.late import describe_unpinned_start
 from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.grants import Reservation
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.qos import pod_qos
+from agent.policy.reconcile.late_starts import describe_unpinned_start
 from agent.policy.reconcile.observation import Refused
 from agent.policy.reconcile.preview import hint_for_infeasible_resize
 from agent.policy.repair.plan import RepairPlan

@@ -19,11 +19,11 @@ from agent.model.cpuset import CPUSet
 from agent.model.pod import ResourceList
 from agent.model.quantity import ZERO
 from agent.model.state import Grants, PodRecord
-from agent.policy.admission.node_fit import NodeCapacity, amount
 from agent.policy.cpumanager.static import CPUManager, affine_cpus, allocate, check_physical_cpus
 from agent.policy.cpumanager.whole_cores import whole_core_counts
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
+from agent.policy.node_fit import NodeCapacity, amount
 from agent.policy.refusal import SMTAlignmentError
 from agent.policy.room import free_for_new_pods
 

@@ -35,7 +35,6 @@ from agent.model.podresources import NO_DEVICES, DeviceNodes, NodeDevices
 from agent.model.quantity import ZERO, Quantity
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
 from agent.model.state import PodPhase, PodRecord, ResizeState, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.admission.pod import INVALID_POD
 from agent.policy.available import available, unrequested
 from agent.policy.cgroups.intents import has_slice
@@ -50,6 +49,7 @@ from agent.policy.memorymanager.tables import (
     cut,
     find_memory_groups,
 )
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.kai import gpu_request, pod_preemptibility
 from agent.policy.pods.qos import pod_qos
 from agent.policy.pods.requests import SizingOptions, pod_requests

@@ -13,8 +13,8 @@ from agent.model.machine import Machine
 from agent.model.plurals import format_count
 from agent.model.pod import CPU_PREFERENCES, DEVICE_NUMA_NODE, ContainerKind, Pod, most_at_once
 from agent.model.state import Grants, nodes_of
-from agent.policy.admission.eligibility import exclusive_requests_in_scope
 from agent.policy.cpumanager.static import check_whole_cores
+from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.cpu_preferences import (
@@ -169,7 +169,7 @@ def restrict_managers(
     return found
 
 
-def restrict_for_advice(managers: Managers, grants: Grants, pod: Pod) -> list[Managers]:
+def restrict_for_pod(managers: Managers, grants: Grants, pod: Pod) -> list[Managers]:
     """Return the managers that decide the pod's next request, or the node's own if its preferences rule that out."""
     try:
         if not (wanted := preferences_in_force(managers, grants, pod)):

@@ -17,22 +17,22 @@ from itertools import islice
 from agent.model.cpuset import CPUSet, NodeMask, format_list, node_ids, node_mask, union, union_of
 from agent.model.pod import MEMORY, ContainerKind, Pod, most_at_once
 from agent.model.state import Blocks, Grants, PodPhase, PodRecord, ResizeState, State, nodes_of
-from agent.policy.admission.eligibility import exclusive_requests_in_scope
-from agent.policy.admission.node_fit import HELD_BY, in_words
 from agent.policy.cpumanager.growth import grow
 from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
+from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.grants import Reservation, hold_back, holds, without_reserved
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import pod_request
 from agent.policy.memorymanager.tables import charged_blocks
-from agent.policy.pod_sources import KUBELET_SOURCES as KUBELET_SOURCES
-from agent.policy.preferences import restrict_for_advice
+from agent.policy.node_fit import HELD_BY, in_words
+from agent.policy.pod_sources import KUBELET_SOURCES
+from agent.policy.preferences import restrict_for_pod
 from agent.policy.refusal import SMTAlignmentError
 from agent.policy.resize.feasibility import fits_alone
-from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
+from agent.policy.resize.shortfall import required_numa_nodes
+from agent.policy.topologymanager.options import TopologyScope
 
 RESIZE_SHORT = "ResizeDoesNotFit"  # the degraded reason while a resize that the kubelet has accepted waits for room
-STRICT_POLICIES = (TopologyPolicyName.RESTRICTED, TopologyPolicyName.SINGLE_NUMA_NODE)
 _MAX_LISTED = 3  # the maximum number of pods in one message
 
 
@@ -99,7 +99,7 @@ def _reserve_for_pod(
         give up its room on another node, and could do so again and again.
     """
     cpus, memory = CPUSet(), dict[int, int]()
-    restricted = restrict_for_advice(managers, grants, target)[-1]
+    restricted = restrict_for_pod(managers, grants, target)[-1]
     for unit in _units(restricted, grants, record, target):
         if (part := _reserve_for_unit(restricted, grants, unit, avoided)) is None:
             return None
@@ -227,31 +227,6 @@ def _nearest_cpus(manager: CPUManager, free: CPUSet, held: CPUSet, count: int, n
             if len(found | core) <= count:
                 found |= core
         return found
-
-
-def required_numa_nodes(
-    managers: Managers, free_cpus: CPUSet, own: NodeMask, count: int, avoided: NodeMask = 0
-) -> NodeMask:
-    """Return the NUMA nodes that a cpuset may use after it has grown to `count` CPUs; 0 if it may use any.
-
-    Under the restricted and single-numa-node policies, these are its own nodes, plus as many others as the new size needs.
-    Nodes with more free CPUs are added first, unless they are too small or `avoided`.
-    """
-    if not managers.aligned or managers.topology.name not in STRICT_POLICIES:
-        return 0
-    masks, size = managers.machine.topology.numa_masks, 1
-    if managers.topology.name is TopologyPolicyName.RESTRICTED:
-        sizes = sorted((mask.bit_count() for mask in masks.values()), reverse=True)
-        size = next((each for each in range(1, len(sizes)) if sum(sizes[:each]) >= count), len(sizes))
-    reserved = managers.cpu.reserved.mask if managers.cpu is not None else 0
-
-    def rank(node: int) -> tuple[bool, int, int, int]:
-        is_too_small = size == 1 and (masks[node] & ~reserved).bit_count() < count
-        return is_too_small, avoided >> node & 1, -(free_cpus.mask & masks[node]).bit_count(), node
-
-    others = sorted((node for node in masks if not own >> node & 1), key=rank)
-    missing = size - own.bit_count()
-    return own | node_mask(others[:missing]) if missing >= 0 else 0
 
 
 def _memory_for_unit(

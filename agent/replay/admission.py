@@ -17,12 +17,12 @@ from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, Grants, PodRecord, State
-from agent.policy.admission.node_fit import HELD_BY, NodeCapacity, PodAmounts
 from agent.policy.admission.placements import placements
 from agent.policy.admission.pod import admit, admit_pod
-from agent.policy.admission.result import AdmissionResult
+from agent.policy.allocation.result import AdmissionResult
 from agent.policy.grants import Reservation, container_started, fresh, refit, remove
 from agent.policy.managers import Managers
+from agent.policy.node_fit import HELD_BY, NodeCapacity, PodAmounts
 from agent.policy.pods.qos import pod_qos
 from agent.policy.topologymanager.devices import device_hints
 from agent.replay.node import cpu_facts, decode_config, encode_grants, start_or_error

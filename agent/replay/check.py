@@ -20,7 +20,7 @@ from agent.errors import AgentError
 from agent.model.cpuset import CPUSet, union
 from agent.model.quantity import Quantity
 from agent.policy.admission.pod import NO_LOCALITY
-from agent.policy.admission.pod_level import POD_SCOPE_REJECTION
+from agent.policy.allocation.pod_level import POD_SCOPE_REJECTION
 from agent.replay.runner import BAD_RECORD, JSONObject
 
 _TOO_MANY_NODES = re.compile(r"unsupported on machines with more than \d+ NUMA Nodes")

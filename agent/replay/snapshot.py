@@ -15,9 +15,9 @@ from agent.formats.resource_lists import decode_resources, encode_resources
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import NO_DEVICES, NodeDevices
 from agent.model.state import State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.managers import Managers, start
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.preview import QueuePreview
 from agent.replay.node import decode_config
 from agent.replay.runner import JSONObject, decode_machine

@@ -9,8 +9,8 @@ from agent.model.isolation import Isolation
 from agent.model.machine import CPUTopology
 from agent.model.pod import ContainerKind, Pod, ResourceList, ResourceRequirements
 from agent.model.state import Grants
-from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.admission.placements import placements
+from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.managers import Managers
 from agent.policy.reconcile.observation import Decision, DecisionKind
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope

@@ -1,7 +1,7 @@
 """The device plugin through which the agent advertises its CPU tokens to the kubelet (`devicePlugin`).
 
 A kubelet that starts deletes the sockets of all plugins, and a kubelet that stops ends the ListAndWatch stream. The plugin
-registers again whenever it has no stream. `agent.policy.cpu_tokens` computes the tokens.
+registers again whenever it has no stream. `agent.policy.reconcile.cpu_tokens` computes the tokens.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import grpc.aio
 
 from agent.errors import AgentError
 from agent.model.podresources import CPU_TOKENS
-from agent.policy.cpu_tokens import CPUToken
+from agent.policy.reconcile.cpu_tokens import CPUToken
 from agent.proto import deviceplugin_v1beta1_pb2 as api
 from agent.proto import deviceplugin_v1beta1_pb2_grpc as rpc
 from agent.serve.loop import ServingLoop

@@ -17,9 +17,9 @@ from agent.model.eviction import Eviction
 from agent.model.occupancy import BoundPod, Occupancy, PendingPod
 from agent.model.pod import Pod
 from agent.model.state import Epoch, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import OccupancyMaker
 from agent.policy.reconcile.devices import alignment_notes
 from agent.policy.reconcile.observation import Refused

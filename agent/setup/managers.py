@@ -18,12 +18,12 @@ from agent.model.quantity import Quantity, QuantityError
 from agent.model.versions import find_newer_policy_options
 from agent.node.machine.numa import read_hugepages
 from agent.node.machine.sysfs import Sysfs, SysfsError
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.discovery import free_hugepages
 from agent.policy.feature_gates import ALL_ALPHA, FeatureGates, kubelet_has_pod_level_managers
 from agent.policy.go_text import percentage, quote
 from agent.policy.managers import ManagerConfig
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.topologymanager.options import TopologyScope
 
 _MEMORY_SIGNAL = "memory.available"

@@ -21,9 +21,9 @@ from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, State
 from agent.node.state.store import StateStore
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, Managers, start
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from benchmarks.harness.disks import disks

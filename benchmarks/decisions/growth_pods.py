@@ -15,9 +15,9 @@ from agent.formats.occupancy import OccupancyEncoder, encode_occupancy
 from agent.model.occupancy import Occupancy
 from agent.model.state import Epoch, State
 from agent.node.state.store import StateStore
-from agent.policy.admission.node_fit import PodAmounts
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
+from agent.policy.node_fit import PodAmounts
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation

@@ -176,7 +176,7 @@ def test_deprecated_cpu_selection_functions_accept_old_keyword_arguments(spread:
 def test_pickles_from_earlier_releases_load() -> None:
     with pytest.deprecated_call():
         found = pickle.loads(b"cagent.policy.verdict\nVerdict\n.")
-    assert found.__module__ == "agent.policy.admission.result"
+    assert found.__module__ == "agent.policy.allocation.result"
 
 
 @pytest.mark.parametrize(

@@ -26,10 +26,10 @@ from agent.node.state.host_record import HostRecordFile
 from agent.node.state.late_starts import LateStartsFile
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.report_epoch import ReportEpoch
-from agent.policy.cgroups.late import LatePinnedContainers
 from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.cpu_tokens import decide_tokens
 from agent.policy.host_isolation import IsolationTarget, OriginalHostAffinities, SavedAffinity
+from agent.policy.reconcile.cpu_tokens import decide_tokens
+from agent.policy.reconcile.late_starts import LatePinnedContainers
 from agent.queues.accounting.ledger import Reservation
 from agent.queues.accounting.node_report import decode_report, encode_report
 from agent.queues.rules.resize_admission import CPUMemory

@@ -18,7 +18,7 @@ from agent.model.cpuset import CPUSet, union
 from agent.model.pod import Pod
 from agent.model.state import State
 from agent.node.state.store import StateWriteError
-from agent.policy.repair.adoption import EffectiveCpuset, Running
+from agent.policy.reconcile.adoption import EffectiveCpuset, Running
 from tests.policy.nodes import machine, managers, pod
 from tests.support.faults import StruckOps, fail_at, in_child, kill_at, nothing
 from tests.support.state_managers import T8, content, reconcile, rules, started, stored

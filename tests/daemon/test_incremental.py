@@ -21,10 +21,10 @@ from agent.model.pod import add
 from agent.model.podresources import Passed, PassedDevices
 from agent.model.quantity import Quantity
 from agent.model.state import PodRecord, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh, refit, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import PodNUMAMemoryCache, pod_splits
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.podresources import PodResourcesViewBuilder, podresources_view
 from agent.policy.reconcile.decide import decide, settle

@@ -13,9 +13,9 @@ from agent.formats.node_pods import decode_node_pod
 from agent.model.cpuset import CPUSet
 from agent.node.state.files import FileOps
 from agent.node.state.late_starts import LateStartsFile
-from agent.policy.cgroups.late import LatePinnedContainers, has_inherited_cpuset
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Observed
+from agent.policy.reconcile.late_starts import LatePinnedContainers, has_inherited_cpuset
 from agent.proto import nri_v1alpha1_pb2 as nri
 from tests.daemon.test_gate import ID, gated, request
 from tests.kube import servers

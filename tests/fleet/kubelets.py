@@ -9,7 +9,7 @@ from agent.fleet.placement import Placement, decode_pending_pod
 from agent.formats.pods import encode_pod
 from agent.model.podresources import CPU_TOKENS, NodeDevices
 from agent.model.state import Resize, ResizeState
-from agent.policy.cpu_tokens import decide_tokens
+from agent.policy.reconcile.cpu_tokens import decide_tokens
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from tests.fleet.agents import NOW, Worker

@@ -14,7 +14,7 @@ from agent.formats.pod_templates import decode_templates
 from agent.formats.queue_objects import decode_node
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import CPU_TOKENS, NodeDevices
-from agent.policy.admission.node_fit import NodeCapacity
+from agent.policy.node_fit import NodeCapacity
 from tests.fleet.agents import Worker
 from tests.fleet.test_fit import fit_on_node, manifest, spec, workload
 from tests.policy.cpu_machines import regular

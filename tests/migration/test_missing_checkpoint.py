@@ -16,8 +16,8 @@ from agent.migration.importing import BACKUP_DIRECTORY
 from agent.model.cpuset import CPUSet
 from agent.model.state import Epoch, FirstGrant, PodPhase, PodRecord, State
 from agent.policy.grants import fresh
+from agent.policy.reconcile.adoption import EffectiveCpuset, Running, RunningPod, adopt
 from agent.policy.reconcile.observation import DesiredPod
-from agent.policy.repair.adoption import EffectiveCpuset, Running, RunningPod, adopt
 from tests.config.kubelet.layouts import Host, document
 from tests.policy.nodes import pod
 from tests.support.agents import TWO_SOCKETS

@@ -9,9 +9,9 @@ from typing import Any
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation, Plan, Refused
 from tests.policy.cpu_machines import regular

@@ -10,9 +10,9 @@ from agent.model.machine import CPUTopology
 from agent.model.pod import Container, Pod, PodCondition, ResourceRequirements
 from agent.model.quantity import Quantity
 from agent.model.state import PodRecord, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide, settle
 from agent.policy.reconcile.observation import Decision, DesiredPod, Observation, Refused
 from agent.policy.resize.state import Actuation, conditions

@@ -27,7 +27,7 @@ from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.discovery import policy_machine
 from agent.policy.grants import fresh
-from agent.policy.repair.adoption import EffectiveCpuset, RunningPod, adopt
+from agent.policy.reconcile.adoption import EffectiveCpuset, RunningPod, adopt
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.machine.sysfs_machines import FIXTURES, gb200_like
 from tests.node.machine.sysfs_tree import write_tree

@@ -17,10 +17,10 @@ from agent.model.occupancy import Amounts, Occupancy, Pinning
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import NodeDevices
 from agent.model.state import PodRecord, Resize, ResizeState, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import pod_splits
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.resize.state import effective_requests
 from tests.policy.admission.test_properties import nodes, pods

@@ -18,9 +18,9 @@ from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, policy_in_force, start
 from agent.policy.pods.cpu_preferences import requested_preferences
 from agent.policy.preferences import describe_unmet
+from agent.policy.reconcile.adoption import EffectiveCpuset, Running, recover
 from agent.policy.reconcile.decide import decide, settle
 from agent.policy.reconcile.observation import DesiredPod, Observation
-from agent.policy.repair.adoption import EffectiveCpuset, Running, recover
 from agent.policy.repair.apply import plan_repair, with_all_steps
 from agent.policy.repair.plan import Change
 from agent.policy.resize.state import Actuation

@@ -14,8 +14,8 @@ from agent.model.pod import Pod, PodStatus, ResourceList
 from agent.model.quantity import Quantity
 from agent.model.queue import PodGroup, Preemptibility
 from agent.model.state import PodPhase, PodRecord, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.pods.kai import pod_preemptibility
 from agent.queues.accounting.node_report import NodeReport, charge_of_reported, decode_report, report_of_occupancy

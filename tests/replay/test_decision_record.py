@@ -17,9 +17,9 @@ from agent.model.pod import Pod
 from agent.model.podresources import NodeDevices
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, Grants, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.devices import DEVICES_AWAITED
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Refused

@@ -7,9 +7,9 @@ from dataclasses import replace
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod
 from agent.model.state import Epoch, PolicyInForce, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.serve.node_view import NodeView

@@ -11,7 +11,7 @@ from agent.model.machine import CPUTopology, Machine
 from agent.model.pod import Container, Pod, ResourceRequirements
 from agent.model.state import Grants
 from agent.policy.admission.pod import admit
-from agent.policy.admission.result import AdmissionResult
+from agent.policy.allocation.result import AdmissionResult
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, Managers, start
 

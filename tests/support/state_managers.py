@@ -14,10 +14,10 @@ from agent.model.quantity import Quantity
 from agent.model.state import State
 from agent.node.state.files import FileOps
 from agent.node.state.store import StateStore
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity
+from agent.policy.reconcile.adoption import Running
 from agent.policy.reconcile.observation import Decision, DesiredPod, Observation
-from agent.policy.repair.adoption import Running
 from agent.process.bounded_calls import BoundedCalls
 from tests.policy.nodes import machine, managers, policy
 

@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.model.cpuset import CPUSet
-from agent.policy.cgroups.causes import InterruptSnapshot, ThreadSnapshot
 from agent.policy.cgroups.interference import CPUTimes
+from agent.policy.interference_causes import InterruptSnapshot, ThreadSnapshot
 
 _TICKS = os.sysconf("SC_CLK_TCK")
 # proc_stat(5): user nice system idle iowait irq softirq steal

@@ -22,8 +22,8 @@ from agent.formats.json_text import compact
 from agent.model.machine import Machine
 from agent.model.state import State
 from agent.node.state.files import FileOps, write_all
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.observation import Decision
 
 CURRENT = "decisions.jsonl"

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from agent.errors import AgentError
 from agent.node.state.files import FileOps, read_first_bytes, replace_file
-from agent.policy.cgroups.late import LatePinnedContainers
 from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.reconcile.late_starts import LatePinnedContainers
 
 _SCHEMA = 1
 _MAX_BYTES = 4 << 20

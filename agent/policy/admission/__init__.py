@@ -5,20 +5,20 @@ Start in pod.py: `admit_pod` runs these checks in order, and the first one that 
 | check | rejection reason | file |
 | --- | --- | --- |
 | would the API server accept the resources | `InvalidPod` | ../pods/validation.py |
-| which containers get exclusive CPUs and memory | - | eligibility.py |
+| which containers get exclusive CPUs and memory | - | ../eligibility.py |
 | can the node meet the pod's CPU preferences | `InvalidCPUPreference`, `CPUPreferenceUnavailable` | ../preferences.py |
-| is there an acceptable set of NUMA nodes | `TopologyAffinityError` | ../topologymanager, misalignment.py explains |
-| pod-level resources: are CPUs left for the pod shared pool | `EmptyPodSharedPoolError` | pod_level.py |
+| is there an acceptable set of NUMA nodes | `TopologyAffinityError` | ../topologymanager |
+| pod-level resources: are CPUs left for the pod shared pool | `EmptyPodSharedPoolError` | ../allocation/pod_level.py |
 | `full-pcpus-only`: can the CPUs be whole cores | `SMTAlignmentError` | ../cpumanager |
-| are the CPUs and memory free, and is the shared pool large enough | `UnexpectedAdmissionError` | draft.py, scopes.py |
-| does the pod fit the node's allocatable resources | `OutOfcpu`, `OutOfmemory`, `OutOfpods`, ... | node_fit.py |
+| are the CPUs and memory free, and is the shared pool large enough | `UnexpectedAdmissionError` | ../allocation/scopes.py |
+| does the pod fit the node's allocatable resources | `OutOfcpu`, `OutOfmemory`, `OutOfpods`, ... | ../node_fit.py |
 | are its hugepages actually free (`node.freeHugepages: refuse`) | see the file | ../memorymanager/hugepages.py |
 
 Rules and their sources:
 
 * A pod that already has an allocation keeps it, without any check. The kubelet admits it again and may reject it
   (kubernetes/kubernetes#129078).
-* A rejection changes nothing. All checks work on a draft (draft.py) that is committed only as a whole.
+* A rejection changes nothing. All checks work on a draft (../allocation/draft.py) that is committed only as a whole.
 * Exclusive CPUs require a Guaranteed pod and an integer CPU request. In a pod with pod-level resources they require
   a container whose own requests equal its limits (KEP-3570, KEP-1769, KEP-5526).
 * Scope `container` aligns each container in turn, and scope `pod` aligns the whole pod (KEP-693). In scope `pod`, a
@@ -36,7 +36,7 @@ With 2 CPUs in `.spec.resources`, `app` takes both, none is left for `log`, and 
 
     EmptyPodSharedPoolError: pod rejected, sum of exclusive container cpu requests equals pod budget
 
-Other files: result.py defines the result, placements.py derives each container's CPUs and memory nodes from it,
-explain.py collects the numbers behind a decision, sharing.py explains why a container has no exclusive CPUs, and
-lint.py finds mistakes in a pod manifest without a machine.
+Other files: placements.py derives each container's CPUs and memory nodes from the result, explain.py collects the
+numbers behind a decision, advice.py suggests how to get a rejected pod admitted, sharing.py explains why a container has
+no exclusive CPUs, and lint.py finds mistakes in a pod manifest without a machine.
 """

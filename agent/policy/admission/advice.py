@@ -11,12 +11,12 @@ from agent.model.podresources import PodDevices
 from agent.model.quantity import Quantity
 from agent.model.state import Resize, ResizeState, State
 from agent.policy.admission.explain import uneven_core_counts
-from agent.policy.admission.node_fit import HELD_BY, NodeCapacity, PodAmounts, in_words
 from agent.policy.admission.pod import admit_pod, name_ending_pods
-from agent.policy.admission.result import AdmissionResult
+from agent.policy.allocation.result import AdmissionResult
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
-from agent.policy.preferences import restrict_for_advice
+from agent.policy.node_fit import HELD_BY, NodeCapacity, PodAmounts, in_words
+from agent.policy.preferences import restrict_for_pod
 from agent.policy.room import free_for_new_pods, waiting_target
 from agent.policy.topologymanager.devices import describe_devices
 from agent.policy.topologymanager.options import TopologyPolicyName
@@ -137,7 +137,7 @@ def _largest_admitted_cpu_count(
         return 0
     ((name, count),) = asked.cpus.items()
     grants = free_for_new_pods(managers, state.grants, state.pods.values())
-    restricted = restrict_for_advice(managers, grants, pod)[-1]
+    restricted = restrict_for_pod(managers, grants, pod)[-1]
     manager, sizes = restricted.cpu or managers.cpu, set[int]()
     step = manager.allocation_granularity
     for kind in manager.ordinary_and_isolated_pools:

@@ -13,18 +13,18 @@ from agent.model.cpuset import CPUSet, NodeMask, node_ids
 from agent.model.pod import Container, Pod, most_at_once, page_bytes
 from agent.model.quantity import Quantity
 from agent.model.state import Grants, PodRecord
-from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests, exclusive_requests_in_scope
-from agent.policy.admission.result import AdmissionResult, MergeStep
 from agent.policy.admission.sharing import SharingReason, find_sharing_reasons
+from agent.policy.allocation.result import AdmissionResult, MergeStep
 from agent.policy.available import available
 from agent.policy.cpumanager.static import CPUManager, numa_nodes_of
 from agent.policy.cpumanager.whole_cores import whole_core_counts
+from agent.policy.eligibility import ExclusiveRequests, exclusive_requests, exclusive_requests_in_scope
 from agent.policy.grants import holds, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.memorymanager.static import pod_request
 from agent.policy.memorymanager.tables import charged_blocks
-from agent.policy.preferences import restrict_for_advice
+from agent.policy.preferences import restrict_for_pod
 
 Judge = Callable[[Grants, Pod], AdmissionResult]
 _MEMORY_STEP_BYTES = 2**20  # bytes; the granularity of suggested memory requests
@@ -128,7 +128,7 @@ def derive(
     if verdict.admitted:
         return derivation
     anyone = pods_in_the_way(managers, grants, pod, owners, judge)
-    restricted = restrict_for_advice(managers, grants, pod)[-1]
+    restricted = restrict_for_pod(managers, grants, pod)[-1]
     return replace(
         derivation,
         nearest=nearest_fit(

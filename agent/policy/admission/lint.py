@@ -12,11 +12,11 @@ from enum import StrEnum
 from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Container, ContainerKind, Pod, QOSClass, ResourceRequirements
 from agent.model.podresources import CPU_TOKENS
 from agent.model.quantity import ZERO
-from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
-from agent.policy.admission.node_fit import in_words
-from agent.policy.admission.pod_level import check_shared_pool
+from agent.policy.allocation.pod_level import check_shared_pool
 from agent.policy.cpumanager.static import exclusive_cpus
+from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.feature_gates import FeatureGates
+from agent.policy.node_fit import in_words
 from agent.policy.pods.cpu_preferences import InvalidPreferenceError, requested_preferences
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class

@@ -8,7 +8,7 @@ from agent.model.cpuset import CPUSet, NodeMask
 from agent.model.isolation import Isolation
 from agent.model.pod import Pod
 from agent.model.state import Blocks, Grants, nodes_of
-from agent.policy.admission.eligibility import exclusive_requests
+from agent.policy.eligibility import exclusive_requests
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers
 

@@ -1,6 +1,6 @@
 """Admission of one pod: the ordered checks.
 
-`admit_pod` runs all checks, including the resource managers' `admit` (`agent.policy.admission.scopes`). Both are pure
+`admit_pod` runs all checks, including the resource managers' `admit` (`agent.policy.allocation.scopes`). Both are pure
 functions that return the node's new allocations, or the unchanged ones if the pod is rejected.
 """
 
@@ -12,22 +12,22 @@ from dataclasses import replace
 from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import PodPhase, State
-from agent.policy.admission.eligibility import exclusive_requests
-from agent.policy.admission.node_fit import (
+from agent.policy.allocation.result import AdmissionResult
+from agent.policy.allocation.scopes import NO_LOCALITY as NO_LOCALITY
+from agent.policy.allocation.scopes import UNALIGNED as UNALIGNED
+from agent.policy.allocation.scopes import admit as admit
+from agent.policy.allocation.scopes import check_minimum_shared_pool as check_minimum_shared_pool
+from agent.policy.eligibility import exclusive_requests
+from agent.policy.grants import Reservation, free_again, hold_back, holds, remove, without_reserved
+from agent.policy.managers import Managers
+from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, check_free_hugepages
+from agent.policy.node_fit import (
     NodeCapacity,
     OutOfResource,
     PodAmounts,
     check_node_fit,
     describe_resize_reservations,
 )
-from agent.policy.admission.result import AdmissionResult
-from agent.policy.admission.scopes import NO_LOCALITY as NO_LOCALITY
-from agent.policy.admission.scopes import UNALIGNED as UNALIGNED
-from agent.policy.admission.scopes import admit as admit
-from agent.policy.admission.scopes import check_minimum_shared_pool as check_minimum_shared_pool
-from agent.policy.grants import Reservation, free_again, hold_back, holds, remove, without_reserved
-from agent.policy.managers import Managers
-from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, check_free_hugepages
 from agent.policy.pods.charge import pod_with_admission_requests
 from agent.policy.pods.validation import InvalidPodError, require_valid
 from agent.policy.preferences import check_source

@@ -28,14 +28,14 @@ from agent.model.pod import (
 )
 from agent.model.quantity import ZERO, Quantity
 from agent.model.state import Grants, PodRecord
-from agent.policy.admission.eligibility import exclusive_requests
 from agent.policy.admission.placements import placements
 from agent.policy.cpumanager.static import exclusive_cpus
+from agent.policy.eligibility import exclusive_requests
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers, why_nothing_is_pinned
+from agent.policy.pod_sources import KUBELET_SOURCES
 from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
 from agent.policy.pods.requests import pod_level_resources_set
-from agent.policy.room import KUBELET_SOURCES
 from agent.policy.topologymanager.options import TopologyScope
 
 # The most permissive feature gates. If they give a container no exclusive CPUs, neither will any node.

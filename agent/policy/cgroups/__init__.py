@@ -3,6 +3,6 @@
 intents.py computes the desired settings of each cgroup, pins.py orders the writes, and drift.py detects changes by
 other programs. tasks.py adjusts the settings to where a container's tasks are, and verification.py checks the result.
 limits.py finds the limits of other cgroups that keep a pinned service below its allocation.
-interference.py measures interference on exclusive CPUs, and causes.py identifies its sources.
+interference.py measures interference on exclusive CPUs. read_back.py allows for the rounding of values in cgroups.
 names.py defines the paths, settings.py the values, and systemd_units.py the systemd units.
 """

@@ -1,7 +1,7 @@
 """The static CPU manager policy: how many exclusive CPUs a container gets, and from which NUMA nodes.
 
 `CPUManager` defines the pools and the full-pcpus-only rule, and `allocate` allocates CPUs. assignment.py selects the
-individual CPUs. Pods with pod-level resources in scope pod are admitted in `agent.policy.admission.pod_level`.
+individual CPUs. Pods with pod-level resources in scope pod are admitted in `agent.policy.allocation.pod_level`.
 Source: kubelet cm/cpumanager/policy_static.go; KEP-3570.
 """
 

@@ -1,7 +1,7 @@
 """The Static memory manager policy: tracks each NUMA node's memory, and allocates and releases memory blocks.
 
 placement.py chooses the NUMA nodes of a block. Pods with pod-level resources in scope pod are admitted in
-`agent.policy.admission.pod_level`.
+`agent.policy.allocation.pod_level`.
 Source: kubelet cm/memorymanager/policy_static.go; KEP-1769.
 """
 

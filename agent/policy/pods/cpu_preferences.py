@@ -8,11 +8,13 @@ pod that got its CPUs from an earlier release has none, and does not move.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from agent.model.cpuset import CPUSet
 from agent.model.machine import CPUTopology
 from agent.model.pod import CPU_PREFERENCES, DEVICE_NUMA_NODE, GRANTED_PREFERENCES, HIDE_HYPERTHREADS, Pod
+from agent.model.state import Grants, PodRecord, Resize
 from agent.policy.go_text import parse_bool
 from agent.policy.refusal import Refusal
 
@@ -198,3 +200,22 @@ def usable_threads(topology: CPUTopology, pod: Pod, container: str, cpus: CPUSet
         return cpus
     threads = (core & cpus.mask for core in topology.core_masks.values())
     return CPUSet(sum(each & -each for each in threads)) or cpus
+
+
+def grant_preferences(record: PodRecord, grants: Grants) -> PodRecord:
+    """Return the record of a pod that has just got its first exclusive CPUs, or has none."""
+    granted = valid_preferences(record.pod) if grants.cpu.held_by(record.pod.uid) else NO_PREFERENCES
+    return change_record(record, lambda pod: with_granted(pod, granted))
+
+
+def change_record(record: PodRecord, change: Callable[[Pod], Pod]) -> PodRecord:
+    """Apply `change` to every version of the pod in a record. An unchanged record is returned as the same object."""
+    pod = change(record.pod)
+    return record if pod is record.pod else replace(record, pod=pod, resize=change_resize(record.resize, change))
+
+
+def change_resize(resize: Resize, change: Callable[[Pod], Pod]) -> Resize:
+    """Apply `change` to the desired and the actual version of a pod that is being resized."""
+    return replace(
+        resize, desired=resize.desired and change(resize.desired), actual=resize.actual and change(resize.actual)
+    )

@@ -11,9 +11,9 @@ from dataclasses import replace
 from functools import cache
 
 from agent.model.state import PodPhase, PodRecord, ResizeState, State
-from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
 from agent.policy.grants import container_started, init_containers_ended
 from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.desired import with_uids

@@ -25,10 +25,10 @@ from agent.model.device_counts import (
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices
 from agent.model.state import State
-from agent.policy.admission.eligibility import exclusive_requests, exclusive_requests_in_scope
-from agent.policy.admission.result import AdmissionResult
-from agent.policy.cpu_tokens import count_cpus, count_free_tokens
+from agent.policy.allocation.result import AdmissionResult
+from agent.policy.eligibility import exclusive_requests, exclusive_requests_in_scope
 from agent.policy.managers import Managers
+from agent.policy.reconcile.cpu_tokens import count_cpus, count_free_tokens
 from agent.policy.reconcile.devices import describe_misalignment, requested_tokens, with_local_devices
 from agent.policy.topologymanager.devices import free_device_hints
 from agent.policy.topologymanager.merge import merge

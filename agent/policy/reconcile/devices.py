@@ -17,7 +17,7 @@ from agent.model.machine import Machine
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices
 from agent.model.state import Blocks, Grants, PodPhase, PodProblem, PodRecord, State, nodes_of
-from agent.policy.admission.eligibility import exclusive_requests_in_scope
+from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.pod_sources import source_traits

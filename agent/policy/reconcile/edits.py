@@ -7,10 +7,10 @@ from dataclasses import replace
 
 from agent.model.state import PodPhase, PodRecord, State
 from agent.policy.admission.lint import LintSeverity
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.admission.pod import admit_pod
 from agent.policy.grants import holds, remove
 from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, paused
 from agent.policy.reconcile.desired import goes_on
 from agent.policy.reconcile.observation import DesiredPod

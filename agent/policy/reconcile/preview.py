@@ -8,8 +8,8 @@ from enum import StrEnum
 
 from agent.model.pod import Pod
 from agent.model.state import Grants, PodRecord, Resize, ResizeState, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.charge import pod_with_resources_in_use
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE, admitted_by_kubelet

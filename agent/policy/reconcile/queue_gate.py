@@ -16,7 +16,7 @@ from agent.model.pod import Pod
 from agent.model.quantity import ZERO
 from agent.model.queue import POD_GROUP_ANNOTATION
 from agent.model.state import PodRecord, ResizeState, State
-from agent.policy.admission.node_fit import NodeCapacity
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.charge import largest, pod_with_effective_resources
 from agent.policy.pods.kai import gpu_request, pod_preemptibility
 from agent.policy.pods.requests import SizingOptions, pod_requests

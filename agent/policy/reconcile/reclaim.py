@@ -19,9 +19,9 @@ from agent.model.cpuset import union_of
 from agent.model.eviction import DEFAULT_GRACE_SECONDS, Eviction, EvictionPhase
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, State, nodes_of
-from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet

@@ -11,8 +11,8 @@ from dataclasses import replace
 
 from agent.model.derived import IncrementalCache
 from agent.model.state import PodPhase, PodRecord, State
-from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
 from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.reconcile.desired import goes_on, with_uids
 from agent.policy.reconcile.observation import DesiredPod, Observation, ReconciliationScope
 from agent.policy.reconcile.steps import Reconciliation, follow_known

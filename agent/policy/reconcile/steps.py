@@ -16,14 +16,19 @@ from agent.model.pod import CPU_PREFERENCES, Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import Affinity, FirstGrant, Grants, PodPhase, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
-from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, describe_resize_reservations
 from agent.policy.admission.pod import INVALID_POD, admit_pod
-from agent.policy.admission.result import AdmissionResult
+from agent.policy.allocation.result import AdmissionResult
 from agent.policy.grants import Reservation, free_again, hold_back, holds, init_containers_ended, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
+from agent.policy.node_fit import NodeCapacity, PodAmounts, describe_resize_reservations
 from agent.policy.pods.charge import largest, pod_with_resources_in_use
-from agent.policy.pods.cpu_preferences import granted_preferences, has_other_request, with_requests_of
+from agent.policy.pods.cpu_preferences import (
+    grant_preferences,
+    granted_preferences,
+    has_other_request,
+    with_requests_of,
+)
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import (
@@ -41,7 +46,7 @@ from agent.policy.reconcile.beside_kubelet import (
 from agent.policy.reconcile.desired import goes_on, speakers, without_record
 from agent.policy.reconcile.devices import asks_for_a_place, awaited, awaiting, devices_for_admission, is_awaiting
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Refused
-from agent.policy.reconcile.preferences import follow_preferences, grant_preferences
+from agent.policy.reconcile.preferences import follow_preferences
 from agent.policy.reconcile.queue_gate import (
     AWAITING_QUEUE,
     ROOM_RESERVED,

@@ -28,11 +28,10 @@ from agent.policy.grants import remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import fresh_machine_state
 from agent.policy.memorymanager.tables import charged_blocks, count
-from agent.policy.pods.cpu_preferences import granted_preferences
+from agent.policy.pod_sources import KUBELET_SOURCES
+from agent.policy.pods.cpu_preferences import grant_preferences, granted_preferences
 from agent.policy.pods.host_workloads import is_host_workload
-from agent.policy.preferences import restrict_for_advice
-from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
-from agent.policy.reconcile.preferences import grant_preferences
+from agent.policy.preferences import restrict_for_pod
 from agent.policy.repair.cpus import pick_replacement_cpus, replace_lost_cpus
 from agent.policy.repair.plan import HARDWARE_GONE, Holders
 
@@ -48,7 +47,7 @@ def mark_lost_at_boot(state: State, marks: Mapping[str, PodProblem]) -> State:
     lost = {
         uid: replace(record, degraded=PodProblem(HARDWARE_GONE, marks[uid].message))
         for uid, record in state.pods.items()
-        if uid in marks and marks[uid].reason in _LOST and not admitted_by_kubelet(record.source)
+        if uid in marks and marks[uid].reason in _LOST and record.source not in KUBELET_SOURCES
     }
     return replace(state, pods={**state.pods, **lost}) if lost else state
 
@@ -87,7 +86,7 @@ def replace_allocation(managers: Managers, state: State, uid: str) -> State | No
 
 def _add_missing_cpus(managers: Managers, state: State, uid: str) -> Grants | None:
     """Add free CPUs to the only container of a `pinfold pin` pod until it has as many as it requests."""
-    manager, cpu = restrict_for_advice(managers, state.grants, state.pods[uid].pod)[0].cpu, state.grants.cpu
+    manager, cpu = restrict_for_pod(managers, state.grants, state.pods[uid].pod)[0].cpu, state.grants.cpu
     held = cpu.held_by(uid)
     if (missing := exclusive_cpus(state.pods[uid].pod.containers[0]) - len(held)) <= 0:
         return state.grants  # it was resized to the CPUs that it had left

@@ -16,7 +16,9 @@ from agent.model.cpuset import node_ids
 from agent.model.pod import ContainerKind, Pod, QOSClass, ResourceRequirements
 from agent.model.quantity import ZERO
 from agent.model.state import Affinity, Grants, PodRecord, ResizeState, Shortfall
-from agent.policy.admission.node_fit import (
+from agent.policy.grants import holds
+from agent.policy.managers import Managers
+from agent.policy.node_fit import (
     NodeCapacity,
     OutOfResource,
     PodAmounts,
@@ -24,8 +26,6 @@ from agent.policy.admission.node_fit import (
     check_node_fit,
     in_words,
 )
-from agent.policy.grants import holds
-from agent.policy.managers import Managers
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.qos import pod_qos
 from agent.policy.pods.requests import SizingOptions, pod_requests

@@ -10,12 +10,12 @@ from agent.model.cpuset import CPUSet, NodeMask, node_ids, union
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, FirstGrant, Grants, NUMANodeState, nodes_of
-from agent.policy.admission.eligibility import ExclusiveRequests
-from agent.policy.admission.scopes import NO_LOCALITY, UNALIGNED
+from agent.policy.allocation.scopes import NO_LOCALITY, UNALIGNED
 from agent.policy.cpumanager.growth import grow, shrink
 from agent.policy.cpumanager.isolated import peak_cpu_demand_by_pool
 from agent.policy.cpumanager.static import check_physical_cpus, cpus_of_numa_nodes
 from agent.policy.cpumanager.whole_cores import CoreRequest, cores_suffice
+from agent.policy.eligibility import ExclusiveRequests
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.growth import growth_hints, replace_blocks, staying_hints

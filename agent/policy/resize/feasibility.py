@@ -7,7 +7,7 @@ from agent.model.device_counts import count_by_nodes
 from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import Affinity, Grants, PodRecord
-from agent.policy.admission.scopes import admit
+from agent.policy.allocation.scopes import admit
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.pods.cpu_preferences import valid_preferences

@@ -16,9 +16,9 @@ from agent.model.derived import without_key
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, CPUState, FirstGrant, Grants
-from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.cpumanager.whole_cores import whole_core_counts
+from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.managers import Managers
 from agent.policy.preferences import check_source, usable_preferences, with_whole_cores
 from agent.policy.refusal import Refusal, SMTAlignmentError

@@ -17,25 +17,25 @@ from agent.model.cpuset import CPUSet, node_mask, union, union_of
 from agent.model.pod import Container, ContainerKind, Pod, most_at_once
 from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, CPUState, FirstGrant, Grants, MemoryState, nodes_of
-from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
-from agent.policy.admission.node_fit import in_words
-from agent.policy.admission.scopes import check_minimum_shared_pool
+from agent.policy.allocation.scopes import check_minimum_shared_pool
 from agent.policy.avoidance import avoid_confined_cpus
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
 from agent.policy.cpumanager.isolated import describe_free_ordinary_and_isolated_cpus
 from agent.policy.cpumanager.static import CPUManager
+from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.growth import bytes_of
 from agent.policy.memorymanager.static import pod_request
+from agent.policy.node_fit import in_words
 from agent.policy.pods.cpu_preferences import granted_preferences
 from agent.policy.preferences import (
     describe_restriction,
     finish_restricted,
     hide_other_memory,
     preferences_in_force,
-    restrict_for_advice,
+    restrict_for_pod,
     restrict_managers,
     usable_preferences,
     with_whole_cores,
@@ -119,7 +119,7 @@ def _resize_or_reject(managers: Managers, grants: Grants, new_draft: _NewDraft) 
         if managers.cpu is not None and managers.cpu.isolated and (draft.asked.cpus or draft.asked.pod_cpus):
             note = describe_free_ordinary_and_isolated_cpus(managers.cpu, managers.cpu.unallocated_cpus(grants.cpu))
         wanted = usable_preferences(grants, draft.pod)
-        note += describe_restriction(restrict_for_advice(managers, grants, draft.pod)[-1], grants, wanted)
+        note += describe_restriction(restrict_for_pod(managers, grants, draft.pod)[-1], grants, wanted)
         try:
             _try_resize(managers, alone(managers, grants, draft.pod.uid), new_draft)
         except (Refusal, NotEnoughCPUs) as never:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from agent.model.cpuset import CPUSet, NodeMask, union
 from agent.model.pod import Container, ContainerKind
 from agent.model.state import Blocks, nodes_of
-from agent.policy.admission.pod_level import check_shared_pool, slice_memory
+from agent.policy.allocation.pod_level import check_shared_pool, slice_memory
 from agent.policy.cpumanager.assignment import take_cpus
 from agent.policy.cpumanager.growth import grow
 from agent.policy.resize.draft import ResizeDraft

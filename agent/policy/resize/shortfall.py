@@ -8,18 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from agent.model.cpuset import CPUSet, node_ids, union, union_of
+from agent.model.cpuset import CPUSet, NodeMask, node_ids, node_mask, union, union_of
 from agent.model.pod import ContainerKind, Pod, most_at_once
 from agent.model.state import Blocks, Grants, Shortfall, nodes_of
-from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
-from agent.policy.admission.node_fit import OutOfResource
 from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
+from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import pod_request, release
-from agent.policy.preferences import restrict_for_advice
-from agent.policy.room import STRICT_POLICIES, required_numa_nodes
-from agent.policy.topologymanager.options import TopologyScope
+from agent.policy.node_fit import OutOfResource
+from agent.policy.preferences import restrict_for_pod
+from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 from agent.policy.topologymanager.providers import memory_family
+
+_STRICT_POLICIES = (TopologyPolicyName.RESTRICTED, TopologyPolicyName.SINGLE_NUMA_NODE)
 
 
 def node_shortfall(refusal: OutOfResource) -> Shortfall:
@@ -31,7 +32,7 @@ def pinned_shortfall(managers: Managers, grants: Grants, pod: Pod) -> tuple[Shor
     """Return the exclusive CPUs and pinned memory that the node lacks for scaling a pod up to the requests in `pod`."""
     asked = exclusive_requests(pod, managers.gates)
     return (
-        *_compute_cpu_shortfalls(restrict_for_advice(managers, grants, pod)[-1], grants, pod, asked),
+        *_compute_cpu_shortfalls(restrict_for_pod(managers, grants, pod)[-1], grants, pod, asked),
         *_compute_memory_shortfalls(managers, grants, pod, asked),
     )
 
@@ -108,7 +109,7 @@ def _compute_memory_shortfalls(
         for each in blocks:
             machine = release(machine, each)
         own = union_of(map(nodes_of, blocks))
-        strict = managers.aligned and managers.topology.name in STRICT_POLICIES
+        strict = managers.aligned and managers.topology.name in _STRICT_POLICIES
         family = memory_family(machine, wanted, {})
         size = 1 if family is None else family.preferred_size
         nodes = own if strict and own.bit_count() >= size else 0
@@ -133,3 +134,28 @@ def _current_and_desired_memory(
         for each in pod.containers
         if each.kind is not ContainerKind.INIT and each.name in entries
     ]
+
+
+def required_numa_nodes(
+    managers: Managers, free_cpus: CPUSet, own: NodeMask, count: int, avoided: NodeMask = 0
+) -> NodeMask:
+    """Return the NUMA nodes that a cpuset may use after it has grown to `count` CPUs; 0 if it may use any.
+
+    Under the restricted and single-numa-node policies, these are its own nodes, plus as many others as the new size needs.
+    Nodes with more free CPUs are added first, unless they are too small or `avoided`.
+    """
+    if not managers.aligned or managers.topology.name not in _STRICT_POLICIES:
+        return 0
+    masks, size = managers.machine.topology.numa_masks, 1
+    if managers.topology.name is TopologyPolicyName.RESTRICTED:
+        sizes = sorted((mask.bit_count() for mask in masks.values()), reverse=True)
+        size = next((each for each in range(1, len(sizes)) if sum(sizes[:each]) >= count), len(sizes))
+    reserved = managers.cpu.reserved.mask if managers.cpu is not None else 0
+
+    def rank(node: int) -> tuple[bool, int, int, int]:
+        is_too_small = size == 1 and (masks[node] & ~reserved).bit_count() < count
+        return is_too_small, avoided >> node & 1, -(free_cpus.mask & masks[node]).bit_count(), node
+
+    others = sorted((node for node in masks if not own >> node & 1), key=rank)
+    missing = size - own.bit_count()
+    return own | node_mask(others[:missing]) if missing >= 0 else 0

@@ -14,7 +14,7 @@ from agent.model.derived import find_changed_keys
 from agent.model.pod import Pod
 from agent.model.queue import ZERO, QueueShares, ResourceQuantities
 from agent.model.state import PodPhase, PodRecord, State
-from agent.policy.admission.node_fit import NodeCapacity
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.kai import PRIORITY_CLASS_LABEL
 from agent.policy.reconcile.queue_gate import QueueVerdict, Victim, charged_pod, describe_claim
 from agent.queues.accounting.accountant import Accountant

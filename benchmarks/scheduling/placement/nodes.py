@@ -21,11 +21,11 @@ from agent.model.cpuset import CPUSet
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, State
 from agent.node.machine.topology import read_topology
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.admission.pod import admit
 from agent.policy.discovery import policy_machine
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, Managers, start
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation

@@ -14,10 +14,10 @@ from agent.formats.explanation import explain
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, PodRecord, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.admission.pod import admit_pod
 from agent.policy.grants import fresh, remove
 from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity
 from tests.policy.cpu_machines import regular
 from tests.support.nodes import GIB, named, node
 from tests.support.pods import guaranteed

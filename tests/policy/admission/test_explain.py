@@ -13,10 +13,10 @@ from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, Grants, PodRecord, State
 from agent.policy.admission.explain import MAX_CANDIDATES, Derivation, Nearest, derive
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.admission.pod import admit
-from agent.policy.admission.result import AdmissionResult
+from agent.policy.allocation.result import AdmissionResult
 from agent.policy.managers import Managers, start
+from agent.policy.node_fit import NodeCapacity
 from tests.policy.cpu_machines import regular
 from tests.support.nodes import GIB, admitted, named, node
 from tests.support.pods import app, guaranteed

@@ -19,8 +19,8 @@ from agent.model.pod import ContainerKind, Pod, PodStatus
 from agent.model.state import Epoch, Grants, PodProblem, PodRecord, State
 from agent.policy.admission.placements import placements
 from agent.policy.admission.pod import admit_pod
-from agent.policy.admission.result import AdmissionResult
 from agent.policy.admission.sharing import SharedPoolCause, SuggestedChange, find_sharing_reasons, main_sharing_reason
+from agent.policy.allocation.result import AdmissionResult
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers, start
 from agent.setup.managers import manager_config

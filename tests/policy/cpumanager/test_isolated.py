@@ -19,7 +19,7 @@ from agent.policy.available import available
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.grants import fresh, init_containers_ended
 from agent.policy.managers import Managers, StartError, policy_in_force, start
-from agent.policy.repair.adoption import EffectiveCpuset, RunningPod, adopt
+from agent.policy.reconcile.adoption import EffectiveCpuset, RunningPod, adopt
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Change
 from agent.policy.resize.pinned import resize_pinned

@@ -7,11 +7,11 @@ import pytest
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.admission.pod import admit
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, asks_for_hugepages, missing_hugepages
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DecisionKind, DesiredPod, Observation, Plan
 from tests.policy.cpu_machines import regular

@@ -8,9 +8,9 @@ import pytest
 
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, Resize, ResizeState, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide, settle
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation
 from agent.policy.resize.state import Actuation, effective_requests

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.state import Affinity, FirstGrant, PodPhase
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.admission.pod import admit_pod
 from agent.policy.grants import fresh, refit
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import start_container
 from tests.policy.cpu_machines import regular
 from tests.policy.reconciling import ROOM, A, B, C, Node

@@ -11,8 +11,8 @@ import pytest
 
 from agent.model.pod import Pod
 from agent.model.state import Epoch, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.desired import MissingPods, ending, with_uids
 from agent.policy.reconcile.observation import DesiredPod, Observation, Plan

@@ -12,8 +12,8 @@ from agent.model.state import PodProblem, Resize, ResizeState, State
 from agent.policy.available import available
 from agent.policy.cgroups.intents import CgroupOptions, intent
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
-from agent.policy.cpu_tokens import free_cpus
 from agent.policy.grants import fresh
+from agent.policy.reconcile.cpu_tokens import free_cpus
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.events import PodEvents
 from agent.policy.reconcile.observation import DesiredPod, Observation

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from agent.model.pod import ContainerStatus, Pod, PodStatus
 from agent.model.quantity import Quantity
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.admission.pod import admit_pod
 from agent.policy.grants import fresh, refit
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from tests.policy.cpu_machines import regular

@@ -13,9 +13,9 @@ from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, ResizeState, State
 from agent.policy.admission.lint import LintFinding, LintSeverity
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from tests.policy.cpu_machines import regular

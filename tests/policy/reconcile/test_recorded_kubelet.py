@@ -13,7 +13,7 @@ import pytest
 from agent.kube.sources.listed_pods import PodCache
 from agent.model.occupancy import PodOccupancy
 from agent.model.quantity import Quantity
-from agent.policy.admission.node_fit import NodeCapacity
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from tests.policy.cpu_machines import regular
 from tests.policy.reconciling import Node

@@ -13,8 +13,8 @@ from agent.model.cpuset import union
 from agent.model.pod import Container, ContainerKind, Pod, ResourceRequirements
 from agent.model.quantity import Quantity
 from agent.model.state import FirstGrant, Grants
-from agent.policy.admission.eligibility import exclusive_requests
 from agent.policy.admission.pod import admit
+from agent.policy.eligibility import exclusive_requests
 from agent.policy.grants import fresh, refit, remove
 from agent.policy.managers import Managers
 from agent.policy.resize.pinned import PinnedResizeRefusal, resize_pinned

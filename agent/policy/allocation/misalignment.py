@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from agent.model.cpuset import CPUSet, format_list
 from agent.model.plurals import format_count
 from agent.model.pod import Container, ContainerKind
-from agent.policy.admission.node_fit import in_words
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import MachineState
+from agent.policy.node_fit import in_words
 from agent.policy.topologymanager.hints import CapacityHints
 from agent.policy.topologymanager.merge import Considered, Merged, deciding
 from agent.policy.topologymanager.options import TopologyPolicyName

@@ -20,13 +20,13 @@ from dataclasses import dataclass, field, replace
 from agent.model.cpuset import CPUSet, NodeMask, union, union_of
 from agent.model.pod import Pod
 from agent.model.state import Blocks, CPUState, FirstGrant, Grants, MemoryState, PodPhase, PodRecord, State
-from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests, exclusive_requests_in_scope
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.cpumanager.static import CPUManager
+from agent.policy.eligibility import ExclusiveRequests, exclusive_requests, exclusive_requests_in_scope
 from agent.policy.grants import holds, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import blocks_on, fresh_machine_state
 from agent.policy.memorymanager.tables import charged_blocks, count
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.cpu_preferences import NO_PREFERENCES, usable_threads, valid_preferences, with_granted
 from agent.policy.preferences import is_met
 from agent.policy.reconcile.decide import decide

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.policy.admission.pod import admit
-from agent.policy.admission.result import AdmissionResult
+from agent.policy.allocation.result import AdmissionResult
 from agent.policy.topologymanager.devices import DeviceHints
 from agent.policy.topologymanager.hints import Hint
 from tests.policy.cpu_machines import regular

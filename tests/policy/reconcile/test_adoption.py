@@ -9,11 +9,11 @@ import pytest
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod
 from agent.model.state import Epoch, Grants, MemoryBlock, State
-from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity
+from agent.policy.reconcile.adoption import EffectiveCpuset, Running, RunningPod, adopt, recover
 from agent.policy.reconcile.observation import Observation
-from agent.policy.repair.adoption import EffectiveCpuset, Running, RunningPod, adopt, recover
 from agent.policy.repair.plan import RepairRule
 from tests.policy.nodes import GIB, machine, managers, pod
 

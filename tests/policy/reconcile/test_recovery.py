@@ -12,8 +12,8 @@ from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod
 from agent.model.state import PodPhase
 from agent.node.state.store import StateStore
+from agent.policy.reconcile.adoption import EffectiveCpuset, Running
 from agent.policy.reconcile.observation import DecisionKind
-from agent.policy.repair.adoption import EffectiveCpuset, Running
 from tests.policy.nodes import GIB, machine, managers, pod
 from tests.support.state_managers import T8, reconcile, rules, started
 

@@ -1,7 +1,7 @@
 """The resource managers' part of an admission, in the kubelet's topology scopes.
 
 `admit` merges topology hints, then allocates all or nothing. Pods with pod-level resources in scope pod are admitted by
-`agent.policy.admission.pod_level`.
+`agent.policy.allocation.pod_level`.
 Source: kubelet cm/topologymanager scope_container.go, scope_pod.go, scope_none.go; KEP-693, KEP-5526.
 """
 
@@ -14,10 +14,9 @@ from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
 from agent.model.pod import Container, Pod, most_at_once
 from agent.model.state import Grants
-from agent.policy.admission.draft import AdmissionDraft
-from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
-from agent.policy.admission.pod_level import admit_pod_level
-from agent.policy.admission.result import AdmissionResult
+from agent.policy.allocation.draft import AdmissionDraft
+from agent.policy.allocation.pod_level import admit_pod_level
+from agent.policy.allocation.result import AdmissionResult
 from agent.policy.avoidance import avoid_confined_cpus
 from agent.policy.cpumanager import static as cpu_static
 from agent.policy.cpumanager.isolated import (
@@ -26,6 +25,7 @@ from agent.policy.cpumanager.isolated import (
     generate_cpu_pool_assignments,
     generate_single_pool_assignments,
 )
+from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static

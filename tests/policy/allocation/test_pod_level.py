@@ -7,7 +7,7 @@ import pytest
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Container
 from agent.model.state import Blocks
-from agent.policy.admission.pod_level import check_shared_pool, slice_cpus, slice_memory
+from agent.policy.allocation.pod_level import check_shared_pool, slice_cpus, slice_memory
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
 from agent.policy.refusal import EmptyPodSharedPoolError
 from tests.policy.cpu_machines import regular

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from agent.model.state import Grants
-from agent.policy.admission.eligibility import ExclusiveRequests
+from agent.policy.eligibility import ExclusiveRequests
 from agent.policy.grants import Reservation
 from agent.policy.refusal import Refusal
 from agent.policy.topologymanager.hints import Hint, ProviderHints

@@ -13,10 +13,10 @@ from collections.abc import Mapping
 from agent.model.cpuset import CPUSet, NodeMask
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.state import Blocks
-from agent.policy.admission.draft import AdmissionDraft
-from agent.policy.admission.eligibility import ExclusiveRequests
+from agent.policy.allocation.draft import AdmissionDraft
 from agent.policy.cpumanager.assignment import NotEnoughCPUs, take_cpus
 from agent.policy.cpumanager.static import CPUManager
+from agent.policy.eligibility import ExclusiveRequests
 from agent.policy.memorymanager.placement import allocate_memory
 from agent.policy.memorymanager.static import blocks_on
 from agent.policy.refusal import AllocationError, EmptyPodSharedPoolError, TopologyAffinityError

@@ -1,6 +1,6 @@
 """The working state of one admission: the resources that are still free, and those allocated to the pod so far.
 
-A draft exists only during one call of `agent.policy.admission.scopes.admit`. A rejection discards it.
+A draft exists only during one call of `agent.policy.allocation.scopes.admit`. A rejection discards it.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from agent.model.cpuset import CPUSet, NodeMask, union
 from agent.model.pod import ContainerKind, Pod, most_at_once
 from agent.model.state import Blocks, CPUState, Grants, MemoryState, NUMANodeState
-from agent.policy.admission.eligibility import exclusive_requests
-from agent.policy.admission.misalignment import Situation, anchors, misalignment
-from agent.policy.admission.result import MergeStep
+from agent.policy.allocation.misalignment import Situation, anchors, misalignment
+from agent.policy.allocation.result import MergeStep
 from agent.policy.cpumanager import static as cpu_static
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
 from agent.policy.cpumanager.whole_cores import CoreRequest, cores_suffice
+from agent.policy.eligibility import exclusive_requests
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.placement import check_page_sizes
 from agent.policy.refusal import AllocationError, TopologyAffinityError

@@ -10,7 +10,7 @@ import pytest
 
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import CPU_TOKENS, NodeDevices
-from agent.policy.cpu_tokens import count_free_tokens, decide_tokens
+from agent.policy.reconcile.cpu_tokens import count_free_tokens, decide_tokens
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from tests.policy.cpu_machines import regular

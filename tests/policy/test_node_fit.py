@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agent.model.pod import Pod
-from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, check_node_fit, in_words
+from agent.policy.node_fit import NodeCapacity, OutOfResource, check_node_fit, in_words
 from tests.support.nodes import named
 from tests.support.pods import amounts, app, guaranteed, init, sized
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agent.model.pod import Pod, PodStatus, QOSClass, ResourceRequirements
-from agent.policy.admission.eligibility import exclusive_requests
+from agent.policy.eligibility import exclusive_requests
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.pods.requests import pod_level_resources_set
 from tests.support.nodes import GIB

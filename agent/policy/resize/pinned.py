@@ -89,7 +89,7 @@ def resize_pinned(
     floor = initial if keep_first else _relax_minimum_allocation(initial, asked)
     _check_against_initial_allocation(managers, grants, floor, exclusive_requests(old, managers.gates), asked, new)
     draft = partial(ResizeDraft.of, floor=floor, asked=asked, pod=new)
-    return _resize_or_reject(managers, grants, lambda *node: replace(draft(*node), initial=initial))
+    return _resize_or_reject(managers, grants, new, lambda *node: replace(draft(*node), initial=initial))
 
 
 def resize_freely(
@@ -107,21 +107,21 @@ def resize_freely(
     initial = _minimum_allocation(grants, first, pod.uid)
     draft = partial(ResizeDraft.of, floor=_relax_minimum_allocation(initial, asked), asked=asked, pod=pod)
     return _resize_or_reject(
-        managers, grants, lambda *node: replace(draft(*node), initial=initial, devices=devices, may_pin=True)
+        managers, grants, pod, lambda *node: replace(draft(*node), initial=initial, devices=devices, may_pin=True)
     )
 
 
-def _resize_or_reject(managers: Managers, grants: Grants, new_draft: _NewDraft) -> PinnedResize:
+def _resize_or_reject(managers: Managers, grants: Grants, pod: Pod, new_draft: _NewDraft) -> PinnedResize:
     try:
-        usual = _try_resize(managers, grants, new_draft)
+        usual = _try_resize(managers, grants, pod, new_draft)
     except (Refusal, NotEnoughCPUs) as refusal:
         note, draft = "", new_draft(managers, grants)
         if managers.cpu is not None and managers.cpu.isolated and (draft.asked.cpus or draft.asked.pod_cpus):
             note = describe_free_ordinary_and_isolated_cpus(managers.cpu, managers.cpu.unallocated_cpus(grants.cpu))
-        wanted = usable_preferences(grants, draft.pod)
-        note += describe_restriction(restrict_for_pod(managers, grants, draft.pod)[-1], grants, wanted)
+        wanted = usable_preferences(grants, pod)
+        note += describe_restriction(restrict_for_pod(managers, grants, pod)[-1], grants, wanted)
         try:
-            _try_resize(managers, alone(managers, grants, draft.pod.uid), new_draft)
+            _try_resize(managers, alone(managers, grants, pod.uid), pod, new_draft)
         except (Refusal, NotEnoughCPUs) as never:
             raise PinnedResizeRefusal(
                 f"{never}{note}", never=True, detail=_rejection_reason(never), hint=never.hint
@@ -134,13 +134,13 @@ def _resize_or_reject(managers: Managers, grants: Grants, new_draft: _NewDraft) 
 
     def resize_again(managers: Managers, grants: Grants) -> PinnedResize | None:
         try:
-            return _try_resize(managers, grants, new_draft)
+            return _try_resize(managers, grants, pod, new_draft)
         except (Refusal, NotEnoughCPUs):
             return None
 
     draft = new_draft(managers, grants)
     has_devices = draft.devices is not None and bool(draft.devices.containers)
-    best, after = avoid_confined_cpus(managers, grants, draft.pod.uid, usual, resize_again, has_devices=has_devices)
+    best, after = avoid_confined_cpus(managers, grants, pod.uid, usual, resize_again, has_devices=has_devices)
     return replace(best, grants=after)
 
 
@@ -300,9 +300,8 @@ def _validate_memory_resize(display_name: str, desired_bytes: Mapping[str, int],
             )
 
 
-def _try_resize(managers: Managers, grants: Grants, new_draft: _NewDraft) -> PinnedResize:
+def _try_resize(managers: Managers, grants: Grants, pod: Pod, new_draft: _NewDraft) -> PinnedResize:
     """Resize within the CPUs that the pod accepts. There are several choices only for its first exclusive CPUs."""
-    pod = new_draft(managers, grants).pod
     if not (wanted := preferences_in_force(managers, grants, pod)):
         return _resize_with_whole_cores(managers, grants, new_draft)
 

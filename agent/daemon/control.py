@@ -225,10 +225,10 @@ class ControlMethods:
 
     def _awaits_queue(self, pod: Pod) -> bool:
         manager = self.state_manager
-        record, refused = manager.state.pods.get(pod.uid), manager.refused.get(pod.namespaced_name)
-        if refused is None:
+        record, rejected = manager.state.pods.get(pod.uid), manager.rejected.get(pod.namespaced_name)
+        if rejected is None:
             return record is not None and record.resize.state is ResizeState.PENDING and manager.mode is Mode.RUNNING
-        return refused.reason == AWAITING_QUEUE or any(
+        return rejected.reason == AWAITING_QUEUE or any(
             each.is_in_progress(manager.state) for each in self.get_evictions()
         )
 
@@ -248,7 +248,7 @@ class ControlMethods:
                 "cannot run the command in a cgroup: enforcement.backend is none",
                 hint="set enforcement.backend to cgroup and restart the agent",
             )
-        pod = find_admitted_pod(self.state_manager.state, self.state_manager.refused, name).pod
+        pod = find_admitted_pod(self.state_manager.state, self.state_manager.rejected, name).pod
         for eviction in self.get_evictions():
             if eviction.uid == pod.uid and eviction.is_in_progress(self.state_manager.state):
                 raise UnknownPodError(f"pod {eviction}", hint="run the command again when the pod is admitted")

@@ -151,8 +151,8 @@ def confirm_pod_pinned(
     Raises AgentError if the check fails.
     """
     name, record = pod.namespaced_name, state_manager.state.pods.get(pod.uid)
-    if (refused := state_manager.refused.get(name)) is not None:
-        raise PinRejectedError(f"pod {name} was rejected: {refused.message}", hint=refused.hint or None)
+    if (rejected := state_manager.rejected.get(name)) is not None:
+        raise PinRejectedError(f"pod {name} was rejected: {rejected.message}", hint=rejected.hint or None)
     if record is not None and (why := record.resize.error or record.resize.message):
         hint = "request different resources, or run `pinfold unpin`, restart the workload and pin it again"
         if why.startswith("cannot decrease memory"):

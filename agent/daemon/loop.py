@@ -468,7 +468,7 @@ class Daemon:
                 state=manager.state,
                 managers=manager.managers,
                 capacity=manager.node_capacity,
-                refused=manager.refused,
+                rejected=manager.rejected,
                 problems=self._warnings,
                 paused=manager.mode is not Mode.RUNNING,
                 released=manager.mode is Mode.RELEASED,
@@ -479,7 +479,7 @@ class Daemon:
                 verification=self._verifier.verification,
                 hugepages=manager.rules.options.reported_hugepages(),
                 pending=find_pending_pods(
-                    manager.state, manager.refused, self._queues.label, asks_accountant=self._queues.is_remote
+                    manager.state, manager.rejected, self._queues.label, asks_accountant=self._queues.is_remote
                 ),
                 evictions=self._get_evictions(),
                 preview_queues=self._queues.preview,

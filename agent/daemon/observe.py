@@ -293,7 +293,7 @@ class InputCollector:
         """Record the end of a reconcile iteration. If it made no decisions, later ones are skipped until an input changes."""
         self._idle_inputs = None if made_decisions or self._terminating else (self._listing, self._state_manager.state)
         manager = self._state_manager
-        if self._queues is not None and not manager.refused and not self._rejected_edits:
+        if self._queues is not None and not manager.rejected and not self._rejected_edits:
             self._queues = self._queues if any(each.resize.desired for each in manager.state.pods.values()) else None
 
     def collect_inputs(self, listing: ManifestListing, evictions: Sequence[Eviction] = ()) -> Observation:

@@ -122,4 +122,4 @@ class ProblemReporter:
         failed = self._health_checks.problems()
         ready = f"not ready ({visible('; '.join(failed).replace(chr(10), '; '))})" if failed else "ready"
         pods = format_count(len(state.pods), "pod")
-        return f"{ready}: {pods}, {len(self._state_manager.refused)} rejected, generation {state.generation}"
+        return f"{ready}: {pods}, {len(self._state_manager.rejected)} rejected, generation {state.generation}"

@@ -131,5 +131,5 @@ class ControlQueries:
 def _explain_pod(view: NodeView, params: Mapping[str, Any]) -> Explanation:
     """Explain an admitted or rejected pod. Raises UnknownPodError."""
     name = str(params.get("pod", ""))
-    rejected = [view.refused[each].pod for each in full_names(name) if each in view.refused]
-    return view.explain(rejected[0] if rejected else find_admitted_pod(view.state, view.refused, name).pod)
+    rejected = [view.rejected[each].pod for each in full_names(name) if each in view.rejected]
+    return view.explain(rejected[0] if rejected else find_admitted_pod(view.state, view.rejected, name).pod)

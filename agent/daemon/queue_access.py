@@ -52,7 +52,7 @@ class QueueAccess:
 
         def find(state: State, pod: Pod) -> Sequence[Victim]:
             others = (
-                each for each in find_waiting_pods(state, view.refused) if each.namespaced_name != pod.namespaced_name
+                each for each in find_waiting_pods(state, view.rejected) if each.namespaced_name != pod.namespaced_name
             )
             return find_victims(view.managers, view.capacity, state, Observation(), reclaiming, [*others, pod], pod)
 

@@ -71,7 +71,7 @@ class HostReclaim:
         get_queues: returns the queues if `queues.reclaim` is set. Without it, earlier evictions are still finished.
         """
         manager, errors = self._manager, list[str]()
-        waiting = find_waiting_pods(manager.state, manager.refused)
+        waiting = find_waiting_pods(manager.state, manager.rejected)
         if not waiting and not self.evictions and not self._errors:
             return
         queues = get_queues()

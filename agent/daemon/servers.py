@@ -208,7 +208,7 @@ class AgentServers:
             view.managers.machine,
             self._health_checks.is_ready(),
             self._source_health(daemon),
-            refused=len(view.refused),
+            rejected=len(view.rejected),
             mispinned=view.mispinned,
             watchers=service.watcher_count if service is not None else 0,
             misaligned=len(view.misaligned),

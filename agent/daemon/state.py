@@ -148,7 +148,7 @@ class StateManager:
         self.frozen = frozen
         self.snapshot = Snapshot(state, rules, self._mode_file.mode)
         self.saved_mode: Mode | None = self.mode  # None if the content of the mode file is uncertain
-        self.refused: Mapping[str, Refused] = {}
+        self.rejected: Mapping[str, Refused] = {}
         self.misaligned: Mapping[str, PodProblem] = {}  # pods whose devices and CPUs are not NUMA-aligned, by UID
         self.bound: tuple[BoundPod, ...] = ()  # pods that an API server has bound to this node, as last observed
         self.devices = NO_DEVICES  # as last observed
@@ -220,9 +220,9 @@ class StateManager:
         adopted: tuple[Decision, ...] = ()
         fitted = state.grants
         if running is not None:
-            state, adopted = recover(self.managers, self.node_capacity, state, observation, running, self.refused)
+            state, adopted = recover(self.managers, self.node_capacity, state, observation, running, self.rejected)
         plan = decide(
-            self.managers, self.node_capacity, state, observation, self.refused, retry=retry, amounts=self._amounts
+            self.managers, self.node_capacity, state, observation, self.rejected, retry=retry, amounts=self._amounts
         )
         after = plan.state
         if repair.waiting and after.grants != fitted:  # a pod that awaits a repair may have terminated
@@ -234,7 +234,7 @@ class StateManager:
 
         def on_commit() -> tuple[Decision, ...]:
             self._record_repairs(repair, steps)
-            self.refused, self.misaligned, self.devices = plan.refused, plan.misaligned, observation.devices
+            self.rejected, self.misaligned, self.devices = plan.refused, plan.misaligned, observation.devices
             bound = bound_pods(observation.wanted)
             self.bound = self.bound if bound == self.bound else bound
             self._decided = self.snapshot

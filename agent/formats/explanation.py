@@ -334,12 +334,12 @@ def _as_rejected(derivation: Derivation, verdict: AdmissionResult, rule: str) ->
     return replace(rejected, merges=(), nearest=None, pods_in_the_way=(), all_in_the_way=())
 
 
-def with_queue_history(found: Explanation, refused: Refused | None, evictions: Sequence[Eviction]) -> Explanation:
+def with_queue_history(found: Explanation, rejected: Refused | None, evictions: Sequence[Eviction]) -> Explanation:
     """Add notes on the evictions that involve a pod of the node, and on a wait that a new admission would not show."""
     notes = [f"{each} ({each.rule}, {each.phase})" for each in evictions]
     encoded = {**found.encoded, "evictions": list(map(encode_eviction, evictions))} if evictions else found.encoded
-    if refused is not None and refused.reason in (AWAITING_QUEUE, ROOM_RESERVED):
-        notes.append(f"the pod is not admitted yet: {refused.message}")
+    if rejected is not None and rejected.reason in (AWAITING_QUEUE, ROOM_RESERVED):
+        notes.append(f"the pod is not admitted yet: {rejected.message}")
     lines = "".join(f"\n  note: {visible(note)}" for note in notes)
     encoded = {**encoded, "notes": [*encoded["notes"], *notes]}
     return replace(found, text=found.text + lines, brief=found.brief + lines, encoded=encoded)

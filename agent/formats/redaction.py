@@ -244,7 +244,9 @@ class Redaction:
         Each entry of `problems` is replaced by a placeholder, because it may contain file names.
         """
         pods = [self._redact_pod_status_entry(pod) for pod in status["pods"]]
-        refused = [{**self._redact_pod_name_and_uid(each), **self._redact_messages(each)} for each in status["refused"]]
+        rejected = [
+            {**self._redact_pod_name_and_uid(each), **self._redact_messages(each)} for each in status["refused"]
+        ]
         numa = [
             {
                 **node,
@@ -262,7 +264,7 @@ class Redaction:
             }
             for each in status.get("interference", ())
         ]
-        lists = {"pods": pods, "refused": refused, "numa": numa, "problems": problems, "drift": drift}
+        lists = {"pods": pods, "refused": rejected, "numa": numa, "problems": problems, "drift": drift}
         if "evictions" in status:
             lists["evictions"] = [self._redact_eviction(each) for each in status["evictions"]]
         isolation = (

@@ -211,12 +211,12 @@ def _render_warnings(pods: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _render_rejections(status: Mapping[str, Any]) -> str:
-    refused = status["refused"]
-    if not refused:
+    rejected = status["refused"]
+    if not rejected:
         return ""
-    items = "".join(_render_rejection(each, status["numa"]) for each in refused)
+    items = "".join(_render_rejection(each, status["numa"]) for each in rejected)
     again = '<p class="soft">Rejected pods are retried automatically when resources are released.</p>'
-    return f'<section class="trouble"><h2>Rejected pods ({len(refused)})</h2>{items}{again}</section>'
+    return f'<section class="trouble"><h2>Rejected pods ({len(rejected)})</h2>{items}{again}</section>'
 
 
 def _render_rejection(rejection: Mapping[str, Any], numa_nodes: Sequence[Mapping[str, Any]]) -> str:

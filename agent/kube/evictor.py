@@ -26,7 +26,7 @@ class EvictionOutcome(StrEnum):
 
     EVICTED = "evicted"  # the pod is being deleted
     GONE = "gone"  # the pod no longer exists
-    REFUSED = "refused"  # temporarily rejected: a disruption budget, or an overloaded server
+    REJECTED = "refused"  # temporarily, by a disruption budget, or an overloaded server
     FAILED = "failed"  # the result is unknown, or permission was denied
 
 
@@ -92,7 +92,7 @@ def _error_to_eviction_result(pod: Pod, error: StatusError) -> EvictionResult:
         case 404:
             return EvictionResult(pod, EvictionOutcome.GONE, str(error))
         case 409 | 429:  # 409: the name now belongs to another pod, or a concurrent update conflicted
-            return EvictionResult(pod, EvictionOutcome.REFUSED, str(error), retry_after=error.retry_after)
+            return EvictionResult(pod, EvictionOutcome.REJECTED, str(error), retry_after=error.retry_after)
         case 403:
             return EvictionResult(pod, EvictionOutcome.FAILED, str(error), _RBAC_HINT)
         case _:

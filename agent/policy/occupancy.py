@@ -195,13 +195,13 @@ def bound_pods(listed: Iterable[DesiredPod]) -> tuple[BoundPod, ...]:
     return tuple([each.bound for each in listed if each.source in KUBELET_SOURCES])
 
 
-def find_waiting_pods(state: State, refused: Mapping[str, Refused]) -> list[Pod]:
+def find_waiting_pods(state: State, rejected: Mapping[str, Refused]) -> list[Pod]:
     """Return the rejected pods that could be admitted if there were room."""
-    return [each.pod for each in refused.values() if each.pod.uid not in state.pods and each.reason not in _NEVER_RUN]
+    return [each.pod for each in rejected.values() if each.pod.uid not in state.pods and each.reason not in _NEVER_RUN]
 
 
 def find_pending_pods(
-    state: State, refused: Mapping[str, Refused], queue_label: str, *, asks_accountant: bool = False
+    state: State, rejected: Mapping[str, Refused], queue_label: str, *, asks_accountant: bool = False
 ) -> dict[str, PendingPod]:
     """Return the waiting manifest pods of queues.
 
@@ -216,7 +216,7 @@ def find_pending_pods(
         is_undecided = resize.state is ResizeState.PENDING or resize.reason == OVER_QUEUE
         if is_undecided and grows(claim) and record.phase is not PodPhase.TERMINATING:
             found[uid] = replace(claim, reason=resize.reason, message=resize.message, awaits_queue=True)
-    for each in refused.values():
+    for each in rejected.values():
         held, asks = state.pods.get(each.pod.uid), asks_accountant and each.awaits_queue
         if is_queued(each.pod, queue_label) and (held is None or asks) and each.reason not in _NEVER_RUN:
             claim = describe_claim(each.pod, None if held is None else charged_pod(held), queue_label)

@@ -48,7 +48,7 @@ class NodeMetricsInput:
     machine: Machine
     ready: bool
     sources: Mapping[str, SourceHealth] = field(default_factory=dict)  # pod and device sources, by name
-    refused: int = 0  # currently rejected pods
+    rejected: int = 0  # currently rejected pods
     mispinned: int = 0  # cgroups that differed from their allocation at the last check
     watchers: int = 0  # clients of the node service
     misaligned: int = 0  # pods whose devices are not NUMA-aligned with their CPUs
@@ -135,7 +135,7 @@ def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
         "or are not known to be NUMA-aligned with their devices (misaligned).",
         marked,
     )
-    yield build_gauge_family("pinfold_refused_pods", "Pods that are currently rejected.", [({}, snapshot.refused)])
+    yield build_gauge_family("pinfold_refused_pods", "Pods that are currently rejected.", [({}, snapshot.rejected)])
     resizes = Counter(record.resize.state for record in records)
     yield build_gauge_family(
         "pinfold_resizes",

@@ -34,7 +34,7 @@ class NodeView(AgentRuntimeStatus):
     state: State
     managers: Managers
     capacity: NodeCapacity
-    refused: Mapping[str, Refused] = field(default_factory=dict)  # by "namespace/name"
+    rejected: Mapping[str, Refused] = field(default_factory=dict)  # by "namespace/name"
     pending: Mapping[str, PendingPod] = field(default_factory=dict)  # the report's waiting pods, by UID
     evictions: tuple[Eviction, ...] = ()
     preview_queues: Callable[[NodeView], QueuePreview | None] = lambda view: None  # may wait for an accountant
@@ -56,7 +56,7 @@ class NodeView(AgentRuntimeStatus):
         status = encode_status(
             self.state,
             self.managers,
-            self.refused,
+            self.rejected,
             self.problems,
             ready=self.ready,
             paused=self.paused,
@@ -84,7 +84,7 @@ class NodeView(AgentRuntimeStatus):
         )
         name = pod.namespaced_name
         return with_queue_history(
-            found, self.refused.get(name), [each for each in self.evictions if name in (each.pod, each.reclaimer)]
+            found, self.rejected.get(name), [each for each in self.evictions if name in (each.pod, each.reclaimer)]
         )
 
     def build_report(
@@ -125,8 +125,8 @@ _SMALL_FIELDS = [each.name for each in fields(NodeView) if each.name not in ("st
 
 def find_pod(view: NodeView, name: str) -> Pod | None:
     """Return the admitted or rejected pod with this "namespace/name"; None if there is none."""
-    if name in view.refused:
-        return view.refused[name].pod
+    if name in view.rejected:
+        return view.rejected[name].pod
     return next((each.pod for each in view.state.pods.values() if each.pod.namespaced_name == name), None)
 
 

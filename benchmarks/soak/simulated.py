@@ -404,7 +404,7 @@ def _run_without_restart(world: World, turns: int) -> list[Trend]:
                 gauge.add(world.now, _sample())
         world.empty(agent)
         state = agent.state_manager.state
-        if state.pods or agent.state_manager.refused or state.grants.cpu.held:
+        if state.pods or agent.state_manager.rejected or state.grants.cpu.held:
             world.wrong.append(
                 f"all pods were deleted, but {len(state.pods)} pods and CPUs {state.grants.cpu.held} remain"
             )
@@ -439,7 +439,7 @@ def _observed(state_manager: StateManager, health_checks: HealthChecks) -> NodeM
         state_manager.managers.machine,
         health_checks.is_ready(),
         {},
-        refused=len(state_manager.refused),
+        rejected=len(state_manager.rejected),
     )
 
 

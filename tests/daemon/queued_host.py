@@ -154,7 +154,7 @@ class QueuedHost(Simulation):
         return {uid: each.pod.containers[0].resources.requests["cpu"].number for uid, each in self.state.pods.items()}
 
     def reasons(self) -> dict[str, str]:
-        return {each.pod.uid: each.reason for each in self.manager.refused.values()}
+        return {each.pod.uid: each.reason for each in self.manager.rejected.values()}
 
     def evicted(self) -> list[tuple[str, str, str]]:
         """Return the victim, the reclaimer and the rule of each eviction."""

@@ -128,7 +128,7 @@ def test_pod_is_degraded_if_its_cpus_become_unavailable_during_slow_state_write(
 def test_rejected_pod_is_retried_after_a_reload(node, fault):
     node.sighup(reservedSystemCPUs="0,2-7")
     node.apply("web")
-    assert node.manager.refused.keys() == {"default/web"}
+    assert node.manager.rejected.keys() == {"default/web"}
     node.disk.fault = fault
     node.sighup(reservedSystemCPUs="0")
     node.heal()

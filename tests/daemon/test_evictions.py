@@ -80,12 +80,12 @@ def test_disruption_budget_does_not_delay_eviction_of_other_pods() -> None:
     bench = EvictionHarness()
     bench.update(0)
     assert bench.update(100) == ["a"]
-    bench.answer("a", EvictionOutcome.REFUSED, retry_after=300.0)
+    bench.answer("a", EvictionOutcome.REJECTED, retry_after=300.0)
     assert bench.update(101) == []
     assert bench.update(110) == ["b"]
-    bench.answer("b", EvictionOutcome.REFUSED)
+    bench.answer("b", EvictionOutcome.REJECTED)
     assert [bench.update(now) for now in (111, 130, 131)] == [[], [], ["b"]]
-    bench.answer("b", EvictionOutcome.REFUSED)
+    bench.answer("b", EvictionOutcome.REJECTED)
     assert [bench.update(now) for now in (132, 171, 172)] == [[], [], ["b"]]
     bench.answer("b", EvictionOutcome.EVICTED)
     bench.pods = bench.pods[:1]

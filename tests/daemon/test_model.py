@@ -305,7 +305,7 @@ class NodeModel(RuleBasedStateMachine):
         assert self.rules_applied()
         assert manager.mode is self.mode
         node.assert_disk_agrees()
-        assert {*node.state.pods, *(each.pod.uid for each in manager.refused.values())} == self.manifests.keys()
+        assert {*node.state.pods, *(each.pod.uid for each in manager.rejected.values())} == self.manifests.keys()
         assert [problem.split(":")[0] for problem in node.health.problems()] == (
             ["repair"] if manager.repair.waiting else []
         )

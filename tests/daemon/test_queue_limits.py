@@ -61,7 +61,7 @@ def test_new_pod_gets_the_message_of_a_resize_and_is_retried_when_its_queue_has_
     host.put("new", "a", 3)
     numbers = "queue a, cpu: allocated 2 cores + growth 3 cores exceeds limit 4 cores; 2 cores more would fit"
     assert host.state.pods["db"].resize.message.endswith(numbers)
-    assert host.manager.refused["default/new"].message.endswith(numbers)
+    assert host.manager.rejected["default/new"].message.endswith(numbers)
     host.delete("db")
     assert host.sizes() == {"new": 3}
 
@@ -124,13 +124,13 @@ def test_gpu_fractions_count_against_the_limit(start):
     for name in "xyz":
         host.put(name, "a", 1, metadata={"annotations": {"gpu-fraction": "0.5"}})
     assert list(host.sizes()) == ["x", "y"]
-    assert "gpu limit 1 GPU" in host.manager.refused["default/z"].message
+    assert "gpu limit 1 GPU" in host.manager.rejected["default/z"].message
 
 
 def test_rejection_by_an_omitted_limit_says_so(start):
     host = start(queue("a", gib=0, unset_limits=frozenset({ResourceName.MEMORY})))
     host.put("db", "a", 1)
-    assert "the limit is not set" in host.manager.refused["default/db"].hint
+    assert "the limit is not set" in host.manager.rejected["default/db"].hint
 
 
 @pytest.mark.parametrize("fail_open", [True, False])

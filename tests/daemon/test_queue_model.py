@@ -145,7 +145,7 @@ class Model:
         evictions = [each for each in host.reclaim.evictions if each.is_in_progress(host.state)]
         (decided,) = {each.decided_seconds for each in evictions}
         if decided not in self.reclaims:
-            pod, victims = host.manager.refused[evictions[0].reclaimer].pod, {each.uid for each in evictions}
+            pod, victims = host.manager.rejected[evictions[0].reclaimer].pod, {each.uid for each in evictions}
             assert all(
                 self.pods[uid][1] == "preemptible" and self.pods[uid][0] != self.pods[pod.uid][0] for uid in victims
             )
@@ -176,7 +176,7 @@ class Model:
         def amounts(pod) -> ResourceQuantities:
             return ResourceQuantities(float(requests(pod)["cpu"] * 1000), float(requests(pod)["memory"]))
 
-        for waiting, (uid, record) in product(host.manager.refused.values(), host.state.pods.items()):
+        for waiting, (uid, record) in product(host.manager.rejected.values(), host.state.pods.items()):
             (ours, kind), (theirs, mark) = self.pods[waiting.pod.uid], self.pods[uid]
             if ours and theirs not in ("", ours) and mark == "preemptible" and uid not in reclaimers:
                 reclaimer = Reclaimer(ours, amounts(waiting.pod), kind != "non-preemptible")

@@ -294,7 +294,7 @@ def test_kubernetes_pod_is_never_a_victim(start):
     host.reclaims = False
     host.restart()
     host.put("urgent", "prod", 4)
-    manager, queues, (refused,) = host.manager, host.service.host_queues(LABEL), host.manager.refused.values()
+    manager, queues, (refused,) = host.manager, host.service.host_queues(LABEL), host.manager.rejected.values()
     found = {}
     for source in ("manifests", "kubelet", "apiserver"):
         state = replace(host.state, pods={"batch": replace(host.state.pods["batch"], source=source)})

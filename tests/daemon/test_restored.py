@@ -113,7 +113,7 @@ def test_pod_level_memory_allocation_with_two_containers_is_restored(tmp_path: P
         with started(tmp_path, rules(on)) as state_manager:
             assert reconcile(state_manager, running) == ()
             assert state_manager.state.grants.memory == held
-            assert not state_manager.refused
+            assert not state_manager.rejected
 
 
 @pytest.mark.parametrize("version", list(CPUVersion))

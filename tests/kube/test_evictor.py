@@ -62,9 +62,9 @@ def test_an_eviction_names_the_pod_and_its_uid() -> None:
     ("status", "headers", "outcome", "retry_after"),
     [
         pytest.param(404, {}, EvictionOutcome.GONE, None, id="there is no such pod"),
-        pytest.param(409, {}, EvictionOutcome.REFUSED, None, id="another pod has the name"),
-        pytest.param(429, {"Retry_After": "10"}, EvictionOutcome.REFUSED, 10.0, id="a disruption budget"),
-        pytest.param(429, {}, EvictionOutcome.REFUSED, None, id="a budget without a time"),
+        pytest.param(409, {}, EvictionOutcome.REJECTED, None, id="another pod has the name"),
+        pytest.param(429, {"Retry_After": "10"}, EvictionOutcome.REJECTED, 10.0, id="a disruption budget"),
+        pytest.param(429, {}, EvictionOutcome.REJECTED, None, id="a budget without a time"),
         pytest.param(403, {}, EvictionOutcome.FAILED, None, id="no rights"),
         pytest.param(500, {}, EvictionOutcome.FAILED, None, id="two budgets"),
         pytest.param(503, {"Retry_After": "5"}, EvictionOutcome.FAILED, 5.0, id="overloaded"),

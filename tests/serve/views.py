@@ -42,5 +42,5 @@ def empty_view(managers: Managers | None = None) -> NodeView:
 def with_pods(view: NodeView, *pods: Pod) -> NodeView:
     """Return the view after reconciling exactly these pods."""
     seen = Observation([DesiredPod(pod) for pod in pods], now_seconds=1.0)
-    plan = decide(view.managers, view.capacity, view.state, seen, view.refused)
-    return replace(view, state=plan.state, refused=plan.refused)
+    plan = decide(view.managers, view.capacity, view.state, seen, view.rejected)
+    return replace(view, state=plan.state, rejected=plan.refused)

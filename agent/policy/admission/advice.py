@@ -59,9 +59,9 @@ def advised(
     return replace(refused, hint="; ".join((*named, refused.hint))) if named else refused
 
 
-def name_devices(refused: AdmissionResult, devices: PodDevices | None) -> list[str]:
+def name_devices(rejected: AdmissionResult, devices: PodDevices | None) -> list[str]:
     """Describe the NUMA-local devices of each container, if the pod was rejected because it cannot be aligned."""
-    if devices is None or refused.reason != "TopologyAffinityError":
+    if devices is None or rejected.reason != "TopologyAffinityError":
         return []
     return [
         f"container {name} has {describe_devices(resource, near)}"
@@ -76,35 +76,35 @@ def _with_capacity_advice(
     node: NodeCapacity | None,
     state: State,
     pod: Pod,
-    refused: AdmissionResult,
+    rejected: AdmissionResult,
     devices: PodDevices | None,
     amounts: PodAmounts,
 ) -> AdmissionResult:
-    named = name_ending_pods(managers, node, state, pod, refused, devices)
-    if named is not refused:
+    named = name_ending_pods(managers, node, state, pod, rejected, devices)
+    if named is not rejected:
         return named
     ways = []
-    if refused.reason != "OutOfpods":
-        fewer = _largest_admitted_cpu_count(managers, node, state, pod, refused, devices, amounts)
+    if rejected.reason != "OutOfpods":
+        fewer = _largest_admitted_cpu_count(managers, node, state, pod, rejected, devices, amounts)
         ways.append(f"request at most {in_words('cpu', fewer)}" if fewer else "request less")
     if (
-        HELD_BY in refused.message
+        HELD_BY in rejected.message
         and admit_pod(managers, node, _drop_deferred_resizes(state), pod, devices=devices, amounts=amounts).admitted
     ):
         ways.append("withdraw the deferred resize")
     empty = replace(state, grants=fresh(managers), pods={})
     if admit_pod(managers, node, empty, pod, devices=devices).admitted:
         ways.append("wait for other pods to terminate")
-    for policy in _LESS_STRICT.get(managers.topology.name, ()) if refused.reason == "TopologyAffinityError" else ():
+    for policy in _LESS_STRICT.get(managers.topology.name, ()) if rejected.reason == "TopologyAffinityError" else ():
         looser = replace(managers, topology=replace(managers.topology, name=policy))
         if admit_pod(looser, node, state, pod, devices=devices, amounts=amounts).admitted:
             ways.append(f"use topologyManagerPolicy: {policy}")
             break
-    numbers = _AMOUNTS_PREFIX.match(refused.hint)
+    numbers = _AMOUNTS_PREFIX.match(rejected.hint)
     hint = (f"{numbers[1]}: " if numbers else "") + ", or ".join(ways)
     if not any("other pods" in way for way in ways):
         hint += "; the pod would not fit on this node even without other pods"
-    return replace(refused, hint=hint)
+    return replace(rejected, hint=hint)
 
 
 def _drop_deferred_resizes(state: State) -> State:

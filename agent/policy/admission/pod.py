@@ -73,8 +73,8 @@ def admit_pod(
     try:
         if not holds(state.grants, pod.uid):
             check_source(managers, pod, is_standalone=node is not None if is_standalone is None else is_standalone)
-    except Refusal as refusal:
-        return AdmissionResult.refused(state.grants, exclusive_requests(pod, gates), refusal)
+    except Refusal as rejection:
+        return AdmissionResult.refused(state.grants, exclusive_requests(pod, gates), rejection)
     held = hold_back(state.grants, state.pods.values())
     hints = device_hints(managers.machine.numa_mask, devices, last=managers.machine.incomplete_nodes)
 
@@ -102,15 +102,15 @@ def admit_pod(
                 return replace(verdict, message=verdict.message + describe_reservations(managers, binding))
         if hugepages is not None and hugepages.rule is FreeHugepagesRule.REFUSE:
             check_free_hugepages(verdict.grants, pod, hugepages)
-    except OutOfResource as refusal:
-        refused = AdmissionResult.refused(state.grants, verdict.claims, refusal)
+    except OutOfResource as rejection:
+        rejected = AdmissionResult.refused(state.grants, verdict.claims, rejection)
         return replace(
-            refused,
-            message=refused.message
-            + describe_resize_reservations(refusal.resource, state.pods.values(), pod_with_admission_requests),
+            rejected,
+            message=rejected.message
+            + describe_resize_reservations(rejection.resource, state.pods.values(), pod_with_admission_requests),
         )
-    except Refusal as refusal:
-        return AdmissionResult.refused(state.grants, verdict.claims, refusal)
+    except Refusal as rejection:
+        return AdmissionResult.refused(state.grants, verdict.claims, rejection)
     return verdict
 
 

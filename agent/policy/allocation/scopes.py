@@ -83,8 +83,8 @@ def _admit_with_preferences(
         if not (wanted := preferences_in_force(managers, grants, pod)):
             return _admit_with_whole_cores(managers, grants, pod, asked, devices)
         choices = restrict_managers(managers, grants, pod, wanted, count=count_exclusive_cpus(managers, pod))
-    except Refusal as refusal:
-        return AdmissionResult.refused(grants, asked, refusal)
+    except Refusal as rejection:
+        return AdmissionResult.refused(grants, asked, rejection)
     results = []
     for restricted in choices:
         results.append(result := _admit_restricted(restricted, grants, pod, wanted, asked, devices))
@@ -105,8 +105,8 @@ def _admit_restricted(
     try:
         if result.admitted:
             return replace(result, grants=finish_restricted(managers, grants, result.grants, pod, wanted))
-    except Refusal as refusal:
-        result = AdmissionResult.refused(grants, asked, refusal, result.merges)
+    except Refusal as rejection:
+        result = AdmissionResult.refused(grants, asked, rejection, result.merges)
     return replace(result, grants=grants, message=result.message + describe_restriction(managers, grants, wanted))
 
 
@@ -165,8 +165,8 @@ def _try_admit(
         else:
             _admit_containers(draft, requests, devices)
         check_minimum_shared_pool(managers, grants.cpu.default, draft.shared_pool, pod)
-    except Refusal as refusal:
-        return AdmissionResult.refused(grants, requests, refusal, tuple(draft.merges))
+    except Refusal as rejection:
+        return AdmissionResult.refused(grants, requests, rejection, tuple(draft.merges))
     return AdmissionResult(
         True, draft.commit(grants), requests, affinities=draft.affinities, merges=tuple(draft.merges)
     )

@@ -83,7 +83,7 @@ def _decide(
     node: NodeCapacity,
     state: State,
     seen: Observation,
-    refused: Mapping[str, Refused],
+    rejected: Mapping[str, Refused],
     amounts: PodAmounts,
     *,
     retry: bool,
@@ -91,8 +91,8 @@ def _decide(
     scope = seen.scope
     if scope is None or not scope.is_valid_for_inputs(managers, state, seen.wanted):
         scope = ReconciliationScope.for_all_pods(managers, state, seen.wanted)
-    run = Reconciliation(managers, node, state, seen, state, amounts, uids=scope.uids, rejected=refused)
-    waiting = {key: each.pod for key, each in refused.items() if each.pod.uid not in state.pods}
+    run = Reconciliation(managers, node, state, seen, state, amounts, uids=scope.uids, rejected=rejected)
+    waiting = {key: each.pod for key, each in rejected.items() if each.pod.uid not in state.pods}
     known = with_uids(state, scope.wanted)  # new pods do not need a UID yet
     follow_known(run, known)
     release_unknown(run, known)
@@ -102,7 +102,7 @@ def _decide(
     try_resizes(run, retry=retry)
     free = retry or run.released or run.resized
     place(run, retry=free)
-    admit_new(run, wanted, refused, retry=free)
+    admit_new(run, wanted, rejected, retry=free)
     after = replace(run.state, generation=state.generation + 1) if run.state != state else state
     claiming = {each.pod.uid for each in seen.wanted if each.has_claims}
     return Plan(after, run.refused, tuple(run.decisions), misaligned(managers, after, seen.devices, claiming))

@@ -34,7 +34,7 @@ def keep_running(
         return [], ()
     running = {record.pod.namespaced_name: record for record in state.pods.values()}
     kept: list[DesiredPod] = []
-    refused: list[str] = []
+    rejected: list[str] = []
     for each in wanted:
         name = each.pod.namespaced_name
         record = running.get(name)
@@ -49,7 +49,7 @@ def keep_running(
             continue
         if mistakes := describe_misspelled_fields(each):
             kept.append(_revert_to_running_pod(each, record))
-            refused.append(_rejection_message(name, mistakes))
+            rejected.append(_rejection_message(name, mistakes))
             continue
         uid = record.pod.uid
         others = {other: held for other, held in state.pods.items() if other != uid}
@@ -64,8 +64,8 @@ def keep_running(
             kept.append(each)
             continue
         kept.append(_revert_to_running_pod(each, record))
-        refused.append(_rejection_message(name, result.message + (f" ({result.hint})" if result.hint else "")))
-    return kept, tuple(refused)
+        rejected.append(_rejection_message(name, result.message + (f" ({result.hint})" if result.hint else "")))
+    return kept, tuple(rejected)
 
 
 def describe_misspelled_fields(edited_pod: DesiredPod) -> str:

@@ -93,8 +93,8 @@ def preview_resize(
     )
     plan = decide(managers, node, state, seen, {}, retry=True)
     after = plan.state
-    for refused in plan.refused.values():
-        return ResizePreview(ResizeOutcome.INFEASIBLE, after, refused.reason, refused.message, refused.hint)
+    for rejected in plan.refused.values():
+        return ResizePreview(ResizeOutcome.INFEASIBLE, after, rejected.reason, rejected.message, rejected.hint)
     resized = after.pods[uid]
     if resized.resize.desired is not None:
         return _preview_pending_resize(after, resized.resize)

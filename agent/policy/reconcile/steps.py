@@ -461,13 +461,13 @@ def _apply_kubelet_resize(run: Reconciliation, record: PodRecord, previous_pod: 
         after = pins_wait(record)
     else:
         free = run.free_for(record)
-        found, refusal = resize_granted(managers, free, record.first, previous_pod, pod, run.devices_of(pod))
+        found, rejection = resize_granted(managers, free, record.first, previous_pod, pod, run.devices_of(pod))
         if found.grants != free:
             run.hold_resized(found.grants, free, pod.uid)
         affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in found.affinities.items()}
         after = replace(pins_follow(record), affinities={**record.affinities, **affinities})
-        if refusal is not None:
-            after = pins_stay(record, refusal, pinned_shortfall(managers, found.grants, pod))
+        if rejection is not None:
+            after = pins_stay(record, rejection, pinned_shortfall(managers, found.grants, pod))
     if not grants.cpu.held_by(pod.uid):
         after = grant_preferences(after, run.state.grants)
     after = replace(after, first=record.first.within(run.state.grants, pod.uid))

@@ -70,26 +70,28 @@ def decide_resize(
     if never is not None:
         return never
     pinned = None
-    refusal: PinnedResizeRefusal | None = None
+    rejection: PinnedResizeRefusal | None = None
     if holds(grants, desired.uid) or _is_guaranteed(managers, allocated):
         try:
             pinned = resize_pinned(
                 managers, grants, record.first, allocated, desired, keep_first=not is_host_workload(desired.uid)
             )
         except PinnedResizeRefusal as error:
-            refusal = error
-    if refusal is not None and refusal.never:
+            rejection = error
+    if rejection is not None and rejection.never:
         lacks = pinned_shortfall(managers, alone(managers, grants, desired.uid), desired)
-        return ResizeResult(_NEVER, grants, refusal.reason, _append_shortfall_to_message(str(refusal), lacks), lacks)
+        return ResizeResult(
+            _NEVER, grants, rejection.reason, _append_shortfall_to_message(str(rejection), lacks), lacks
+        )
     try:
         check_node_fit(node, running, desired, amounts, allocated=allocated)
     except OutOfResource as error:
-        lacks = (node_shortfall(error), *(pinned_shortfall(managers, grants, desired) if refusal is not None else ()))
+        lacks = (node_shortfall(error), *(pinned_shortfall(managers, grants, desired) if rejection is not None else ()))
         return ResizeResult(ResizeState.DEFERRED, grants, error.reason, str(error), lacks)
-    if refusal is not None:
+    if rejection is not None:
         lacks = pinned_shortfall(managers, grants, desired)
         return ResizeResult(
-            ResizeState.DEFERRED, grants, refusal.reason, _append_shortfall_to_message(str(refusal), lacks), lacks
+            ResizeState.DEFERRED, grants, rejection.reason, _append_shortfall_to_message(str(rejection), lacks), lacks
         )
     if pinned is None:
         return ResizeResult(ResizeState.IN_PROGRESS, grants)

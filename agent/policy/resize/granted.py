@@ -56,8 +56,8 @@ def resize_granted(
     if managers.cpu is None:
         try:
             return resize_pinned(managers, grants, first, old, pod, keep_first=False), None
-        except PinnedResizeRefusal as refusal:
-            return PinnedResize(grants, {}), refusal
+        except PinnedResizeRefusal as rejection:
+            return PinnedResize(grants, {}), rejection
     asked, has_cpus = _requests(managers, grants, pod), bool(grants.cpu.held_by(pod.uid))
     managers = with_whole_cores(managers, usable_preferences(grants, pod))
     assert managers.cpu is not None
@@ -66,11 +66,11 @@ def resize_granted(
             _check_source(managers, pod)
         _check_whole_cores(managers.cpu, grants, pod, asked)
         return resize_freely(managers, grants, first, asked, pod, devices), None
-    except PinnedResizeRefusal as refusal:
+    except PinnedResizeRefusal as rejection:
         with suppress(PinnedResizeRefusal):
             smaller = _without_increases(managers, grants, pod, asked)
             grants = resize_freely(managers, grants, first, smaller, pod, devices).grants
-        return PinnedResize(grants, {}), refusal
+        return PinnedResize(grants, {}), rejection
 
 
 def _check_source(managers: Managers, pod: Pod) -> None:

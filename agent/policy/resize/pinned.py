@@ -114,7 +114,7 @@ def resize_freely(
 def _resize_or_reject(managers: Managers, grants: Grants, pod: Pod, new_draft: _NewDraft) -> PinnedResize:
     try:
         usual = _try_resize(managers, grants, pod, new_draft)
-    except (Refusal, NotEnoughCPUs) as refusal:
+    except (Refusal, NotEnoughCPUs) as rejection:
         note, draft = "", new_draft(managers, grants)
         if managers.cpu is not None and managers.cpu.isolated and (draft.asked.cpus or draft.asked.pod_cpus):
             note = describe_free_ordinary_and_isolated_cpus(managers.cpu, managers.cpu.unallocated_cpus(grants.cpu))
@@ -127,8 +127,8 @@ def _resize_or_reject(managers: Managers, grants: Grants, pod: Pod, new_draft: _
                 f"{never}{note}", never=True, detail=_rejection_reason(never), hint=never.hint
             ) from never
         raise PinnedResizeRefusal(
-            f"{refusal}{note}", never=False, detail=_rejection_reason(refusal), hint=refusal.hint
-        ) from refusal
+            f"{rejection}{note}", never=False, detail=_rejection_reason(rejection), hint=rejection.hint
+        ) from rejection
     if not managers.config.confined_cpus:
         return usual
 
@@ -144,8 +144,8 @@ def _resize_or_reject(managers: Managers, grants: Grants, pod: Pod, new_draft: _
     return replace(best, grants=after)
 
 
-def _rejection_reason(refusal: Refusal | NotEnoughCPUs) -> str:
-    return "OutOfcpu" if isinstance(refusal, NotEnoughCPUs) else refusal.reason
+def _rejection_reason(rejection: Refusal | NotEnoughCPUs) -> str:
+    return "OutOfcpu" if isinstance(rejection, NotEnoughCPUs) else rejection.reason
 
 
 def _minimum_allocation(grants: Grants, first: FirstGrant, uid: str) -> FirstGrant:

@@ -59,7 +59,7 @@ def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
     had = before.objects
     if objects is had:
         return ObjectChanges(before, set(), {}, nodes=False)
-    tree, refused = (before.tree, before.refused) if objects.queues == had.queues else build(objects.queues)
+    tree, rejected = (before.tree, before.refused) if objects.queues == had.queues else build(objects.queues)
     directory = before.directory
     if tree is not before.tree or (objects.pod_groups, objects.priority_classes, objects.topologies) != (
         had.pod_groups,
@@ -71,7 +71,7 @@ def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
         if tree is before.tree:  # cached per-queue sums are keyed by the identity of this mapping
             directory = replace(directory, queues=before.directory.queues)
     return ObjectChanges(
-        KnownObjects(objects, tree, directory, refused),
+        KnownObjects(objects, tree, directory, rejected),
         changed_groups(before.directory, directory),
         pod_changes(had.pods, objects.pods),
         objects.nodes != had.nodes,

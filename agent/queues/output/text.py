@@ -286,9 +286,9 @@ def reclaim_lines(job: str, proposal: ReclaimProposal) -> Iterator[str]:
     gives = {name: _is_reclaimable(proposal, name) for name in proposal.candidates}
     shown = set[str]()
     for name in sorted(gives, key=lambda each: not gives[each])[:_MAX_CANDIDATES]:
-        refusal, steps = proposal.refusals.get(name), proposal.candidates[name].steps
+        rejection, steps = proposal.refusals.get(name), proposal.candidates[name].steps
         yield f"queue {name}: " + ("reclaimable" if gives[name] else "not reclaimable")
-        lines = list(_format_steps(steps if refusal is None else (*steps, refusal)))
+        lines = list(_format_steps(steps if rejection is None else (*steps, rejection)))
         shown.update(lines)
         yield from lines
     if (more := len(gives) - _MAX_CANDIDATES) > 0:

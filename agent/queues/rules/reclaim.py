@@ -221,11 +221,11 @@ class ReclaimScenario:
     def add(self, group: Victims) -> QueueStep | None:
         """Add victims to the proposed reclaim and return None. If a check fails, roll back and return that check."""
         remaining, involved, taken = dict(self._remaining), dict(self._involved), len(self.taken)
-        refusal = self.take(group) or self.out_of_bounds()
-        if refusal is not None:
+        rejection = self.take(group) or self.out_of_bounds()
+        if rejection is not None:
             self._remaining, self._involved = remaining, involved
             del self.taken[taken:]
-        return refusal
+        return rejection
 
     def _select_quota_strategy(
         self, level: QueueLevel, victim_queue_allocation: ResourceQuantities
@@ -274,8 +274,8 @@ class ReclaimScenario:
                 if sibling is ours:
                     continue
                 involved = wanted | self._involved.get(sibling.queue.name, 0)
-                if (refusal := self._check_saturation(ours, held, sibling, involved)) is not None:
-                    return refusal
+                if (rejection := self._check_saturation(ours, held, sibling, involved)) is not None:
+                    return rejection
             if not self._reclaimer.preemptible:
                 non_preemptible = plus(ours.allocated_non_preemptible, request)
                 step = _check_within_bounds(
@@ -409,9 +409,9 @@ def reclaimable(
     """
     _get_reclaimer_share(shares, reclaimer.queue)
     scenario = ReclaimScenario(shares, reclaimer, options)
-    refusal = next((step for group in victims if (step := scenario.take(group)) is not None), None)
-    refusal = refusal or scenario.out_of_bounds()
-    return ReclaimResult(refusal is None, () if refusal is None else (refusal,), tuple(scenario.taken))
+    rejection = next((step for group in victims if (step := scenario.take(group)) is not None), None)
+    rejection = rejection or scenario.out_of_bounds()
+    return ReclaimResult(rejection is None, () if rejection is None else (rejection,), tuple(scenario.taken))
 
 
 def _get_reclaimer_share(shares: QueueShares, queue_name: str) -> QueueShare:

@@ -172,9 +172,9 @@ def decide_reclaim(
     filtered = filter_victims(shares, whole or reclaimer, (group.queue for group in victims), options)
     if not gate.allowed:
         return ReclaimDecision(False, gate.steps, gate, filtered)
-    refused = next((verdict for verdict in filtered.values() if not verdict.allowed), None)
-    if refused is not None:
-        return ReclaimDecision(False, gate.steps + refused.steps, gate, filtered)
+    rejected = next((verdict for verdict in filtered.values() if not verdict.allowed), None)
+    if rejected is not None:
+        return ReclaimDecision(False, gate.steps + rejected.steps, gate, filtered)
     scenario = reclaimable(shares, reclaimer, victims, options)
     steps = gate.steps + tuple(explain(taken, options) for taken in scenario.taken) + scenario.steps
     if not scenario.allowed:

@@ -102,15 +102,17 @@ def build(queues: Iterable[Queue], unreadable: Collection[str] = ()) -> tuple[Qu
             accepted[queue.name] = queue
             if (reason := _find_invalid_number(queue)) is not None:
                 bad_numbers[queue.name] = reason
-    refused = dict.fromkeys(bad_numbers, QueueRefusal.NUMBER)
+    rejected = dict.fromkeys(bad_numbers, QueueRefusal.NUMBER)
     rooted: set[str] = set()
     for name in accepted:
-        _classify_ancestry(name, accepted, refused, rooted)
+        _classify_ancestry(name, accepted, rejected, rooted)
     for name, queue in accepted.items():
-        if name in refused:
-            why = QueueRefusal.REFUSED_PARENT if queue.parent in unreadable else refused[name]
+        if name in rejected:
+            why = QueueRefusal.REFUSED_PARENT if queue.parent in unreadable else rejected[name]
             problems.append(_explain_rejection(queue, why, bad_numbers.get(name, "")))
-    return _build_sorted_tree({name: queue for name, queue in accepted.items() if name not in refused}), tuple(problems)
+    return _build_sorted_tree({name: queue for name, queue in accepted.items() if name not in rejected}), tuple(
+        problems
+    )
 
 
 def _classify_ancestry(
@@ -154,33 +156,33 @@ def _find_invalid_number(queue: Queue) -> str | None:
     return None
 
 
-def _build_queue_problem(queue: Queue, refusal: QueueRefusal, message: str, hint: str) -> QueueProblem:
-    return QueueProblem(queue.name, refusal, message, hint)
+def _build_queue_problem(queue: Queue, rejection: QueueRefusal, message: str, hint: str) -> QueueProblem:
+    return QueueProblem(queue.name, rejection, message, hint)
 
 
-def _explain_rejection(queue: Queue, refusal: QueueRefusal, invalid_number_message: str) -> QueueProblem:
-    match refusal:
+def _explain_rejection(queue: Queue, rejection: QueueRefusal, invalid_number_message: str) -> QueueProblem:
+    match rejection:
         case QueueRefusal.NUMBER:
             return _build_queue_problem(
                 queue,
-                refusal,
+                rejection,
                 invalid_number_message,
                 f"use a finite number, or {UNLIMITED:g} for an unlimited quota or limit",
             )
         case QueueRefusal.CYCLE:
             return _build_queue_problem(
                 queue,
-                refusal,
+                rejection,
                 f"is its own ancestor through parent {queue.parent}",
                 "change parentQueue on one of the queues in the cycle",
             )
         case QueueRefusal.MISSING_PARENT:
             return _build_queue_problem(
-                queue, refusal, f"parent {queue.parent} does not exist", "create the parent or correct parentQueue"
+                queue, rejection, f"parent {queue.parent} does not exist", "create the parent or correct parentQueue"
             )
         case _:
             return _build_queue_problem(
-                queue, refusal, f"parent {queue.parent} was rejected", "fix the parent queue first"
+                queue, rejection, f"parent {queue.parent} was rejected", "fix the parent queue first"
             )
 
 

@@ -242,9 +242,9 @@ class Cycle:
         turns, started = self._jobs_in_scheduling_order(EventKind.ALLOCATED), dict[str, list[tuple[str, str]]]()
         self._waiting = None
         while (work := turns.next()) is not None:
-            if (refusal := self._start_without_eviction(work, started)) is not None:
-                self._record_failure(work, EventKind.ALLOCATED, refusal)
-            turns.done(work if refusal is None and work.next_pods() else None)
+            if (rejection := self._start_without_eviction(work, started)) is not None:
+                self._record_failure(work, EventKind.ALLOCATED, rejection)
+            turns.done(work if rejection is None and work.next_pods() else None)
         for name, pods in started.items():
             names, nodes = zip(*pods, strict=True)
             queue = self.works[name].job.queue
@@ -549,12 +549,12 @@ def _run_cycle_for_job(
             )
         before.append(event)
     attempts = cycle.attempts.get(job_name, Attempts())
-    refused = attempts.refused
+    rejected = attempts.refused
     if not pods:
         return JobAnswer(
             job, None, f"evicting pods would not free enough resources on the node of pod {waits and waits.name}"
         )
-    lacks = refused.get(EventKind.ALLOCATED, "the scheduler's allocate action is disabled")
+    lacks = rejected.get(EventKind.ALLOCATED, "the scheduler's allocate action is disabled")
     takers = [event.job for event in before if event.victims]
     if takers and cycle.has_room(work):
         reason = f"{lacks}; evictions for {takers[-1]} free enough resources, so this job can start in a later cycle"
@@ -571,8 +571,8 @@ def _run_cycle_for_job(
     elif attempts.proposal is None or is_bounded(attempts.proposal):
         reason = lacks
     else:
-        reason = f"{lacks}; {refused[EventKind.RECLAIMED]}"
-    return JobAnswer(job, None, _append_truncated_search_note(reason, cycle), refused, attempts.proposal)
+        reason = f"{lacks}; {rejected[EventKind.RECLAIMED]}"
+    return JobAnswer(job, None, _append_truncated_search_note(reason, cycle), rejected, attempts.proposal)
 
 
 def _append_truncated_search_note(reason: str, cycle: Cycle) -> str:

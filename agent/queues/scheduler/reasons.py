@@ -167,9 +167,9 @@ def why_no_reclaim(proposal: ReclaimProposal) -> str:
         return explained(proposal.capacity)
     if proposal.refusals:
         return "; ".join(map(_describe_failure, list(proposal.refusals.values())[:3]))
-    refused = [each.steps[-1] for each in proposal.candidates.values() if not each.allowed and each.steps]
-    if refused:
-        return "; ".join(map(_describe_failure, refused[:3]))
+    rejected = [each.steps[-1] for each in proposal.candidates.values() if not each.allowed and each.steps]
+    if rejected:
+        return "; ".join(map(_describe_failure, rejected[:3]))
     if not proposal.candidates:
         return "no other queue has preemptible pods"
     return f"even after reclaiming from other queues, the job would still lack {amounts_text(proposal.lacking)}"

@@ -199,8 +199,8 @@ def search_reclaim(
             if not trial.may_help(pods):
                 turns.done(victim.without(pods))
                 continue
-            if (refusal := scenario.add(Victims(queue, (piece.resources,)))) is not None:
-                givers.refusals[queue] = refusal
+            if (rejection := scenario.add(Victims(queue, (piece.resources,)))) is not None:
+                givers.refusals[queue] = rejection
                 turns.done()
                 continue
             trial.take(piece)

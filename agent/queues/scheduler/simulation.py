@@ -67,10 +67,10 @@ def simulate(
             break
     found = tuple(cycle.jobs())
     reasons = {
-        job.name: hindrance(job, tree) or next(iter(refused.values()), "")
+        job.name: hindrance(job, tree) or next(iter(rejected.values()), "")
         for job in found
         if job.waiting and job.queue
-        for refused in [cycle.attempts.get(job.name, Attempts()).refused]
+        for rejected in [cycle.attempts.get(job.name, Attempts()).refused]
     }
     ignored = find_ignored_constraints(jobs, free, options, {name for event in events for name in event.victims})
     return SimulationOutcome(

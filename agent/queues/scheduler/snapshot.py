@@ -67,7 +67,7 @@ def take_snapshot(
     """
     part = part or Part()
     unreadable = {each.name for each in objects.problems if isinstance(each, QueueObjectError) and each.kind == "Queue"}
-    tree, refused = build(objects.queues, unreadable)
+    tree, rejected = build(objects.queues, unreadable)
     directory = Directory.of(tree.queues.values(), objects.pod_groups, objects.priority_classes, objects.topologies)
     charging = ChargeOptions(
         {node.name: node.gpu_memory_mib for node in objects.nodes if node.gpu_memory_mib is not None},
@@ -108,7 +108,7 @@ def take_snapshot(
         fair,
         jobs,
         totals.unknown(),
-        (*objects.problems, *refused),
+        (*objects.problems, *rejected),
         from_status,
         room,
         (*_collect_input_notes(objects, tree), *part.remarks(options.profile), *part.find_past_usage_problems(options)),

@@ -80,7 +80,7 @@ class VictimSearch:
         """Search other queues for victims that the reclaim rules allow. Pods moved to another node do not count as reclaimed."""
         shares, options = self._session.shares, self._session.options
         givers = Givers(shares, reclaimer, options)
-        refusals: list[QueueStep] = []
+        rejections: list[QueueStep] = []
 
         def check_reclaim_rules(outcome: Outcome) -> ReclaimDecision:
             lost = outcome.evicted() if options.consolidating_reclaim else outcome.victims
@@ -91,7 +91,7 @@ class VictimSearch:
 
         def is_outcome_allowed(outcome: Outcome) -> bool:
             if not (decision := check_reclaim_rules(outcome)).allowed:
-                refusals.append(decision.steps[-1])
+                rejections.append(decision.steps[-1])
             return decision.allowed
 
         def pods_to_evict(victim: Work) -> tuple[JobPod, ...]:
@@ -101,7 +101,7 @@ class VictimSearch:
             work, order.fork(givers.may_give, reclaimer.queue), pods_to_evict, is_outcome_allowed
         )
         if (outcome := found.outcome) is None:
-            return found._replace(refusal=refusals[-1] if refusals else None)
+            return found._replace(refusal=rejections[-1] if rejections else None)
         nodes = tuple(pod.node or "" for pod in outcome.started)
         proposal = ReclaimProposal(
             reclaimer, givers.asked, tuple(outcome.evicted()), ZERO, check_reclaim_rules(outcome), nodes

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
+from functools import cache
+from graphlib import CycleError, TopologicalSorter
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -13,62 +15,65 @@ AGENT = ROOT / "agent"
 
 PURE = ("model", "policy", "formats", "queues", "replay", "fleet")
 EDGES = ("node", "kube", "serve")
-BELOW = {
-    "model": set(),
-    "policy": {"model"},
-    "formats": {"model", "policy", "proto"},
-    "queues": {"model", "policy", "formats"},
-    "replay": {"model", "policy", "formats", "queues"},
-    "node": {"file_sizes", "model", "policy", "formats", "queues", "proto", "process"},
-    "fleet": {"model", "policy", "formats", "queues", "replay"},
-    "kubectl": {"model", "policy", "formats", "fleet", "commands", "cli", "version"},
-    "kube": {"file_sizes", "model", "policy", "formats", "queues", "proto", "process"},
-    "serve": {"model", "policy", "formats", "queues", "proto", "process"},
-    "config": {"file_sizes", "model", "formats"},
-    "client": {"model", "proto"},
-    "accountant": {
-        "file_sizes",
-        "model",
-        "formats",
-        "queues",
-        "proto",
-        "kube",
-        "serve",
-        "config",
-        "log",
-        "process",
-    },
-    "migration": {
-        "model",
-        "policy",
-        "formats",
-        "node",
-        "kube",
-        "serve",
-        "config",
-        "daemon",
-        "setup",
-        "log",
-        "process",
-    },
-    "setup": {"config", "formats", "kube", "log", "model", "node", "policy", "process", "serve"},
-    "extender": {"fleet", "formats", "kube", "serve", "log", "process"},
-    "daemon": {
-        "model",
-        "policy",
-        "formats",
-        "fleet",
-        "replay",
-        "node",
-        "kube",
-        "serve",
-        "accountant",
-        "setup",
-        "config",
-        "log",
-        "process",
-    },
+
+# What each package or module at the root of agent/ may import, besides `errors`. It must be listed above.
+MAY_IMPORT = {
+    "errors": "",
+    "version": "",
+    "manual": "",
+    "examples": "",
+    "proto": "",
+    "process": "",
+    "model": "",
+    "client": "model proto",
+    "policy": "model",
+    "formats": "proto model policy",
+    "queues": "model policy formats",
+    "replay": "model policy formats queues",
+    "fleet": "model policy formats queues replay",
+    "file_sizes": "formats",
+    "log": "formats",
+    "config": "model formats file_sizes",
+    "node": "proto process model policy formats queues file_sizes",
+    "kube": "proto process model policy formats queues file_sizes",
+    "serve": "proto process model policy formats queues",
+    "setup": "process model policy formats log config node kube serve",
+    "accountant": "proto process model formats queues file_sizes log config kube serve",
+    "extender": "process formats fleet log kube serve",
+    "daemon": "process model policy formats replay fleet log config node kube serve setup accountant",
+    "migration": "process model policy formats log config node kube serve setup daemon",
+    "installation": "model policy config node setup daemon migration",
+    "commands": """version manual proto process model client policy formats queues replay file_sizes log config node kube
+        serve setup accountant extender daemon migration installation""",
+    "cli": "version formats log commands",
+    "kubectl": "version model policy formats fleet commands cli",
+    "moved": "model policy formats queues replay",
+    "__init__": "moved",
+    "__main__": "process cli",
 }
+
+# The layers inside a package, lowest first. A subpackage or module may import only those of lower layers.
+LAYERS = {
+    "policy": [
+        "confinement discovery feature_gates go_text migration pod_sources refusal startup_taint",
+        "cpumanager own_affinity pods topologymanager",
+        "memorymanager node_fit",
+        "managers",
+        "avoidance eligibility grants",
+        "preferences",
+        "allocation",
+        "resize",
+        "room",
+        "available",
+        "admission",
+        "repair",
+        "cgroups",
+        "host_isolation podresources reconcile runtime_status",
+        "interference_causes occupancy",
+    ],
+    "queues": ["rules", "scheduler", "accounting", "host", "output"],
+}
+
 # modules with side effects: files, processes, clocks, randomness, environment, logging, network
 IMPURE = {
     "os", "io", "sys", "time", "random", "secrets", "socket", "subprocess", "threading", "asyncio", "logging", "pathlib",
@@ -78,59 +83,87 @@ IMPURE = {
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__"}
 
 
-def modules(room: str) -> list[Path]:
-    return sorted((AGENT / room).rglob("*.py"))
+def modules(package: str) -> list[Path]:
+    return sorted((AGENT / package).rglob("*.py"))
 
 
-def imports(path: Path) -> Iterator[str]:
+@cache
+def imports(path: Path) -> list[str]:
+    """Return the full name of everything that a module imports, also inside functions and for type checking."""
+    found = []
     for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
+            found += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{path}: relative import"
-            if node.module != "pathlib":
-                yield node.module or ""
-            if node.module in ("agent", "pathlib"):
-                yield from (f"{node.module}.{alias.name}" for alias in node.names)
+            found += [f"{node.module}.{alias.name}" for alias in node.names]
+    return found
 
 
-@pytest.mark.parametrize("room", sorted(BELOW))
-def test_package_imports_only_lower_layers(room: str) -> None:
-    assert modules(room), f"agent/{room} is empty"
-    allowed = BELOW[room] | {room, "errors", "__version__"}
-    for path in modules(room):
+@cache
+def imports_between_members(package: Path) -> dict[str, dict[str, str]]:
+    """Map each subpackage and module of a package to the others that it imports, each with one such import."""
+    prefix = ".".join(package.relative_to(ROOT).parts) + "."
+    members = {path: path.relative_to(package).parts[0].removesuffix(".py") for path in sorted(package.rglob("*.py"))}
+    found: dict[str, dict[str, str]] = {member: {} for member in members.values()}
+    for path, member in members.items():
         for name in imports(path):
-            parts = name.split(".")
-            if parts[0] == "agent" and len(parts) > 1:
-                assert parts[1] in allowed, f"{path.relative_to(ROOT)} imports {name}"
+            imported = name.removeprefix(prefix).partition(".")[0]
+            if name.startswith(prefix) and imported in found and imported != member:
+                found[member][imported] = f"{path.relative_to(ROOT)} imports {name}"
+    return found
 
 
-@pytest.mark.parametrize("room", PURE)
-def test_pure_packages_import_no_io_modules(room: str) -> None:
-    for path in modules(room):
+def test_every_package_has_a_rule() -> None:
+    assert imports_between_members(AGENT).keys() == MAY_IMPORT.keys()
+
+
+@pytest.mark.parametrize("package", MAY_IMPORT)
+def test_package_imports_only_what_its_rule_allows(package: str) -> None:
+    allowed = {"errors", *MAY_IMPORT[package].split()}
+    assert [where for name, where in imports_between_members(AGENT)[package].items() if name not in allowed] == []
+
+
+def test_rules_allow_only_lower_packages() -> None:
+    for index, (package, allowed) in enumerate(MAY_IMPORT.items()):
+        assert set(allowed.split()) <= set(list(MAY_IMPORT)[:index]), package
+
+
+def test_io_packages_do_not_import_each_other() -> None:
+    for package in EDGES:
+        assert set(MAY_IMPORT[package].split()).isdisjoint(EDGES), package
+
+
+@pytest.mark.parametrize("package", LAYERS)
+def test_members_of_a_layered_package_import_only_lower_layers(package: str) -> None:
+    layer = {name: index for index, names in enumerate(LAYERS[package]) for name in names.split()}
+    members = {name: each for name, each in imports_between_members(AGENT / package).items() if name != "__init__"}
+    assert members.keys() == layer.keys(), "every subpackage and module needs a layer"
+    upward = [where for name in members for other, where in members[name].items() if layer[other] >= layer[name]]
+    assert upward == []
+
+
+def test_no_package_has_an_import_cycle_at_any_depth() -> None:
+    for package in sorted({path.parent for path in AGENT.rglob("*.py")}):
+        members = imports_between_members(package)
+        try:
+            TopologicalSorter(members).prepare()
+        except CycleError as error:
+            pytest.fail("; ".join(members[importer][imported] for imported, importer in pairwise(error.args[1])))
+
+
+@pytest.mark.parametrize("package", PURE)
+def test_pure_packages_import_no_io_modules(package: str) -> None:
+    for path in modules(package):
         for name in imports(path):
             impure = name.split(".")[0] in IMPURE and name != "pathlib.PurePosixPath"  # PurePosixPath does no I/O
             assert not impure, f"{path.relative_to(ROOT)} imports {name}"
 
 
-@pytest.mark.parametrize("room", PURE)
-def test_pure_packages_call_no_io_functions(room: str) -> None:
-    for path in modules(room):
+@pytest.mark.parametrize("package", PURE)
+def test_pure_packages_call_no_io_functions(package: str) -> None:
+    for path in modules(package):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
                 assert node.func.id not in IMPURE_CALLS, f"{path.relative_to(ROOT)}:{node.lineno} calls {node.func.id}"
             assert not isinstance(node, ast.Global), f"{path.relative_to(ROOT)}:{node.lineno} writes a global"
-
-
-def test_io_packages_do_not_import_each_other() -> None:
-    for room in EDGES:
-        assert not BELOW[room] & set(EDGES)
-
-
-def test_queue_packages_import_only_lower_layers() -> None:
-    layers = ["rules", "scheduler", "accounting", "host", "output"]
-    for index, layer in enumerate(layers):
-        assert modules(f"queues/{layer}")
-        later = tuple(f"agent.queues.{each}" for each in layers[index + 1 :])
-        for path in modules(f"queues/{layer}"):
-            assert not [name for name in imports(path) if name.startswith(later)], path

@@ -50,7 +50,6 @@ from agent.policy.pods.host_workloads import (
 from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
 from agent.serve.control_client import AgentNotRunningError, ControlClient, PinRejectedError
 
-MARK = "# Written by `pinfold pin`; `pinfold unpin` removes it."
 _SYSTEMD_TIMEOUT_SECONDS = 90.0  # daemon-reload can be slow on a busy machine
 _RECLAIM_SECONDS, _RECLAIM_POLL_SECONDS = 300.0, 0.5  # for a large page cache to be dropped, or victims to stop
 # systemd 252 disables the controllers of a slice that no unit is configured to use, even if a service still runs in it.
@@ -420,7 +419,7 @@ def _build_pod_manifest(
         "spec": {"containers": [{"name": CONTAINER, "image": "none", "resources": {"limits": limits}}]},
         **({} if MEMORY in limits else {"status": {"qosClass": str(QOSClass.GUARANTEED)}}),
     }
-    return f"{MARK}\n{yaml.safe_dump(manifest, sort_keys=False)}"
+    return f"{services.PIN_MARK}\n{yaml.safe_dump(manifest, sort_keys=False)}"
 
 
 def _fetch_pod_status(clients: HostClients, pod: str) -> Mapping[str, Any] | None:
@@ -443,7 +442,7 @@ def _set_service_slice(clients: HostClients, service: str, slice_name: str, undo
 
     Raises ServiceError if another drop-in overrides the setting.
     """
-    path, text = clients.units / services.drop_in_path(service), f"{MARK}\n[Service]\nSlice={slice_name}\n"
+    path, text = clients.units / services.drop_in_path(service), f"{services.PIN_MARK}\n[Service]\nSlice={slice_name}\n"
     if services.get_service_slice(clients.systemd, service) == slice_name and path.exists():
         return False
     undo.callback(clients.systemd.reload)
@@ -469,7 +468,9 @@ def _write_or_remove_file(path: Path, text: str | None) -> None:
     Raises DropInError on failure, or if the existing file lacks the header comment of `pinfold pin`.
     """
     name = PurePosixPath(path.name)
-    changes = host_services.plan_drop_in_changes(path.parent, {} if text is None else {name: text}, [name], MARK)
+    changes = host_services.plan_drop_in_changes(
+        path.parent, {} if text is None else {name: text}, [name], services.PIN_MARK
+    )
     host_services.apply_drop_in_changes(changes, prune=path.suffix == ".conf")  # never remove the manifest directory
 
 

@@ -13,13 +13,13 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path, PurePosixPath
 
-from agent.commands.pin import MARK as PIN_MARK
 from agent.installation.host import ONLY_THIS_UNIT, UNIT_DIRECTORY, Host, Step, deletions, read_text
 from agent.model.cpuset import MAX_CPUS
 from agent.node import host_services
 from agent.node.cgroups.errors import CgroupBusyError, CgroupGoneError, NoControllerError
 from agent.node.cgroups.exec import PARENT, ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
+from agent.node.services import PIN_MARK
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from agent.policy.cgroups.systemd_units import exec_slice, unit_of
 from agent.policy.pods.host_workloads import uid_of_workload_slice

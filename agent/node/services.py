@@ -27,6 +27,7 @@ from agent.policy.go_text import print_bytes
 from agent.policy.own_affinity import find_affinity_command
 from agent.policy.pods.host_workloads import detect_container_engine, is_template, loadable_unit, uid_of_workload_slice
 
+PIN_MARK = "# Written by `pinfold pin`; `pinfold unpin` removes it."  # the first line of its files
 _NAME = re.compile(r"[A-Za-z0-9:_.\\-]+(?:@[A-Za-z0-9:_.@\\-]*)?\.service", re.ASCII)  # systemd.unit(5)
 _MAX_NAME = 255
 _OTHER_TYPES = (".socket", ".timer", ".target", ".slice", ".mount", ".automount", ".path", ".swap", ".device")

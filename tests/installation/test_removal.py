@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.commands.pin import MARK
 from agent.installation.package import configure
 from agent.installation.removal import Removal
 from agent.installation.settings import find_config_file, read_config
 from agent.node import host_services
+from agent.node.services import PIN_MARK
 from agent.node.state.store import StateLockedError, StateStore
 from tests.installation.hosts import ENABLEMENT, FakeHost
 from tests.support.agents import running
@@ -19,16 +19,16 @@ from tests.support.agents import running
 CONFIG = "/etc/pinfold/config.yaml"
 OTHERS = {
     "/etc/systemd/system/db.service.d/override.conf": "[Service]\nNice=1\n",
-    "/etc/systemd/system/copied.service.d/slice.conf": f"{MARK}\n",
+    "/etc/systemd/system/copied.service.d/slice.conf": f"{PIN_MARK}\n",
     "/etc/systemd/system/mine.service.d/zz-pinfold.conf": "[Service]\nSlice=mine.slice\n",
     "/etc/systemd/system/user.slice.d/50-pinfold.conf": "[Slice]\nAllowedCPUs=0\n",
     "/etc/systemd/system.control/other-pin.db.slice.d/50-MemoryMax.conf": "",
     "/etc/systemd/system.control/pinfold.slice.d/50-IOWeight.conf": "",
 }
 PINS = {
-    "/etc/pinfold/manifests/pin-db.yaml": f"{MARK}\n",
-    "/etc/systemd/system/db.service.d/zz-pinfold.conf": f"{MARK}\n",
-    "/etc/systemd/system/without@pod.service.d/zz-pinfold.conf": f"{MARK}\n",
+    "/etc/pinfold/manifests/pin-db.yaml": f"{PIN_MARK}\n",
+    "/etc/systemd/system/db.service.d/zz-pinfold.conf": f"{PIN_MARK}\n",
+    "/etc/systemd/system/without@pod.service.d/zz-pinfold.conf": f"{PIN_MARK}\n",
     "/etc/systemd/system.control/pinfold-pin.db.slice.d/50-CPUQuota.conf": "",
     "/run/systemd/system.control/pinfold-pin.db.slice.d/50-MemoryMax.conf": "",
     "/run/systemd/system.control/pinfold.slice.d/50-CPUWeight.conf": "",
@@ -88,7 +88,7 @@ def test_invalid_configuration_still_locates_the_manifests_and_the_state(tmp_pat
     )
     kept = {"/srv/config.yaml": config, "/srv/config.d/broken.yaml": "[", "/srv/state/notes": ""}
     host = host_with(
-        tmp_path, kept, {"/srv/pods/pin-db.yaml": MARK, "/srv/state/pinfold_state": "", "/srv/state/mode": ""}
+        tmp_path, kept, {"/srv/pods/pin-db.yaml": PIN_MARK, "/srv/state/pinfold_state": "", "/srv/state/mode": ""}
     )
     host.unit["ExecStart"] = "{ path=/usr/bin/pinfold ; argv[]=/usr/bin/pinfold run --config /srv/config.yaml ; }"
     assert remove(host).failed == {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 import textwrap
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,6 +16,10 @@ from agent.kubectl.cli import cli as plugin
 from release.reference.markdown import blocks, fenced, link_pages, one_line, table
 
 _SUFFIX = re.compile(r"(?:^| {2})\[((?:(?!\] +\[).)+)\]$")  # click's "  [default: 5; required]"
+_COMMON_FROM = 4  # an option that this many commands have is described once
+_OPTION_COLUMNS = ("Option", "Default", "Description")
+
+_OptionRow = tuple[str, str, str]
 
 
 def regions() -> dict[str, str]:
@@ -35,9 +40,22 @@ def describe_program(command: click.Command, name: str) -> str:
     """Describe a program, followed by an index of its subcommands and a section for each."""
     root, *others = walk(click.Context(command, info_name=name))
     index = table(("Command", "Description"), map(_index_row, others))
-    shared = _option_rows(root)
-    sections = (blocks(f"### {_path(each)}", _describe(each, shared)) for each in others)
-    return blocks(_describe(root, []), index, *sections)
+    shared, common = _option_rows(root), _common_options(others)
+    sections = (blocks(f"### {_path(each)}", _describe(each, shared, common)) for each in others)
+    common_section = blocks("### Common options", table(_OPTION_COLUMNS, common)) if common else ""
+    return blocks(_describe(root, [], []), index, common_section, *sections)
+
+
+def _common_options(contexts: list[click.Context]) -> list[_OptionRow]:
+    """Return the options that many commands have, except those whose name would be ambiguous in one table."""
+    counts = Counter(row for each in contexts for row in _option_rows(each))
+    frequent = [row for row, count in counts.items() if count >= _COMMON_FROM]
+    names = Counter(map(_long_name, frequent))
+    return sorted((row for row in frequent if names[_long_name(row)] == 1), key=_long_name)
+
+
+def _long_name(row: _OptionRow) -> str:
+    return next(word for word in row[0].strip("`").split() if word.startswith("--"))
 
 
 def _path(context: click.Context) -> str:
@@ -51,10 +69,15 @@ def _index_row(context: click.Context) -> tuple[str, str]:
     return f"[`{_path(context)}`](#{_path(context).replace(' ', '-')})", f"{_escape(summary)}."
 
 
-def _describe(context: click.Context, shared: list[tuple[str, str, str]]) -> str:
-    """Describe one command, omitting the `shared` options that are listed for the whole program."""
+def _describe(context: click.Context, shared: list[_OptionRow], common: list[_OptionRow]) -> str:
+    """Describe one command. The `shared` options of the whole program are omitted, and the `common` ones are only named."""
     usage = " ".join([_path(context), *context.command.collect_usage_pieces(context)])
-    options = table(("Option", "Default", "Description"), [row for row in _option_rows(context) if row not in shared])
+    rows = [row for row in _option_rows(context) if row not in shared]
+    names = ", ".join(f"`{_long_name(row)}`" for row in rows if row in common)
+    options = blocks(
+        table(_OPTION_COLUMNS, [row for row in rows if row not in common]),
+        f"[Common options](#common-options): {names}." if names else "",
+    )
     paragraphs = _paragraphs(context.command)
     examples = [each for each in paragraphs if each.startswith("\b\nExample")]
     prose = [each for each in paragraphs if each not in examples]
@@ -77,7 +100,7 @@ def _examples(paragraph: str) -> str:
     return blocks(title, fenced("sh", textwrap.dedent(lines)))
 
 
-def _option_rows(context: click.Context) -> list[tuple[str, str, str]]:
+def _option_rows(context: click.Context) -> list[_OptionRow]:
     rows = []
     for parameter in context.command.params:
         if not isinstance(parameter, click.Option) or (record := parameter.get_help_record(context)) is None:

@@ -83,6 +83,18 @@ def test_option_rows_separate_the_default_from_the_range():
     ]
 
 
+def test_option_of_many_commands_is_described_once_and_named_by_each():
+    group = click.Group("tool", help="A tool.")
+    for name, text in {**dict.fromkeys("abcd", "The usual size."), "e": "Another size."}.items():
+        group.add_command(click.Command(name, help="Do nothing.", params=[click.Option(["-s", "--size"], help=text)]))
+
+    _, common, *usual, other = commands.describe_program(group, "tool").split("\n### ")
+    assert common.startswith("Common options")
+    assert [line for line in common.splitlines() if "--" in line][1:] == ["| `-s, --size TEXT` |  | The usual size. |"]
+    assert [each.splitlines()[-1] for each in usual] == ["[Common options](#common-options): `--size`."] * 4
+    assert other.splitlines()[-1] == "| `-s, --size TEXT` |  | Another size. |"
+
+
 def test_documented_environment_variables_occur_in_the_source():
     section = (REFERENCE / "commands.md").read_text().partition("## Environment variables")[2].partition("\n## ")[0]
     names = set(re.findall(r"`([A-Z_]+)`", " ".join(line.partition(" | ")[0] for line in section.splitlines())))

@@ -21,6 +21,7 @@ from agent.formats.queue_objects import QueueObjects
 from agent.log import log_event
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
+from agent.model.versions import ResizeRule
 from agent.process.bounded_calls import BoundedCalls
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
 from agent.queues.accounting.activity import Activity, capture_activity, find_activity
@@ -356,11 +357,12 @@ class AccountantService:
             done.result()
         return verdict
 
-    def host_queues(self, queue_label: str) -> HostQueues:
+    def host_queues(self, queue_label: str, resize_rule: ResizeRule = ResizeRule.PER_CONTAINER) -> HostQueues:
         """Return the queues for the agent that hosts the accountant. The result is the same object until something changes."""
         with self._lock:
-            if self._host is None or self._host[0] != self._changes:
-                self._host = self._changes, HostQueues.of(self._accountant, queue_label, self._total, self._clock())
+            if self._host is None or self._host[0] != self._changes or self._host[1].resize_rule is not resize_rule:
+                queues = HostQueues.of(self._accountant, queue_label, self._total, self._clock(), resize_rule)
+                self._host = self._changes, queues
             return self._host[1]
 
     def review_manifest_resize(self, old: Pod, new: Pod) -> ReviewResult:

@@ -479,7 +479,11 @@ class Daemon:
                 verification=self._verifier.verification,
                 hugepages=manager.rules.options.reported_hugepages(),
                 pending=find_pending_pods(
-                    manager.state, manager.rejected, self._queues.label, asks_accountant=self._queues.is_remote
+                    manager.state,
+                    manager.rejected,
+                    self._queues.label,
+                    manager.managers.resize_rule,
+                    asks_accountant=self._queues.is_remote,
                 ),
                 evictions=self._get_evictions(),
                 preview_queues=self._queues.preview,

@@ -12,6 +12,7 @@ from agent.formats.occupancy import encode_occupancy
 from agent.model.pod import Pod
 from agent.model.queue import QUEUE_LABEL
 from agent.model.state import State
+from agent.model.versions import ResizeRule
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import find_waiting_pods
 from agent.policy.reconcile.observation import Observation
@@ -22,7 +23,6 @@ from agent.policy.reconcile.queue_gate import (
     ReclaimingGate,
     RemoteAnswers,
     Victim,
-    charged_pod,
     describe_claim,
 )
 from agent.policy.reconcile.reclaim import find_victims
@@ -60,12 +60,22 @@ class QueueAccess:
 
 
 def build_queue_access(
-    config: Config, embedded: QueueServer | None, sinks: Sequence[RemoteSink], reporter: Reporter
+    config: Config,
+    embedded: QueueServer | None,
+    sinks: Sequence[RemoteSink],
+    reporter: Reporter,
+    get_resize_rule: Callable[[], ResizeRule],
 ) -> QueueAccess:
-    """Return the access to the configured accountant."""
+    """Return the access to the configured accountant.
+
+    get_resize_rule: returns the current rule, which a reload can change. Any thread may call it.
+    """
     label = config.reports.queueLabel
     if embedded is not None:
-        read = partial(embedded.service.host_queues, label)
+
+        def read() -> ReclaimingGate:
+            return embedded.service.host_queues(label, get_resize_rule())
+
         return QueueAccess(label, read, read, read if config.queues.reclaim else lambda: None)
     if config.reports.accountant is None:
         return QueueAccess(label)
@@ -98,7 +108,7 @@ class _RemotePreview:
             return verdict
         # the earlier pods of the same manifest file count as admitted
         pending = {
-            f"earlier-{number}": describe_claim(charged_pod(record), charged_pod(record), self.label)
+            f"earlier-{number}": describe_claim(record.pod, record.pod, self.label)
             for number, (uid, record) in enumerate(state.pods.items())
             if uid not in report.pods
         }

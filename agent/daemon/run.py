@@ -151,7 +151,9 @@ def run(
         restarts = gate is not None and config.enforcement.restartUnpinned
         senders = build_remote_sinks(config, counters, health_checks, inbox.notify)
         reporter = build_reporter(config, counters, senders, queues, inbox.notify)
-        queue_access = build_queue_access(config, queues, senders, reporter)
+        queue_access = build_queue_access(
+            config, queues, senders, reporter, lambda: get_snapshot().rules.managers.resize_rule
+        )
         host, units = _build_host_isolation(config, enforcement, watch, stack)
         inputs = LoopInputs(
             sources=sources,

@@ -27,6 +27,7 @@ from agent.model.machine import Machine
 from agent.model.pod import Pod
 from agent.model.podresources import DeviceNodes, PodDevices
 from agent.model.state import Grants, State
+from agent.model.versions import ResizeRule
 from agent.policy.grants import Reservation
 from agent.policy.managers import ManagerConfig
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
@@ -70,7 +71,9 @@ def can_follow(decisions: Sequence[Decision]) -> bool:
     )
 
 
-def find_pods_with_changed_records(old_state: State, new_state: State) -> set[str]:
+def find_pods_with_changed_records(
+    old_state: State, new_state: State, rule: ResizeRule = ResizeRule.PER_CONTAINER
+) -> set[str]:
     """Return the UIDs of the pods that changed between two states.
 
     Only the fields that a decision record stores are compared, so a change of phase is ignored.
@@ -78,7 +81,7 @@ def find_pods_with_changed_records(old_state: State, new_state: State) -> set[st
 
     def get_recorded_fields(state: State, uid: str) -> object:
         record = state.pods.get(uid)
-        return record and pod_with_admission_requests(record).as_asked, [
+        return record and pod_with_admission_requests(record, rule).as_asked, [
             held.get(uid) for held in state.grants.allocation_maps
         ]
 
@@ -91,12 +94,14 @@ def find_pods_with_changed_records(old_state: State, new_state: State) -> set[st
     return {uid for uid in changed if get_recorded_fields(old_state, uid) != get_recorded_fields(new_state, uid)}
 
 
-def is_complete(before: State, after: State, decisions: Sequence[Decision]) -> bool:
+def is_complete(
+    before: State, after: State, decisions: Sequence[Decision], rule: ResizeRule = ResizeRule.PER_CONTAINER
+) -> bool:
     """Return whether every pod that changed between the two states has an admission or release decision."""
     replayed = {
         each.pod.uid for each in decisions if each.event in _ADMISSION_KINDS or each.event is DecisionKind.RELEASED
     }
-    return find_pods_with_changed_records(before, after) <= replayed
+    return find_pods_with_changed_records(before, after, rule) <= replayed
 
 
 class SnapshotEncoder:
@@ -106,14 +111,17 @@ class SnapshotEncoder:
         self._grants = GrantsEncoder()
         self._pods: IncrementalCache[str, str] = IncrementalCache()
 
-    def encode(self, record: Mapping[str, Any], state_before: State) -> str:
+    def encode(
+        self, record: Mapping[str, Any], state_before: State, rule: ResizeRule = ResizeRule.PER_CONTAINER
+    ) -> str:
         """Encode a self-contained decision record, which includes the node's full state.
 
         state_before: the node's state before the decisions. It replaces the reference to the previous record.
         """
         pods = self._pods.update(
-            lambda uid: compact(_encode_recorded_pod(pod_with_admission_requests(state_before.pods[uid]))),
+            lambda uid: compact(_encode_recorded_pod(pod_with_admission_requests(state_before.pods[uid], rule))),
             state_before.pods,
+            context=(rule,),
         )
         state = {
             "grants": encode_object(self._grants.encode(state_before.grants)),
@@ -177,7 +185,8 @@ def decision_record(
             outcomes.append(_encode_admission_outcome(decision, after.grants))
     if not ops:
         return None
-    start: dict[str, Any] = {"follows": before} if isinstance(before, str) else {"before": _encode_state(before)}
+    rule = ResizeRule.of(config.kubelet_version)
+    start: dict[str, Any] = {"follows": before} if isinstance(before, str) else {"before": _encode_state(before, rule)}
     return {
         "kind": "admission",
         "id": ident,
@@ -260,10 +269,10 @@ def _encode_capacity(node_capacity: NodeCapacity) -> dict[str, Any]:
     }
 
 
-def _encode_state(state: State) -> dict[str, Any]:
+def _encode_state(state: State, rule: ResizeRule) -> dict[str, Any]:
     return {
         "grants": encode_grants(state.grants),
-        "pods": [_encode_recorded_pod(pod_with_admission_requests(record)) for record in state.pods.values()],
+        "pods": [_encode_recorded_pod(pod_with_admission_requests(record, rule)) for record in state.pods.values()],
     }
 
 

@@ -223,7 +223,7 @@ def _explain_manifest(node: _NodeSnapshot, desired: DesiredPod) -> Explanation:
     verdict = replace(verdict, admitted=accepted, reason=preview.reason, message=preview.message, hint=preview.hint)
     queue = QueueFinding()
     if gate is not None and not admitted_by_kubelet(here.source):
-        held = charged_pod(here) if is_in_same_queue(here.pod, desired.pod, gate.label) else None
+        held = charged_pod(here, managers.resize_rule) if is_in_same_queue(here.pod, desired.pod, gate.label) else None
         queue = QueueFinding(gate.check(node.state, replace(desired.pod, uid=here.pod.uid), held))
     notes += [*queue.notes(), *_collect_pod_warnings(managers, pod)]
     found = _build_explanation(managers, verdict, derivation, notes, resize=preview.outcome)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from enum import Enum, auto
 
 OLDEST_MINOR = 36  # the oldest `kubeletVersion`; behaviour matches 1.36 unless a later version changes it
 NEWEST_MINOR = 37  # the latest release whose changes have been reviewed
@@ -21,6 +22,18 @@ OPTION_VERSIONS: Mapping[str, tuple[int, int | None]] = {
     "max-allowable-numa-nodes": (31, 31),
 }
 NEWER_OPTIONS = ("numa-allocation-strategy",)  # KEP-6007
+
+
+class ResizeRule(Enum):
+    """How a pod's sizes combine during a resize. From 6 + 2 to 2 + 6 CPUs, the rules count 12 and 8 CPUs."""
+
+    PER_CONTAINER = auto()  # the sum of each container's largest request; up to 1.36, and in KAI-Scheduler
+    LARGEST_TOTAL = auto()  # the largest of the pod's totals; from 1.37 (kubernetes#140047)
+
+    @classmethod
+    def of(cls, version: str) -> ResizeRule:
+        """Return the rule of a Kubernetes version."""
+        return cls.LARGEST_TOTAL if is_version_at_least(version, 37) else cls.PER_CONTAINER
 
 
 def parse_minor_version(version: str) -> int | None:

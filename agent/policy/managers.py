@@ -13,7 +13,7 @@ from agent.errors import BadInputError
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
 from agent.model.state import PolicyInForce
-from agent.model.versions import is_version_at_least
+from agent.model.versions import ResizeRule, is_version_at_least
 from agent.policy.cpumanager import static as cpu_static
 from agent.policy.cpumanager.options import CPUOptionError, StaticOptions
 from agent.policy.cpumanager.static import CPUManager, CPUReservationError
@@ -79,6 +79,11 @@ class Managers:
     def online_isolated_cpus(self) -> CPUSet:
         """The online CPUs that are kept out of the shared pool because they are isolated."""
         return CPUSet() if self.cpu is None else self.cpu.isolated & self.cpu.topology.all
+
+    @property
+    def resize_rule(self) -> ResizeRule:
+        """How a pod is counted during a resize."""
+        return ResizeRule.of(self.config.kubelet_version)
 
     @property
     def aligned(self) -> bool:

@@ -35,6 +35,7 @@ from agent.model.podresources import NO_DEVICES, DeviceNodes, NodeDevices
 from agent.model.quantity import ZERO, Quantity
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
 from agent.model.state import PodPhase, PodRecord, ResizeState, State
+from agent.model.versions import ResizeRule
 from agent.policy.admission.pod import INVALID_POD
 from agent.policy.available import available, unrequested
 from agent.policy.cgroups.intents import has_slice
@@ -124,16 +125,16 @@ class OccupancyMaker:
         devices: the devices that the kubelet reports for its device plugins.
         hugepages: the free hugepages that the kernel reports. Set only if admission checks them.
         """
-        gates, machine = managers.gates, managers.machine
+        gates, machine, rule = managers.gates, managers.machine, managers.resize_rule
         splits = self._splits.bytes_by_pod(state.grants.memory, state.pods)
         groups = find_memory_groups(state.grants.memory)
 
         def build_entry(uid: str) -> PodOccupancy:
-            entry = _pod_occupancy(state.pods[uid], state, gates, machine, splits.get(uid, {}), self._origin)
+            entry = _pod_occupancy(state.pods[uid], state, gates, machine, splits.get(uid, {}), self._origin, rule)
             return _with_devices_and_memory_groups(entry, state, devices.pods.get(uid, {}), groups)
 
         inputs = state.pods, splits, devices.pods, *state.grants.allocation_maps
-        pods = self._pods.update(build_entry, *inputs, context=(gates, machine, groups))
+        pods = self._pods.update(build_entry, *inputs, context=(gates, machine, groups, rule))
         totals = self._totals.update(pods)
         most = unrequested(capacity, totals, len(pods))
         is_paused = pinning is Pinning.PAUSED
@@ -201,7 +202,7 @@ def find_waiting_pods(state: State, rejected: Mapping[str, Refused]) -> list[Pod
 
 
 def find_pending_pods(
-    state: State, rejected: Mapping[str, Refused], queue_label: str, *, asks_accountant: bool = False
+    state: State, rejected: Mapping[str, Refused], queue_label: str, rule: ResizeRule, *, asks_accountant: bool = False
 ) -> dict[str, PendingPod]:
     """Return the waiting manifest pods of queues.
 
@@ -212,14 +213,14 @@ def find_pending_pods(
         desired, resize = record.resize.desired, record.resize
         if desired is None or record.source in KUBELET_SOURCES or not is_queued(desired, queue_label):
             continue
-        claim = describe_claim(desired, charged_pod(record), queue_label)
+        claim = describe_claim(desired, charged_pod(record, rule), queue_label)
         is_undecided = resize.state is ResizeState.PENDING or resize.reason == OVER_QUEUE
         if is_undecided and grows(claim) and record.phase is not PodPhase.TERMINATING:
             found[uid] = replace(claim, reason=resize.reason, message=resize.message, awaits_queue=True)
     for each in rejected.values():
         held, asks = state.pods.get(each.pod.uid), asks_accountant and each.awaits_queue
         if is_queued(each.pod, queue_label) and (held is None or asks) and each.reason not in _NEVER_RUN:
-            claim = describe_claim(each.pod, None if held is None else charged_pod(held), queue_label)
+            claim = describe_claim(each.pod, None if held is None else charged_pod(held, rule), queue_label)
             found[each.pod.uid] = replace(claim, reason=each.reason, message=each.message, awaits_queue=asks)
     return found
 
@@ -231,6 +232,7 @@ def _pod_occupancy(
     machine: Machine,
     memory_by_container: Mapping[str, Split],
     node_identity: NodeIdentity,
+    rule: ResizeRule,
 ) -> PodOccupancy:
     pod, resize, cpu = record.pod, record.resize, state.grants.cpu
     shown = as_status(record)
@@ -238,7 +240,7 @@ def _pod_occupancy(
     own = cpu.pod_entries.get(pod.uid) or union(entries.values())
     whole = memory_by_container.get("") or _sum_memory_by_numa_node(memory_by_container)
     effective = effective_container_requests(shown)
-    wanted, occupied = pod_requests(resize.desired or pod, _SPEC), effective_requests(record)
+    wanted, occupied = pod_requests(resize.desired or pod, _SPEC), effective_requests(record, rule)
     gpus = gpu_request(pod, occupied)
     held = _allocations_by_container(machine, state, pod, memory_by_container)
     actual = {each.name: each for each in (resize.actual or pod).containers}

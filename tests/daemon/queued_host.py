@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 
 from agent.accountant.service import AccountantService
@@ -90,7 +89,10 @@ class QueuedHost(Simulation):
         enforcement = WithWorkloads(enforcer=plain.enforcer, tasks=plain.tasks)
         self.service = AccountantService(self.options, lambda: self.now, local_node="node")
         self.service.apply_object_changes(QueueObjects(queues=self.queues))
-        read = partial(self.service.host_queues, LABEL)
+
+        def read():
+            return self.service.host_queues(LABEL, self.manager.managers.resize_rule)
+
         self.inputs["queues"] = QueueAccess(LABEL, read, read, read if self.reclaims else lambda: None)
         self.reclaim = self.outputs["reclaim"] = HostReclaim(self.manager, enforcement, self.counters, self.workloads)
         return enforcement
@@ -130,11 +132,16 @@ class QueuedHost(Simulation):
         self.service.apply_object_changes(QueueObjects(queues=queues))
         self.run()
 
-    def write(self, name: str, in_queue: str, cpu, kind: str = "", *, gib=1, metadata=None, **spec) -> None:
+    def write(
+        self, name: str, in_queue: str, cpu, kind: str = "", *, gib=1, second_cpu=None, metadata=None, **spec
+    ) -> None:
         """Write a manifest without running the loop. The UID is the name, which makes `pin.NAME` a pin."""
         labels = ({LABEL: in_queue} if in_queue else {}) | ({PREEMPTIBILITY: kind} if kind else {})
         limits = {"cpu": str(cpu), "memory": f"{gib * self.memory_unit >> 20}Mi"}
         spec["containers"] = [{"name": "app", "image": "example", "resources": {"limits": limits}}]
+        if second_cpu is not None:
+            resources = {"limits": {**limits, "cpu": str(second_cpu)}}
+            spec["containers"].append({"name": "second", "image": "example", "resources": resources})
         metadata = {"name": name.removeprefix("pin."), "uid": name, "labels": labels, **(metadata or {})}
         new = self.folder / "new"
         new.write_text(json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}))

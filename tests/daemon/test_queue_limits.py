@@ -97,6 +97,21 @@ def test_deferred_resize_keeps_its_headroom(start):
     assert (host.state.pods["db"].resize.state, host.reasons()) == (ResizeState.DEFERRED, {"new": "OverQueue"})
 
 
+@pytest.mark.parametrize(("version", "reasons"), [("1.36", {"new": "OverQueue"}), ("1.37", {})])
+def test_queue_counts_a_deferred_swap_as_the_node_reports_it(start, version, reasons):
+    host = start(queue("a", 1, 4))
+    host.sighup(kubeletVersion=version)
+    host.put("free", "", "100m", gib=9)
+    host.put("db", "a", "1500m", second_cpu="500m")
+    host.put("db", "a", "500m", second_cpu="1500m", gib=4)
+    assert host.state.pods["db"].resize.state is ResizeState.DEFERRED
+    host.put("new", "a", "1500m", gib=0)
+    if version == "1.37":  # the swap has not reserved 3 CPUs of the queue, so growing to them is checked
+        host.put("db", "a", "1500m", second_cpu="1500m", gib=4)
+        assert host.state.pods["db"].resize.reason == "OverQueue"
+    assert host.reasons() == reasons
+
+
 def test_edit_that_recreates_a_pod_beyond_its_limit_keeps_the_pod_running(start):
     host = start(queue("a", 1, 4), queue("small", 1, 1))
     host.put("db", "a", 2)

@@ -68,7 +68,8 @@ class DecisionLog:
             lines = self._encode_records(ident, before, after, decisions, managers, capacity)
             if lines:
                 self._append(lines)
-                self._last = (after, managers, capacity, ident) if is_complete(before, after, decisions) else None
+                can_be_followed = is_complete(before, after, decisions, managers.resize_rule)
+                self._last = (after, managers, capacity, ident) if can_be_followed else None
         except OSError as error:
             self.problem = f"{self._directory / CURRENT}: {error.strerror}"
             self._known = False
@@ -94,7 +95,7 @@ class DecisionLog:
         if record is None:
             return []
         self._machine = machine
-        return [*lines, compact(record) if follows else self._snapshots.encode(record, before)]
+        return [*lines, compact(record) if follows else self._snapshots.encode(record, before, managers.resize_rule)]
 
     def _preceding_record_id(self, state_before: State, managers: Managers, capacity: NodeCapacity) -> str:
         """Return the ID of the last logged record if its resulting state equals `state_before`. Otherwise return ""."""
@@ -102,7 +103,7 @@ class DecisionLog:
             return ""
         state, last_managers, last_node, ident = self._last
         same = last_managers is managers and last_node == capacity and state.grants == state_before.grants
-        return ident if same and not find_pods_with_changed_records(state, state_before) else ""
+        return ident if same and not find_pods_with_changed_records(state, state_before, managers.resize_rule) else ""
 
     def _truncate_partial_line(self) -> None:
         """Remove a partially written last line from the log.

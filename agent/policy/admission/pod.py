@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
@@ -90,9 +91,10 @@ def admit_pod(
         return verdict
     if reserved is None:
         reserved = find_reservations(managers, held, state.pods.values(), before=pod.uid)
+    counted = partial(pod_with_admission_requests, rule=managers.resize_rule)
     try:
         if node is not None:
-            check_node_fit(node, map(pod_with_admission_requests, state.pods.values()), pod, amounts)
+            check_node_fit(node, map(counted, state.pods.values()), pod, amounts)
         if reserved:
             verdict, binding = admit_beside(reserved), [each for each in reserved if not each.is_soft]
             if not verdict.admitted and len(binding) < len(reserved):
@@ -106,8 +108,7 @@ def admit_pod(
         rejected = AdmissionResult.refused(state.grants, verdict.claims, rejection)
         return replace(
             rejected,
-            message=rejected.message
-            + describe_resize_reservations(rejection.resource, state.pods.values(), pod_with_admission_requests),
+            message=rejected.message + describe_resize_reservations(rejection.resource, state.pods.values(), counted),
         )
     except Refusal as rejection:
         return AdmissionResult.refused(state.grants, verdict.claims, rejection)

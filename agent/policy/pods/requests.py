@@ -4,6 +4,9 @@ This is Kubernetes' own aggregation (component-helpers resource/helpers.go of 1.
 the kubelet share. A running pod has three sizes: desired (the spec), allocated (admitted by the node) and actual
 (reported by the runtime). Until a resize completes, the largest counts, because any of them may be in effect. An
 infeasible resize never takes effect, so the spec does not count in that case.
+
+The largest size is taken per container here, as in KAI-Scheduler. For the node's own pods, `agent.policy.pods.charge`
+also has the rule of Kubernetes 1.37.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from functools import partial
 
 from agent.model.pod import Pod
 from agent.model.state import Grants, PodRecord, Resize, ResizeState, State
@@ -81,9 +82,8 @@ def preview_resize(
     if admitted_by_kubelet(record.source):
         # the kubelet's resource managers are disabled when pinfold runs
         kubelet = replace(managers, cpu=None, memory=None)
-        verdict = decide_resize(
-            kubelet, node, Grants(), map(pod_with_resources_in_use, state.pods.values()), record, desired
-        )
+        running = map(partial(pod_with_resources_in_use, rule=managers.resize_rule), state.pods.values())
+        verdict = decide_resize(kubelet, node, Grants(), running, record, desired)
         if verdict.state is not ResizeState.IN_PROGRESS:
             waiting = answered(edited(record, desired, 0.0), verdict)
             return _preview_pending_resize(replace(state, pods={**state.pods, uid: waiting}), waiting.resize)

@@ -16,8 +16,9 @@ from agent.model.pod import Pod
 from agent.model.quantity import ZERO
 from agent.model.queue import POD_GROUP_ANNOTATION
 from agent.model.state import PodRecord, ResizeState, State
+from agent.model.versions import ResizeRule
 from agent.policy.node_fit import NodeCapacity
-from agent.policy.pods.charge import largest, pod_with_effective_resources
+from agent.policy.pods.charge import combine_sizes, pod_with_effective_resources
 from agent.policy.pods.kai import gpu_request, pod_preemptibility
 from agent.policy.pods.requests import SizingOptions, pod_requests
 
@@ -96,11 +97,11 @@ class ReclaimingGate(QueueGate, Protocol):
         """
 
 
-def charged_pod(record: PodRecord) -> Pod:
+def charged_pod(record: PodRecord, rule: ResizeRule) -> Pod:
     """Return the pod at the size that its queue has allowed: a deferred resize counts, and an undecided one does not."""
     if record.resize.state is ResizeState.PENDING:
-        return largest(record.resize.actual, record.pod)
-    return pod_with_effective_resources(record)
+        return combine_sizes(record.resize.actual, record.pod, rule)
+    return pod_with_effective_resources(record, rule)
 
 
 def describe_claim(pod: Pod, held: Pod | None, label: str) -> PendingPod:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from agent.model.derived import without_key
 from agent.model.plurals import format_cpus
@@ -22,7 +23,7 @@ from agent.policy.grants import Reservation, free_again, hold_back, holds, init_
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
 from agent.policy.node_fit import NodeCapacity, PodAmounts, describe_resize_reservations
-from agent.policy.pods.charge import largest, pod_with_resources_in_use
+from agent.policy.pods.charge import combine_sizes, pod_with_resources_in_use
 from agent.policy.pods.cpu_preferences import (
     grant_preferences,
     granted_preferences,
@@ -298,7 +299,8 @@ def _may_change_queue(run: Reconciliation, record: PodRecord, pod: Pod) -> bool:
     queues = run.seen.queues
     if queues is None or not is_host_workload(record.pod.uid) or is_in_same_queue(record.pod, pod, queues.label):
         return True
-    pod = largest(charged_pod(record), pod)
+    rule = run.managers.resize_rule
+    pod = combine_sizes(charged_pod(record, rule), pod, rule)
     if not (verdict := run.ask_queue(pod)).allowed:
         _reject_for_queue(run, pod, verdict, has_room=True)
         return False
@@ -478,15 +480,15 @@ def _apply_kubelet_resize(run: Reconciliation, record: PodRecord, previous_pod: 
 def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
     desired, resize = record.resize.desired, record.resize
     assert desired is not None
-    running = map(pod_with_resources_in_use, run.state.pods.values())
+    rule = run.managers.resize_rule
+    in_use = partial(pod_with_resources_in_use, rule=rule)
+    running = map(in_use, run.state.pods.values())
     free = run.free_for(record)
     verdict = decide_resize(run.managers, run.node, free, running, record, desired, run.amounts)
     if verdict.reason == "OutOfmemory":
         others = (each for each in run.state.pods.values() if each is not record)
-        verdict = replace(
-            verdict, message=verdict.message + describe_resize_reservations("memory", others, pod_with_resources_in_use)
-        )
-    queue = run.ask_queue(desired, charged_pod(_find_earlier_record(run, record)))
+        verdict = replace(verdict, message=verdict.message + describe_resize_reservations("memory", others, in_use))
+    queue = run.ask_queue(desired, charged_pod(_find_earlier_record(run, record), rule))
     if why := run.seen.over_queue.get(desired.namespaced_name, queue.message if queue.allowed is False else ""):
         verdict = ResizeResult(ResizeState.INFEASIBLE, run.state.grants, OVER_QUEUE, why)
     after = answered(record, verdict)

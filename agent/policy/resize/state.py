@@ -22,6 +22,7 @@ from agent.model.pod import (
 )
 from agent.model.quantity import Quantity
 from agent.model.state import PodRecord, Resize, ResizeState, State
+from agent.model.versions import ResizeRule
 from agent.policy.pods.charge import largest, pod_with_effective_resources
 from agent.policy.pods.requests import (
     RESIZE_PENDING,
@@ -84,12 +85,12 @@ def _build_container_status(container: Container, actual_resources: ResourceRequ
     return ContainerStatus(container.name, container.resources.requests, actual_resources, listed=listed)
 
 
-def effective_requests(record: PodRecord) -> Mapping[str, Quantity]:
+def effective_requests(record: PodRecord, rule: ResizeRule = ResizeRule.PER_CONTAINER) -> Mapping[str, Quantity]:
     """Return a pod's effective requests: the maximum of its desired, allocated and actual requests.
 
     The desired requests are ignored if the resize is Infeasible.
     """
-    return pod_requests(pod_with_effective_resources(record), SizingOptions())
+    return pod_requests(pod_with_effective_resources(record, rule), SizingOptions())
 
 
 def effective_container_requests(pod: Pod) -> Mapping[str, Mapping[str, Quantity]]:

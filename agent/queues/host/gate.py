@@ -14,6 +14,7 @@ from agent.model.derived import find_changed_keys
 from agent.model.pod import Pod
 from agent.model.queue import ZERO, QueueShares, ResourceQuantities
 from agent.model.state import PodPhase, PodRecord, State
+from agent.model.versions import ResizeRule
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.kai import PRIORITY_CLASS_LABEL
 from agent.policy.reconcile.queue_gate import QueueVerdict, Victim, charged_pod, describe_claim
@@ -43,18 +44,23 @@ class HostQueues:
     capacity_elsewhere: ResourceQuantities  # of the other nodes
     configured_total: ResourceQuantities | None
     observed: frozenset[str]  # the host's pods that the API server knows; `basis` has their charges
+    resize_rule: ResizeRule  # the host's, so that its pods count as in its reports
     # the pods of the last call, and the totals with them; most calls differ by one pod
     _last: list[tuple[Mapping[str, PodRecord], Totals]] = field(default_factory=list)
     # by object identity; keeping the pod prevents the reuse of its ID
     _charges: dict[tuple[int, int], tuple[Pod, PodCharge]] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, accountant: Accountant, label: str, total: ResourceQuantities | None, now: float) -> HostQueues:
+    def of(
+        cls, accountant: Accountant, label: str, total: ResourceQuantities | None, now: float, resize_rule: ResizeRule
+    ) -> HostQueues:
         """Copy the accountant, which must not change during the call."""
         node = accountant.local_node
         observed = frozenset(accountant.observed.of_node(node))
         basis = CheckBasis.of(accountant, now, is_local=True).with_totals(totals_without(accountant, node, observed))
-        return cls(label, basis, accountant.queue_options(), capacity_without(accountant, node), total, observed)
+        return cls(
+            label, basis, accountant.queue_options(), capacity_without(accountant, node), total, observed, resize_rule
+        )
 
     @property
     def rules(self) -> str:
@@ -169,7 +175,7 @@ class HostQueues:
             change(self._charge_of_record(record))
 
     def _charge_of_record(self, record: PodRecord) -> PodCharge:
-        pod = charged_pod(record)
+        pod = charged_pod(record, self.resize_rule)
         return self._charge(pod, pod)
 
     def _charge(self, pod: Pod, held: Pod | None) -> PodCharge:

@@ -1,0 +1,88 @@
+"""Tests of how each `kubeletVersion` counts a resize that moves resources between containers (kubernetes#140047)."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agent.formats.decision_record import SnapshotEncoder, decision_record, topology_record
+from agent.model.pod import Pod, maximum
+from agent.model.state import PodRecord, Resize, ResizeState
+from agent.model.versions import ResizeRule
+from agent.policy.occupancy import NodeIdentity, OccupancyMaker
+from agent.policy.pods.requests import SizingOptions, pod_requests
+from agent.policy.resize.state import effective_requests
+from tests.policy.cpu_machines import regular
+from tests.policy.resizing import Node, capacity, said
+from tests.replay.test_decision_record import differences
+from tests.support.nodes import named, node
+from tests.support.pods import amounts, app, init, sized, spelt
+
+
+def two(first: str, second: str) -> Pod:
+    return named("p", app(first, name="a"), app(second, name="b"))
+
+
+def deferred_swap(version: str) -> Node:
+    """Return a node with 2 of 12 CPUs unallocated, on which a resize from 6 + 2 to 2 + 6 CPUs waits for memory."""
+    host = Node(node(regular(16), kubelet_version=version), capacity("cpu=12 memory=8Gi"))
+    host.want(two("cpu=6 memory=1Gi", "cpu=2"), named("other", app("cpu=2 memory=4Gi")))
+    assert "resize-deferred" in said(host.want(two("cpu=2 memory=6Gi", "cpu=6")))
+    return host
+
+
+@pytest.mark.parametrize(("version", "admitted"), [("1.36", False), ("1.37", True), ("v1.38.1", True)])
+def test_new_pod_fits_beside_deferred_swap_and_is_replayed(version: str, admitted: bool) -> None:
+    host = deferred_swap(version)
+    before, machine = host.state, topology_record(host.managers.machine)
+    decisions = host.want(named("new", app("cpu=2")), named("one-too-many", app("cpu=1")))
+    assert ("new" in host.state.pods, "one-too-many" in host.state.pods) == (admitted, False)
+    record = decision_record("one", machine["id"], host.managers.config, host.node, before, host.state, decisions)
+    assert differences([machine, record]) == []
+    assert json.loads(SnapshotEncoder().encode(record, before, host.managers.resize_rule)) == record
+
+
+def test_report_follows_a_reloaded_version() -> None:
+    host, maker = deferred_swap("1.36"), OccupancyMaker(NodeIdentity("worker-1"))
+    later = replace(host.managers, config=replace(host.managers.config, kubelet_version="1.37"))
+    for managers, own, total in ((host.managers, 12, 14), (later, 8, 10)):
+        report = maker.report(host.state, managers, host.node, 1.0)
+        assert spelt(report.pods["p"].terms.effective) == f"cpu={own} memory=6Gi"
+        assert report.totals["cpu"].value() == total
+        assert [each.terms.effective["cpu"].value() for each in report.pods["p"].containers] == [6, 6]
+
+
+@pytest.mark.parametrize(("version", "outcome"), [("1.36", "resize-deferred"), ("1.37", "resize-started")])
+def test_other_resize_fits_while_memory_moves_between_containers(version: str, outcome: str) -> None:
+    host = Node(node(regular(16), kubelet_version=version), capacity("cpu=12 memory=13Gi"))
+    host.want(two("memory=6Gi", "memory=2Gi"), named("other", app("memory=1Gi")))
+    assert said(host.want(two("memory=2Gi", "memory=6Gi")))[-1] == "resize-started"
+    assert said(host.want(named("other", app("memory=5Gi"))))[-1] == outcome
+
+
+@st.composite
+def versions_of_pod(draw: st.DrawFn) -> list[Pod]:
+    """Three sizes of a pod with an init container and overhead. Some have a pod-level CPU request."""
+    requests = st.builds("cpu={} memory={}Gi".format, st.integers(0, 6), st.integers(0, 6))
+    has_pod_level = draw(st.booleans())
+    return [
+        replace(
+            named("p", init(draw(requests)), app(draw(requests), name="a"), app(draw(requests), name="b")),
+            resources=sized(f"cpu={draw(st.integers(12, 16))}") if has_pod_level else None,
+            overhead=amounts("cpu=250m"),
+        )
+        for _ in range(3)
+    ]
+
+
+@given(versions_of_pod(), st.sampled_from([ResizeState.DEFERRED, ResizeState.INFEASIBLE]))
+def test_effective_requests_are_the_largest_total(pods: list[Pod], state: ResizeState) -> None:
+    actual, allocated, desired = pods
+    record = PodRecord(allocated, resize=Resize(state, desired=desired, actual=actual))
+    counted = pods[:2] if state is ResizeState.INFEASIBLE else pods
+    expected = maximum(*(pod_requests(each, SizingOptions()) for each in counted))
+    assert effective_requests(record, ResizeRule.LARGEST_TOTAL) == expected

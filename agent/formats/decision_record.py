@@ -31,7 +31,7 @@ from agent.model.versions import ResizeRule
 from agent.policy.grants import Reservation
 from agent.policy.managers import ManagerConfig
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
-from agent.policy.node_fit import HELD_BY, NodeCapacity
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.charge import pod_with_admission_requests
 from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet
 from agent.policy.reconcile.devices import DEVICES_AWAITED
@@ -283,7 +283,11 @@ def _encode_recorded_pod(pod: Pod) -> dict[str, object]:
 def _encode_admission_outcome(decision: Decision, grants: Grants) -> dict[str, Any]:
     if decision.event in (DecisionKind.REFUSED, DecisionKind.UNPLACED):
         # A record has the pods' effective requests but not their pending resizes, so drop that part of the message.
-        return {"admitted": False, "reason": decision.reason, "message": decision.message.partition(HELD_BY)[0]}
+        return {
+            "admitted": False,
+            "reason": decision.reason,
+            "message": decision.message.removesuffix(decision.held_by),
+        }
     uid = decision.pod.uid
     cpus, memory = grants.cpu.entries.get(uid, {}), grants.memory.entries.get(uid, {})
     pod_cpus = grants.cpu.pod_entries.get(uid)

@@ -14,7 +14,7 @@ from agent.model.quantity import ZERO, Quantity
 from agent.model.state import PodRecord, ResizeState
 from agent.policy.pods.partitions import counts_reserved_cpus
 from agent.policy.pods.requests import SizingOptions, pod_requests
-from agent.policy.refusal import Refusal
+from agent.policy.refusal import Refusal, Shortage
 
 _NO_DEVICES_HINT = "devices are allocated by the kubelet's device plugins: create the pod through the API server"
 HELD_BY = "; held by "  # in a rejection message, separates the kubelet's text from the list of unfinished resizes
@@ -41,11 +41,12 @@ class OutOfResource(Refusal):
     rule = "the pod must fit the node's allocatable resources minus the requests of the running pods"
 
     def __init__(self, resource: str, requested: int, used: int, capacity: int) -> None:
+        free = f"{_format_amount(resource, max(capacity - used, 0))} left"
+        is_device = capacity == 0 and "/" in resource
         super().__init__(
             f"Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, capacity: {capacity}",
-            hint=_NO_DEVICES_HINT
-            if capacity == 0 and "/" in resource
-            else f"{_format_amount(resource, max(capacity - used, 0))} left: request less, or delete other pods",
+            hint=_NO_DEVICES_HINT if is_device else f"{free}: request less, or delete other pods",
+            shortage=None if is_device else Shortage(free),
         )
         self.reason = f"OutOf{resource}"
         self.resource = resource

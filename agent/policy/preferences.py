@@ -28,7 +28,7 @@ from agent.policy.pods.cpu_preferences import (
     usable_threads,
     valid_preferences,
 )
-from agent.policy.refusal import AllocationError, Refusal
+from agent.policy.refusal import MemoryAllocationError, Refusal, Shortage
 
 
 class UnavailablePreferenceError(Refusal):
@@ -208,9 +208,10 @@ def finish_restricted(managers: Managers, before: Grants, after: Grants, pod: Po
         return after
     blocks = charged_blocks(after.memory, pod.uid)
     if blocks != charged_blocks(before.memory, pod.uid) and nodes_of(blocks) & ~(1 << node):
-        raise AllocationError(
+        raise MemoryAllocationError(
             f"[memorymanager] the pod's memory does not fit on NUMA node {node} alone",
             hint="request less memory, or wait for other pods to terminate",
+            shortage=Shortage(),
         )
     machine = {
         each: state if each == node else before.memory.machine[each] for each, state in after.memory.machine.items()

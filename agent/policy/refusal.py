@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import re
+from typing import NamedTuple
 
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
+from agent.model.pod import CPU, MEMORY
 
 _KUBELET_WRAPPER = re.compile(r"Allocate failed due to (.*?), which is unexpected")
+
+
+class Shortage(NamedTuple):
+    """Marks a rejection whose cause is that too little is free. A smaller request, or waiting, may help."""
+
+    free: str = ""  # the amount that is free, such as "2 CPUs left", if the hint begins with it
 
 
 class Refusal(AgentError):  # noqa: N818 - a negative result, not a failure
@@ -15,14 +23,20 @@ class Refusal(AgentError):  # noqa: N818 - a negative result, not a failure
 
     reason: the reason shown in the pod's status.
     rule: a description of the rule that caused the rejection, shown by `pinfold explain`.
+    shortage: set if too little is free.
+    failed_manager: the resource manager that failed, "cpu" or "memory"; "" if another check did.
     """
 
     exit_status = 1
     reason = "UnexpectedAdmissionError"
     rule = ""
+    failed_manager = ""
 
-    def __init__(self, message: str, *, hint: str | None = None, rule: str = "") -> None:
+    def __init__(
+        self, message: str, *, hint: str | None = None, rule: str = "", shortage: Shortage | None = None
+    ) -> None:
         super().__init__(message, hint=hint)
+        self.shortage = shortage
         if rule:
             self.rule = rule
 
@@ -32,6 +46,7 @@ class SMTAlignmentError(Refusal):
 
     reason = "SMTAlignmentError"
     rule = "full-pcpus-only allocates only whole cores that have no reserved thread"
+    failed_manager = CPU
 
     @classmethod
     def not_multiple(cls, cpus: int, group_size: int) -> SMTAlignmentError:
@@ -46,15 +61,17 @@ class SMTAlignmentError(Refusal):
             "SMT Alignment Error: not enough free physical CPUs: "
             f"available physical CPUs = {free}, requested CPUs = {cpus}, CPUs per core = {group_size}",
             hint=hint or f"request at most {free - free % group_size} CPUs, or wait for other pods to terminate",
+            shortage=Shortage(),
         )
 
     @classmethod
-    def uneven(cls, loose: CPUSet, cpus: int, *, hint: str = "") -> SMTAlignmentError:
+    def uneven(cls, loose: CPUSet, cpus: int, *, hint: str = "", shortage: Shortage | None = None) -> SMTAlignmentError:
         return cls(
             f"SMT Alignment Error: requested {cpus} cpus cannot be made of whole cores, CPUs {loose} would share a core",
             hint=hint
             or "this machine's cores have different numbers of threads; request a CPU count that fills whole cores "
             "(see `pinfold topology`)",
+            shortage=shortage,
         )
 
 
@@ -72,28 +89,43 @@ class EmptyPodSharedPoolError(Refusal):
 
     @classmethod
     def long_running(cls, resource: str) -> EmptyPodSharedPoolError:
-        return cls(
+        error = cls(
             f"pod rejected, sum of exclusive container {resource} requests equals pod budget, "
             f"leaving no {resource}{'s' if resource == 'cpu' else ''} for shared containers",
             hint=f"increase {resource} in .spec.resources, or reduce an exclusive container's request",
         )
+        error.failed_manager = CPU if resource == CPU else MEMORY
+        return error
 
     @classmethod
     def init(cls, resource: str) -> EmptyPodSharedPoolError:
-        return cls(
+        error = cls(
             "pod rejected, pod has shared init containers but no "
             f"{resource}{'s' if resource == 'cpu' else ''} available for them",
             hint=f"increase {resource} in .spec.resources, or reduce a restartable init container's request",
         )
+        error.failed_manager = CPU if resource == CPU else MEMORY
+        return error
 
 
 class AllocationError(Refusal):
-    """A generic failure to allocate CPUs or memory, reported with the reason UnexpectedAdmissionError."""
+    """A generic failure to allocate CPUs, reported with the reason UnexpectedAdmissionError."""
 
     rule = "the requested CPUs and memory must be free after the NUMA nodes are chosen"
+    failed_manager = CPU
 
-    def __init__(self, why: str, *, hint: str | None = None, note: str = "", rule: str = "") -> None:
-        super().__init__(f"Allocate failed due to {why}, which is unexpected{note}", hint=hint, rule=rule)
+    def __init__(
+        self, why: str, *, hint: str | None = None, note: str = "", rule: str = "", shortage: Shortage | None = None
+    ) -> None:
+        super().__init__(
+            f"Allocate failed due to {why}, which is unexpected{note}", hint=hint, rule=rule, shortage=shortage
+        )
+
+
+class MemoryAllocationError(AllocationError):
+    """A failure of the memory manager to allocate memory or hugepages."""
+
+    failed_manager = MEMORY
 
 
 def describe_cause(message: str) -> str:

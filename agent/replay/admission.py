@@ -22,7 +22,7 @@ from agent.policy.admission.pod import admit, admit_pod
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.grants import Reservation, container_started, fresh, refit, remove
 from agent.policy.managers import Managers
-from agent.policy.node_fit import HELD_BY, NodeCapacity, PodAmounts
+from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.pods.qos import pod_qos
 from agent.policy.topologymanager.devices import device_hints
 from agent.replay.node import cpu_facts, decode_config, encode_grants, start_or_error
@@ -143,7 +143,7 @@ def _admit_simulated_pod(
     if not verdict.admitted:
         if kubelet_admitted:
             node.pods[pod.uid] = pod  # the kubelet still runs it, without an exclusive allocation
-        return {"admitted": False, "reason": verdict.reason, "message": verdict.message.partition(HELD_BY)[0]}
+        return {"admitted": False, "reason": verdict.reason, "message": verdict.message.removesuffix(verdict.held_by)}
     node.grants = verdict.grants
     node.pods[pod.uid] = pod
     return {"admitted": True, "pod": _encode_pod_outcome(node, pod)}

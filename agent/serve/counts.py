@@ -52,12 +52,11 @@ def _count_requests(counters: Counters, managers: Managers, requests: ExclusiveR
 def _count_rejection(counters: Counters, decision: Decision, managers: Managers, requests: ExclusiveRequests) -> None:
     source = "pod" if requests.pod_level and managers.effective_scope is TopologyScope.POD else "node"
     if decision.reason == "EmptyPodSharedPoolError":
-        resource = "cpu" if " cpu" in decision.message else "memory"
-        counters.add("resource_manager_allocation_errors_total", resource_name=resource, source=source)
+        counters.add("resource_manager_allocation_errors_total", resource_name=decision.failed_manager, source=source)
         return
     if decision.reason == "TopologyAffinityError":
         counters.add("kubelet_topology_manager_admission_errors_total")
-    elif "[memorymanager]" in decision.message:
+    elif decision.failed_manager == "memory":
         counters.add("kubelet_memory_manager_pinning_errors_total")
         counters.add("resource_manager_allocation_errors_total", resource_name="memory", source=source)
     elif managers.cpu is not None and decision.reason in ("UnexpectedAdmissionError", "SMTAlignmentError"):

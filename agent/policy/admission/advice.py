@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import replace
 
 from agent.model.device_counts import select_devices
@@ -15,18 +14,12 @@ from agent.policy.admission.pod import admit_pod, name_ending_pods
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
-from agent.policy.node_fit import HELD_BY, NodeCapacity, PodAmounts, in_words
+from agent.policy.node_fit import NodeCapacity, PodAmounts, in_words
 from agent.policy.preferences import restrict_for_pod
 from agent.policy.room import free_for_new_pods, waiting_target
 from agent.policy.topologymanager.devices import describe_devices
 from agent.policy.topologymanager.options import TopologyPolicyName
 
-# Only hints about a lack of capacity are rewritten.
-_CAPACITY_HINT = re.compile(
-    r"other pods to terminate|delete (other )?pods|use topologyManagerPolicy: (restricted|best-effort)"
-)
-# matches the amounts at the start of a hint, as in "8 GiB of memory left: request less ..."
-_AMOUNTS_PREFIX = re.compile(r"(.+ (?:free|left)): ")
 _LESS_STRICT = {  # topology policy -> less strict policies
     TopologyPolicyName.SINGLE_NUMA_NODE: (TopologyPolicyName.RESTRICTED, TopologyPolicyName.BEST_EFFORT),
     TopologyPolicyName.RESTRICTED: (TopologyPolicyName.BEST_EFFORT,),
@@ -53,7 +46,7 @@ def advised(
     """
     if refused.admitted:
         return refused
-    if _CAPACITY_HINT.search(refused.hint):
+    if refused.shortage is not None:
         refused = _with_capacity_advice(managers, node, state, pod, refused, devices, amounts or PodAmounts())
     named = name_devices(refused, devices)
     return replace(refused, hint="; ".join((*named, refused.hint))) if named else refused
@@ -88,21 +81,21 @@ def _with_capacity_advice(
         fewer = _largest_admitted_cpu_count(managers, node, state, pod, rejected, devices, amounts)
         ways.append(f"request at most {in_words('cpu', fewer)}" if fewer else "request less")
     if (
-        HELD_BY in rejected.message
+        rejected.held_by
         and admit_pod(managers, node, _drop_deferred_resizes(state), pod, devices=devices, amounts=amounts).admitted
     ):
         ways.append("withdraw the deferred resize")
     empty = replace(state, grants=fresh(managers), pods={})
-    if admit_pod(managers, node, empty, pod, devices=devices).admitted:
+    if fits_alone := admit_pod(managers, node, empty, pod, devices=devices).admitted:
         ways.append("wait for other pods to terminate")
     for policy in _LESS_STRICT.get(managers.topology.name, ()) if rejected.reason == "TopologyAffinityError" else ():
         looser = replace(managers, topology=replace(managers.topology, name=policy))
         if admit_pod(looser, node, state, pod, devices=devices, amounts=amounts).admitted:
             ways.append(f"use topologyManagerPolicy: {policy}")
             break
-    numbers = _AMOUNTS_PREFIX.match(rejected.hint)
-    hint = (f"{numbers[1]}: " if numbers else "") + ", or ".join(ways)
-    if not any("other pods" in way for way in ways):
+    free = rejected.shortage.free if rejected.shortage is not None else ""
+    hint = (f"{free}: " if free else "") + ", or ".join(ways)
+    if not fits_alone:
         hint += "; the pod would not fit on this node even without other pods"
     return replace(rejected, hint=hint)
 

@@ -101,15 +101,12 @@ def admit_pod(
                 verdict = admit_beside(binding)
             verdict = replace(verdict, reserved=tuple(reserved))
             if not verdict.admitted:
-                return replace(verdict, message=verdict.message + describe_reservations(managers, binding))
+                return verdict.with_held_by(describe_reservations(managers, binding))
         if hugepages is not None and hugepages.rule is FreeHugepagesRule.REFUSE:
             check_free_hugepages(verdict.grants, pod, hugepages)
     except OutOfResource as rejection:
-        rejected = AdmissionResult.refused(state.grants, verdict.claims, rejection)
-        return replace(
-            rejected,
-            message=rejected.message + describe_resize_reservations(rejection.resource, state.pods.values(), counted),
-        )
+        held_by = describe_resize_reservations(rejection.resource, state.pods.values(), counted)
+        return AdmissionResult.refused(state.grants, verdict.claims, rejection).with_held_by(held_by)
     except Refusal as rejection:
         return AdmissionResult.refused(state.grants, verdict.claims, rejection)
     return verdict

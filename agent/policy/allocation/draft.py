@@ -19,7 +19,7 @@ from agent.policy.cpumanager.whole_cores import CoreRequest, cores_suffice
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.placement import check_page_sizes
-from agent.policy.refusal import AllocationError, TopologyAffinityError
+from agent.policy.refusal import AllocationError, Shortage, TopologyAffinityError
 from agent.policy.topologymanager.hints import Hint, ProviderHints
 from agent.policy.topologymanager.merge import merge
 from agent.policy.topologymanager.providers import cpu_hints, filter_cpu_hints, memory_hints
@@ -133,7 +133,7 @@ class AdmissionDraft:
                 free &= self.kinds.get(container) or union(self.kinds.values())
             now = Situation(asked, free, reusable, self.machine, anchors(self.pod.containers, self.cpus, reusable))
             why = misalignment(managers, merged, now)
-            raise TopologyAffinityError(f"{message}{why.note}", hint=why.hint, rule=why.rule)
+            raise TopologyAffinityError(f"{message}{why.note}", hint=why.hint, rule=why.rule, shortage=why.shortage)
         return merged.best
 
     def pick_cpus(self, count: int, affinity: Hint, *, devices: bool, container: str = "") -> CPUSet:
@@ -157,7 +157,7 @@ class AdmissionDraft:
                 self.managers.cpu, free, count, affinity.affinity, reusable, min_numa_nodes=forced, requests=requests
             )
         except NotEnoughCPUs as error:
-            raise AllocationError(str(error), hint=error.hint) from error
+            raise AllocationError(str(error), hint=error.hint, shortage=Shortage()) from error
 
     def commit(self, grants: Grants) -> Grants:
         """Return a copy of the node's allocations (`grants`) that includes this pod's allocation."""

@@ -14,6 +14,7 @@ from agent.model.pod import Container, ContainerKind
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import MachineState
 from agent.policy.node_fit import in_words
+from agent.policy.refusal import Shortage
 from agent.policy.topologymanager.hints import CapacityHints
 from agent.policy.topologymanager.merge import Considered, Merged, deciding
 from agent.policy.topologymanager.options import TopologyPolicyName
@@ -28,6 +29,7 @@ class Misalignment:
     note: str  # the requested and free amounts, appended to the kubelet's message
     rule: str  # a description of the deciding rule
     hint: str  # the suggested fix
+    shortage: Shortage | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,9 +53,12 @@ def misalignment(managers: Managers, merged: Merged, now: Situation) -> Misalign
         if item.resource in now.asked
     ]
     note = f": {'; '.join(numbers)}" if numbers else ""
-    return Misalignment(
-        note, _describe_violated_rule(managers, decided, names), _suggest_fix(managers, decided, names, now)
-    )
+    rule = _describe_violated_rule(managers, decided, names)
+    if hint := _describe_tie_to_init_containers(decided, now):
+        return Misalignment(note, rule, hint)
+    if free := _describe_lacking_resources(managers, decided, now):
+        return Misalignment(note, rule, f"{free}: request less, or delete other pods", Shortage(free))
+    return Misalignment(note, rule, _suggest_fix(managers, decided, names), Shortage())
 
 
 def anchors(containers: Iterable[Container], held: Mapping[str, CPUSet], reusable: CPUSet) -> tuple[str, ...]:
@@ -105,9 +110,8 @@ def _describe_violated_rule(
     return f"topologyManagerPolicy {policy} requires {wanted}; there is no such placement for {who}"
 
 
-def _suggest_fix(
-    managers: Managers, blocking_resources: Sequence[Considered], resource_names: Sequence[str], situation: Situation
-) -> str:
+def _describe_tie_to_init_containers(blocking_resources: Sequence[Considered], situation: Situation) -> str:
+    """Return a hint if the CPUs of an init container tie the pod to a NUMA node; otherwise ""."""
     cpu = next((item.hints for item in blocking_resources if item.resource == "cpu"), None)
     if isinstance(cpu, CapacityHints) and cpu.required:
         return (
@@ -115,6 +119,13 @@ def _suggest_fix(
             f"{format_list(cpu.required)}: request fewer CPUs for them, or set topologyManagerScope: pod; "
             "alternatively, make the init container's CPU request fractional, or larger than that NUMA node can provide"
         )
+    return ""
+
+
+def _describe_lacking_resources(
+    managers: Managers, blocking_resources: Sequence[Considered], situation: Situation
+) -> str:
+    """Return what is free of each resource that is lacking on the whole machine; "" if none is."""
     lacking = [
         f"{in_words(item.resource, free)} {'is' if free == 1 else 'are'} free"
         for item in blocking_resources
@@ -122,8 +133,10 @@ def _suggest_fix(
         and (free := sum(free for _, free, _ in _free_and_total_by_numa_node(managers, situation, item.resource)))
         < situation.asked[item.resource]
     ]
-    if lacking:
-        return f"{'; '.join(lacking)}: request less, or delete other pods"
+    return "; ".join(lacking)
+
+
+def _suggest_fix(managers: Managers, blocking_resources: Sequence[Considered], resource_names: Sequence[str]) -> str:
     most = [text for item in blocking_resources if (text := _describe_largest_fit(item))]
     if most:
         return f"{'; '.join(most)}; request less, delete other pods, or use topologyManagerPolicy: best-effort"

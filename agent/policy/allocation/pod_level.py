@@ -19,7 +19,7 @@ from agent.policy.cpumanager.static import CPUManager
 from agent.policy.eligibility import ExclusiveRequests
 from agent.policy.memorymanager.placement import allocate_memory
 from agent.policy.memorymanager.static import blocks_on
-from agent.policy.refusal import AllocationError, EmptyPodSharedPoolError, TopologyAffinityError
+from agent.policy.refusal import AllocationError, EmptyPodSharedPoolError, Shortage, TopologyAffinityError
 from agent.policy.topologymanager.devices import DeviceHints
 from agent.policy.topologymanager.hints import ProviderHints
 
@@ -46,7 +46,7 @@ def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: De
         try:
             draft.cpus = slice_cpus(managers.cpu, pod, asked.cpus, draft.pod_cpus)
         except NotEnoughCPUs as error:
-            raise AllocationError(str(error), hint=error.hint) from error
+            raise AllocationError(str(error), hint=error.hint, shortage=Shortage()) from error
         draft.shared -= draft.pod_cpus
     if managers.memory is not None and memory:
         _check_pod_shared_memory_pool(pod, asked, memory)

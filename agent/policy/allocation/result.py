@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from agent.model.state import Grants
 from agent.policy.eligibility import ExclusiveRequests
 from agent.policy.grants import Reservation
-from agent.policy.refusal import Refusal
+from agent.policy.refusal import Refusal, Shortage
 from agent.policy.topologymanager.hints import Hint, ProviderHints
 from agent.policy.topologymanager.merge import Merged
 
@@ -27,13 +27,31 @@ class AdmissionResult:
     merges: tuple[MergeStep, ...] = ()  # every hint merge, in order
     rule: str = ""  # a description of the rule that rejected the pod
     reserved: tuple[Reservation, ...] = ()  # the reservations of waiting resizes that the decision took into account
+    shortage: Shortage | None = None  # see `Refusal`
+    failed_manager: str = ""  # see `Refusal`
+    held_by: str = ""  # the end of `message`, if it names the resizes that hold what the pod lacks
 
     @classmethod
     def refused(
         cls, grants: Grants, asked: ExclusiveRequests, refusal: Refusal, merges: tuple[MergeStep, ...] = ()
     ) -> AdmissionResult:
         """Build the admission result of a rejected pod from its Refusal exception."""
-        return cls(False, grants, asked, refusal.reason, str(refusal), refusal.hint, merges=merges, rule=refusal.rule)
+        return cls(
+            False,
+            grants,
+            asked,
+            refusal.reason,
+            str(refusal),
+            refusal.hint,
+            merges=merges,
+            rule=refusal.rule,
+            shortage=refusal.shortage,
+            failed_manager=refusal.failed_manager,
+        )
+
+    def with_held_by(self, text: str) -> AdmissionResult:
+        """Return the rejection with a description of the resizes that hold what the pod lacks."""
+        return replace(self, message=self.message + text, held_by=text)
 
     @property
     def exact(self) -> bool:

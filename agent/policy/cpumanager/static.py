@@ -20,7 +20,7 @@ from agent.model.state import CPUState
 from agent.policy.cpumanager.assignment import PickOptions, take_cpus
 from agent.policy.cpumanager.options import StaticOptions
 from agent.policy.cpumanager.whole_cores import CoreRequest, take_whole_cores, whole_core_counts
-from agent.policy.refusal import SMTAlignmentError
+from agent.policy.refusal import Shortage, SMTAlignmentError
 
 _NO_CPUS = CPUSet()
 
@@ -248,7 +248,9 @@ def allocate(
     rest = take_cpus(manager.topology, candidates - taken, cpus - len(taken), manager.pick)
     result = taken | rest
     if manager.uneven_cores and (loose := result - manager.usable(result)):
-        raise SMTAlignmentError.uneven(loose, cpus, hint=_suggest_fewer_cpus(manager, candidates, cpus))
+        raise SMTAlignmentError.uneven(
+            loose, cpus, hint=_suggest_fewer_cpus(manager, candidates, cpus), shortage=Shortage()
+        )
     return result
 
 

@@ -43,6 +43,6 @@ Nodes 0 and 1 have 11 GiB free together. But node 0 serves a single-node block, 
 
 >>> allocate_memory(tables, {"memory": 10}, Hint(0b11, preferred=False), {})
 Traceback (most recent call last):
-agent.policy.refusal.AllocationError: Allocate failed due to [memorymanager] preferred hint violates NUMA node allocation, \
+agent.policy.refusal.MemoryAllocationError: Allocate failed due to [memorymanager] preferred hint violates NUMA node allocation, \
 which is unexpected
 """

@@ -13,7 +13,7 @@ from agent.model.cpuset import NodeMask, bits, node_mask
 from agent.model.state import Blocks, NUMANodeState
 from agent.policy.memorymanager.placement import best_memory_hint, has_free
 from agent.policy.memorymanager.static import MachineState, Request, place
-from agent.policy.refusal import AllocationError
+from agent.policy.refusal import MemoryAllocationError
 from agent.policy.topologymanager.hints import CapacityHints, Hint, ProviderHints, ResourceHints
 from agent.policy.topologymanager.providers import breaks_groups, memory_family
 
@@ -30,7 +30,7 @@ def replace_blocks(
     floor: the NUMA nodes of the initial allocation. A decreased request moves back to these nodes if it fits there.
     affinity: the merged topology hint for an increase; None for a decrease.
 
-    Raises AllocationError if the request does not fit.
+    Raises MemoryAllocationError if the request does not fit.
     """
     here = node_mask(machine)
     held, floor = held & here, floor & here
@@ -43,9 +43,9 @@ def replace_blocks(
             return place(machine, request, nodes, {})
     extended = best_memory_hint(machine, request, {}, containing=candidates[-1])
     if extended is None:
-        raise AllocationError("[memorymanager] failed to find NUMA nodes to extend the current topology hint")
+        raise MemoryAllocationError("[memorymanager] failed to find NUMA nodes to extend the current topology hint")
     if affinity is not None and affinity.preferred and not extended.preferred:
-        raise AllocationError("[memorymanager] failed to find the extended preferred hint")
+        raise MemoryAllocationError("[memorymanager] failed to find the extended preferred hint")
     # every hint has enough memory and is compatible with the existing NUMA node groups
     return place(machine, request, extended.affinity or 0, {})
 

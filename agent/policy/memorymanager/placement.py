@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from agent.model.cpuset import NodeMask, bits, node_ids, node_mask
 from agent.model.state import Blocks, NUMANodeState
 from agent.policy.memorymanager.static import MachineState, Request, Reusable, place
-from agent.policy.refusal import AllocationError
+from agent.policy.refusal import MemoryAllocationError
 from agent.policy.topologymanager.hints import Hint
 from agent.policy.topologymanager.providers import breaks_groups, memory_family
 from agent.policy.topologymanager.search import narrowest
@@ -29,33 +29,33 @@ def allocate_memory(
 
     affinity: the merged topology hint. If it has no NUMA nodes, the memory manager uses its own best hint.
 
-    Raises AllocationError, with the kubelet's message, if the request does not fit.
+    Raises MemoryAllocationError, with the kubelet's message, if the request does not fit.
     """
     check_page_sizes(machine, request)
     hint = affinity
     if hint.affinity is None:
         own = best_memory_hint(machine, request, reusable)
         if own is None:
-            raise AllocationError(
+            raise MemoryAllocationError(
                 "[memorymanager] failed to get the default NUMA affinity, no NUMA nodes with enough memory is available",
                 hint=_describe_shortfall(machine, request),
             )
         if hint.preferred and not own.preferred:
-            raise AllocationError("[memorymanager] failed to find the default preferred hint")
+            raise MemoryAllocationError("[memorymanager] failed to find the default preferred hint")
         hint = own
     if not has_free(machine, request, hint.affinity or 0):
         extended = best_memory_hint(machine, request, reusable, containing=hint.affinity or 0)
         if extended is None:
-            raise AllocationError(
+            raise MemoryAllocationError(
                 "[memorymanager] failed to find NUMA nodes to extend the current topology hint",
                 hint=_describe_shortfall(machine, request),
             )
         if hint.preferred and not extended.preferred:
-            raise AllocationError("[memorymanager] failed to find the extended preferred hint")
+            raise MemoryAllocationError("[memorymanager] failed to find the extended preferred hint")
         hint = extended
     nodes = hint.affinity or 0
     if breaks_groups(machine, nodes):
-        raise AllocationError(
+        raise MemoryAllocationError(
             "[memorymanager] preferred hint violates NUMA node allocation",
             hint=f"{_GROUP_RULE}; set topologyManagerPolicy: none to let the memory manager choose the NUMA nodes",
         )
@@ -63,11 +63,11 @@ def allocate_memory(
 
 
 def check_page_sizes(machine: MachineState, request: Request) -> None:
-    """Raise AllocationError if no NUMA node has the requested hugepage size (kubelet 1.36 crashes in this case)."""
+    """Raise MemoryAllocationError if no NUMA node has the requested hugepage size (kubelet 1.36 crashes in this case)."""
     known = {resource for state in machine.values() for resource in state.memory}
     for resource, size in sorted(request.items()):
         if size and resource not in known:
-            raise AllocationError(
+            raise MemoryAllocationError(
                 f"[memorymanager] no NUMA node has {resource}",
                 hint=f"request a resource that this machine has ({', '.join(sorted(known))}), "
                 "or configure the hugepage size at boot",

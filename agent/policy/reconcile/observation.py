@@ -59,6 +59,8 @@ class Decision:
     before: Pod | None = None  # the pod before the requested resize
     devices: PodDevices | None = None  # the pod's known devices when it was placed
     reserved: tuple[Reservation, ...] = ()  # what waiting resizes had reserved at that time
+    failed_manager: str = ""  # of a rejection; see `AdmissionResult`
+    held_by: str = ""  # likewise
 
 
 @dataclass(frozen=True, slots=True)

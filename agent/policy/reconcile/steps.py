@@ -19,7 +19,7 @@ from agent.model.state import Affinity, FirstGrant, Grants, PodPhase, PodRecord,
 from agent.policy.admission.advice import advised
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.allocation.result import AdmissionResult
-from agent.policy.grants import Reservation, free_again, hold_back, holds, init_containers_ended, remove
+from agent.policy.grants import free_again, hold_back, holds, init_containers_ended, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
 from agent.policy.node_fit import NodeCapacity, PodAmounts, describe_resize_reservations
@@ -679,7 +679,7 @@ def try_admit(run: Reconciliation, desired: DesiredPod) -> None:
         run.decisions.append(_build_unplaced_decision(run, pod, mark.reason, verdict))
     else:
         rejection = Refused(pod, verdict.reason, verdict.message, verdict.hint)
-        _record_rejection(run, previous_rejection, rejection, reserved=verdict.reserved)
+        _record_rejection(run, previous_rejection, rejection, verdict=verdict)
 
 
 def _reject_for_queue(run: Reconciliation, pod: Pod, verdict: QueueVerdict, *, has_room: bool) -> None:
@@ -710,19 +710,20 @@ def _record_rejection(
     previous_rejection: Refused | None,
     rejection: Refused,
     event: DecisionKind = DecisionKind.REFUSED,
-    reserved: tuple[Reservation, ...] = (),
+    verdict: AdmissionResult | None = None,
 ) -> None:
     rejection = rejection.after(previous_rejection)
     run.refused[rejection.pod.namespaced_name] = rejection
     if rejection.is_news:
-        pod = rejection.pod
-        run.decisions.append(
-            Decision(event, pod, rejection.reason, rejection.message, rejection.hint, reserved=reserved)
-        )
+        decision = Decision(event, rejection.pod, rejection.reason, rejection.message, rejection.hint)
+        run.decisions.append(decision if verdict is None else _with_rejection_details(decision, verdict))
 
 
 def _build_unplaced_decision(run: Reconciliation, pod: Pod, reason: str, verdict: AdmissionResult) -> Decision:
     devices = run.devices_of(pod)
-    return Decision(
-        DecisionKind.UNPLACED, pod, reason, verdict.message, verdict.hint, devices=devices, reserved=verdict.reserved
-    )
+    decision = Decision(DecisionKind.UNPLACED, pod, reason, verdict.message, verdict.hint, devices=devices)
+    return _with_rejection_details(decision, verdict)
+
+
+def _with_rejection_details(decision: Decision, verdict: AdmissionResult) -> Decision:
+    return replace(decision, reserved=verdict.reserved, failed_manager=verdict.failed_manager, held_by=verdict.held_by)

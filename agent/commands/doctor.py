@@ -22,12 +22,13 @@ from agent.daemon.preflight import check_nri_support, is_start_gate_enabled
 from agent.daemon.rules import read_machine
 from agent.errors import AgentError
 from agent.formats.node_resource_topology import SparseNUMAIdsError, check_numa_layout
-from agent.formats.status import CONFIG_DIFFERS, IGNORED_SETTING, UNDELIVERED
+from agent.formats.status import select_problems
 from agent.formats.table import Tone, toned
 from agent.formats.terminal_text import labelled
 from agent.kube.client import StatusError
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
+from agent.model.problems import ProblemKind
 from agent.model.state import Epoch, State
 from agent.node import doctor as doctor_checks
 from agent.node.cgroups import realtime
@@ -270,12 +271,12 @@ def _check_running_agent(config: Config, reported: Sequence[str]) -> Iterator[Ch
         elif not section.backend_traits.enforces_allocations:
             yield CheckResult("containers", Severity.WARNING, "enforcement.backend is none: no container is pinned")
         return
-    for problem in status["problems"]:
-        if problem.startswith((CONFIG_DIFFERS, IGNORED_SETTING)) and problem not in reported:
+    for problem in select_problems(status, ProblemKind.CONFIGURATION):
+        if problem not in reported:
             yield CheckResult("config", Severity.WARNING, problem)
     yield from doctor_checks.check_container_enforcement(status)
     yield from doctor_checks.check_pod_devices(status)
-    undelivered = (each for each in status["problems"] if each.startswith(UNDELIVERED))
+    undelivered = select_problems(status, ProblemKind.REPORTS)
     yield from (CheckResult("reports", Severity.WARNING, each) for each in undelivered)
     online, shared, reserved = (CPUSet.parse(status["cpus"][name]) for name in ("online", "shared", "reserved"))
     if section.backend_traits.enforces_allocations and (non_exclusive := shared | reserved):

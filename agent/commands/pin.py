@@ -19,10 +19,12 @@ from agent.commands.options import add_socket_option
 from agent.commands.output import print_line
 from agent.errors import AgentError, BadInputError
 from agent.formats.manifests import decode_manifests
+from agent.formats.status import select_problems
 from agent.formats.table import describe_granted
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count, format_cpus
 from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Pod, QOSClass
+from agent.model.problems import ProblemKind
 from agent.model.quantity import Quantity, QuantityError
 from agent.model.queue import QUEUE_LABEL, Preemptibility
 from agent.node import host_services, services
@@ -32,7 +34,6 @@ from agent.node.cgroups.systemd import SystemdBus, SystemdError
 from agent.node.host.processes import AffinityReader
 from agent.policy.cgroups.limits import Size
 from agent.policy.cgroups.pins import RECLAIM_IN_PROGRESS
-from agent.policy.confinement import conflicts_of_pod
 from agent.policy.pods.cpu_preferences import (
     CPUPreferences,
     InvalidPreferenceError,
@@ -263,7 +264,7 @@ def pin_workload(
                 "the running agent is too old for --prefer", hint="restart it: `systemctl restart pinfold`"
             )
         node = clients.agent.call("status", {})
-        conflicts = conflicts_of_pod(node["problems"], f"default/{pod}")
+        conflicts = select_problems(node, ProblemKind.CPU_CONFLICT, f"default/{pod}")
         undo.pop_all()
     after = _fetch_admitted_pods(clients) if holders else {}
     displaced = [

@@ -20,15 +20,16 @@ from agent.config.schema import Config, Section
 from agent.daemon.rules import ConfiguredRules, is_reloadable
 from agent.errors import AgentError
 from agent.formats.safe_text import visible
-from agent.formats.status import CONFIG_DIFFERS
 from agent.log import log_event
 from agent.model.cpuset import CPUSet
+from agent.model.problems import Problem, ProblemKind
 from agent.model.quantity import Quantity
 from agent.process.bounded_calls import BoundedCalls
 from agent.process.own_pod import hint_for_deployment
 from agent.setup.ignored import find_ignored_settings
 
 _log = logging.getLogger("pinfold")
+_DIFFERS = "the configuration files differ from the running configuration"
 _MAX_KEYS = 10
 _IN_POD = "wait for the rollout, or apply the change with Helm or `kubectl apply -k`"
 
@@ -76,10 +77,8 @@ class ConfigWatch:
             if self._offered.config is self.rules.loaded:
                 self._applied = self._offered
             before = self._problems
-            self._problems = (
-                *filter(None, [self._describe_difference()]),
-                *find_ignored_settings(self._reading.loaded),
-            )
+            messages = (self._describe_difference(), *find_ignored_settings(self._reading.loaded))
+            self._problems = tuple(Problem(each, ProblemKind.CONFIGURATION) for each in messages if each)
             for problem in self._problems:
                 if problem not in before:
                     log_event(_log, logging.WARNING, "configuration", problem=problem)
@@ -105,7 +104,7 @@ class ConfigWatch:
             advice = hint_for_deployment(
                 on_host="correct the files, and verify them with `pinfold config check`", in_pod=_IN_POD
             )
-            return visible(f"{CONFIG_DIFFERS}: they are invalid: {error} ({advice})")
+            return visible(f"{_DIFFERS}: they are invalid: {error} ({advice})")
         wanted = self._reading.loaded
         inherited = set(KUBELET_KEYS) - wanted.own - self._applied.own
         keys = find_differing_keys(self.rules.running_config(), self._apply_defaults(wanted.config))
@@ -155,4 +154,4 @@ def _format_difference(keys: Sequence[str]) -> str:
         if all(map(is_reloadable, keys))
         else "restart the agent, for example with `systemctl restart pinfold`"
     )
-    return f"{CONFIG_DIFFERS}: {names} ({hint_for_deployment(on_host=on_host, in_pod=_IN_POD)})"
+    return f"{_DIFFERS}: {names} ({hint_for_deployment(on_host=on_host, in_pod=_IN_POD)})"

@@ -125,7 +125,7 @@ class ConfinedUnits:
         """Return a message for each unit that has only exclusive CPUs. A new one is also logged."""
         watched = self._get_watched()
         confinements = () if snapshot.mode is Mode.RELEASED else self._confinements if watched is None else watched
-        found = tuple(f"{each} ({CONFLICT_HINT})" for each in describe_conflicts(confinements, snapshot.state))
+        found = tuple(each.with_hint(CONFLICT_HINT) for each in describe_conflicts(confinements, snapshot.state))
         for each in found:
             if each not in self._logged:
                 log_event(_log, logging.WARNING, "a host unit shares exclusive CPUs", problem=each)

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Protocol
 from agent.config.schema import Config, KubernetesReportsSection
 from agent.errors import AgentError
 from agent.formats.occupancy import OccupancyEncoder
-from agent.formats.status import UNDELIVERED
 from agent.log import log_event
 from agent.model.occupancy import BoundPod, Occupancy
+from agent.model.problems import Problem, ProblemKind
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.reconcile.events import PodEvent
 from agent.serve.health import HealthChecks
@@ -124,7 +124,9 @@ class DeliveryStatus:
     def problem(self) -> str:
         """Why reports do not arrive, and what to do; "" if they do."""
         error = self._failure or self._obstacle
-        return "" if error is None else f"{UNDELIVERED} reports.{self.name}: {error} ({error.hint})"
+        if error is None:
+            return ""
+        return Problem(f"reports are not delivered to reports.{self.name}: {error} ({error.hint})", ProblemKind.REPORTS)
 
     def record_delivery(self) -> None:
         """Record a successful delivery."""

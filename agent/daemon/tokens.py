@@ -12,6 +12,7 @@ from agent.config.schema import Config, DevicePluginSection
 from agent.errors import AgentError
 from agent.log import log_event
 from agent.model.occupancy import Pinning
+from agent.model.problems import Problem, ProblemKind
 from agent.policy.reconcile.cpu_tokens import CPUToken, decide_tokens
 from agent.serve.loop import ServingLoop
 from agent.serve.node_view import NodeView
@@ -42,7 +43,8 @@ class TokenAdvertiser:
 
     def problems(self) -> tuple[str, ...]:
         """Return why the plugin is not registered, if it should be."""
-        return (self._plugin.problem,) if self._plugin is not None and self._plugin.problem else ()
+        message = "" if self._plugin is None else self._plugin.problem
+        return (Problem(message, ProblemKind.CPU_TOKENS),) if message else ()
 
     def advertise(self, view: NodeView) -> None:
         """Advertise the tokens of this view. Starts the plugin when it is first needed."""

@@ -11,6 +11,7 @@ from agent.model.cpuset import CPUSet, NodeMask, node_ids, union
 from agent.model.derived import without_key
 from agent.model.isolation import Isolation
 from agent.model.pod import MEMORY
+from agent.model.problems import Problem, ProblemKind
 from agent.model.state import Blocks, MemoryBlock, PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.explain import asked_amounts
 from agent.policy.admission.placements import placements, with_shared_pool
@@ -39,10 +40,6 @@ _NO_PROBLEMS: Mapping[str, PodProblem] = {}
 _UNVERIFIED = NodeVerification()
 _UNMEASURED = NodeInterference()
 _SHOWN_ELSEWHERE = (SharedPoolCause.CPU_POLICY, SharedPoolCause.ALL_RESERVED, SharedPoolCause.NO_ROOM)
-
-UNDELIVERED = "reports are not delivered to"  # the start of such a problem
-IGNORED_SETTING = "a setting is ignored"  # likewise
-CONFIG_DIFFERS = "the configuration files differ from the running configuration"  # likewise
 
 
 def encode_status(
@@ -85,7 +82,8 @@ def encode_status(
         "ready": ready,
         "paused": paused,
         "released": released,
-        "problems": list(problems),
+        "problems": list(map(str, problems)),
+        "problemDetails": list(map(_encode_problem, problems)),
         "notEnforced": verification.not_enforced_reason(paused=paused, released=released),
         "enforcement": {str(outcome): counts[outcome] for outcome in EnforcementStatus},
         "policy": {
@@ -320,3 +318,17 @@ def render_steps(steps: Sequence[Mapping[str, Any]], *, applied: bool = False) -
         yield f"{done} {step['rule']}: {step['text']}"
     if not steps:
         yield "nothing to repair"
+
+
+def _encode_problem(message: str) -> dict[str, Any]:
+    problem = message if isinstance(message, Problem) else Problem(message)
+    return {"kind": str(problem.kind), "pods": list(problem.pods)}
+
+
+def select_problems(status: Mapping[str, Any], kind: ProblemKind, pod: str = "") -> list[str]:
+    """Return the messages of a status's problems of one kind. An agent before 0.4.0 reports no kinds.
+
+    pod: the "namespace/name" of a pod that the problems must affect.
+    """
+    described = zip(status["problems"], status.get("problemDetails", ()), strict=False)
+    return [message for message, each in described if each["kind"] == kind and (not pod or pod in each["pods"])]

@@ -17,11 +17,12 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from agent.errors import AgentError
+from agent.formats.status import select_problems
 from agent.formats.table import POD_MARKS
 from agent.model.cpuset import CPUSet, union
 from agent.model.machine import CPUTopology
 from agent.model.plurals import format_count, format_cpus
-from agent.model.podresources import CPU_TOKENS
+from agent.model.problems import ProblemKind
 from agent.model.state import State
 from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.runtime import CRIClient
@@ -221,7 +222,9 @@ def check_pod_devices(status: Mapping[str, Any]) -> Iterator[CheckResult]:
 
     status: the status of the running agent.
     """
-    yield from (CheckResult("devices", Severity.WARNING, each) for each in status["problems"] if CPU_TOKENS in each)
+    yield from (
+        CheckResult("devices", Severity.WARNING, each) for each in select_problems(status, ProblemKind.CPU_TOKENS)
+    )
     yield from _list_marked_pods(status, "misaligned", "devices", Severity.WARNING, "devices")
 
 

@@ -14,11 +14,11 @@ from functools import cache
 
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_cpus
+from agent.model.problems import Problem, ProblemKind
 from agent.model.state import State
 
 AFFINITY, ALLOWED_CPUS, CPUSET = "CPUAffinity", "AllowedCPUs", "cpuset.cpus"
 PROCESS = "process affinity"
-CONFLICT = "CPU conflict: "  # the beginning of a problem in the status
 CONFLICT_HINT = "give it other CPUs, or add its CPUs to reservedSystemCPUs and recreate the pod"
 
 
@@ -96,17 +96,17 @@ def find_confinements(
     return tuple(sorted(found.values(), key=lambda each: (each.cgroup, each.setting, each.cpus.mask)))
 
 
-def describe_conflicts(confinements: Iterable[Confinement], state: State) -> Iterator[str]:
+def describe_conflicts(confinements: Iterable[Confinement], state: State) -> Iterator[Problem]:
     """Describe each unit or cgroup that has only exclusive CPUs, with the pods that it shares them with."""
     exclusive = None
     for each in confinements:
         exclusive = state.grants.cpu.held if exclusive is None else exclusive
         if each.cpus <= exclusive:
-            owners = (record.pod for uid, record in state.pods.items() if state.grants.cpu.held_by(uid) & each.cpus)
-            pods = " and ".join(f"pod {pod.namespaced_name}" for pod in owners)
-            yield f"{CONFLICT}{each} shares exclusive {format_cpus(each.cpus)} with {pods} because it has no other CPU"
-
-
-def conflicts_of_pod(problems: Iterable[str], namespaced_name: str) -> list[str]:
-    """Return the problems of a status that describe a conflict with this pod."""
-    return [each for each in problems if each.startswith(CONFLICT) and f" pod {namespaced_name} " in each]
+            names = [
+                record.pod.namespaced_name
+                for uid, record in state.pods.items()
+                if state.grants.cpu.held_by(uid) & each.cpus
+            ]
+            pods = " and ".join(f"pod {name}" for name in names)
+            message = f"CPU conflict: {each} shares exclusive {format_cpus(each.cpus)} with {pods} because it has no other CPU"
+            yield Problem(message, ProblemKind.CPU_CONFLICT, names)

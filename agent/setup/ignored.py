@@ -16,7 +16,6 @@ from pathlib import Path
 from agent.config.load import LoadedConfig
 from agent.config.schema import Config
 from agent.formats.safe_text import visible
-from agent.formats.status import IGNORED_SETTING
 from agent.model.quantity import Quantity, QuantityError
 from agent.model.versions import find_newer_policy_options
 from agent.policy.cpumanager.options import OPTION_NAMES
@@ -71,7 +70,7 @@ def find_ignored_settings(loaded: LoadedConfig) -> tuple[str, ...]:
     faults += ((key, why) for key, why in _check_maps(loaded.config) if why and key not in loaded.inherited)
     texts = [*map(_describe_unread_file, loaded.unread_files)]
     texts += (f"{loaded.find_key_origin(key)}: {key}: {why}" for key, why in faults)
-    return tuple(visible(f"{IGNORED_SETTING}: {text}") for text in texts)
+    return tuple(visible(f"a setting is ignored: {text}") for text in texts)
 
 
 def _describe_unread_file(path: Path) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -105,9 +105,10 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
     if root is None and (problem := check_nri_support(loaded.config)) is not None:
         print_lines([f"warning: enforcement.nri: {problem}", f" hint: {problem.hint}"], err=True)
     lines: list[str] = []
+    warnings: list[str] = []
     with open_sysroot(root if root is not None else Path(loaded.config.node.root)) as directory:
         try:
-            lines += describe_config_effects(loaded, directory)
+            lines += describe_config_effects(loaded, directory, warnings.append)
         except AgentError as error:
             found.insert(0, error)
     if ignored := find_ignored_settings(loaded):
@@ -117,8 +118,9 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
         print_lines([f"error: {first}", *others, *([f" hint: {fault.hint}"] if fault.hint else [])], err=True)
     if found:
         raise found[0]
-    for line in lines:
-        print_line(line, err=line.startswith("warning: "))
+    print_lines(lines)
+    for warning in warnings:
+        print_line(f"warning: {warning}", err=True)
     return 0
 
 
@@ -163,10 +165,13 @@ def reload(socket: Path) -> int:
     return 0
 
 
-def describe_config_effects(loaded_config: LoadedConfig, sysroot: Path) -> Iterator[str]:
-    """Yield the report of `pinfold config check`: the reserved and allocatable resources, enabled features and warnings.
+def describe_config_effects(
+    loaded_config: LoadedConfig, sysroot: Path, warn: Callable[[str], object] = lambda text: None
+) -> Iterator[str]:
+    """Yield the report of `pinfold config check`: the reserved and allocatable resources, and the enabled features.
 
     sysroot: the machine's root directory.
+    warn: called with each warning.
 
     Raises AgentError if the agent would not start.
     """
@@ -177,14 +182,14 @@ def describe_config_effects(loaded_config: LoadedConfig, sysroot: Path) -> Itera
     if why := why_nothing_is_pinned(managers):
         yield why
     if warning := isolcpus_warning(managers):
-        yield f"warning: {warning}"
+        warn(warning)
     if managers.cpu is not None:
         exclusive = managers.cpu.allocatable or "none"
         yield f"CPUs: online {machine.topology.all}, reserved {managers.cpu.reserved}, exclusive {exclusive}"
         if managers.online_isolated_cpus:
             yield f"isolated CPUs, only for exclusive use: {managers.online_isolated_cpus}; shared pool: {managers.cpu.managed}"
         if managers.cpu.options.distribute_across_cores and not managers.cpu.options.spread_by_topology:
-            yield from _warn_if_smt_siblings_adjacent(machine.topology)
+            _warn_if_smt_siblings_adjacent(machine.topology, warn)
         if managers.gates.pod_level_resource_managers:
             origin = loaded_config.find_key_origin(f"featureGates.{POD_LEVEL_MANAGERS}")
             where = "pinfold's default" if origin == "default" else origin
@@ -209,10 +214,10 @@ def _describe_pod_level_scope(managers: Managers) -> str:
     return f"pod-level allocation: off, only containers get exclusive CPUs; to enable it, set topologyManagerScope: pod{policy}"
 
 
-def _warn_if_smt_siblings_adjacent(topology: CPUTopology) -> Iterator[str]:
+def _warn_if_smt_siblings_adjacent(topology: CPUTopology, warn: Callable[[str], object]) -> None:
     if any(core & core >> 1 for core in topology.core_masks.values()):
-        yield (
-            "warning: distribute-cpus-across-cores has no effect here, because SMT siblings have adjacent numbers; "
+        warn(
+            "distribute-cpus-across-cores has no effect here, because SMT siblings have adjacent numbers; "
             'set kubeletVersion: "1.38" to distribute CPUs by topology instead of by number'
         )
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +17,7 @@ from agent.commands.output import add_output_option, join_paragraphs, print_line
 from agent.commands.pods import MAX_FILE_BYTES, add_filename_option, is_file_argument, read_manifest_files
 from agent.config.load import load
 from agent.config.schema import Config
-from agent.errors import AgentError
+from agent.errors import AgentError, BadInputError
 from agent.formats.pod_names import full_names
 from agent.formats.pod_templates import (
     DecodedTemplateFile,
@@ -34,13 +33,13 @@ from agent.node.machine.devices import locate_device
 from agent.policy.admission.lint import LintFinding, LintSeverity, lint_pod
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.pods.cpu_preferences import valid_preferences
+from agent.policy.reconcile.preview import ResizeOutcome
 from agent.policy.reconcile.queue_gate import is_queued
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 from agent.replay.snapshot import AdmissionSnapshot, decode_snapshot
 from agent.serve.control_client import AgentNotRunningError, ControlClient, RemoteError
 from agent.setup.managers import feature_gates
 
-_POSITIVE_VERDICTS = ("admitted", "resize accepted")
 _OFFLINE_HINT = "to check the file without an agent, add --offline or --lint"
 
 
@@ -128,19 +127,24 @@ def command(
         subjects = [*(Path(pod) if is_file_argument(pod) else pod for pod in pods), *files]
         results = list(_explain_via_agent(socket, subjects, namespace))
     form = "text" if terminal_width(output) is None else "brief"
-    texts = (result.get(form, result["text"]) for result in results)  # older agents send no brief text
-    print_result(output, [result["json"] for result in results], join_paragraphs(map(_format_explanation, texts)))
+    paragraphs = (_format_explanation(result, form) for result in results)
+    print_result(output, [result["json"] for result in results], join_paragraphs(paragraphs))
     return 0 if all(result["json"]["admitted"] for result in results) else 1
 
 
-def _format_explanation(text: str) -> list[str]:
+def _format_explanation(result: Mapping[str, Any], form: str) -> list[str]:
     """Return the lines of an explanation, and colour the verdict, such as "admitted", at the end of the first line."""
-    first, *rest = text.split("\n")
+    first, *rest = result.get(form, result["text"]).split("\n")  # older agents send no brief text
     subject, comma, verdict = first.rpartition(", ")
-    tone = Tone.GOOD if verdict in _POSITIVE_VERDICTS else Tone.BAD
-    if counts := re.match(r"(\d+) of (\d+) replicas", verdict):
-        tone = Tone.GOOD if counts[1] == counts[2] else Tone.WARNING
-    return [subject + comma + toned(verdict, tone), *rest]
+    return [subject + comma + toned(verdict, _choose_tone(result["json"])), *rest]
+
+
+def _choose_tone(explanation: Mapping[str, Any]) -> Tone:
+    if fit := explanation.get("capacity", {}).get("fit"):
+        return Tone.GOOD if fit == explanation["replicas"] else Tone.WARNING
+    if resize := explanation.get("resize"):
+        return Tone.GOOD if resize == ResizeOutcome.ACCEPTED else Tone.BAD
+    return Tone.GOOD if explanation["admitted"] else Tone.BAD
 
 
 def _read_manifest_arguments(pods: Iterable[str], files: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
@@ -193,7 +197,7 @@ def _fetch_snapshot(client: ControlClient, pods: Sequence[Pod]) -> AdmissionSnap
     except AgentNotRunningError as error:
         raise AgentNotRunningError(str(error), hint=f"{error.hint}; {_OFFLINE_HINT}") from error
     except RemoteError as error:
-        if not str(error).startswith("unknown method"):
+        if error.kind != BadInputError.__name__:  # the call has no parameters, so the agent does not know the method
             raise
         return None
     if (label := answer.get("queueLabel")) and any(is_queued(pod, label) for pod in pods):

@@ -91,7 +91,7 @@ def _convert_rpc_error(socket: Path, error: grpc.RpcError) -> NodeServiceError:
     details = error.details() or ""
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         return NodeServiceError(f"{socket}: the agent does not respond", hint="see the agent's log")
-    if "Permission denied" in details:
+    if "Permission denied" in details:  # gRPC reports every failed connection as UNAVAILABLE, without an errno
         hint = "join the group that owns the socket (nodeService.group), or run as root"
         return NodeServiceError(f"{socket}: permission denied", hint=hint)
     start = "start the agent (systemctl start pinfold), or specify its nodeService.socket with --socket"

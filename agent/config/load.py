@@ -22,7 +22,7 @@ from agent.config.files import find_config_files
 from agent.config.kubelet.distributions import DEFAULT_ROOT
 from agent.config.kubelet.merged import read_kubelet_config
 from agent.config.kubelet.start import find_kubelet
-from agent.config.schema import Config, Section
+from agent.config.schema import Config, CrossSectionError, Section
 from agent.config.yaml_file import ConfigError, read_yaml_lines
 
 __all__ = ["ConfigError", "LoadedConfig", "load", "resolve_dotted_key"]
@@ -184,8 +184,8 @@ def _format_errors(error: ValidationError, origins: Mapping[str, str]) -> list[s
         what = _MESSAGES.get(fault["type"], fault["msg"].removeprefix("Input "))
         if isinstance(cause := (fault.get("ctx") or {}).get("error"), ValueError):
             what = str(cause)
-        if not key:  # an error across sections has no location; its message starts with the key
-            key, _, what = what.partition(": ")
+        if isinstance(cause, CrossSectionError):
+            key, what = cause.key, cause.why
         where = LoadedConfig(Config(), origins).find_key_origin(key)
         # omit the value if it is a whole section, which would be too long
         given = (

@@ -19,6 +19,14 @@ from agent.model.quantity import Quantity
 from agent.model.versions import OLDEST_MINOR, parse_minor_version
 
 
+class CrossSectionError(ValueError):
+    """A key conflicts with another section. Pydantic reports no location for such an error."""
+
+    def __init__(self, key: str, why: str) -> None:
+        super().__init__(f"{key}: {why}")
+        self.key, self.why = key, why
+
+
 class Section(BaseModel):
     """The base class of configuration sections, which rejects unknown keys and values of the wrong type."""
 
@@ -905,25 +913,27 @@ class Config(Section):
     @model_validator(mode="after")
     def _check_device_plugin(self) -> Config:
         if self.devicePlugin is not None and (not self.sources.has_kubelet_source or self.upstream is None):
-            raise ValueError(
-                "devicePlugin: requires the kubelet's pods and devices: configure sources.apiserver, pods or kubelet, "
-                "and do not set podResources.upstream to null"
+            raise CrossSectionError(
+                "devicePlugin",
+                "requires the kubelet's pods and devices: configure sources.apiserver, pods or kubelet, "
+                "and do not set podResources.upstream to null",
             )
         return self
 
     @model_validator(mode="after")
     def _check_eviction(self) -> Config:
         if self.enforcement.eviction is not None and not self.sources.has_kubelet_source:
-            raise ValueError(
-                "enforcement.eviction: only kubelet-managed pods can be evicted: configure sources.apiserver, pods or kubelet"
+            raise CrossSectionError(
+                "enforcement.eviction",
+                "only kubelet-managed pods can be evicted: configure sources.apiserver, pods or kubelet",
             )
         return self
 
     @model_validator(mode="after")
     def _check_ports(self) -> Config:
         if self.metrics.port and self.metrics.port == self.http.port:
-            raise ValueError(
-                f"metrics.port: {self.metrics.port} is already used by http.port: choose another port, such as 9560"
+            raise CrossSectionError(
+                "metrics.port", f"{self.metrics.port} is already used by http.port: choose another port, such as 9560"
             )
         return self
 

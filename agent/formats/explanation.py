@@ -30,7 +30,7 @@ from agent.model.quantity import Quantity
 from agent.model.state import Blocks, Grants, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
 from agent.policy.admission.explain import Derivation, NUMAReport, derive
-from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, LintSeverity, lint_pod
+from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, lint_pod
 from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.sharing import SharingReason, find_sharing_reasons
@@ -67,7 +67,12 @@ _QUEUE_RULE = (
     "the pod must fit the limits of its queue and the queue's ancestors, and their quotas unless it is preemptible"
 )
 _UNLIMITED = Quantity.of(2**62)
-_SEVERITY_PREFIXES = tuple(f"{severity}: " for severity in LintSeverity)  # a lint finding has its own prefix
+
+
+class _LintNote(str):
+    """A note that is a lint finding. It begins with its severity, and so needs no label."""
+
+    __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -359,7 +364,7 @@ def _describe_unevaluated_constraints(template: PodTemplate) -> Iterator[str]:
 
 
 def _format_lint_findings(findings: Iterable[LintFinding]) -> list[str]:
-    return [f"{each}: {each.advice}" for each in findings]
+    return [_LintNote(f"{each}: {each.advice}") for each in findings]
 
 
 def _explain_admitted_pod(
@@ -443,7 +448,9 @@ def _collect_pod_warnings(managers: Managers, pod: Pod, template: PodTemplate | 
     findings = [
         each for each in lint_pod(pod, managers.gates, managers.effective_scope) if each.rule != NEEDS_POD_SCOPE
     ]
-    notes = [str(each) for each in (findings if template is None else template.prefix_finding_paths(findings))]
+    notes: list[str] = [
+        _LintNote(each) for each in (findings if template is None else template.prefix_finding_paths(findings))
+    ]
     notes += describe_ignored_annotations(pod)
     if asked.pod_level and managers.config.topology_scope == TopologyScope.POD and not managers.aligned:
         notes.append(
@@ -493,7 +500,7 @@ def _build_explanation(
         "kind": kind,
         "replicas": 1 if template is None else template.replicas,
         "resize": resize and str(resize),
-        "notes": notes,
+        "notes": list(map(str, notes)),
         **preferences,
         **({} if replicas is None else {"capacity": replicas.encode()}),
     }
@@ -508,7 +515,7 @@ def _build_explanation(
             heading,
             *(f"  {each}" for each in counted),
             *details,
-            *(f"  {note}" if note.startswith(_SEVERITY_PREFIXES) else f"  note: {note}" for note in notes),
+            *(f"  {note}" if isinstance(note, _LintNote) else f"  note: {note}" for note in notes),
         ]
         return "\n".join(map(visible, lines))
 

@@ -37,10 +37,12 @@ class Step:
 
     text: the change, in the imperative.
     apply: makes the change. Raises AgentError or OSError.
+    deletes: the path, if the step deletes one.
     """
 
     text: str
     apply: Callable[[], object]
+    deletes: Path | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +119,7 @@ def deletions(paths: Iterable[Path], prune: int = 0) -> Iterator[Step]:
     """
     for path in paths:
         if os.path.lexists(path):
-            yield Step(f"delete {path}", partial(delete, path, prune))
+            yield Step(f"delete {path}", partial(delete, path, prune), deletes=path)
 
 
 def delete(path: Path, prune: int = 0) -> None:

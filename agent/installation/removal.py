@@ -248,12 +248,12 @@ class Removal:
         if self.purge:
             overrides = (f"{each}/{UNIT}.d" for each in (UNIT_DIRECTORY, "/etc/systemd/system.control"))
             yield from deletions(map(host.path, (CONFIG_DIRECTORY, *overrides)))
-        if environment is not None:
-            yield from environment.remove()
+        deleted = set[Path | None]()  # in a plan, these files still exist
+        for step in environment.remove() if environment is not None else ():
+            deleted.add(step.deletes)
+            yield step
         if self.purge:
-            yield from deletions(
-                path for name in COPIES.values() if f"delete {(path := host.path(name))}" not in self.changes
-            )
+            yield from deletions(path for path in map(host.path, COPIES.values()) if path not in deleted)
         if host.runs_systemd and self.keep_unit:
             yield Step(f"release the cgroup controllers of {UNIT}", partial(_release_controllers, host))
         elif host.runs_systemd and (self.purge or environment is not None):

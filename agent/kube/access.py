@@ -19,6 +19,11 @@ class AccessError(AgentError):
 
     hint = "check that the server is running and reachable; known pods keep their allocations"
 
+    def replace_default_hint(self, hint: str) -> None:
+        """Set a hint that suits the caller, unless the error already has a specific one."""
+        if self.hint is AccessError.hint:
+            self.hint = hint
+
 
 class AccessConfigError(BadInputError):
     """A configured server address or credential file is invalid."""

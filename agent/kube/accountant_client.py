@@ -128,8 +128,8 @@ class AccountantClient:
             except AccessError as error:
                 if isinstance(error, StatusError):
                     error.hint = _HINTS.get(error.status, _REJECTED_HINT)
-                elif error.hint == AccessError.hint:
-                    error.hint = _UNREACHABLE_HINT
+                else:
+                    error.replace_default_hint(_UNREACHABLE_HINT)
                 self._on_failure(error)
                 retry_after = error.retry_after if isinstance(error, StatusError) else None
                 wait = backoff_seconds(failures, None, retry_after, _LONGEST_WAIT, _FIRST_WAIT)

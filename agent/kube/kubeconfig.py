@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from urllib.parse import quote
 
@@ -97,27 +98,27 @@ def _build_connection_settings(cluster: _KubeconfigEntry, user: _KubeconfigEntry
             user.get_string(other) or user.get_string(f"{other}-data")
         ):
             raise AccessConfigError(f"{user.where}: has {key} without {other}")
+    validate = partial(
+        ConnectionSettings,
+        cluster.get_string("server"),
+        ca_file=cluster.get_file_path("certificate-authority"),
+        ca_data=cluster.decode_pem_data("certificate-authority-data"),
+        client_certificate=user.get_file_path("client-certificate"),
+        client_certificate_data=user.decode_pem_data("client-certificate-data"),
+        client_key=user.get_file_path("client-key"),
+        client_key_data=user.decode_pem_data("client-key-data"),
+        token_file=user.get_file_path("tokenFile"),
+        token=user.get_string("token"),
+        plugin=_parse_exec_plugin(cluster, user) if user.value.get("exec") else None,
+        headers=tuple(_build_auth_headers(user)),
+        verify=cluster.value.get("insecure-skip-tls-verify") is not True,
+        tls_server_name=cluster.get_string("tls-server-name"),
+        proxy=cluster.get_string("proxy-url") or None,
+        account=user.where,
+    )
     try:
-        return ConnectionSettings(
-            cluster.get_string("server"),
-            ca_file=cluster.get_file_path("certificate-authority"),
-            ca_data=cluster.decode_pem_data("certificate-authority-data"),
-            client_certificate=user.get_file_path("client-certificate"),
-            client_certificate_data=user.decode_pem_data("client-certificate-data"),
-            client_key=user.get_file_path("client-key"),
-            client_key_data=user.decode_pem_data("client-key-data"),
-            token_file=user.get_file_path("tokenFile"),
-            token=user.get_string("token"),
-            plugin=_parse_exec_plugin(cluster, user) if user.value.get("exec") else None,
-            headers=tuple(_build_auth_headers(user)),
-            verify=cluster.value.get("insecure-skip-tls-verify") is not True,
-            tls_server_name=cluster.get_string("tls-server-name"),
-            proxy=cluster.get_string("proxy-url") or None,
-            account=user.where,
-        )
-    except AccessConfigError as error:
-        if str(error).startswith((cluster.where, user.where)):
-            raise
+        return validate()
+    except AccessConfigError as error:  # unlike the errors of the entries' fields, it names no location
         raise AccessConfigError(f"{cluster.where}: {error}", hint=error.hint) from error
 
 

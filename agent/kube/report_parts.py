@@ -44,6 +44,7 @@ def is_pod_update_denied(error: StatusError) -> bool:
     """Return whether an update was rejected because of that pod, so that other pods can still be updated.
 
     An admission webhook chooses its own status code. The API server answers 500 if it cannot reach the webhook.
+    Only its message tells these cases apart.
     """
     text = str(error)
     if any(mark in text for mark in ("admission webhook", "failed calling webhook", "denied request")):

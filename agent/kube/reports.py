@@ -145,8 +145,7 @@ class ReportWriter:
         except AccessError as error:
             if self.worker.stopping.is_set():  # the request was aborted by shutdown
                 return False
-            if error.hint == AccessError.hint:
-                error.hint = "check that the API server is reachable and healthy; the agent retries"
+            error.replace_default_hint("check that the API server is reachable and healthy; the agent retries")
             self._on_failure(error)
             lasting = isinstance(error, StatusError) and error.status in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND)
             retry_after_seconds = error.retry_after if isinstance(error, StatusError) else None

@@ -272,4 +272,5 @@ def _hint_for_crd_error(error: StatusError) -> str:
     """Return a hint for an error caused by a missing or outdated CRD; empty for other errors."""
     if error.status == HTTPStatus.NOT_FOUND:
         return f"install {_CRD}, or set reports.kubernetes.nodeResourceTopology to false"
+    # the API server has no status code or reason of its own for an unknown field
     return f"the cluster has a different schema version: update {_CRD}" if _UNKNOWN_FIELD in str(error) else ""

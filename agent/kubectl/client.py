@@ -193,7 +193,7 @@ def _parse_json_object(data: bytes) -> dict[str, Any]:
 
 
 def _translate_list_error(error: KubectlError, resource: Resource, namespace: str) -> AgentError:
-    status = _STATUS.match(str(error))
+    status = _STATUS.match(str(error))  # kubectl prints the reason, and exits with 1 for every error
     reason, message = status.groups() if status else ("", str(error))
     text = f"cannot list {resource.name}: {message}"
     if reason == "Forbidden":

@@ -76,7 +76,7 @@ def query(path: Path, pod: tuple[str, str] | None, timeout_seconds: float) -> Po
                     stub.Get, v1.GetPodResourcesRequest(pod_name=name, pod_namespace=namespace)
                 )
             except grpc.RpcError as error:
-                if "not found" not in (error.details() or ""):
+                if "not found" not in (error.details() or ""):  # the kubelet returns the code UNKNOWN
                     raise
                 listed = call_with_timeout(stub.List, v1.ListPodResourcesRequest()).pod_resources
                 raise _pod_not_found_error(path, namespace, name, listed) from error

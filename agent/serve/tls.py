@@ -127,6 +127,7 @@ def _load_error_message(error: OSError | ValueError) -> str:
     if isinstance(error, ssl.SSLError):
         if error.reason == "KEY_VALUES_MISMATCH":
             return "the key does not match the certificate"
+        # for this error, OpenSSL sets no reason
         return "a file is not in PEM format, or has the wrong PEM type" if "PEM lib" in str(error) else str(error)
     return error.strerror if isinstance(error, OSError) and error.strerror else str(error)
 

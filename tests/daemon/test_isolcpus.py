@@ -28,10 +28,8 @@ def status(node):
 
 def test_warns_until_isolated_cpus_option_is_set(node):
     def warnings():
-        lines = (
-            *describe_config_effects(load(node.folder / "config.yaml"), node.folder / "root"),
-            *status(node)["problems"],
-        )
+        lines = list(status(node)["problems"])
+        list(describe_config_effects(load(node.folder / "config.yaml"), node.folder / "root", lines.append))
         return [line for line in lines if "set node.isolatedCPUs: exclusive" in line]
 
     assert (len(warnings()), status(node)["ready"]) == (2, True)

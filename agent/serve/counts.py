@@ -59,7 +59,7 @@ def _count_rejection(counters: Counters, decision: Decision, managers: Managers,
     elif decision.failed_manager == "memory":
         counters.add("kubelet_memory_manager_pinning_errors_total")
         counters.add("resource_manager_allocation_errors_total", resource_name="memory", source=source)
-    elif managers.cpu is not None and decision.reason in ("UnexpectedAdmissionError", "SMTAlignmentError"):
+    elif decision.failed_manager == "cpu":
         counters.add("kubelet_cpu_manager_pinning_errors_total")
         counters.add("resource_manager_allocation_errors_total", resource_name="cpu", source=source)
         if decision.reason == "SMTAlignmentError":

@@ -55,6 +55,8 @@ class MissingHugepages:
 class HugepagesInUse(AllocationError):  # noqa: N818 - a negative result, not a failure
     """Too few hugepages are free, because pages are in use outside the memory manager's allocations."""
 
+    failed_manager = ""
+
     def __init__(self, missing: tuple[MissingHugepages, ...]) -> None:
         super().__init__(
             f"not enough free hugepages, {'; '.join(map(str, missing))}",

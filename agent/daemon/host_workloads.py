@@ -12,8 +12,8 @@ from agent.daemon.enforcement import Enforcement
 from agent.daemon.state import StateManager
 from agent.errors import AgentError
 from agent.kube.sources.manifests import ManifestListing
-from agent.model.pod import Pod
-from agent.model.state import PodPhase, ResizeState, State
+from agent.model.pod import MEMORY, Pod
+from agent.model.state import PodPhase, PodRecord, ResizeState, State
 from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.services import list_pinned_services
@@ -142,6 +142,12 @@ def find_newly_running_pods(state: State, enforcement: Enforcement) -> list[str]
     return [uid for uid in waiting if enforcement.running_exec_containers(uid)]
 
 
+def _lowers_memory_limit(record: PodRecord) -> bool:
+    """Return whether the pod's cgroup may still have a higher memory limit than the pod requests."""
+    actual = record.resize.actual or record.pod  # the larger of the old and the new size
+    return actual.containers[0].resources.limits.get(MEMORY) != record.pod.containers[0].resources.limits.get(MEMORY)
+
+
 def confirm_pod_pinned(
     pod: Pod, state_manager: StateManager, enforcement: Enforcement, problems: Sequence[str]
 ) -> None:
@@ -155,7 +161,7 @@ def confirm_pod_pinned(
         raise PinRejectedError(f"pod {name} was rejected: {rejected.message}", hint=rejected.hint or None)
     if record is not None and (why := record.resize.error or record.resize.message):
         hint = "request different resources, or run `pinfold unpin`, restart the workload and pin it again"
-        if why.startswith("cannot decrease memory"):
+        if record.resize.error and _lowers_memory_limit(record):
             hint = "request more memory, or make the workload free some; files in tmpfs and locked pages count as usage"
         lacks_room = record.resize.state is ResizeState.DEFERRED
         raise PinRejectedError(f"pod {name} cannot be resized: {why}", hint=None if lacks_room else hint)

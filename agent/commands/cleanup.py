@@ -34,7 +34,7 @@ from agent.migration.importing import HANDED_BACK
 from agent.migration.unpin import unpin_node
 from agent.model.plurals import format_count
 from agent.model.podresources import CPU_TOKENS
-from agent.model.state import Epoch, State
+from agent.model.state import EMPTY_STATE
 from agent.node.state.direct_access import lock_state, read_state
 from agent.node.state.store import NAME
 from agent.setup.sources import node_name, resolve_apiserver_connection
@@ -106,7 +106,7 @@ def clean_node(timeout: float, config: Path | None, flags: tuple[str, ...]) -> i
     _require_agent_uninstalled(server)
     with lock_state(directory, _AGENT_EXIT_SECONDS):
         _require_agent_uninstalled(server)  # pinfold may have been reinstalled during the wait
-        state = State(Epoch(0, "0" * 16))
+        state = EMPTY_STATE
         with suppress(BadInputError):  # without a state, containers are found by their cgroup names
             state = read_state(directory)
         result = unpin_node(values, state, apply=True)

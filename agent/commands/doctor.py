@@ -29,7 +29,7 @@ from agent.kube.client import StatusError
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
 from agent.model.problems import ProblemKind
-from agent.model.state import Epoch, State
+from agent.model.state import EMPTY_STATE
 from agent.node import doctor as doctor_checks
 from agent.node.cgroups import realtime
 from agent.node.cgroups.hierarchy import detect_hierarchy
@@ -293,7 +293,7 @@ def _check_running_agent(config: Config, reported: Sequence[str]) -> Iterator[Ch
 
 def _check_host_units(config: Config) -> Iterator[CheckResult]:
     """Check the CPU settings of the host's units against the saved allocations, so that no agent is needed."""
-    directory, state = Path(config.state.directory), State(Epoch(0, "0" * 16))
+    directory, state = Path(config.state.directory), EMPTY_STATE
     try:
         confinements, units = read_confined_units(config, asks_systemd=True)
         if os.path.lexists(directory / NAME) and ModeFile(directory / "mode").mode is not Mode.RELEASED:

@@ -15,7 +15,7 @@ from agent.config.load import load
 from agent.config.schema import Config
 from agent.daemon.confined_units import avoid_local_units
 from agent.errors import BadInputError
-from agent.model.state import Epoch, State
+from agent.model.state import EMPTY_STATE
 from agent.node.machine.capture import open_sample_machine, open_sysroot
 from agent.node.machine.topology import read_topology
 from agent.node.state.direct_access import read_state
@@ -57,7 +57,7 @@ def open_offline_node(
         managers = start(machine, manager_config(machine, config))
         if root is None and not sample:
             managers = avoid_local_units(managers, config)
-        state = State(Epoch(0, "0" * 16)) if state_path is None else read_state(state_path)
+        state = EMPTY_STATE if state_path is None else read_state(state_path)
         fitted = replace(state, grants=refit(managers, state.grants))
         # the manifest may be meant for a Kubernetes node
         capacity = replace(node_capacity(machine, config), has_kubelet=True)

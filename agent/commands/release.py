@@ -14,6 +14,7 @@ from agent.commands.options import add_config_options, add_socket_option, parse_
 from agent.commands.output import print_result
 from agent.errors import BadInputError
 from agent.model.plurals import format_count
+from agent.model.state import EMPTY_STATE
 from agent.serve.control_client import AgentNotRunningError, ControlClient
 
 
@@ -50,14 +51,13 @@ def _release_without_agent(config: Path | None, flags: tuple[str, ...], *, apply
     # import lazily, because these modules are needed only if no agent is running
     from agent.config.load import load
     from agent.migration.unpin import unpin_node
-    from agent.model.state import Epoch, State
     from agent.node.state.direct_access import read_state
     from agent.node.state.mode import Mode, ModeFile
     from agent.node.state.store import StateStore
 
     values = load(find_config(config), parse_config_overrides(flags)).config
     directory = Path(values.state.directory)
-    state = State(Epoch(0, "0" * 16))
+    state = EMPTY_STATE
     with suppress(BadInputError):
         state = read_state(directory)
     if not apply or not directory.is_dir():

@@ -23,7 +23,7 @@ from agent.model.cpuset import CPUSet, node_mask
 from agent.model.pod import Container, Pod, ResourceRequirements, add
 from agent.model.podresources import CPU_TOKENS
 from agent.model.queue import ClusterNode
-from agent.model.state import Epoch, State, nodes_of
+from agent.model.state import EMPTY_STATE, nodes_of
 from agent.policy.admission.advice import name_devices
 from agent.policy.admission.pod import admit_pod
 from agent.policy.admission.sharing import find_sharing_reasons, main_sharing_reason
@@ -37,8 +37,6 @@ from agent.policy.reconcile.device_choice import predict_admission
 from agent.policy.reconcile.devices import asks_for_a_place
 from agent.policy.refusal import describe_cause
 from agent.queues.scheduler.node_fit import NodeFacts, NodeNeeds, why_not
-
-_EPOCH = Epoch(0, "0" * 16)  # a placeholder: State requires an epoch, but admission ignores it
 
 
 class FitVerdict(StrEnum):
@@ -114,7 +112,7 @@ def _simulate_replica_admissions(workload: Workload, node: ClusterNode, agent: F
         return
     for number in count():
         pod = replace(template, uid=f"replica-{number}")
-        state = State(_EPOCH, grants=inputs.free)
+        state = replace(EMPTY_STATE, grants=inputs.free)
         admit = partial(admit_pod, managers, None, state, pod, inputs.hugepages)
         predicted = predict_admission(managers, state, pod, inputs.devices, admit)
         verdict, caveats = predicted.verdict, (*estimate, *filter(None, [predicted.caveat]))

@@ -14,7 +14,7 @@ from agent.model.derived import without_key
 from agent.model.device_counts import combine_devices
 from agent.model.pod import MEMORY, Pod
 from agent.model.podresources import DeviceNodes, NodeDevices, PodDevices
-from agent.model.state import CPUState, Epoch, Grants, MemoryState, PodPhase, PodRecord, State
+from agent.model.state import EMPTY_STATE, CPUState, Grants, MemoryState, PodPhase, PodRecord, State
 from agent.policy.admission.pod import admit_pod
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.grants import hold_back, holds, reserve_memory
@@ -25,7 +25,6 @@ from agent.policy.reconcile.device_choice import DeviceInventory, Prediction, li
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.room import free_for_new_pods, reservations_in_force
 
-_EPOCH = Epoch(0, "0" * 16)  # a placeholder: State requires an epoch, but decisions ignore it
 _CAPACITY = NodeCapacity({}, {}, has_kubelet=True)  # only the kubelet checks it
 # The agent keeps the pods of a source that it cannot reach, and releases those that a source no longer lists.
 _KEPT, _GONE = "apiserver", "kubelet"
@@ -48,7 +47,7 @@ class Replica:
         for uid, seconds in details.admitted.items():
             records.setdefault(uid, PodRecord(Pod(uid, uid), admitted_seconds=seconds, source=_KEPT))
         grants = _without_reservations(_with_owners(inputs.free, allocations, details.grants), details)
-        return cls(inputs, State(_EPOCH, grants=grants, pods=records), details.devices, inputs.devices)
+        return cls(inputs, replace(EMPTY_STATE, grants=grants, pods=records), details.devices, inputs.devices)
 
     @property
     def free(self) -> Grants:
@@ -141,7 +140,7 @@ class Replica:
             devices=NodeDevices(self.devices, inventory.allocatable if knows_devices else {}),
         )
         after = decide(self.inputs.managers, _CAPACITY, self.state, seen, {}).state
-        return replace(self, state=State(_EPOCH, grants=after.grants, pods=after.pods))
+        return replace(self, state=replace(EMPTY_STATE, grants=after.grants, pods=after.pods))
 
 
 def _with_owners(free: Grants, allocations: Mapping[str, Allocation], detailed: Grants) -> Grants:

@@ -321,3 +321,7 @@ class State:
     def stamp(self) -> tuple[Epoch, int]:
         """The state's version, as an (epoch, generation) pair. The version never decreases."""
         return self.epoch, self.generation
+
+
+# A node without pods, for simulations and for a missing state file. Its epoch is a placeholder, which decisions ignore.
+EMPTY_STATE = State(Epoch(0, "0" * 16))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from agent.errors import BadInputError
@@ -16,7 +16,7 @@ from agent.model.machine import Machine
 from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
 from agent.model.quantity import Quantity
-from agent.model.state import Epoch, Grants, PodRecord, State
+from agent.model.state import EMPTY_STATE, Grants, PodRecord
 from agent.policy.admission.placements import placements
 from agent.policy.admission.pod import admit, admit_pod
 from agent.policy.allocation.result import AdmissionResult
@@ -161,7 +161,7 @@ def _admit_with_capacity_check(
         uid: known[uid] if uid in known and known[uid].pod is each else PodRecord(each)
         for uid, each in node.pods.items()
     }
-    state = State(Epoch(0, "0" * 16), grants=node.grants, pods=node.records)
+    state = replace(EMPTY_STATE, grants=node.grants, pods=node.records)
     fit = None if kubelet_admitted else capacity
     return admit_pod(node.managers, fit, state, pod, devices=devices, amounts=node.amounts, reserved=node.reserved)
 

@@ -12,7 +12,7 @@ from agent.config.load import ConfigError
 from agent.config.schema import Config
 from agent.errors import AgentError
 from agent.formats.state import MAX_BYTES, decode
-from agent.model.state import Epoch, State
+from agent.model.state import EMPTY_STATE, State
 from agent.node.state.files import FileOps, read_first_bytes
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import NAME
@@ -32,7 +32,7 @@ def read_state_or_empty(directory: Path) -> State:
     """Return the saved state, or an empty one if it is missing or damaged."""
     with suppress(AgentError, OSError):
         return decode(read_first_bytes(FileOps(), directory / NAME, MAX_BYTES + 1))
-    return State(Epoch(0, "0" * 16))
+    return EMPTY_STATE
 
 
 def has_kubelet_pods(state: State) -> bool:

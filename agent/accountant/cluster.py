@@ -11,7 +11,7 @@ from agent.formats.queue_objects import QueueObjects, decode_objects, joined
 from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.kubeconfig import read_kubeconfig
-from agent.kube.objects import decode_json, get_metadata_string
+from agent.kube.paged_list import list_pages
 
 
 def list_cluster_objects(kubeconfig: Path) -> QueueObjects:
@@ -26,7 +26,7 @@ def list_cluster_objects(kubeconfig: Path) -> QueueObjects:
 
 def _list_objects_of_kind(connection: ConnectionSettings, kind: WatchedKind) -> QueueObjects:
     try:
-        return decode_objects(list(_list_pages(connection, kind)))
+        return decode_objects(list(_list_documents(connection, kind)))
     except StatusError as error:
         if kind.optional and error.status == HTTPStatus.NOT_FOUND:
             return QueueObjects()
@@ -36,12 +36,8 @@ def _list_objects_of_kind(connection: ConnectionSettings, kind: WatchedKind) -> 
         return QueueObjects(others=(text,)) if kind.optional else QueueObjects(gaps=(text,))
 
 
-def _list_pages(connection: ConnectionSettings, kind: WatchedKind) -> Iterator[object]:
+def _list_documents(connection: ConnectionSettings, kind: WatchedKind) -> Iterator[object]:
     """Yield all objects of a kind, as one List document per page."""
-    server, more = HTTPClient(connection), ""
-    while True:
-        query = {"limit": str(LIST_BOUNDS.page), **({"continue": more} if more else {})}
-        page = decode_json(server.get(kind.path, query, limit=LIST_BOUNDS.page_bytes), kind.path)
+    server = HTTPClient(connection)
+    for page in list_pages(server, kind.path, {}, size=LIST_BOUNDS.page, max_bytes=LIST_BOUNDS.page_bytes):
         yield {"apiVersion": kind.api_version, "kind": f"{kind.name}List", "items": page.get("items")}
-        if not (more := get_metadata_string(page, "continue")):
-            return

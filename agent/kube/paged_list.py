@@ -5,23 +5,28 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from agent.formats.pagination import read_pages
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient
 from agent.kube.objects import decode_json
 from agent.kube.report_parts import MAX_LIST
 
 Object = Mapping[str, Any]
-_PAGE = "250"
+_PAGE = 250
 
 
 def list_items(server: HTTPClient, path: str, query: Mapping[str, str]) -> Iterator[Object]:
     """Yield the objects at `path`. Raises AccessError."""
-    position: dict[str, str] = {}
-    while True:
-        page: Object = decode_json(server.get(path, {**query, "limit": _PAGE, **position}, limit=MAX_LIST), path)
+    for page in list_pages(server, path, query):
         if not isinstance(page.get("items"), list):
             raise AccessError(f"{path}: the response is not a list")
         yield from page["items"]
-        if not (token := page.get("metadata", {}).get("continue")):
-            return
-        position = {"continue": token}
+
+
+def list_pages(
+    server: HTTPClient, path: str, query: Mapping[str, str], *, size: int = _PAGE, max_bytes: int = MAX_LIST
+) -> Iterator[Object]:
+    """Yield the pages of the list at `path`, each with at most `size` objects. Raises AccessError."""
+    return read_pages(
+        lambda each: decode_json(server.get(path, each, limit=max_bytes), path), {**query, "limit": str(size)}
+    )

@@ -22,6 +22,7 @@ from urllib.parse import quote, urlencode, urlsplit
 from agent.commands.output import print_document
 from agent.errors import AgentError, BadInputError
 from agent.formats.node_resource_topology import API_VERSION, PLURAL
+from agent.formats.pagination import read_pages
 from agent.formats.safe_text import visible
 
 _STATUS = re.compile(r"Error from server \((\w+)\): (.*)", re.DOTALL)
@@ -85,26 +86,18 @@ class Kubectl:
         """
         scope = f"/namespaces/{quote(namespace, safe='')}" if namespace else ""
         path = f"{self._server_path_prefix}{resource.group_path}{scope}/{resource.plural}"
-        query = {
-            "labelSelector": label_selector,
-            "fieldSelector": field_selector,
-            "limit": self._chunk_size,
-            "continue": "",
-        }
-        while True:
+        query = {"labelSelector": label_selector, "fieldSelector": field_selector, "limit": self._chunk_size}
+
+        def get(parameters: Mapping[str, str]) -> dict[str, Any]:
             try:
-                page = _parse_json_object(
-                    self._run("get", "--raw", f"{path}?{urlencode({key: each for key, each in query.items() if each})}")
-                )
+                return _parse_json_object(self._run("get", "--raw", f"{path}?{urlencode(parameters)}"))
             except KubectlError as error:
                 raise _translate_list_error(error, resource, namespace) from error
-            items = page.get("items")
-            if not isinstance(items, list):
+
+        for page in read_pages(get, {key: str(each) for key, each in query.items() if each}):
+            if not isinstance(items := page.get("items"), list):
                 raise KubectlError(f"cannot list {resource.name}: the response is not a list")
             yield from items
-            query["continue"] = (page.get("metadata") or {}).get("continue")
-            if not query["continue"]:
-                return
 
     @cached_property
     def _kubeconfig(self) -> Mapping[str, Any]:

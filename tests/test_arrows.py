@@ -34,7 +34,7 @@ MAY_IMPORT = {
     "file_sizes": "formats",
     "log": "formats",
     "config": "model formats file_sizes",
-    "node": "proto process model policy formats queues file_sizes",
+    "node": "proto process model policy formats queues file_sizes config",
     "kube": "proto process model policy formats queues file_sizes",
     "serve": "proto process model policy formats queues",
     "setup": "process model policy formats log config node kube serve",

@@ -11,19 +11,18 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from agent.config.files import find_config_files
 from agent.config.load import load
 from agent.config.schema import Config
-from agent.config.yaml_file import read_yaml
+from agent.config.single_keys import read_keys
 from agent.errors import AgentError
 from agent.installation.host import CONFIG_DIRECTORY, UNIT, Host
+from agent.policy.pod_sources import KUBELET_SOURCES
 
 # The keys that say where pinfold has made changes.
 _LOCATIONS = (
     *("state.directory", "sources.manifests.path", "node.root", "node.kubeletRoot", "cpuCFSQuota"),
     *(f"enforcement.{key}" for key in ("backend", "cgroupRoot", "parent", "kubeletCgroupRoot", "runtimeEndpoint")),
 )
-_KUBELET_SOURCES = ("sources.kubelet", "sources.pods", "sources.apiserver")
 
 
 def find_config_file(host: Host) -> Path:
@@ -41,24 +40,11 @@ def read_config(path: Path, overrides: Mapping[str, Any]) -> tuple[Config, bool]
     """
     with suppress(AgentError):
         return load(path, overrides, substitute=None if os.path.lexists(path) else Path(os.devnull)).config, True
-    values: dict[str, Any] = {}
-    files: tuple[Path, ...] = ()
-    with suppress(AgentError):
-        files = find_config_files(None, path).read
-    for file in files:
-        with suppress(AgentError):
-            document, _ = read_yaml(file)
-            values |= {key: each for key in _LOCATIONS if (each := _look_up(document, key)) is not None}
-            if any(_look_up(document, key) is not None for key in _KUBELET_SOURCES):
-                values["sources.pods"] = {}  # the only source that needs no credentials
+    values = read_keys(path, _LOCATIONS)
+    if read_keys(path, [f"sources.{name}" for name in KUBELET_SOURCES]):
+        values["sources.pods"] = {}  # the only source that needs no credentials
     valid = {key: each for key, each in {**values, **overrides}.items() if _is_valid(key, each)}
     return Config.model_validate(_nest(valid)), False
-
-
-def _look_up(document: Any, key: str) -> Any:
-    for step in key.split("."):
-        document = document.get(step) if isinstance(document, dict) else None
-    return document
 
 
 def _nest(values: Mapping[str, Any]) -> dict[str, Any]:

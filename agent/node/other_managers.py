@@ -7,17 +7,15 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from agent.formats.documents import DocumentError, read_document
+from agent.config.single_keys import read_keys
 
 _DEFAULT_CONFIG = "/etc/pinfold/config.yaml"
+_BACKEND = "enforcement.backend"
 _KUBELET_SOCKET = "/var/lib/kubelet/pod-resources/kubelet.sock"  # the default of KAI-Scheduler's exporter
-_MAX_CONFIG_BYTES = 1 << 20
-_MAX_CONFIG_VALUES = 100_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +106,7 @@ def find_agent_pids(proc: Path) -> list[int]:
     return [
         int(process.name)
         for process in _list_processes(proc)
-        if _is_agent(process) and "enforcement.backend=none" not in _read_arguments(process)
+        if _is_agent(process) and f"{_BACKEND}=none" not in _read_arguments(process)
     ]
 
 
@@ -138,23 +136,8 @@ def _writes_node_cgroups(agent_process: Path) -> bool:
         return False
     config = options.get("--config", _DEFAULT_CONFIG)
     main = agent_process / ("root" if config.startswith("/") else "cwd") / config.lstrip("/")
-    backends: list[object] = []
-    with suppress(OSError):
-        backends += map(_read_backend, (main, *sorted((main.parent / "config.d").glob("*.yaml"))))
-    backends += (word.partition("=")[2] for word in words if word.startswith("enforcement.backend="))
-    return next(filter(None, reversed(backends)), None) != "none"
-
-
-def _read_backend(config_file: Path) -> object:
-    """Return `enforcement.backend` from one configuration file, or None if the file is unreadable or does not set it."""
-    with suppress(OSError, DocumentError):
-        if config_file.is_file():  # opening a pipe would block
-            with config_file.open("rb") as stream:
-                data = stream.read(_MAX_CONFIG_BYTES + 1)
-            match read_document(data, _MAX_CONFIG_BYTES, _MAX_CONFIG_VALUES).value:
-                case {"enforcement": {"backend": backend}}:
-                    return backend
-    return None
+    flags = [word.partition("=")[2] for word in words if word.startswith(f"{_BACKEND}=")]
+    return (flags[-1] if flags else read_keys(main, [_BACKEND]).get(_BACKEND)) != "none"
 
 
 def _is_agent_command_line(argv: Sequence[str]) -> bool:

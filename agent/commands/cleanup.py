@@ -30,13 +30,12 @@ from agent.kube.cleanup import (
 from agent.kube.client import HTTPClient
 from agent.kube.paged_list import Object
 from agent.kube.token_withdrawal import list_pods_with_tokens
-from agent.migration.importing import HANDED_BACK
 from agent.migration.unpin import unpin_node
 from agent.model.plurals import format_count
 from agent.model.podresources import CPU_TOKENS
 from agent.model.state import EMPTY_STATE
+from agent.node.state import names
 from agent.node.state.direct_access import lock_state, read_state
-from agent.node.state.store import NAME
 from agent.setup.sources import node_name, resolve_apiserver_connection
 
 _AGENT_EXIT_SECONDS = 60.0  # twice a pod's default grace period
@@ -45,7 +44,7 @@ _QUEUE_SECONDS = 30.0
 _LISTED_NODES = 20
 _LISTED_PODS = 100
 # The files to delete, in order. The state file is last, so that a repeated run can still read the pods' CPU limits.
-_STATE_FILES = ("mode", "late_starts", "evictions", HANDED_BACK, f"{NAME}.previous", NAME)
+_STATE_FILES = (names.MODE, names.LATE_STARTS, names.EVICTIONS, names.HANDED_BACK, names.PREVIOUS_STATE, names.STATE)
 
 
 class StillInstalledError(AgentError):

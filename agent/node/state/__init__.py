@@ -1,1 +1,1 @@
-"""The files that persist across restarts of the agent."""
+"""The files that persist across restarts of the agent. names.py lists those of the state directory."""

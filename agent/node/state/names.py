@@ -1,0 +1,20 @@
+"""The names of the files in the state directory. A new file needs an entry in `PATTERNS`."""
+
+STATE = "pinfold_state"
+PREVIOUS_STATE = f"{STATE}.previous"
+MODE = "mode"
+HOST_ISOLATION = "host_isolation"
+LATE_STARTS = "late_starts"
+REPORT_EPOCH = "report_epoch"
+EVICTIONS = "evictions"
+DAMAGED_EVICTIONS = f"{EVICTIONS}.damaged"
+DECISIONS = "decisions.jsonl"
+PREVIOUS_DECISIONS = "decisions.previous.jsonl"
+HANDED_BACK = "handed-back"
+KUBELET_BACKUPS = "kubelet-files"  # a directory
+
+# Glob patterns for all of them. The store adds a PID file, temporary files and damaged copies to the state.
+PATTERNS = (
+    *(f"{STATE}*", f".{STATE}.new", MODE, HOST_ISOLATION, LATE_STARTS, REPORT_EPOCH, HANDED_BACK),
+    *(DECISIONS, PREVIOUS_DECISIONS, EVICTIONS, DAMAGED_EVICTIONS, KUBELET_BACKUPS),
+)

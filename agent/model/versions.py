@@ -1,23 +1,44 @@
-"""Kubernetes versions, and the resource managers' options that differ between them."""
+"""Kubernetes versions, and the resource managers' options with the versions that have them."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
 from enum import Enum, auto
+from typing import NamedTuple
 
 OLDEST_MINOR = 36  # the oldest `kubeletVersion`; behaviour matches 1.36 unless a later version changes it
 NEWEST_MINOR = 37  # the latest release whose changes have been reviewed
 _VERSION = re.compile(r"v?1\.(\d{1,3})(?:\.\d+)?(?:[-+].*)?", re.ASCII)
 
-# policy option -> the minor version that introduced it, and the first one in which it needs no alpha gate
+FULL_PCPUS_ONLY = "full-pcpus-only"
+DISTRIBUTE_ACROSS_NUMA = "distribute-cpus-across-numa"
+DISTRIBUTE_ACROSS_CORES = "distribute-cpus-across-cores"
+ALIGN_BY_SOCKET = "align-by-socket"
+STRICT_RESERVATION = "strict-cpu-reservation"
+PREFER_UNCORE = "prefer-align-cpus-by-uncorecache"
+
+
+class CPUOption(NamedTuple):
+    """An option of the static CPU manager policy."""
+
+    field: str  # of `StaticOptions`
+    since: int  # the minor version that introduced it
+    beta_since: int | None = None  # the first one in which it needs no alpha gate; None if it still does
+    is_stable: bool = False  # it needs no beta gate either
+
+
+CPU_OPTIONS: Mapping[str, CPUOption] = {
+    FULL_PCPUS_ONLY: CPUOption("full_pcpus_only", 22, 22, is_stable=True),
+    DISTRIBUTE_ACROSS_NUMA: CPUOption("distribute_across_numa", 23, 33),
+    DISTRIBUTE_ACROSS_CORES: CPUOption("distribute_across_cores", 31),
+    ALIGN_BY_SOCKET: CPUOption("align_by_socket", 25),
+    STRICT_RESERVATION: CPUOption("strict_reservation", 32, 33, is_stable=True),
+    PREFER_UNCORE: CPUOption("prefer_uncore", 32, 34, is_stable=True),
+}
+# the `since` and `beta_since` of the CPU manager's and the topology manager's options
 OPTION_VERSIONS: Mapping[str, tuple[int, int | None]] = {
-    "full-pcpus-only": (22, 22),
-    "distribute-cpus-across-numa": (23, 33),
-    "align-by-socket": (25, None),
-    "distribute-cpus-across-cores": (31, None),
-    "strict-cpu-reservation": (32, 33),
-    "prefer-align-cpus-by-uncorecache": (32, 34),
+    **{name: (each.since, each.beta_since) for name, each in CPU_OPTIONS.items()},
     "prefer-closest-numa-nodes": (26, 28),
     "max-allowable-numa-nodes": (31, 31),
 }

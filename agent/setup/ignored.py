@@ -17,8 +17,7 @@ from agent.config.load import LoadedConfig
 from agent.config.schema import Config
 from agent.formats.safe_text import visible
 from agent.model.quantity import Quantity, QuantityError
-from agent.model.versions import find_newer_policy_options
-from agent.policy.cpumanager.options import OPTION_NAMES
+from agent.model.versions import CPU_OPTIONS, find_newer_policy_options
 from agent.policy.feature_gates import known_gates, similar_gates_pattern
 from agent.policy.go_text import percentage
 from agent.policy.topologymanager.options import MAX_ALLOWABLE, PREFER_CLOSEST
@@ -51,7 +50,7 @@ _FILE_SYSTEM_SIGNALS = (
 )
 MEMORY_TYPES = MapKeys("memory type", ("memory",), has_hugepages=True)
 POLICY_OPTIONS = {
-    "cpuManagerPolicyOptions": MapKeys("option", OPTION_NAMES),
+    "cpuManagerPolicyOptions": MapKeys("option", tuple(CPU_OPTIONS)),
     "topologyManagerPolicyOptions": MapKeys("option", (PREFER_CLOSEST, MAX_ALLOWABLE)),
 }
 RESERVATIONS = {

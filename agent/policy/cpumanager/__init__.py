@@ -37,7 +37,8 @@ To add an option:
 
 | what | file |
 | --- | --- |
-| its name and field | options.py |
+| its name and Kubernetes versions | ../../model/versions.py |
+| its field and conflicts | options.py |
 | what it allows, and `pick_options` if it changes the selection | static.py |
 | its field of `PickOptions`, and the selection order | assignment.py |
 | where a resized container grows | growth.py, `_candidate_cpusets_nearest_first` |

@@ -6,27 +6,19 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from agent.errors import BadInputError
+from agent.model.versions import ALIGN_BY_SOCKET as ALIGN_BY_SOCKET
+from agent.model.versions import CPU_OPTIONS
+from agent.model.versions import DISTRIBUTE_ACROSS_CORES as DISTRIBUTE_ACROSS_CORES
+from agent.model.versions import DISTRIBUTE_ACROSS_NUMA as DISTRIBUTE_ACROSS_NUMA
+from agent.model.versions import FULL_PCPUS_ONLY as FULL_PCPUS_ONLY
+from agent.model.versions import PREFER_UNCORE as PREFER_UNCORE
+from agent.model.versions import STRICT_RESERVATION as STRICT_RESERVATION
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.go_text import parse_bool, quote
 
-FULL_PCPUS_ONLY = "full-pcpus-only"
-DISTRIBUTE_ACROSS_NUMA = "distribute-cpus-across-numa"
-DISTRIBUTE_ACROSS_CORES = "distribute-cpus-across-cores"
-ALIGN_BY_SOCKET = "align-by-socket"
-STRICT_RESERVATION = "strict-cpu-reservation"
-PREFER_UNCORE = "prefer-align-cpus-by-uncorecache"
-
-_FIELDS: Mapping[str, str] = {
-    FULL_PCPUS_ONLY: "full_pcpus_only",
-    DISTRIBUTE_ACROSS_NUMA: "distribute_across_numa",
-    DISTRIBUTE_ACROSS_CORES: "distribute_across_cores",
-    ALIGN_BY_SOCKET: "align_by_socket",
-    STRICT_RESERVATION: "strict_reservation",
-    PREFER_UNCORE: "prefer_uncore",
-}
-OPTION_NAMES = tuple(_FIELDS)
-_ALPHA = frozenset({ALIGN_BY_SOCKET, DISTRIBUTE_ACROSS_CORES})
-_BETA = frozenset({DISTRIBUTE_ACROSS_NUMA})
+_FIELDS = {name: each.field for name, each in CPU_OPTIONS.items()}
+_ALPHA = frozenset(name for name, each in CPU_OPTIONS.items() if each.beta_since is None)
+_BETA = frozenset(name for name, each in CPU_OPTIONS.items() if not each.is_stable) - _ALPHA
 _CONFLICTING_PAIRS = (
     (FULL_PCPUS_ONLY, DISTRIBUTE_ACROSS_CORES),
     (DISTRIBUTE_ACROSS_NUMA, DISTRIBUTE_ACROSS_CORES),

@@ -2,20 +2,7 @@
 
 An iteration (`loop`) applies the desired rules and mode (`desired`, `rules`), observes (`observe`), decides and saves (`state`),
 writes cgroups (`enforcement`), evicts (`reclaim`), checks the cgroups (`verification`) and publishes
-(`publish`, `report`, `events`, `problems`).
-
-    thread                        owns                            interaction with the loop
-    main                          state, rules, mode, cgroups     runs the loop
-    source-*, hotplug, signals    a connection, its latest view   sets an inbox flag without blocking
-    kubelet-settings              the kubelet's settings          sets an inbox flag without blocking
-    startup-taint                 a connection; the Node's taint  sets an inbox flag; reads the snapshot
-    control, control-client       the socket; one request         answers a query from the view, or queues a change
-    nri                           the runtime's connection        queues a request with a deadline; reads the snapshot
-    serving and its pool          gRPC, HTTP                      reads the snapshot and the published view
-    report-writer, accountant,    a connection and its backlog    receives items to send from the loop;
-    events, evictions, restarts, log                              evictions returns results and sets a flag
-    host-isolation                host CPU settings, their backup receives the desired isolation from the loop
-    calls                         one write that may hang         sets a flag when a timed-out write completes
+(`publish`, `report`, `events`, `problems`). docs/architecture.md lists the other threads, and what each one owns.
 
 Where to add a feature:
 

@@ -34,7 +34,7 @@ from agent.migration.unpin import unpin_node
 from agent.model.plurals import format_count
 from agent.model.podresources import CPU_TOKENS
 from agent.model.state import EMPTY_STATE
-from agent.node.state import names
+from agent.node.state import file_names
 from agent.node.state.direct_access import lock_state, read_state
 from agent.setup.sources import node_name, resolve_apiserver_connection
 
@@ -44,7 +44,14 @@ _QUEUE_SECONDS = 30.0
 _LISTED_NODES = 20
 _LISTED_PODS = 100
 # The files to delete, in order. The state file is last, so that a repeated run can still read the pods' CPU limits.
-_STATE_FILES = (names.MODE, names.LATE_STARTS, names.EVICTIONS, names.HANDED_BACK, names.PREVIOUS_STATE, names.STATE)
+_STATE_FILES = (
+    file_names.MODE,
+    file_names.LATE_STARTS,
+    file_names.EVICTIONS,
+    file_names.HANDED_BACK,
+    file_names.PREVIOUS_STATE,
+    file_names.STATE,
+)
 
 
 class StillInstalledError(AgentError):

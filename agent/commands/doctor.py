@@ -37,7 +37,7 @@ from agent.node.cgroups.kubepods import locate_kubepods
 from agent.node.doctor import CheckResult, Severity
 from agent.node.machine.topology import read_topology
 from agent.node.other_managers import find_misdirected_exporters
-from agent.node.state import names
+from agent.node.state import file_names
 from agent.node.state.direct_access import read_state
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import NAME, lock_holder_pid
@@ -297,7 +297,7 @@ def _check_host_units(config: Config) -> Iterator[CheckResult]:
     directory, state = Path(config.state.directory), EMPTY_STATE
     try:
         confinements, units = read_confined_units(config, asks_systemd=True)
-        if os.path.lexists(directory / NAME) and ModeFile(directory / names.MODE).mode is not Mode.RELEASED:
+        if os.path.lexists(directory / NAME) and ModeFile(directory / file_names.MODE).mode is not Mode.RELEASED:
             state = read_state(directory) if confinements else state
     except AgentError as error:
         yield CheckResult("host-units", Severity.WARNING, f"not checked: {error}", error.hint)

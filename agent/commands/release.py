@@ -15,7 +15,7 @@ from agent.commands.output import print_result
 from agent.errors import BadInputError
 from agent.model.plurals import format_count
 from agent.model.state import EMPTY_STATE
-from agent.node.state import names
+from agent.node.state import file_names
 from agent.serve.control_client import AgentNotRunningError, ControlClient
 
 
@@ -64,7 +64,7 @@ def _release_without_agent(config: Path | None, flags: tuple[str, ...], *, apply
     if not apply or not directory.is_dir():
         return unpin_node(values, state, apply=apply)
     with StateStore(directory):  # lock the state, so that no agent starts in the meantime
-        ModeFile(directory / names.MODE).save_from_cli(Mode.RELEASED)
+        ModeFile(directory / file_names.MODE).save_from_cli(Mode.RELEASED)
         return unpin_node(values, state, apply=True)
 
 

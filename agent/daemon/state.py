@@ -15,7 +15,7 @@ from agent.log import log_event
 from agent.model.occupancy import BoundPod
 from agent.model.podresources import NO_DEVICES
 from agent.model.state import PodProblem, PolicyInForce, State
-from agent.node.state import names
+from agent.node.state import file_names
 from agent.node.state.files import FileOps
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import NewerStateFileError, StateStore, StateWriteError
@@ -143,7 +143,7 @@ class StateManager:
         calls: BoundedCalls | None = None,
     ) -> None:
         self._store = store
-        self._mode_file = ModeFile(self.directory / names.MODE, store.files)
+        self._mode_file = ModeFile(self.directory / file_names.MODE, store.files)
         self._record_write_duration = record_write_duration
         self.calls = calls
         self.frozen = frozen

@@ -41,7 +41,7 @@ from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.exec import PARENT
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.host_services import HOST_UNITS
-from agent.node.state import names
+from agent.node.state import file_names
 from agent.node.state.direct_access import lock_state
 from agent.node.state.store import StateLockedError
 from agent.policy.cgroups.systemd_units import exec_slice
@@ -174,7 +174,7 @@ class Removal:
             return
         config = self._with_host_paths()
         plan = restore_host(config, apply=False)
-        if plan.changes or plan.failed or (self._state_directory / names.HOST_ISOLATION).exists():
+        if plan.changes or plan.failed or (self._state_directory / file_names.HOST_ISOLATION).exists():
             yield Step("undo host isolation", lambda: _raise_failures(restore_host(config, apply=True).failed))
         if plan.failed and (hierarchy := self._open_hierarchy()) is not None:  # the original values are lost
             yield from pins.widen_host_units(self.host, hierarchy, HOST_UNITS)
@@ -228,7 +228,9 @@ class Removal:
     def _delete_state(self) -> Iterator[Step]:
         directory = self._state_directory
         if self.config.state.directory != _DEFAULT_STATE:  # it may contain other programs' files
-            yield from deletions([path for name in names.PATTERNS for path in sorted(directory.glob(name))], prune=1)
+            yield from deletions(
+                [path for name in file_names.PATTERNS for path in sorted(directory.glob(name))], prune=1
+            )
         sockets = (self.host.path(each.path) for each in configured_sockets(self.config))
         yield from deletions(each for each in sockets if each.is_socket() and not self._is_in_runtime_directory(each))
         if directory == self.host.path(_DEFAULT_STATE) or not any(self.host.path(_DEFAULT_STATE).glob("*")):

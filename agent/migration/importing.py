@@ -24,7 +24,7 @@ from agent.formats.kubelet_files.handover import (
 )
 from agent.formats.kubelet_files.show import guess_manager, view
 from agent.model.state import Epoch, PodRecord, State
-from agent.node.state import names
+from agent.node.state import file_names
 from agent.node.state.direct_access import read_state, read_state_file
 from agent.node.state.files import FileOps, replace_file
 from agent.node.state.mode import Mode, ModeFile
@@ -38,8 +38,8 @@ from agent.serve.control_client import AgentNotRunningError, ControlClient
 MANAGER_FILES = (CPU_FILE, MEMORY_FILE)
 # Names in the state directory: the backup of the kubelet's checkpoints, and the file that identifies the last exported
 # state.
-BACKUP_DIRECTORY = names.KUBELET_BACKUPS
-HANDED_BACK = names.HANDED_BACK
+BACKUP_DIRECTORY = file_names.KUBELET_BACKUPS
+HANDED_BACK = file_names.HANDED_BACK
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +175,7 @@ def save_imported_state(
             )
     if is_new:
         store.save(state)
-    mode = ModeFile(directory / names.MODE)
+    mode = ModeFile(directory / file_names.MODE)
     if full_migration and mode.mode is Mode.RELEASED:
         mode.save_from_cli(Mode.RUNNING)
     return is_new

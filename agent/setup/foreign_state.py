@@ -13,7 +13,7 @@ from agent.config.schema import Config
 from agent.errors import AgentError
 from agent.formats.state import MAX_BYTES, decode
 from agent.model.state import EMPTY_STATE, State
-from agent.node.state import names
+from agent.node.state import file_names
 from agent.node.state.files import FileOps, read_first_bytes
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import NAME
@@ -45,7 +45,7 @@ def is_state_foreign(config: Config, directory: Path) -> bool:
     """Return whether the state in this directory pins Kubernetes pods that an agent with this configuration cannot see."""
     return (
         not config.sources.has_kubelet_source
-        and ModeFile(directory / names.MODE).mode is not Mode.RELEASED
+        and ModeFile(directory / file_names.MODE).mode is not Mode.RELEASED
         and has_kubelet_pods(read_state_or_empty(directory))
     )
 

@@ -1,1 +1,1 @@
-"""The files that persist across restarts of the agent. names.py lists those of the state directory."""
+"""The files that persist across restarts of the agent. file_names.py lists those of the state directory."""

@@ -21,14 +21,14 @@ from agent.formats.decision_record import (
 from agent.formats.json_text import compact
 from agent.model.machine import Machine
 from agent.model.state import State
-from agent.node.state import names
+from agent.node.state import file_names
 from agent.node.state.files import FileOps, write_all
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.observation import Decision
 
-CURRENT = names.DECISIONS
-PREVIOUS = names.PREVIOUS_DECISIONS
+CURRENT = file_names.DECISIONS
+PREVIOUS = file_names.PREVIOUS_DECISIONS
 _TAIL_BYTES = 4 << 20  # the maximum size of a record
 _MODE = 0o600  # pod names must not be world-readable
 

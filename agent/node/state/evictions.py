@@ -14,10 +14,10 @@ from agent.errors import AgentError
 from agent.formats.evictions import decode_eviction, encode_eviction
 from agent.formats.fields import Field, FieldError
 from agent.model.eviction import Eviction
-from agent.node.state import names
+from agent.node.state import file_names
 from agent.node.state.files import FileOps, read_first_bytes, replace_file, sync_directory
 
-NAME = names.EVICTIONS
+NAME = file_names.EVICTIONS
 _SCHEMA = 1
 _MAX_BYTES = 16 << 20
 
@@ -45,7 +45,7 @@ class EvictionsFile:
         except FileNotFoundError:
             return ()
         except (OSError, ValueError, RecursionError, FieldError) as error:
-            kept = self.path.with_name(names.DAMAGED_EVICTIONS)
+            kept = self.path.with_name(file_names.DAMAGED_EVICTIONS)
             with suppress(OSError):
                 self._files.rename(self.path, kept)
             raise EvictionsFileError(f"{self.path} cannot be used, and is kept as {kept.name}: {error}") from error

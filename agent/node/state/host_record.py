@@ -8,11 +8,11 @@ from typing import Any
 
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
-from agent.node.state import names
+from agent.node.state import file_names
 from agent.node.state.files import FileOps, read_first_bytes, replace_file, sync_directory
 from agent.policy.host_isolation import IsolationTarget, Key, OriginalHostAffinities, SavedAffinity
 
-NAME = names.HOST_ISOLATION
+NAME = file_names.HOST_ISOLATION
 _SCHEMA = 1
 _MAX_BYTES = 64 << 20
 

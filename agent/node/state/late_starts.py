@@ -10,7 +10,7 @@ import json
 from pathlib import Path
 
 from agent.errors import AgentError
-from agent.node.state import names
+from agent.node.state import file_names
 from agent.node.state.files import FileOps, read_first_bytes, replace_file
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.late_starts import LatePinnedContainers
@@ -29,7 +29,7 @@ class LateStartsFile:
     """The `late_starts` file in the state directory."""
 
     def __init__(self, directory: Path, files: FileOps, boot_id: str) -> None:
-        self.path = directory / names.LATE_STARTS
+        self.path = directory / file_names.LATE_STARTS
         self._files = files
         self._boot_id = boot_id
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.model.state import Epoch, EpochError
-from agent.node.state import names
+from agent.node.state import file_names
 from agent.node.state.files import FileOps, read_first_bytes, sync_directory, write_all
 
 
@@ -26,7 +26,7 @@ class ReportEpoch:
     """
 
     def __init__(self, directory: Path, files: FileOps, state_epoch: Epoch, now_seconds: float) -> None:
-        self._path = directory / names.REPORT_EPOCH
+        self._path = directory / file_names.REPORT_EPOCH
         self._files = files
         previous = state_epoch
         with suppress(OSError, EpochError):

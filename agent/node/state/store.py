@@ -36,7 +36,7 @@ from agent.formats.state import (
     decode,
 )
 from agent.model.state import State
-from agent.node.state import names
+from agent.node.state import file_names
 from agent.node.state.files import FileOps, read_first_bytes, write_all
 
 _LOW_SPACE_BYTES = 8 << 20
@@ -112,7 +112,7 @@ def translate_write_errors(path: Path, action: str) -> Iterator[None]:
         raise StateWriteError(path, action, error) from error
 
 
-NAME = names.STATE
+NAME = file_names.STATE
 
 _NO_HARD_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK})
 
@@ -249,7 +249,7 @@ class StateStore:
     @property
     def previous_path(self) -> Path:
         """The path of the previous generation of the state file."""
-        return self._directory / names.PREVIOUS_STATE
+        return self._directory / file_names.PREVIOUS_STATE
 
     def load(self, now: datetime) -> LoadedState:
         """Load the newest valid state. Each corrupt file is renamed to `pinfold_state.damaged-<now>`.

@@ -12,7 +12,9 @@ import pytest
 import yaml
 
 from agent.cli import main
+from agent.commands.explain import _choose_tone
 from agent.formats.documents import MAX_BYTES
+from agent.formats.table import Tone
 from tests.commands.test_explain import STATIC
 from tests.formats.test_pod_templates import SPEC, workload
 from tests.support.agents import Agent, pod_text, running
@@ -215,3 +217,15 @@ def test_explain_rejects_a_file_with_too_many_pods(run: Run, monkeypatch: pytest
     code, out, errors = run("explain", "--lint", "-", stdin="---\n".join(map(pod_text, "ab")))
     assert (code, out) == (2, "")
     assert "pod default/b exceeds the limit of 1 pods per file" in errors
+
+
+@pytest.mark.parametrize(
+    ("cpu", "replicas", "tone"),
+    [("1", 1, Tone.GOOD), ("1", 2, Tone.GOOD), ("2", 5000, Tone.WARNING), ("5000", 1, Tone.BAD), ("5000", 2, Tone.BAD)],
+)
+def test_verdict_is_coloured_by_how_many_replicas_fit(run: Run, cpu: str, replicas: int, tone: Tone) -> None:
+    template = {"metadata": {}, "spec": pod_spec_with_limits(cpu=cpu)}
+    spec = {"replicas": replicas, "template": template}
+    manifest = chart({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": spec})
+    (explanation,) = json.loads(run("explain", "--sample", "-o", "json", "-", stdin=manifest)[1])
+    assert _choose_tone(explanation) is tone

@@ -12,6 +12,8 @@ from urllib.request import urlopen
 
 import pytest
 
+from agent.formats.status import select_problems
+from agent.model.problems import ProblemKind
 from agent.model.state import Epoch
 from agent.queues.accounting.node_report import NodeReport, decode_report
 from agent.queues.rules.charge import NANO
@@ -101,6 +103,7 @@ def test_unwritable_spool_is_reported_once_and_affects_nothing_else(tmp_path: Pa
         assert agent.log().count("report not delivered") == 1
         (problem,) = agent.until(lambda status: status["problems"])["problems"]
         assert problem.startswith(f"reports are not delivered to reports.spool: {tmp_path}/spool")
+        assert select_problems(agent.until(lambda status: status["problems"]), ProblemKind.REPORTS) == [problem]
         (tmp_path / "spool").unlink()
         Reader(tmp_path / "spool").until({"p0": 2.0, "p1": 2.0})
         agent.until_logged("reports are delivered again")

@@ -125,6 +125,7 @@ def status() -> dict[str, Any]:
             "parts": {"services": {"exempt": ["cgroup payroll.service"], "failed": {"cgroup hush.slice": "denied"}}}
         },
         "problems": ["/etc/pods/payroll.yaml: hush"],
+        "problemDetails": [{"kind": "cpuConflict", "pods": ["treasury/payroll"]}],
         "drift": ["container auditor: 1 instead of 1-2"],
     }
 

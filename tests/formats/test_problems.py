@@ -1,0 +1,29 @@
+"""Commands select the problems of a status by their fields, whatever their messages say."""
+
+from __future__ import annotations
+
+import json
+
+from agent.formats.status import encode_status, select_problems
+from agent.model.problems import Problem, ProblemKind
+from agent.model.state import EMPTY_STATE
+from tests.policy.cpu_machines import regular
+from tests.support.nodes import node
+
+
+def test_problems_are_selected_by_kind_and_pod() -> None:
+    problems = (
+        "CPU conflict: a plain message about pod default/db",
+        Problem("first", ProblemKind.CPU_CONFLICT, ["default/db", "default/web"]).with_hint("hint"),
+        Problem("second", ProblemKind.CPU_CONFLICT, ["default/db2"]),
+        Problem("third", ProblemKind.REPORTS),
+    )
+    status = json.loads(json.dumps(encode_status(EMPTY_STATE, node(regular(4)), {}, problems, ready=True)))
+    assert status["problems"] == list(problems)
+    assert select_problems(status, ProblemKind.CPU_CONFLICT) == ["first (hint)", "second"]
+    assert select_problems(status, ProblemKind.CPU_CONFLICT, "default/db") == ["first (hint)"]
+    assert select_problems(status, ProblemKind.CONFIGURATION) == []
+
+
+def test_status_of_an_earlier_agent_has_no_problem_of_any_kind() -> None:
+    assert select_problems({"problems": ["CPU conflict: x"]}, ProblemKind.CPU_CONFLICT) == []

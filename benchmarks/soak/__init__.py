@@ -4,7 +4,8 @@
   to a deleted pod. At the end, the state file of an empty node must have its initial size.
 * Real: `pinfold run` with every server that it talks to. Each of them restarts, and clients hang or stop reading.
 * A metric is flat if the slope through the medians of twelve intervals is at most 2.8 standard errors, or if it rises
-  by less than a tolerance: 1.5 MiB, 5,000 Python memory blocks, 2 descriptors, 1 thread, or 4 threads of gRPC's pool.
+  by less than a tolerance: 1.5 MiB, 5,000 Python memory blocks, 1 thread, or 4 threads of gRPC's pool.
+* Descriptors have no tolerance. They are counted by kind at quiet points, and no count may exceed the first.
 * The warm-up is excluded from the fit, because bounded buffers fill and the C heap reaches its peak then. Growth of
   more than 10 MiB during the warm-up is a failure.
 * A log storm is an event that is logged more than three times per cause.

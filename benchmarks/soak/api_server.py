@@ -18,9 +18,15 @@ _BOOKMARK_SECONDS = 60.0
 
 
 class Pods:
-    """The pods and their watch events, which survive server restarts. Thread-safe."""
+    """The pods and their watch events, which survive server restarts. Thread-safe.
+
+    last_event_about: the name of the pod of the newest Kubernetes Event.
+    has_node_been_read: whether the agent has requested its Node since the server last started.
+    """
 
     def __init__(self) -> None:
+        self.last_event_about = ""
+        self.has_node_been_read = False
         self._lock = threading.Condition()
         self._version = 1
         self._pods: dict[str, Mapping[str, Any]] = {}
@@ -95,6 +101,7 @@ def api_server(pods: Pods, port: int) -> Iterator[None]:
             parts = urlsplit(self.path)
             query = dict(parse_qsl(parts.query))
             if parts.path != "/api/v1/pods":
+                pods.has_node_been_read |= parts.path.startswith("/api/v1/nodes/")
                 self._respond(404, b"{}")
             elif query.get("watch") == "1":
                 self._watch(int(query["resourceVersion"]), float(query.get("timeoutSeconds", "300")))
@@ -102,7 +109,9 @@ def api_server(pods: Pods, port: int) -> Iterator[None]:
                 self._respond(200, pods.listed())
 
         def do_POST(self) -> None:
-            self.rfile.read(int(self.headers.get("Content-Length", "0")))
+            body = self.rfile.read(int(self.headers.get("Content-Length", "0")))
+            if self.path.endswith("/events"):
+                pods.last_event_about = json.loads(body)["involvedObject"]["name"]
             self._respond(201, b'{"taken":"applied"}' if self.path == "/v1/reports" else b"{}")  # also as an accountant
 
         do_PATCH = do_POST  # noqa: N815 - the names that http.server looks for
@@ -139,6 +148,7 @@ def api_server(pods: Pods, port: int) -> Iterator[None]:
         def log_message(self, format: str, *args: object) -> None:
             return
 
+    pods.has_node_been_read = False
     server = _Server(port, Handler)
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.05}, daemon=True)
     thread.start()

@@ -8,7 +8,8 @@ import subprocess
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -20,6 +21,7 @@ from tests.kube.servers import pod
 from tests.support.agents import Agent, pod_text
 
 MOST_PODS = 25  # per pod source
+_TOO_MANY_CPUS = "9000"
 _MAX_EXEC_PROCESSES = 3  # concurrent `pinfold exec` processes
 
 # action -> mean interval in seconds
@@ -158,15 +160,28 @@ class Churn:
         self._pods[name] = made
         self.neighbours.put(made, devices=devices)
 
+    @contextmanager
+    def oversized_pod(self) -> Iterator[str]:
+        """Run a pod that fits no machine for the duration of the block, and yield its name."""
+        self._number += 1
+        name = f"pod-{self._number}"
+        self._publish_running(pod(name, 1, _TOO_MANY_CPUS), _TOO_MANY_CPUS)
+        self.done["pod added"] += 1
+        yield name
+        self._remove_pod(name)
+        self.done["pod deleted"] += 1
+
     def delete_pod(self) -> bool:
         if not self._pods:
             return False
-        name = self.rng.choice(list(self._pods))
+        self._remove_pod(self.rng.choice(list(self._pods)))
+        return True
+
+    def _remove_pod(self, name: str) -> None:
         uid = self._pods.pop(name)["metadata"]["uid"]
         if self.runtime is not None:
             self.runtime.end(uid)
         self.neighbours.remove(uid, name)
-        return True
 
     def _resize_pod(self) -> bool:
         small = [name for name, each in self._pods.items() if _cpu(each).endswith("m")]

@@ -36,17 +36,12 @@ class Clients:
     port: int
     seed: int = 1
     done: Counter[str] = field(default_factory=Counter)
-    _held: list[RawClient] = field(default_factory=list)
     _stopping: threading.Event = field(default_factory=threading.Event)
     _threads: list[threading.Thread] = field(default_factory=list)
 
-    @property
-    def stalled(self) -> int:
-        """The number of connections that are kept open on purpose. It rises and falls in a cycle of 12 s."""
-        return len(self._held)
-
     def start(self, askers: int) -> None:
-        rng = random.Random(self.seed)
+        self._stopping.clear()
+        rng = random.Random(self.seed + self.done.total())
         works = [
             *[(self._list_pods, "list and leave")] * askers,
             (self._hang, "hang"),
@@ -62,9 +57,10 @@ class Clients:
             self._threads.append(thread)
 
     def stop(self) -> None:
+        """Stop the clients, which close their connections."""
         self._stopping.set()
-        for thread in self._threads:
-            thread.join(30)
+        while self._threads:
+            self._threads.pop().join(30)
 
     def _repeat(self, work: Callable[[random.Random], None], name: str, rng: random.Random) -> None:
         while not self._stopping.is_set():
@@ -83,10 +79,10 @@ class Clients:
 
     def _hang(self, rng: random.Random) -> None:
         """Open connections that send a partial call or never read the response, and leave them open for a while."""
-        try:
+        with contextlib.ExitStack() as held:
             for _ in range(_HANGING):
                 each = RawClient(self.resources, window=rng.choice([0, 10]))
-                self._held.append(each)
+                held.callback(each.close)
                 if rng.random() < 0.5:
                     each.open_call(_LIST)
                 else:
@@ -94,9 +90,6 @@ class Clients:
                 if self._stopping.wait(0.3):
                     return
             self._stopping.wait(5)
-        finally:
-            while self._held:
-                self._held.pop().close()
 
     def _watch(self, rng: random.Random) -> None:
         """Watch the node for a few seconds."""

@@ -7,6 +7,7 @@ import os
 import random
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from benchmarks.harness.machine import MachineNote
 from benchmarks.harness.problems import WrongResultError
 from benchmarks.soak.churn import CAUSES, Churn
 from benchmarks.soak.clients import Clients
+from benchmarks.soak.descriptors import DescriptorCounts, count_descriptors
 from benchmarks.soak.log_lines import log_kinds
 from benchmarks.soak.named_agent import BLOCKS_FILE
 from benchmarks.soak.neighbours import Neighbours
@@ -52,12 +54,16 @@ class Scale:
     churn, idle: the seconds of churn and of idle measurement.
     settle: the seconds between the two.
     askers: the number of concurrent PodResources clients.
+    rounds: the number of parts of the churn. Descriptors are counted before the first, and after each.
+    quiet: the seconds for which a descriptor must stay open to be counted.
     """
 
     churn: float
     idle: float
     settle: float = _SETTLE_SECONDS
     askers: int = 8
+    rounds: int = 4
+    quiet: float = 3.0
 
     @property
     def warm_up(self) -> float:
@@ -102,6 +108,7 @@ def soak(scale: Scale, seed: int = 1) -> Part:
             run.cpu,
             wrong,
             tuple(_notes(cgroups)),
+            [DescriptorCounts("agent", run.descriptors)],
         )
 
 
@@ -148,6 +155,7 @@ class _Run:
 
     wrong: the failures found.
     cpu: the percentage of one CPU used under churn, by process.
+    descriptors: the agent's open descriptors by kind, at each quiet point.
     """
 
     def __init__(self, scale: Scale, churn: Churn, agent: Agent, neighbours: Neighbours) -> None:
@@ -155,6 +163,9 @@ class _Run:
         self.wrong: list[str] = []
         self.cpu: dict[str, float] = {}
         self.clients_done: dict[str, int] = {}
+        self.descriptors: list[Counter[str]] = []
+        self._series: list[Series] = []
+        self._sampled_seconds = 0.0  # the clock of the samples, which stops at quiet points
         self._clients = Clients(
             agent.socket, agent.directory / "node.sock", agent.directory / "control.sock", agent.config["http"]["port"]
         )
@@ -173,16 +184,29 @@ class _Run:
 
     def churn(self, seconds: float) -> list[Series]:
         """Run churn with clients against a single agent process, and return its samples."""
-        self._clients.start(self._scale.askers)
-        try:
-            began = time.monotonic()
-            cpu = busy(process_id(self._agent))
-            series = self._run_churn(seconds, every=max(seconds / _SAMPLES, 0.2))
-            self.cpu["agent"] = 100 * (busy(process_id(self._agent)) - cpu) / (time.monotonic() - began)
-            return series
-        finally:
-            self._clients.stop()
-            self.clients_done = dict(self._clients.done)
+        cpu = 0.0
+        self._count_at_quiet_point()
+        for _ in range(self._scale.rounds):
+            self._clients.start(self._scale.askers)
+            try:
+                cpu -= busy(process_id(self._agent))
+                self._run_churn(seconds / self._scale.rounds, every=max(seconds / _SAMPLES, 0.2))
+                cpu += busy(process_id(self._agent))
+            finally:
+                self._clients.stop()
+            self._count_at_quiet_point()
+        self.cpu["agent"] = 100 * cpu / self._sampled_seconds
+        self.clients_done = dict(self._clients.done)
+        return self._series
+
+    def _count_at_quiet_point(self) -> None:
+        """Count the agent's descriptors when it has no client and no fault, and is connected to every server."""
+        self._churn.calm()
+        with self._churn.oversized_pod() as name:  # the writers of Events and reports connect on demand
+            self._until("an Event is written", lambda status: self._neighbours.pods.last_event_about == name)
+        self._until("the Node is polled", lambda status: self._neighbours.pods.has_node_been_read)
+        self._until("the agent has recovered", lambda status: status["ready"] and not status["problems"])
+        self.descriptors.append(count_descriptors(process_id(self._agent), self._scale.quiet))
 
     def end_all(self) -> None:
         """Delete all pods, and check that nothing is left of them."""
@@ -234,32 +258,32 @@ class _Run:
             shown = {name: str(status.get(name))[:300] for name in ("ready", "problems", "pods", "refused")}
             self.wrong.append(f"timed out after {_TIMEOUT_SECONDS:.0f} s waiting until {what}: {shown}")
 
-    def _run_churn(self, seconds: float, every: float | None = None) -> list[Series]:
+    def _run_churn(self, seconds: float, every: float | None = None) -> None:
         """Run churn for `seconds`, sampling the agent and the accountant at intervals of `every` seconds."""
         now = last = time.monotonic()
         end, due = now + seconds, now
-        series: list[Series] = []
         while now < end and process_of(self._agent).poll() is None:
             self._churn.step(now - last)
             if every is not None and now >= due:
                 due = now + every
-                self._sample(series, now)
+                self._sample(self._sampled_seconds)
             time.sleep(_TICK_SECONDS)
             last, now = now, time.monotonic()
-        return series
+            if every is not None:
+                self._sampled_seconds += now - last
 
-    def _sample(self, series: list[Series], now: float) -> None:
+    def _sample(self, now: float) -> None:
         accountant = self._neighbours.accountant
         pids = {"agent": process_id(self._agent)} | ({"accountant": accountant.pid} if accountant is not None else {})
         for name, pid in pids.items():
-            found = next((each for each in series if each.pid == pid), None)
+            found = next((each for each in self._series if each.pid == pid), None)
             if found is None:
                 found = Series(name, pid, now)
                 if name == "agent":
                     found.blocks, found.room = self._agent.directory / "blocks", _WARM_UP_MIB
-                series.append(found)
+                self._series.append(found)
             with contextlib.suppress(OSError, WrongResultError):  # the process has just exited
-                found.sample(now, self._clients.stalled if name == "agent" else 0)
+                found.sample(now)
 
 
 def _crashes(agent: Agent, folder: Path) -> Iterator[str]:

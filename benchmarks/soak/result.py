@@ -8,6 +8,7 @@ from typing import Any
 
 from benchmarks.harness.machine import MachineNote
 from benchmarks.harness.table import digits
+from benchmarks.soak.descriptors import DescriptorCounts
 from benchmarks.soak.log_lines import LogKind
 from benchmarks.soak.samples import Cost
 from benchmarks.soak.trend import Trend
@@ -37,11 +38,17 @@ class Part:
     cpu: Mapping[str, float] = field(default_factory=dict)
     wrong: Sequence[str] = ()
     notes: Sequence[str] = ()
+    descriptors: Sequence[DescriptorCounts] = ()
 
     def verdicts(self) -> list[str]:
         """Return a message for each failure."""
         return [
             *self.wrong,
+            *(
+                f"{each.name} leaks descriptors: {count} of kind {kind}"
+                for each in self.descriptors
+                for kind, count in each.leaked.items()
+            ),
             *(f"{each.what} grows" for each in self.trends if each.growing),
             *(
                 f"{each.what} rises by {each.first - each.start:.1f} {each.unit} during the warm-up, more than {each.room:g}"
@@ -70,6 +77,7 @@ class Part:
             "seconds": round(self.seconds, 1),
             "done": dict(sorted(self.done.items())),
             "trends": [each.encode() for each in self.trends],
+            "descriptors": {each.name: each.by_kind for each in self.descriptors},
             "logs": {name: [kind.encode() for kind in kinds] for name, kinds in self.logs.items()},
             "idle": {
                 name: {
@@ -106,6 +114,14 @@ def _lines(part: Part) -> Iterator[str]:
     if warm_ups:
         left = " and ".join(f"{seconds} s" for seconds in warm_ups)
         yield f"warm-up: {left}, from `start` to `warm`; excluded from the trends"
+    for counted in part.descriptors:
+        yield f"{counted.name}: open descriptors at {len(counted.points)} quiet points"
+        yield from _columns(
+            [
+                (f"  {kind}", *map(str, counts), "LEAKS" if kind in counted.leaked else "")
+                for kind, counts in counted.by_kind.items()
+            ]
+        )
     for name, share in part.cpu.items():
         yield f"{name}: {share:.1f} % of a CPU under this load"
     for name, kinds in part.logs.items():

@@ -16,7 +16,7 @@ BLOCKS = "Python's memory blocks"
 _MEMORY = "resident memory"
 _POOL = "threads of gRPC's pool"  # it starts with four, and adds one whenever all are busy
 # Growth up to these tolerances is ignored. The block count varies with the current pods and uncollected garbage.
-_TOLERANCES = {_MEMORY: 1.5, BLOCKS: 5000.0, "file descriptors": 2.0, "threads": 1.0, _POOL: 4.0}
+_TOLERANCES = {_MEMORY: 1.5, BLOCKS: 5000.0, "threads": 1.0, _POOL: 4.0}
 
 
 @dataclass
@@ -35,16 +35,12 @@ class Series:
     room: float | None = None
     values: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
 
-    def sample(self, now: float, connections: int = 0) -> None:
-        """Take one sample. Raises OSError or WrongResultError if the process has exited.
-
-        connections: those that clients keep open. They are not counted: samples of a cycle can look like a trend.
-        """
+    def sample(self, now: float) -> None:
+        """Take one sample. Raises OSError or WrongResultError if the process has exited."""
         names = [name.rpartition(" ")[0] for name in _threads(self.pid)]
         pool = names.count("event_engine")
         seen = {
             _MEMORY: resident_mib(self.pid),
-            "file descriptors": float(entries(f"/proc/{self.pid}/fd") - connections),
             "threads": float(len(names) - pool),
             _POOL: float(pool),
         }
@@ -100,11 +96,6 @@ def cost(pid: int, seconds: float, wait: Callable[[float], None] = time.sleep) -
         pushed,
         {name: rate for name, rate in sorted(rates.items(), key=lambda item: -item[1]) if rate > 0},
     )
-
-
-def entries(directory: str) -> int:
-    """Return the number of entries in a directory. Raises OSError."""
-    return sum(1 for _ in Path(directory).iterdir())
 
 
 def busy(pid: int) -> float:

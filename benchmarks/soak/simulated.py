@@ -1,7 +1,7 @@
 """The simulated soak test: an hour of the real reconcile loop, state manager and state file on a fake clock.
 
 One iteration is one simulated second. In the first third, the agent restarts from its state file every minute as a new
-process. After that, one agent runs to the end, to reveal slow leaks. Nothing sleeps, and no socket is used.
+process. After that, one agent runs to the end, to reveal slow leaks. No socket is used.
 """
 
 from __future__ import annotations
@@ -51,11 +51,11 @@ from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters
 from benchmarks.daemon.big_node import resident_mib
 from benchmarks.harness.machine import MachineNote
+from benchmarks.soak.descriptors import DescriptorCounts, count_descriptors
 from benchmarks.soak.invariants import broken
 from benchmarks.soak.log_lines import LogKind
 from benchmarks.soak.memory_groups import MemoryGroups
 from benchmarks.soak.result import Part
-from benchmarks.soak.samples import entries
 from benchmarks.soak.trend import HOUR, Trend, trend
 from tests.policy.nodes import machine, managers, pod
 from tests.support.agents import pod_text
@@ -66,6 +66,7 @@ _RESTARTING = 1 / 3  # of the time
 _RESTART_SECONDS = 60
 _WARM_UP = 0.25  # the fraction of each series that is excluded from its trend
 _SAMPLES = 120
+_QUIET_SECONDS = 0.1
 PODS, MANIFESTS = 30, 15  # constant, so that any growth is a leak
 _MOST_WRONG = 20
 _WHOLE = machine({0: "0-15", 1: "16-31"})
@@ -312,7 +313,6 @@ def _sample() -> Mapping[str, float]:
         "Python objects": float(len(gc.get_objects())),
         "Python memory blocks": float(sys.getallocatedblocks()),
         "resident memory": resident_mib(os.getpid()),
-        "file descriptors": float(entries("/proc/self/fd")),
     }
 
 
@@ -343,7 +343,6 @@ _TOLERANCES = {
     "Python objects": 1500.0,
     "Python memory blocks": 5000.0,
     "resident memory": 1.5,
-    "file descriptors": 1.0,
 }
 
 
@@ -356,7 +355,7 @@ def soak(hours: float, seed: int = 1) -> Part:
         world = World(Path(name), random.Random(seed))
         first = _size_of_an_empty_state(world)
         world, trends = _restarting(world, int(turns * _RESTARTING), lines)
-        trends += _run_without_restart(world, turns - int(turns * _RESTARTING))
+        later, descriptors = _run_without_restart(world, turns - int(turns * _RESTARTING))
         last = _size_of_an_empty_state(world)
         if abs(last - first) > 64:  # digits of the generation
             world.wrong.append(f"the state file of an empty node changed from {first} to {last} bytes")
@@ -365,7 +364,15 @@ def soak(hours: float, seed: int = 1) -> Part:
         done = {**world.done, "turn": int(world.now), "start": world.done["start"]}
     seconds = time.monotonic() - began
     return Part(
-        f"Simulated, {hours:g} h", before, MachineNote.now(), seconds, done, trends, {"agent": kinds}, wrong=world.wrong
+        f"Simulated, {hours:g} h",
+        before,
+        MachineNote.now(),
+        seconds,
+        done,
+        trends + later,
+        {"agent": kinds},
+        wrong=world.wrong,
+        descriptors=[descriptors],
     )
 
 
@@ -394,21 +401,23 @@ def _until_restart(world: World, turns: int) -> tuple[World, Mapping[str, float]
         return world, _sample(), lines.counts
 
 
-def _run_without_restart(world: World, turns: int) -> list[Trend]:
-    gauge = _Gauge()
+def _run_without_restart(world: World, turns: int) -> tuple[list[Trend], DescriptorCounts]:
+    gauge, points = _Gauge(), []
     every = max(turns // _SAMPLES, 1)
     with world.living() as agent:
         for number in range(turns):
             world.turn(agent)
             if number % every == 0:
                 gauge.add(world.now, _sample())
+            if number in (0, turns // 2, turns - 1):
+                points.append(count_descriptors(os.getpid(), _QUIET_SECONDS))
         world.empty(agent)
         state = agent.state_manager.state
         if state.pods or agent.state_manager.rejected or state.grants.cpu.held:
             world.wrong.append(
                 f"all pods were deleted, but {len(state.pods)} pods and CPUs {state.grants.cpu.held} remain"
             )
-    return gauge.trends("one process")
+    return gauge.trends("one process"), DescriptorCounts("one process", points)
 
 
 def _size_of_an_empty_state(world: World) -> int:

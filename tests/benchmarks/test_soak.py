@@ -18,6 +18,7 @@ from benchmarks.harness.machine import MachineNote
 from benchmarks.harness.problems import CannotRunError
 from benchmarks.soak import real
 from benchmarks.soak.__main__ import main
+from benchmarks.soak.descriptors import DescriptorCounts, count_descriptors
 from benchmarks.soak.invariants import broken
 from benchmarks.soak.log_lines import log_kinds
 from benchmarks.soak.result import Part, text
@@ -47,7 +48,7 @@ def test_short_simulated_soak_violates_no_invariant(tmp_path: Path) -> None:
 @pytest.mark.real
 def test_short_soak_of_a_real_agent_prints_a_results_table() -> None:
     try:
-        part = real.soak(real.Scale(churn=8, idle=1, settle=0.1, askers=1))
+        part = real.soak(real.Scale(churn=8, idle=1, settle=0.1, askers=1, rounds=1, quiet=0.5))
     except CannotRunError as reason:
         pytest.skip(str(reason))
     assert part.wrong == []
@@ -56,6 +57,7 @@ def test_short_soak_of_a_real_agent_prints_a_results_table() -> None:
     assert {"agent", "accountant"} == part.idle.keys() == part.logs.keys()
     assert {"agent: threads", "agent: Python's memory blocks"} <= {each.what for each in part.trends}
     assert "agent: threads" in text(part)
+    assert "agent: open descriptors at 2 quiet points" in text(part)
 
 
 @pytest.mark.parametrize(
@@ -147,6 +149,40 @@ def test_per_pod_memory_leak_is_detected(tmp_path: Path, size: int, pieces: int,
     assert part.verdicts() == said
 
 
+# evaluates each line of its input, and keeps the result
+_KEEPER = """
+import os, select, socket, sys
+kept = []
+for line in sys.stdin:
+    kept.append(eval(line))
+    print(flush=True)
+"""
+
+
+@pytest.mark.parametrize(
+    ("action", "leaked"),
+    [
+        ("open(sys.executable).close()", {}),
+        ("open(sys.executable)", {"file": 1}),
+        ("os.open('/', os.O_RDONLY)", {"directory": 1}),
+        ("os.pipe()", {"pipe": 2}),
+        ("os.eventfd(0)", {"eventfd": 1}),
+        ("select.epoll()", {"eventpoll": 1}),
+        ("socket.socket()", {"TCP socket": 1}),
+        ("socket.socket(socket.AF_UNIX)", {"UNIX socket": 1}),
+        ("kept[0].close(), os.eventfd(0)", {"eventfd": 1}),  # the total does not change
+    ],
+)
+def test_one_leaked_descriptor_is_detected_with_its_kind(action: str, leaked: dict[str, int]) -> None:
+    points, pipe = [], subprocess.PIPE
+    with subprocess.Popen([sys.executable, "-IS", "-c", _KEEPER], stdin=pipe, stdout=pipe, text=True) as process:
+        for line in ("socket.socket()", action):
+            print(line, file=process.stdin, flush=True)
+            assert process.stdout.readline()
+            points.append(count_descriptors(process.pid, 0))
+    assert DescriptorCounts("agent", points).leaked == leaked
+
+
 def test_log_storm_is_detected_when_log_lines_far_outnumber_events() -> None:
     lines = [json.dumps({"event": "pod source", "level": "error"})] * 40
     lines += [json.dumps({"event": "admitted", "level": "info"})] * 40 + ["Segmentation fault"]
@@ -184,6 +220,10 @@ def test_invariant_violations_are_detected() -> None:
                 ]
             },
             "memory rises by 4.0 MiB during the warm-up, more than 3",
+        ),
+        (
+            {"descriptors": [DescriptorCounts("agent", [{"file": 5}, {"file": 5, "pipe": 2}])]},
+            "agent leaks descriptors: 2 of kind pipe",
         ),
         ({"idle": {"agent": Cost(60, 0.1, 35.0, 0, {})}}, "agent wakes up 35/s when idle"),
         ({"idle": {"agent": Cost(60, 3.0, 1.0, 0, {})}}, "agent uses 3.00 % when idle"),

@@ -120,3 +120,43 @@ def test_container_falls_back_to_shared_pool_when_all_assigned_cpus_are_offline(
     held = replace(HELD, grants=Grants(CPUState(CPUSet.parse("0-3,6-7"), {"db": {"app": CPUSet.parse("4-5")}})))
     assert not node.enforcement.apply(EnforcementTarget(held, machine({0: "0-3", 1: "6-7"}))).faults
     assert node.cpus(FIRST) == "0-3,6-7"
+
+
+WEB = ContainerCgroup("web", "app")
+RECORDS = {uid: PodRecord(pod(uid, cpu="2"), source="kubelet") for uid in ("db", "web")}
+
+
+def with_exclusive_cpus(**cpus: str) -> State:
+    """Return a state with these pods. The records and the shared pool do not depend on who has which of the CPUs 4-7."""
+    entries = {uid: {"app": CPUSet.parse(each)} for uid, each in cpus.items()}
+    return replace(HELD, grants=Grants(CPUState(CPUSet.parse("0-3"), entries)), pods=RECORDS)
+
+
+@pytest.fixture
+def two_pods(node: Node) -> Node:
+    node.start_container(FIRST)
+    node.start_container(SECOND, WEB)
+    node.enforcement.set_kubelet_containers({FIRST: KEY, SECOND: WEB})
+    return node
+
+
+def test_partial_pass_visits_a_pod_whose_allocation_alone_has_changed(two_pods: Node) -> None:
+    for db, web in (("4-5", "6-7"), ("6-7", "4-5")):
+        target = EnforcementTarget(with_exclusive_cpus(db=db, web=web), ONLINE)
+        assert not two_pods.enforcement.apply(target, only_changes=True).faults
+        assert (two_pods.cpus(FIRST), two_pods.cpus(SECOND, WEB)) == (db, web)
+
+
+def test_partial_pass_retries_a_failed_cgroup_and_reports_it_until_it_is_written(two_pods: Node) -> None:
+    target = EnforcementTarget(with_exclusive_cpus(db="4-5", web="6-7"), ONLINE)
+
+    def apply_partially() -> set[str]:
+        return {key.pod for key in two_pods.enforcement.apply(target, only_changes=True).faults}
+
+    two_pods.kernel.read_only = two_pods.kernel.root / two_pods.group(FIRST)
+    assert [apply_partially() for _ in range(3)] == [{"db"}] * 3
+    assert two_pods.cpus(FIRST) != "4-5"
+    assert two_pods.cpus(SECOND, WEB) == "6-7"
+    two_pods.kernel.read_only = None
+    assert apply_partially() == set()
+    assert two_pods.cpus(FIRST) == "4-5"

@@ -21,7 +21,9 @@ class FakeRuntime:
     cut: the maximum bytes per frame and per write; 0 to send whole messages.
     """
 
-    def __init__(self, path: Path, cut: int = 0, name: str = "containerd", nri_version: str = "") -> None:
+    def __init__(
+        self, path: Path, cut: int = 0, name: str = "containerd", nri_version: str = "", *, timeout_seconds: float = 20
+    ) -> None:
         self.path = path
         self.cut = cut
         self.name = name
@@ -33,7 +35,7 @@ class FakeRuntime:
         path.unlink(missing_ok=True)  # a runtime leaves its socket behind, and replaces it when it restarts
         self._listener.bind(str(path))
         self._listener.listen()
-        self._listener.settimeout(20)
+        self._listener.settimeout(timeout_seconds)
         self._plugin: socket.socket | None = None
         self._reader = MessageReader()
         self._waiting: list[WireMessage] = []
@@ -41,7 +43,7 @@ class FakeRuntime:
     def accept(self) -> ttrpc.Request:
         """Wait for a plugin to connect, and return its first request."""
         self._plugin, _ = self._listener.accept()
-        self._plugin.settimeout(20)
+        self._plugin.settimeout(self._listener.gettimeout())
         self._reader, self._waiting = MessageReader(), []
         return ttrpc.Request.FromString(self._next().data)
 

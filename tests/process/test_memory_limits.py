@@ -6,9 +6,7 @@ import http.client
 import json
 import re
 import socket
-import ssl
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -30,6 +28,7 @@ from tests.daemon.test_preflight import cgroup_v1
 from tests.kube.servers import event, pod, pod_list, served
 from tests.kube.sources import pods_service
 from tests.node.nri_runtime import FakeRuntime
+from tests.support import agents
 from tests.support.agents import TWO_SOCKETS, running
 from tests.support.certificates import make_ca, make_pair
 from tests.support.waiting import wait_until
@@ -42,6 +41,26 @@ ACCOUNTANT_LIMIT = Quantity.parse(VALUES["accountant"]["resources"]["limits"]["m
 OBJECT_BYTES = 3 << 20  # the API server's limit
 BURSTABLE = {"requests": {"cpu": "1m", "memory": "1Ki"}, "limits": {"cpu": "1", "memory": "1Mi"}}
 SHARE = kubelet.MAX_BYTES // 250 - 2000  # the bytes of each of 250 pods
+# These tests measure memory, so nothing in them may time out before the test does, however busy the machine is.
+PATIENCE_SECONDS = 280
+PATIENT_ACCOUNTANT = f"""
+from dataclasses import replace
+from agent.accountant import server
+from agent.cli import main
+patient = dict.fromkeys(("request_seconds", "body_seconds", "idle_seconds", "response_seconds"), {PATIENCE_SECONDS})
+server.API_LIMITS = replace(server.API_LIMITS, **patient)
+server.WEBHOOK_LIMITS = replace(server.WEBHOOK_LIMITS, **patient)
+main()
+"""
+
+
+@pytest.fixture(autouse=True)
+def _wait_patiently_for_the_agent(monkeypatch):
+    monkeypatch.setattr(agents, "PATIENCE_SECONDS", PATIENCE_SECONDS)
+
+
+def source(server):
+    return {"url": server.url, "timeoutSeconds": PATIENCE_SECONDS}
 
 
 def peak_bytes(process):
@@ -119,10 +138,10 @@ def agent_with_both_sources(directory, listed):
             done.wait()
 
     with served(answer) as server:
-        sources = {"manifests": None, "kubelet": {"url": server.url, "periodSeconds": 0.5}}
+        sources = {"manifests": None, "kubelet": source(server) | {"periodSeconds": 0.5}}
         node = {"name": "n1", "root": str(TWO_SOCKETS), "kubeletRoot": str(directory / "kubelet")}
         try:
-            with running(directory, node=node, sources=sources | {"apiserver": {"url": server.url}}) as agent:
+            with running(directory, node=node, sources=sources | {"apiserver": source(server)}) as agent:
                 yield agent, server
         finally:
             done.set()
@@ -136,11 +155,12 @@ QUICK = ("most values",)
 )
 def test_pods_from_the_kubelet_and_the_api_server_fit(tmp_path, shape):
     with agent_with_both_sources(tmp_path, SHAPES[shape]()) as (agent, server):
-        while not (
-            sum(asked.path == "/pods" for asked in server.asked) > 1 and any(each.watch for each in server.asked)
-        ):
+
+        def has_read_both_sources():
             assert agent.process.poll() is None, agent.log()
-            time.sleep(0.1)  # the largest lists take longer than `wait_until` waits
+            return sum(each.path == "/pods" for each in server.asked) > 1 and any(each.watch for each in server.asked)
+
+        wait_until(has_read_both_sources, timeout=PATIENCE_SECONDS, interval=0.1)
         agent.until(lambda status: any("default/other" in each for each in status["problems"]))
         assert len(agent.until_pod("last")["problems"]) == 1
         assert peak_bytes(agent.process) < AGENT_LIMIT
@@ -152,7 +172,9 @@ def test_pods_from_the_pods_api_fit(tmp_path):
     path = tmp_path / "pods.sock"
     with (
         pods_service.serving(path, pods_service.Kubelet(pods={each["metadata"]["uid"]: each for each in listed})),
-        running(tmp_path, sources={"manifests": None, "pods": {"socket": str(path), "timeoutSeconds": 30}}) as agent,
+        running(
+            tmp_path, sources={"manifests": None, "pods": {"socket": str(path), "timeoutSeconds": PATIENCE_SECONDS}}
+        ) as agent,
     ):
         agent.until_pod("last")
         assert peak_bytes(agent.process) < AGENT_LIMIT
@@ -170,11 +192,9 @@ def test_container_list_from_nri_fits(tmp_path, size):
         "nri": {"socket": str(tmp_path / "nri.sock")},
     }
     with (
-        closing(FakeRuntime(tmp_path / "nri.sock")) as runtime,
+        closing(FakeRuntime(tmp_path / "nri.sock", timeout_seconds=PATIENCE_SECONDS)) as runtime,
         served(lambda asked, to: to.json(pod_list())) as server,
-        running(
-            tmp_path, sources={"manifests": None, "kubelet": {"url": server.url}}, enforcement=enforcement
-        ) as agent,
+        running(tmp_path, sources={"manifests": None, "kubelet": source(server)}, enforcement=enforcement) as agent,
     ):
         runtime.shake_hands(messages.SynchronizeRequest(more=True))
         assert runtime.call("Synchronize", listed).status.code == 0
@@ -184,7 +204,7 @@ def test_container_list_from_nri_fits(tmp_path, size):
 def test_state_file_with_the_annotations_of_its_pods_fits(tmp_path):
     listed = pod_list(*pods(250))
     with served(lambda asked, to: to.json(listed)) as server:
-        sources = {"manifests": None, "kubelet": {"url": server.url}}
+        sources = {"manifests": None, "kubelet": source(server)}
         with running(tmp_path, sources=sources) as agent:
             agent.until_pod("p249")
             agent.stop()
@@ -205,14 +225,9 @@ def padded(body, size, value):
 
 
 def post_status(connection, path, body):
-    """Return the status of the response, or None if the server stopped waiting for the body."""
     with closing(connection):
-        try:
-            connection.request("POST", path, body)
-            status = connection.getresponse().status
-        except (ConnectionError, ssl.SSLEOFError):  # it closes the connection a second after its 408
-            return None
-    return None if status == 408 else status
+        connection.request("POST", path, body)
+        return connection.getresponse().status
 
 
 @pytest.mark.parametrize(
@@ -222,6 +237,7 @@ def post_status(connection, path, body):
 )
 def test_concurrent_reviews_and_reports_fit(tmp_path, value):
     ca = make_ca(tmp_path)
+    pair = make_pair(ca, tmp_path, "server", "accountant")
     accountant.write_objects(tmp_path / "objects.yaml", accountant.CLUSTER)
     review = json.loads(upsize("p1", "1", "2"))
     request = review["request"]
@@ -233,10 +249,10 @@ def test_concurrent_reviews_and_reports_fit(tmp_path, value):
         small, min(node_report.MAX_BYTES, (node_report.MAX_VALUES // values - 100) * (len(value) + 1)), value
     )
     with (
-        accountant.serving(tmp_path, ca, make_pair(ca, tmp_path, "server", "accountant")) as server,
+        accountant.serving(tmp_path, ca, pair, launcher=("-c", PATIENT_ACCOUNTANT)) as server,
         ThreadPoolExecutor(8) as threads,
     ):
-        wait_until(lambda: server.send(small) and not server.readiness())
+        wait_until(lambda: server.send(small) and not server.readiness(), timeout=PATIENCE_SECONDS)
 
         def review_status():
             line = http.client.HTTPSConnection("127.0.0.1", server.webhook_port, context=trusting(ca.certificate))
@@ -248,9 +264,5 @@ def test_concurrent_reviews_and_reports_fit(tmp_path, value):
             line.sock.connect(str(tmp_path / "q.sock"))
             return post_status(line, "/v1/reports", reported)
 
-        def retried(send):
-            # on a busy machine, a body can time out while others are decoded
-            return wait_until(send, "a response to the whole body", timeout=600)
-
-        assert list(threads.map(retried, [review_status, report_status] * 4)) == [200] * 8
+        assert list(threads.map(lambda send: send(), [review_status, report_status] * 4)) == [200] * 8
         assert peak_bytes(server.process) < ACCOUNTANT_LIMIT

@@ -15,6 +15,7 @@ from agent.serve.loop import ServingLoop
 from tests.support.shared import SHARED
 
 YOUNG_OBJECTS = 20_000  # allocations between two garbage collections; Python's default is 700
+EXHAUSTIVE_TIMEOUT_SECONDS = 3600  # its variants do up to a hundred times the work
 
 # No deadlines: the machines that run this are shared, and a slow moment is not a defect.
 settings.register_profile(
@@ -35,8 +36,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+@pytest.hookimpl(tryfirst=True)  # before pytest-timeout reads its option
 def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("exhaustive" if config.getoption("--exhaustive") else "quick")
+    if config.getoption("--exhaustive") and config.option.timeout is None:
+        config.option.timeout = EXHAUSTIVE_TIMEOUT_SECONDS
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m is evaluated

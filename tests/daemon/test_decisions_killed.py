@@ -180,7 +180,6 @@ def state_on_disk(directory: Path, copy: Path) -> State:
 @pytest.mark.parametrize(
     "operations", [pytest.param(60, id="short"), pytest.param(1000, id="long", marks=pytest.mark.exhaustive)]
 )
-@pytest.mark.timeout(3600)
 def test_random_decisions_survive_random_kills(tmp_path: Path, operations: int) -> None:
     """Pods are added and removed; each process is killed within its first few decisions, at a random file operation or none."""
     rng = random.Random(operations)

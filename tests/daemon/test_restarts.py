@@ -40,7 +40,6 @@ def workload(count: int) -> list[Pod]:
 @pytest.mark.parametrize(
     "restarts", [pytest.param(8, id="short"), pytest.param(1000, id="long", marks=pytest.mark.exhaustive)]
 )
-@pytest.mark.timeout(3600)
 def test_restarts_with_200_running_pods_change_nothing(tmp_path: Path, restarts: int) -> None:
     """The state file is byte-identical and is never written."""
     pods, under = workload(200), large_rules()

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing, contextmanager
 
 from tests.accountant.api_server import APIServer, token
 from tests.accountant.clusters import node, pod, pod_group, queue, review, trusting
-from tests.accountant.test_server import RunningAccountant, serving
+from tests.accountant.processes import RunningAccountant, serving
 from tests.support.certificates import make_ca, make_pair
 from tests.support.ports import reserve_port
 from tests.support.waiting import wait_until

@@ -20,7 +20,7 @@ from agent.proto.queues_v1_pb2_grpc import QueuesStub
 from agent.queues.accounting.node_report import encode_report
 from tests.accountant.clusters import node, pod, pod_group, queue, report, upsize
 from tests.accountant.leases import LeaseStore, serve_leases
-from tests.accountant.test_server import RunningAccountant, serving, write_objects
+from tests.accountant.processes import RunningAccountant, serving, write_objects
 from tests.kube.servers import Answer, Asked, RunningHTTPServer
 from tests.support.certificates import Pair, make_ca, make_pair
 from tests.support.waiting import wait_until

@@ -17,7 +17,7 @@ from agent.serve.metrics import NodeCollector, NodeMetricsInput, format_metrics
 from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters
 from tests.daemon.loops import looping
-from tests.daemon.test_verification import Node
+from tests.daemon.scripted_node import Node
 from tests.support.state_managers import rules, started
 
 PERIOD = 10.0

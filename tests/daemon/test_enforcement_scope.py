@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.daemon.test_verification import Node
+from tests.daemon.scripted_node import Node
 from tests.support.waiting import wait_until
 
 

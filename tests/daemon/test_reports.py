@@ -17,10 +17,10 @@ from agent.model.problems import ProblemKind
 from agent.model.state import Epoch
 from agent.queues.accounting.node_report import NodeReport, decode_report
 from agent.queues.rules.charge import NANO
-from tests.accountant.test_server import CLUSTER, write_objects
-from tests.accountant.test_server import serving as running_accountant
+from tests.accountant.processes import CLUSTER, write_objects
+from tests.accountant.processes import serving as running_accountant
+from tests.kube.report_cluster import Cluster, serving
 from tests.kube.test_accountant_client import Accountant, listening
-from tests.kube.test_reports import Cluster, serving
 from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, Agent, pod_text, running
 from tests.support.certificates import make_ca, make_pair
 from tests.support.ports import reserve_port

@@ -17,7 +17,7 @@ from agent.kube.reports import ReportWriter
 from agent.model.occupancy import STATUS_ANNOTATION
 from agent.policy.cgroups.verification import NodeVerification
 from tests.fleet.agents import Worker, small
-from tests.kube.test_reports import Cluster, serving, writing
+from tests.kube.report_cluster import Cluster, serving, writing
 from tests.support.nodes import named
 from tests.support.pods import app, guaranteed
 from tests.support.waiting import wait_until

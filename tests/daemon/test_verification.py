@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import errno
-import time
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import PurePosixPath
 
@@ -13,112 +11,18 @@ import pytest
 
 from agent.commands.status import format_node_status
 from agent.daemon.backends import build_observe_only_enforcement
-from agent.daemon.enforcement import Enforcement
 from agent.formats.node_messages import node_message, pod_message
 from agent.formats.redaction import Redaction
 from agent.formats.status_page import PageContent, render_body
-from agent.kube.sources.listed_pods import PodCache
-from agent.model.cpuset import CPUSet
-from agent.model.pod import QOSClass
-from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.hierarchy import detect_hierarchy
-from agent.node.cgroups.kubepods import KubeletCgroups
-from agent.node.cgroups.recording import RecordingCgroupFiles
 from agent.node.doctor import Severity, check_container_enforcement
 from agent.policy.cgroups.names import Driver, KubepodsCgroup
-from agent.policy.cgroups.settings import Settings, quota_of
 from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import ManagerConfig, start
-from tests.daemon.loops import looping
-from tests.kube import servers
-from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
-from tests.support.state_managers import rules, started
+from tests.daemon.scripted_node import Node
+from tests.support.state_managers import rules
 
-GUARANTEED = QOSClass.GUARANTEED
 SHARED = "0,3-7"  # beside a container with the exclusive CPUs 1-2
-
-
-class Node:
-    """A kernel, a runtime's cgroups, and the kubelet that lists their pods."""
-
-    name = "kubelet"
-
-    def __init__(self, folder):
-        self.folder, self.kernel = folder, ScriptedV2(folder / "cgroup")
-        self.files = RecordingCgroupFiles(self.kernel)
-        self.hierarchy = detect_hierarchy(self.kernel.root, self.files)
-        self.top = KubepodsCgroup.from_cgroup_root(Driver.SYSTEMD)
-        self.pods, self.fault = {}, ""
-
-    def view(self):
-        listed = PodCache(self.name)
-        listed.replace(list(self.pods.values()))
-        return replace(listed.build_source_view(1.0), fault=self.fault)
-
-    def list_pod(self, name, **cpus):
-        """List a running Guaranteed pod, and return the ids of its containers."""
-        listed = self.pods[name] = servers.pod(name, uid=name)
-        sizes = {
-            each: {key: {"cpu": cpu, "memory": "64Mi"} for key in ("requests", "limits")} for each, cpu in cpus.items()
-        }
-        ids = {each: f"{name}/{each}".encode().hex().ljust(64, "0") for each in cpus}
-        listed["spec"]["containers"] = [{"name": each, "resources": sizes[each]} for each in cpus]
-        listed["status"]["containerStatuses"] = [
-            {"name": each, "containerID": f"cri-o://{ids[each]}", "state": {"running": {}}} for each in cpus
-        ]
-        return list(ids.values())
-
-    def cgroup(self, group, millis=0, cpus="", *, tasks=False):
-        group = PurePosixPath(group)
-        self.hierarchy.create(group)
-        self.hierarchy.write(group, Settings(CPUSet.parse(cpus) or None, quota_us=quota_of(millis) if millis else None))
-        if tasks:
-            self.kernel.run(group, 100 + len(self.kernel.alive))
-        return group
-
-    def pod_cgroup(self, name, millis=2000):
-        return self.cgroup(self.top.pod_cgroup_path(GUARANTEED, name), millis)
-
-    def run_pod(self, name, **cpus):
-        """Run a pod as runc does, and return the cgroups of its containers."""
-        millis = [int(float(cpu) * 1000) for cpu in cpus.values()]
-        around, ids = self.pod_cgroup(name, sum(millis)), self.list_pod(name, **cpus)
-        self.cgroup(around / f"crio-{'f' * 64}.scope", tasks=True)
-        return [
-            self.cgroup(around / f"crio-{each}.scope", size, tasks=True) for each, size in zip(ids, millis, strict=True)
-        ]
-
-    def allowed(self, group):
-        """Return the CPUs of a cgroup's tasks, and the lowest quota among the cgroup and its ancestors."""
-        quotas = [self.hierarchy.observe(each).quota_us for each in (group, *group.parents[:-1])]
-        return str(self.hierarchy.observe(group).effective), min((each for each in quotas if each > 0), default=None)
-
-    @contextmanager
-    def agent(self, *, enforcement=None, root="/", gates=None, managers=None, **options):
-        groups, under = KubeletCgroups(self.hierarchy, root), rules()
-        enforcer = CgroupEnforcer(self.hierarchy, groups.find, time.monotonic)
-        enforcement = enforcement or Enforcement(
-            enforcer=enforcer, hierarchy=self.hierarchy, files=self.files, kubelet=groups
-        )
-        under = replace(under, options=replace(under.options, **{"resync_seconds": 0.02, **options}))
-        under = replace(under, managers=managers or replace(under.managers, gates=FeatureGates.of(gates or {})))
-        with (
-            started(self.folder / "state", under) as self.manager,
-            looping(self.manager, enforcement, self) as self.daemon,
-        ):
-            yield self
-
-    def status(self):
-        """The status after the grace period for missing tasks."""
-        self.daemon.call("look", {})
-        time.sleep(0.04)
-        self.daemon.call("look", {})
-        return self.daemon.call("status", {})
-
-    def verdict(self, pod="db", index=0):
-        (found,) = (each["containers"][index] for each in self.status()["pods"] if each["name"] == pod)
-        return found["enforcement"], found["enforcementReason"]
 
 
 @pytest.fixture

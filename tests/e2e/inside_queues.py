@@ -23,7 +23,7 @@ from pathlib import Path
 from agent.kube.client import HTTPClient
 from agent.kube.kubeconfig import read_kubeconfig
 from tests.accountant.clusters import review
-from tests.accountant.test_server import serving
+from tests.accountant.processes import serving
 from tests.e2e.unusual_pods import generate
 from tests.support.agents import TWO_SOCKETS, running
 from tests.support.certificates import make_ca, make_pair

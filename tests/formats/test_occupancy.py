@@ -22,30 +22,14 @@ from agent.formats.node_resource_topology import (
 from agent.formats.occupancy import OccupancyEncoder, encode_changes, encode_occupancy, encode_placement
 from agent.model.cpuset import CPUSet
 from agent.model.occupancy import BoundPod, Held, Holdings, Occupancy
-from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.queues.accounting.node_report import decode_report
 from agent.queues.rules.charge import NANO
+from tests.formats.occupancy_reports import labelled_pod, report_of, small_node
 from tests.policy.cpu_machines import regular
-from tests.policy.resizing import EXCLUSIVE, Node, capacity, sizes
+from tests.policy.resizing import Node, capacity, sizes
 from tests.policy.test_occupancy import histories
 from tests.support.nodes import GIB, named, node
 from tests.support.pods import app, guaranteed
-
-
-def small_node() -> Node:
-    managers = node(
-        regular(8, numa=2), feature_gates=EXCLUSIVE, memory_policy="Static", topology_policy="single-numa-node"
-    )
-    return Node(managers, capacity("cpu=7 memory=100Gi"))
-
-
-def report_of(node_: Node) -> Occupancy:
-    return OccupancyMaker(NodeIdentity("worker-1")).report(node_.state, node_.managers, node_.node, 1_700_000_000.25)
-
-
-def labelled_pod() -> Any:
-    pod = named("db", guaranteed("2"))
-    return replace(pod, labels={"kai.scheduler/queue": "team-a"}, annotations={"pod-group-name": "pg"}, priority=7)
 
 
 def test_report_has_documented_format() -> None:

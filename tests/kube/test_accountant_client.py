@@ -22,7 +22,7 @@ from agent.kube.client import HTTPClient
 from agent.policy.reconcile.queue_gate import describe_claim
 from agent.queues.accounting.node_report import ReportedPod, decode_report
 from agent.queues.accounting.sources import Stamp
-from tests.formats.test_occupancy import report_of, small_node
+from tests.formats.occupancy_reports import report_of, small_node
 from tests.policy.resizing import Node, sizes
 from tests.support.nodes import named
 from tests.support.pods import app

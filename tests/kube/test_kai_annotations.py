@@ -7,8 +7,8 @@ from dataclasses import replace
 from agent.formats.node_pods import MIRROR
 from agent.formats.occupancy import MEMORY_GROUPS, OBSERVED
 from agent.model.occupancy import Pinning
-from tests.formats.test_occupancy import labelled_pod, report_of, small_node
-from tests.kube.test_reports import VALUE, Cluster, busy_node, writing
+from tests.formats.occupancy_reports import labelled_pod, report_of, small_node
+from tests.kube.report_cluster import VALUE, Cluster, busy_node, writing
 from tests.support.waiting import wait_until
 
 HASH, EARLIER = "a" * 32, "b" * 32  # the UIDs of two versions of a static pod

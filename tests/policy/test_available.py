@@ -18,7 +18,7 @@ from agent.policy.managers import Managers, start
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from agent.policy.topologymanager.devices import DeviceHints
 from agent.policy.topologymanager.hints import Hint
-from tests.policy.admission.test_properties import histories, play
+from tests.policy.admission.strategies import histories, play
 from tests.policy.cpu_machines import regular
 from tests.support.nodes import GIB, admitted, memory_of, named, node
 from tests.support.pods import guaranteed

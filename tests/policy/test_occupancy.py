@@ -23,7 +23,7 @@ from agent.policy.memorymanager.tables import pod_splits
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.resize.state import effective_requests
-from tests.policy.admission.test_properties import nodes, pods
+from tests.policy.admission.strategies import nodes, pods
 from tests.policy.cpu_machines import regular
 from tests.policy.nodes import machine, managers
 from tests.policy.resize.test_properties import edits

@@ -22,7 +22,7 @@ from agent.kube.sources import kubelet, listed_pods, pods_api
 from agent.model.quantity import Quantity
 from agent.proto import nri_v1alpha1_pb2 as messages
 from agent.queues.accounting import node_report
-from tests.accountant import test_server as accountant
+from tests.accountant import processes as accountant
 from tests.accountant.clusters import report, trusting, upsize
 from tests.daemon.test_preflight import cgroup_v1
 from tests.kube.servers import event, pod, pod_list, served

@@ -13,24 +13,8 @@ from agent.queues.accounting.ledger_file import encode_head, encode_line, read_j
 from agent.queues.accounting.resize_check import decide
 from agent.queues.rules.charge import NANO
 from agent.queues.rules.resize_admission import ResizeReason
-from tests.queues.test_accountant import accountant, full, objects, reported
-from tests.queues.test_resize_admission import pod
-
-ROOM = 10  # cores of the queue `leaf`
-
-
-def stored(
-    uid: str, cores: int, generation: int, *, actual: int | None = None, reason: str = "", about: int = 0
-) -> Pod:
-    """Build a pod as the API server stores it.
-
-    about: the generation that its pending resize condition refers to.
-    """
-    sizes = {"cpu": str(cores if actual is None else actual)}
-    found = pod({"cpu": str(cores)}, actual=(sizes,), reason=reason)
-    conditions = tuple(replace(each, observed_generation=about) for each in found.status.conditions)
-    status = replace(found.status, conditions=conditions)
-    return replace(found, uid=uid, name=uid, node_name="n0", generation=generation, status=status)
+from tests.queues.accountants import accountant, full, objects, reported
+from tests.queues.resizes import ask, stored
 
 
 def two_pods(*, reports: bool = False) -> Accountant:
@@ -41,12 +25,6 @@ def two_pods(*, reports: bool = False) -> Accountant:
         found.take_report(full("n0", 1, x=reported(2, "x"), y=reported(2, "y")), 0)
     found.objects_seen = 0
     return found
-
-
-def ask(found: Accountant, old: Pod, cores: int, now: float = 1) -> ResizeReason:
-    new = stored(old.uid, cores, old.generation + 1, actual=old.containers[0].resources.requests["cpu"].value())
-    answer, _, found.ledger = decide(found, old, new, now)
-    return answer.reason
 
 
 def pass_time(found: Accountant, now: float) -> None:

@@ -12,70 +12,33 @@ from agent.formats.queue_objects import QueueObjects
 from agent.model.occupancy import GPUMemory
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
-from agent.model.queue import ClusterNode, PodGroup, Preemptibility, PriorityClass, Queue, QueueStatus
-from agent.model.state import Epoch
+from agent.model.queue import PodGroup, PriorityClass, QueueStatus
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
 from agent.queues.accounting.known_objects import pod_changes
-from agent.queues.accounting.ledger import LedgerOptions
-from agent.queues.accounting.node_report import NodeReport, ReportedPod, decode_report, encode_report
-from agent.queues.accounting.resize_check import Unready, decide
+from agent.queues.accounting.node_report import decode_report, encode_report
+from agent.queues.accounting.resize_check import Unready
 from agent.queues.accounting.sources import Taken
-from agent.queues.accounting.view import AccountantView, capture, captured_jobs, jobs_of_capture, view_of
+from agent.queues.accounting.view import captured_jobs, jobs_of_capture
 from agent.queues.rules.charge import NANO, QueueAmounts
 from agent.queues.rules.resize_admission import ResizeReason
+from tests.queues.accountants import (
+    NODES,
+    QUEUES,
+    accountant,
+    delta,
+    full,
+    objects,
+    report_all_nodes,
+    reported,
+    resize,
+    view,
+)
 from tests.queues.build import queue
-from tests.queues.test_resize_admission import pod
-
-EPOCH = Epoch(1, "0" * 16)
-CORES = {"cpu": Quantity.parse("64"), "memory": Quantity.parse("256Gi")}
-NODES = tuple(ClusterNode(f"n{number}", CORES) for number in range(3))
-QUEUES = (queue("dept", cpu=(-1, 20_000)), queue("leaf", "dept", cpu=(-1, 10_000)), queue("other", "dept"))
-
-
-def objects(*queues: Queue, nodes: tuple[ClusterNode, ...] = NODES, pods: tuple[Pod, ...] = ()) -> QueueObjects:
-    group = PodGroup("prod", "pg", "leaf", preemptibility=Preemptibility.NON_PREEMPTIBLE)
-    return QueueObjects(queues or QUEUES, (group,), (PriorityClass("train", 50),), pods, nodes)
-
-
-def reported(
-    cores: float, name: str = "p", group: str = "pg", label: str = "", *, pending: bool = False
-) -> ReportedPod:
-    cost = QueueAmounts(cpu=round(cores * NANO))
-    return ReportedPod("prod", name, label, group, None, QueueAmounts() if pending else cost, cost)
-
-
-def full(node: str, generation: int, **pods: ReportedPod) -> NodeReport:
-    return NodeReport(node, (EPOCH, generation), pods=pods, allocatable=CORES)
-
-
-def delta(node: str, base: int, generation: int, *gone: str, **pods: ReportedPod) -> NodeReport:
-    return NodeReport(node, (EPOCH, generation), (EPOCH, base), pods, gone)
-
-
-def accountant(*, ledger: bool = False, taken: QueueObjects | None = None) -> Accountant:
-    found = Accountant(AccountantOptions(ledger=LedgerOptions() if ledger else None), started=0)
-    found.take_objects(taken or objects(), 0)
-    return found
-
-
-def report_all_nodes(found: Accountant, cores: float = 2) -> Accountant:
-    for number in range(3):
-        found.take_report(full(f"n{number}", 1, **{f"u{number}": reported(cores, f"p{number}")}), 0)
-    return found
-
-
-def view(found: Accountant, now: float = 1) -> AccountantView:
-    return view_of(capture(found, now))
+from tests.queues.pods import pod
 
 
 def allocated_millicores(found: Accountant, name: str = "dept") -> float:
     return view(found).shares[name].allocated.cpu
-
-
-def resize(found: Accountant, uid: str, before: int, after: int, now: float = 1) -> tuple[ResizeReason, Unready | None]:
-    old, new = (replace(pod({"cpu": str(size)}), uid=uid, name=uid) for size in (before, after))
-    answer, unready, found.ledger = decide(found, old, new, now)
-    return answer.reason, unready
 
 
 def test_reports_are_charged_to_the_queue_of_the_pod_group() -> None:

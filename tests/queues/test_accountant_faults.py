@@ -16,8 +16,8 @@ from agent.queues.accounting.node_report import NodeReport, decode_report, encod
 from agent.queues.accounting.sources import Taken
 from agent.queues.accounting.view import capture, view_of
 from agent.queues.rules.charge import NANO
+from tests.queues.accountants import CORES, EPOCH, accountant, objects, reported
 from tests.queues.node_reports import changes
-from tests.queues.test_accountant import CORES, EPOCH, accountant, objects, reported
 
 
 @dataclass

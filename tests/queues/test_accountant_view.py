@@ -13,8 +13,8 @@ from agent.model.queue import ClusterNode, PodGroup, Preemptibility, Queue, Queu
 from agent.queues.accounting.accountant import Accountant
 from agent.queues.accounting.view import AccountantView, capture, view_of
 from agent.queues.rules.options import QueueOptions
+from tests.queues.accountants import CORES, accountant, full, objects, report_all_nodes, reported, resize
 from tests.queues.build import queue
-from tests.queues.test_accountant import CORES, accountant, full, objects, report_all_nodes, reported, resize
 
 NAMES = ("top", "dept", "leaf", "other", "third")
 GROUPS = ("pg", "g1", "g2")

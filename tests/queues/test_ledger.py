@@ -25,7 +25,7 @@ from agent.queues.rules.resize_admission import CPUMemory, QueueCharge, ResizeAn
 from agent.queues.rules.tree import build
 from agent.queues.rules.workloads import Directory
 from tests.queues.build import queue
-from tests.queues.test_resize_admission import pod
+from tests.queues.pods import pod
 
 
 def directory_of(*queues: Queue, preemptible: bool = True) -> Directory:

@@ -19,8 +19,8 @@ from agent.queues.accounting.resize_check import Unready, decide
 from agent.queues.accounting.sources import Taken
 from agent.queues.rules.charge import NANO
 from agent.queues.rules.resize_admission import ResizeReason
-from tests.queues.test_accountant import CORES, EPOCH, NODES, accountant, full, objects, reported, resize
-from tests.queues.test_resize_admission import pod
+from tests.queues.accountants import CORES, EPOCH, NODES, accountant, full, objects, reported, resize
+from tests.queues.pods import pod
 
 ROOM = 10  # cores of the queue `leaf`
 

@@ -16,8 +16,9 @@ from agent.queues.accounting.activity import capture_activity, find_activity
 from agent.queues.accounting.node_report import decode_report, encode_report
 from agent.queues.accounting.view import AccountantView
 from agent.queues.output.page import render_page
+from tests.queues.accountants import accountant, delta, objects, report_all_nodes, reported, resize, view
 from tests.queues.build import amounts, queue, share
-from tests.queues.test_accountant import accountant, delta, objects, pod, report_all_nodes, reported, resize, view
+from tests.queues.pods import pod
 from tests.support.html_outline import Outline
 
 GIB = 1 << 30

@@ -10,8 +10,8 @@ from agent.model.queue import ResourceName
 from agent.queues.accounting.ledger import Ledger, LedgerOptions
 from agent.queues.rules.quantities import format_amount
 from tests.queues import build, test_cycle
+from tests.queues.accountants import accountant, report_all_nodes, view
 from tests.queues.manifests import node, queue, run, template, workload
-from tests.queues.test_accountant import accountant, report_all_nodes, view
 from tests.queues.test_ledger import directory_of, grow
 from tests.queues.test_page import shown
 

@@ -17,8 +17,8 @@ from agent.model.pod import Pod
 from agent.queues.accounting.accountant import Accountant
 from agent.queues.accounting.ledger import REPORT_SECONDS
 from agent.queues.accounting.resize_check import decide
-from tests.queues.test_abandoned_resizes import ROOM, stored
-from tests.queues.test_accountant import accountant, full, objects, reported
+from tests.queues.accountants import accountant, full, objects, reported
+from tests.queues.resizes import ROOM, stored
 
 NAMES = ("x", "y", "z")
 

@@ -1,13 +1,11 @@
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.formats.pods import decode_pod
 from agent.model.pod import Pod, PodCondition
 from agent.model.quantity import Quantity
 from agent.model.queue import PodGroup, Preemptibility, Queue, QueueStatus, ResourceQuantities
@@ -26,39 +24,7 @@ from agent.queues.rules.resize_admission import (
 )
 from agent.queues.rules.workloads import Directory
 from tests.queues.build import queue
-
-Sizes = Mapping[str, str]
-
-
-def pod(
-    *sizes: Sizes,
-    actual: tuple[Sizes, ...] = (),
-    reason: str = "",
-    phase: str = "Running",
-    pod_level: Sizes | None = None,
-    pod_level_actual: Sizes | None = None,
-    group: str = "pg",
-    scheduler: str = "kai-scheduler",
-) -> Pod:
-    """Build a pod with containers c0, c1, ... that have these requests.
-
-    actual: the requests in the container statuses.
-    """
-    conditions = [{"type": "PodResizePending", "reason": reason}] if reason else []
-    statuses = [
-        {"name": f"c{i}", "resources": {"requests": each}, "allocatedResources": each} for i, each in enumerate(actual)
-    ]
-    status: dict[str, object] = {"phase": phase, "conditions": conditions, "containerStatuses": statuses}
-    if pod_level_actual is not None:
-        status["resources"] = {"requests": pod_level_actual}
-    spec: dict[str, object] = {
-        "schedulerName": scheduler,
-        "containers": [{"name": f"c{i}", "resources": {"requests": each}} for i, each in enumerate(sizes)],
-    }
-    if pod_level is not None:
-        spec["resources"] = {"requests": pod_level}
-    metadata = {"name": "web", "namespace": "prod", "annotations": {"pod-group-name": group}}
-    return decode_pod({"metadata": metadata, "spec": spec, "status": status})
+from tests.queues.pods import Sizes, pod
 
 
 def status(cpu: str = "0", memory: str = "0", fixed_cpu: str = "0") -> QueueStatus:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.queues.output.text import accountant_lines, status_lines
-from tests.queues.test_accountant import accountant, delta, full, report_all_nodes, reported, resize, view
+from tests.queues.accountants import accountant, delta, full, report_all_nodes, reported, resize, view
 
 
 def test_status_of_healthy_accountant_matches_status_computed_from_files() -> None:

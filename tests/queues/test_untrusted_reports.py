@@ -13,8 +13,8 @@ from agent.queues.accounting.node_report import NodeReport
 from agent.queues.accounting.view import captured_jobs, jobs_of_capture
 from agent.queues.rules.charge import NANO, QueueAmounts
 from agent.queues.rules.resize_admission import ResizeReason
-from tests.queues.test_abandoned_resizes import ask, stored
-from tests.queues.test_accountant import EPOCH, accountant, full, objects, reported
+from tests.queues.accountants import EPOCH, accountant, full, objects, reported
+from tests.queues.resizes import ask, stored
 
 STALE = 1000  # a time at which every node is stale
 NODE_CORES = 64

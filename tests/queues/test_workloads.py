@@ -11,7 +11,7 @@ from agent.model.queue import PodGroup, Preemptibility, PriorityClass
 from agent.queues.rules.charge import ChargeOptions, pod_charge
 from agent.queues.rules.resize_admission import growth
 from agent.queues.rules.workloads import Directory, is_preemptible, pod_group_of, queue_of, slim
-from tests.queues.test_resize_admission import pod
+from tests.queues.pods import pod
 
 CLASSES = [PriorityClass("train", 50), PriorityClass("build", 100), PriorityClass("default", 75, global_default=True)]
 

@@ -23,7 +23,7 @@ from agent.serve.http import HTTPLimits, HTTPServer
 from agent.serve.loop import ServingLoop
 from agent.serve.tls import ServerTLS
 from tests.accountant.clusters import report, upsize
-from tests.accountant.test_server import CLUSTER, serving, write_objects
+from tests.accountant.processes import CLUSTER, serving, write_objects
 from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text
 from tests.support.certificates import Pair, make_ca, make_pair
 from tests.support.ports import reserve_port

@@ -18,7 +18,7 @@ from agent.policy.reconcile.decide import decide as decide_pods
 from agent.policy.reconcile.observation import DesiredPod, Observation, Plan
 from tests.fleet.agents import small
 from tests.policy.nodes import pod
-from tests.replay.test_decision_record import NODE, ROOM, differences
+from tests.replay.recordings import NODE, ROOM, differences
 from tests.support.state_managers import reconcile, rules, started
 from tests.support.states import EPOCH
 

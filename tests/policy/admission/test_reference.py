@@ -13,7 +13,7 @@ from agent.policy.admission.pod import admit
 from agent.policy.grants import container_started, fresh, remove
 from agent.policy.managers import Managers
 from tests.policy.admission.reference_admission import ReferenceNode
-from tests.policy.admission.test_properties import histories
+from tests.policy.admission.strategies import histories
 
 
 def as_tables(grants: Grants) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.resize.state import as_status, effective_container_requests, effective_requests
 from tests.policy.cpu_machines import regular
 from tests.policy.reconciling import Node
-from tests.replay.test_decision_record import differences, record_iterations
+from tests.replay.recordings import differences, record_iterations
 from tests.support import nodes
 from tests.support.pods import sized, spelt
 

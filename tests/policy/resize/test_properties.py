@@ -19,7 +19,7 @@ from agent.policy.grants import fresh, refit, remove
 from agent.policy.managers import Managers
 from agent.policy.resize.pinned import PinnedResizeRefusal, resize_pinned
 from agent.policy.topologymanager.options import TopologyPolicyName
-from tests.policy.admission.test_properties import nodes, own, pods
+from tests.policy.admission.strategies import nodes, own, pods
 
 GIB = 2**30
 

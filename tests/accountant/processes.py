@@ -1,0 +1,114 @@
+"""Runs `pinfold queues serve` as a separate process."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from agent.accountant.client import QueueClient, ServerAddress
+from agent.accountant.webhook import PATH
+from tests.accountant.clusters import node, pod_group, post, queue, trusting
+from tests.support.agents import PATIENCE_SECONDS
+from tests.support.certificates import Pair
+from tests.support.ports import reserve_port
+
+CLUSTER = [queue("dept"), queue("leaf", "dept", 10_000), pod_group("pg", "leaf"), node("n1")]
+
+
+def write_objects(path: Path, objects: list[dict[str, Any]]) -> None:
+    new = path.with_suffix(".new")
+    new.write_text(yaml.safe_dump_all(objects))
+    new.rename(path)
+
+
+class RunningAccountant:
+    """A running accountant process with its clients."""
+
+    def __init__(self, directory: Path, ca: Pair, process: subprocess.Popen[str], started, startup_log="") -> None:
+        self.directory, self.ca, self.process, self.startup_log = directory, ca, process, startup_log
+        self.webhook_port = int(started["webhook"].rpartition(":")[2])
+        self.api_port = int(started["api"].rpartition(":")[2])
+        self.client = QueueClient(ServerAddress(str(directory / "q.sock")))
+
+    def log(self) -> Iterator[str]:
+        """Yield the lines that have not been read yet, and wait for more."""
+        yield from self.startup_log.splitlines()
+        yield from self.process.stderr
+
+    def get(self, path: str) -> Any:
+        return json.loads(self.client.get(path))
+
+    def send(self, body: bytes) -> str:
+        return str(json.loads(self.client.post("/v1/reports", json.loads(body)))["taken"])
+
+    def review(self, body: bytes) -> dict[str, Any]:
+        context = trusting(self.ca.certificate)
+        connection = http.client.HTTPSConnection("127.0.0.1", self.webhook_port, timeout=30, context=context)
+        found: dict[str, Any] = post(connection, PATH, body)[1]["response"]
+        return found
+
+    def admits(self, body: bytes) -> bool:
+        return bool(self.review(body)["allowed"])
+
+    def readiness(self) -> str:
+        """Return "" if the accountant is ready, and otherwise the readiness probe's response."""
+        connection = http.client.HTTPConnection("127.0.0.1", self.api_port, timeout=30)
+        connection.request("GET", "/readyz?verbose")
+        answer = connection.getresponse()
+        text = answer.read().decode()
+        return "" if answer.status == 200 else text
+
+
+@contextmanager
+def serving(
+    directory: Path,
+    ca: Pair,
+    pair: Pair,
+    sources: dict[str, Any] | None = None,
+    launcher: tuple[str, ...] = ("-m", "agent"),
+    **section: Any,
+) -> Iterator[RunningAccountant]:
+    """Run `pinfold queues serve` with a webhook, an API, a socket and a ledger."""
+    values = {
+        "objects": [str(directory / "objects.yaml")],
+        "objectsPeriodSeconds": 0.05,
+        "stateDirectory": str(directory / "state"),
+        "ledger": True,
+        "socket": str(directory / "q.sock"),
+        "webhook": {
+            "address": "127.0.0.1",
+            "port": reserve_port(),
+            "certificate": str(pair.certificate),
+            "key": str(pair.key),
+        },
+        "api": {"port": reserve_port()},
+        **section,
+    }
+    (directory / "config.yaml").write_text(yaml.safe_dump({"queues": values, "sources": sources or {}}))
+    command = [sys.executable, *launcher, "queues", "serve", "--config", str(directory / "config.yaml")]
+    environment = {key: value for key, value in os.environ.items() if key not in ("NOTIFY_SOCKET", "JOURNAL_STREAM")}
+    process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment)
+    assert process.stderr is not None
+    try:
+        log = ""
+        for line in process.stderr:
+            if '"queue accounting started"' in line:
+                break
+            log += line
+        else:
+            pytest.fail(f"the accountant exited with status {process.wait(PATIENCE_SECONDS)} during startup:\n{log}")
+        yield RunningAccountant(directory, ca, process, json.loads(line), log)
+    finally:
+        process.kill()
+        process.wait()
+        process.stderr.close()

@@ -242,9 +242,8 @@ class Fleet:
         problems = list(status.problems or filter(None, [heartbeat.pod_problem]))  # the status follows with details
         if count := status.pod_counts.get(PodState.NOT_APPLIED):
             problems.append(f"the kernel does not enforce the allocation of {format_count(count, 'pod')}")
-        # an observing agent also lists the cause of its mode as a problem
-        cause = status.not_enforced.rpartition(": ")[0] if status.mode is AgentMode.OBSERVING else ""
-        mode = "" if cause and any(cause in each for each in problems) else status.not_enforced
+        # unless it is configured to observe, an observing agent lists the cause as a problem
+        mode = "" if status.mode is AgentMode.OBSERVING and problems else status.not_enforced
         return AgentHealth.DEGRADED if problems else AgentHealth.READY, "; ".join(filter(None, [mode, *problems]))
 
     def _infer_health_without_status(self, node: FleetNode, *, has_topology_object: bool) -> tuple[AgentHealth, str]:

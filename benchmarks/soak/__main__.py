@@ -1,6 +1,6 @@
 """Run the soak test. Exit with status 1 on a leak, a log storm, excessive wake-ups or a violated invariant.
 
-python -m benchmarks.soak                        both parts, about 14 minutes
+python -m benchmarks.soak                        both parts, about 20 minutes
 python -m benchmarks.soak --minutes 2 -o json    shorter real churn
 python -m benchmarks.soak --minutes 0            only the simulated hour
 """

@@ -34,7 +34,7 @@ class QueueRequestError(AgentError):
 class ServerAddress:
     """The address of an accountant, and the credentials to connect with."""
 
-    target: str  # an http(s) URL, or the path of a unix socket
+    target: str  # an http(s) URL, or the path of a unix socket, with or without unix://
     # ca, certificate, key: PEM files for https
     ca: Path | None = None
     certificate: Path | None = None
@@ -94,9 +94,10 @@ class QueueClient:
             if address.certificate is not None:
                 context.load_cert_chain(address.certificate, address.key)
             return http.client.HTTPSConnection(url.hostname, url.port or 443, timeout=_TIMEOUT_SECONDS, context=context)
-        if url.scheme:
-            raise ValueError("expected http://HOST:PORT, https://HOST:PORT or the path of a unix socket")
-        return _UnixConnection(address.target)
+        path = address.target.removeprefix("unix://" if address.target.startswith("unix://") else "unix:")
+        if url.scheme not in ("", "unix") or not path:
+            raise ValueError("expected http://HOST:PORT, https://HOST:PORT, unix://PATH or the path of a unix socket")
+        return _UnixConnection(path)
 
 
 class _UnixConnection(http.client.HTTPConnection):

@@ -225,7 +225,7 @@ class QueueQueries:
         return _build_shard_result(
             view,
             lambda: encode_outcome(outcome, counts),
-            lambda width: simulation_lines(view.tree, outcome, counts, width=width),
+            lambda width: simulation_lines(view.tree, outcome, counts, width=width, total=view.total),
         )
 
     def _shard_of_job(self, view: AccountantView, job_name: str) -> str:

@@ -48,6 +48,33 @@ def find_node_socket() -> Path:
     return beside_control
 
 
+def find_accountant() -> str | None:
+    """Return the address of the queue accountant of the agent that the other commands connect to.
+
+    Returns None if that agent is not running, or has no accountant that can be reached without credentials.
+    """
+    chosen = os.environ.get(SOCKET_VARIABLE)
+    control = Path(chosen) if chosen else find_control_socket()
+    if not _socket_may_exist(control):
+        return None
+    from agent.config.load import load
+
+    with contextlib.suppress(AgentError, OSError):
+        beside_control = control.parent / CONFIG_NAME
+        config = load(beside_control if beside_control.exists() else None).config
+        queues, remote = config.queues, config.reports.accountant
+        if Path(config.control.socket).resolve() != control.resolve():
+            return None  # the configuration of another agent
+        if not queues.enabled:
+            return remote.url if remote is not None and remote.url.startswith("unix:") else None
+        if queues.socket:
+            return queues.socket
+        if queues.api.port and not queues.api.certificate:
+            host = f"[{queues.api.address}]" if ":" in queues.api.address else queues.api.address
+            return f"http://{host}:{queues.api.port}"
+    return None
+
+
 def _socket_may_exist(socket: Path) -> bool:
     """Return whether a socket exists.
 

@@ -21,7 +21,7 @@ from agent.config.yaml_file import ConfigError
 from agent.daemon.preflight import check_nri_support, config_errors, config_warnings
 from agent.errors import AgentError
 from agent.formats.terminal_text import unwrapped
-from agent.formats.topology_text import format_bytes
+from agent.model.byte_sizes import format_bytes
 from agent.model.machine import CPUTopology
 from agent.model.pod import MEMORY, is_hugepages
 from agent.model.quantity import ZERO

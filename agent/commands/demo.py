@@ -343,7 +343,7 @@ def _find_pod(report: Mapping[str, Any], name: str) -> Mapping[str, Any]:
 def _format_cpu_sizes(report: Mapping[str, Any], name: str) -> Iterator[str]:
     pod = _find_pod(report, name)
     sizes = {key: {"cpu": pod[key]["cpu"]} for key in ("requested", "allocated", "actual", "effective")}
-    return format_pod_sizes({"pods": {name: {**pod, **sizes}}}, width=_find_width() - len(_INDENT))
+    return format_pod_sizes({"pods": {name: {**pod, **sizes}}}, width=_find_width() - len(_INDENT), needs_queue=False)
 
 
 def _connect_queues(agent: DemoAgent) -> QueueClient:

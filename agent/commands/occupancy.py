@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -15,9 +16,11 @@ import grpc
 
 from agent.client import connect, get_occupancy, watch_occupancy
 from agent.commands.agent_discovery import find_node_socket
+from agent.commands.options import add_namespace_option
 from agent.commands.output import add_output_option, print_document, print_line, print_result, terminal_width
+from agent.commands.pods import add_filename_option, read_pod_names, resolve_pod_name
 from agent.errors import AgentError
-from agent.formats.occupancy_text import format_occupancy
+from agent.formats.occupancy_text import format_occupancy, format_report_pods
 from agent.process.own_pod import SEE_AGENT_LOG, hint_for_deployment
 
 
@@ -25,7 +28,38 @@ class NodeServiceError(AgentError):
     """The agent's node service cannot be reached."""
 
 
+@dataclass(frozen=True, slots=True)
+class _PodFilter:
+    """The pods that the command line selects."""
+
+    names: Sequence[str]
+    namespace: str | None
+    queue: str | None
+
+    def __bool__(self) -> bool:
+        return bool(self.names) or self.namespace is not None or self.queue is not None
+
+    def apply(self, report: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the report with only the matching pods. Raises NoSuchPodError if a named pod is not in it."""
+        known = {f"{pod['namespace']}/{pod['name']}" for pod in (*report["pods"].values(), *report.get("pending", ()))}
+        wanted = {resolve_pod_name(name, self.namespace, known, "in the node's report") for name in self.names}
+
+        def matches(pod: Mapping[str, Any]) -> bool:
+            if self.queue not in (None, pod["queue"]):
+                return False
+            return (
+                f"{pod['namespace']}/{pod['name']}" in wanted if wanted else self.namespace in (None, pod["namespace"])
+            )
+
+        pending = {"pending": list(filter(matches, report["pending"]))} if "pending" in report else {}
+        return {**report, "pods": {uid: pod for uid, pod in report["pods"].items() if matches(pod)}, **pending}
+
+
 @click.command()
+@click.argument("pods", nargs=-1, metavar="[POD]...")
+@add_namespace_option
+@add_filename_option
+@click.option("--queue", metavar="QUEUE", help="Show only pods whose label names this queue.")
 @click.option(
     "--socket",
     type=click.Path(path_type=Path, readable=False),
@@ -34,8 +68,18 @@ class NodeServiceError(AgentError):
 )
 @add_output_option("wide")
 @click.option("-w", "--watch", is_flag=True, help="Print the report again after every change, until interrupted.")
-def command(socket: Path, output: str, watch: bool) -> None:
+def command(
+    pods: tuple[str, ...],
+    namespace: str | None,
+    files: tuple[Path, ...],
+    queue: str | None,
+    socket: Path,
+    output: str,
+    watch: bool,
+) -> None:
     """Show the desired, allocated, actual and effective sizes of the pods, and the room on each NUMA node.
+
+    POD is NAME, pod/NAME or NAMESPACE/NAME. If it is omitted, all pods are shown. Filters do not change the node's totals.
 
     Schedulers and queues count the effective size, which is the largest of the other three unless a resize is infeasible.
     `-o wide` adds the containers and what they hold on each NUMA node. `-o json` prints the occupancy report; with --watch,
@@ -44,32 +88,39 @@ def command(socket: Path, output: str, watch: bool) -> None:
     \b
     Examples:
       pinfold occupancy
+      pinfold occupancy db -n prod
+      pinfold occupancy --queue research
       pinfold occupancy --watch -o json
     """
+    selected = _PodFilter([*pods, *read_pod_names(files)], namespace, queue)
     with connect(socket) as node:
         try:
             report = get_occupancy(node)  # unlike a watch, this call fails if the agent is not running
             if not watch:
-                _print_report(report, output)
+                _print_report(selected.apply(report), output, is_filtered=bool(selected))
                 return
             with _print_client_warnings():
-                for count, report in enumerate(watch_occupancy(node)):
-                    _print_watched_report(report, output, is_first=count == 0)
+                shown = None
+                for part in map(selected.apply, watch_occupancy(node)):
+                    if (current := (part["pods"], part.get("pending", []))) != shown or not selected:
+                        _print_watched_report(part, output, is_first=shown is None, is_filtered=bool(selected))
+                    shown = current
         except grpc.RpcError as error:
             raise _convert_rpc_error(socket, error) from error
 
 
-def _print_report(report: Mapping[str, Any], output: str) -> None:
-    print_result(output, report, format_occupancy(report, wide=output == "wide", width=terminal_width(output)))
+def _print_report(report: Mapping[str, Any], output: str, *, is_filtered: bool) -> None:
+    format_lines = format_report_pods if is_filtered else format_occupancy
+    print_result(output, report, format_lines(report, wide=output == "wide", width=terminal_width(output)))
 
 
-def _print_watched_report(report: Mapping[str, Any], output: str, *, is_first: bool) -> None:
+def _print_watched_report(report: Mapping[str, Any], output: str, *, is_first: bool, is_filtered: bool) -> None:
     if output == "json":
         print_document(json.dumps(report, separators=(",", ":")))
         return
     if not is_first:
         print_line("---" if output == "yaml" else "")
-    _print_report(report, output)
+    _print_report(report, output, is_filtered=is_filtered)
 
 
 class _WarningPrinter(logging.Handler):

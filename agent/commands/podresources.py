@@ -16,6 +16,7 @@ from agent.commands.options import add_namespace_option, require_finite
 from agent.commands.output import add_output_option, print_result, terminal_width
 from agent.formats.pod_names import full_names
 from agent.formats.table import TableLayout, table_lines
+from agent.model.byte_sizes import format_bytes
 from agent.proto import podresources_v1_pb2 as v1
 from agent.serve.podresources_client import (
     PodNotFoundError,
@@ -98,7 +99,7 @@ def _format_resources_text(
     allocatable = responses.allocatable
     yield f"{socket_path}: connected"
     rows = [("CPUs", str(parse_cpu_ids(allocatable.cpu_ids)) or "none (CPU policy none)", "")]
-    rows += [(each.memory_type, _format_size(each.size), str(memory_numa_nodes(each))) for each in allocatable.memory]
+    rows += [(each.memory_type, format_bytes(each.size), str(memory_numa_nodes(each))) for each in allocatable.memory]
     rows += [
         (each.resource_name, " ".join(each.device_ids), _format_device_numa_nodes(each)) for each in allocatable.devices
     ]
@@ -151,7 +152,7 @@ def _explain_empty_fields(responses: PodResourcesResponses) -> Iterator[str]:
 
 def _format_memory_block(memory: v1.ContainerMemory) -> str:
     kind = "" if memory.memory_type == "memory" else f"{memory.memory_type} "
-    return f"{kind}{_format_size(memory.size)} on NUMA {memory_numa_nodes(memory)}"
+    return f"{kind}{format_bytes(memory.size)} on NUMA {memory_numa_nodes(memory)}"
 
 
 def _format_device(device: v1.ContainerDevices) -> str:
@@ -161,13 +162,6 @@ def _format_device(device: v1.ContainerDevices) -> str:
 
 def _format_device_numa_nodes(device: v1.ContainerDevices) -> str:
     return ",".join(str(node.ID) for node in device.topology.nodes)
-
-
-def _format_size(size: int) -> str:
-    for unit, factor in (("Gi", 1 << 30), ("Mi", 1 << 20), ("Ki", 1 << 10)):
-        if size and size % factor == 0:
-            return f"{size // factor}{unit}"
-    return f"{size} B"
 
 
 def _encode_responses(responses: PodResourcesResponses) -> Mapping[str, Any]:

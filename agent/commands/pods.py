@@ -1,4 +1,4 @@
-"""Reads the manifests specified on the command line: files, directories, or `-` for standard input."""
+"""Resolves the pods specified on the command line: names, and manifests in files, directories or standard input."""
 
 from __future__ import annotations
 
@@ -11,11 +11,28 @@ import click
 
 from agent.errors import BadInputError
 from agent.file_sizes import FileTooLargeError, check_file_size
-from agent.formats.pod_names import KINDS
+from agent.formats.pod_names import KINDS, full_names, similar_pod
 
 MAX_FILE_BYTES = 16 << 20  # enough for the output of `kubectl get pods -o json` for a large node
 SUFFIXES = (".yaml", ".yml", ".json")
 _F = TypeVar("_F", bound=Callable[..., Any])
+
+
+class NoSuchPodError(BadInputError):
+    """The requested pod was neither admitted nor rejected on this node."""
+
+    hint = "run `pinfold status -o name` to list the pods on this node"
+
+
+def resolve_pod_name(name: str, namespace: str | None, known_names: set[str], where: str = "on this node") -> str:
+    """Return the known "NAMESPACE/NAME" that a pod argument means. Raises NoSuchPodError."""
+    candidates = full_names(name, namespace)
+    for each in candidates:
+        if each in known_names:
+            return each
+    raise NoSuchPodError(
+        f"pod {candidates[-1]} not found {where}", hint=similar_pod(candidates[-1], known_names) or None
+    )
 
 
 def add_filename_option(function: _F) -> _F:

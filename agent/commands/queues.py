@@ -19,6 +19,7 @@ from click.core import ParameterSource
 
 from agent.accountant.client import QueueClient, QueueServerError, ServerAddress
 from agent.accountant.object_files import LineIndex, ObjectFileError, ObjectFiles, read_objects, read_text
+from agent.commands.agent_discovery import find_accountant
 from agent.commands.group import CommandGroup
 from agent.commands.options import require_finite
 from agent.commands.output import (
@@ -154,7 +155,8 @@ def add_server_options(function: _F) -> _F:
         click.option(
             "--server",
             metavar="URL|SOCKET",
-            help="Query a running queue accountant (`pinfold queues serve`) instead of reading files.",
+            help="Query a running queue accountant (`pinfold queues serve`) instead of reading files. SOCKET is a path or "
+            "unix://PATH.",
         ),
     ):
         decorated = option(decorated)
@@ -328,6 +330,8 @@ def add_common_queue_options(
             address, values = parse_server_options(values)
             if address is not None:
                 _reject_local_only_options(local_only)
+            elif not (files or more or any(map(_is_set_on_command_line, local_only))) and (found := find_accountant()):
+                address = ServerAddress(found)
             rules = Profile.parse(profile)
             options = QueueOptions(
                 k_value,
@@ -473,7 +477,8 @@ def command() -> None:
     FILE contains KAI-Scheduler Queues and PodGroups, PriorityClasses, Pods and Nodes in YAML or JSON, as written by
     `kubectl get -o yaml`. Use - for standard input. KAI's SchedulingShard and Config objects provide defaults for the
     options. The exit status is 2 if part of the input is invalid. With --server, the commands query a running
-    accountant (`pinfold queues serve`) instead. See `pinfold docs queues` and `pinfold docs queue-rules`.
+    accountant (`pinfold queues serve`) instead. Without FILE, they query that of the local agent.
+    See `pinfold docs queues` and `pinfold docs queue-rules`.
 
     \b
     Example:
@@ -673,7 +678,7 @@ def simulate_command(context: QueueCommandContext, rounds: int) -> int:
     context.print_shard_result(
         snapshot.part,
         lambda: encode_outcome(outcome, counts),
-        lambda: simulation_lines(snapshot.tree, outcome, counts, width=context.width),
+        lambda: simulation_lines(snapshot.tree, outcome, counts, width=context.width, total=snapshot.total),
     )
     return reading.compute_exit_status(1 if outcome.looped else 0)
 

@@ -11,8 +11,7 @@ import click
 
 from agent.commands.options import add_namespace_option, add_socket_option
 from agent.commands.output import add_output_option, print_line, print_result, terminal_width
-from agent.commands.pods import add_filename_option, read_pod_names
-from agent.errors import BadInputError
+from agent.commands.pods import add_filename_option, read_pod_names, resolve_pod_name
 from agent.formats.interference import (
     MEASURES,
     attach_measurements_to_pods,
@@ -20,7 +19,6 @@ from agent.formats.interference import (
     has_interference,
     summarize_measurement,
 )
-from agent.formats.pod_names import full_names, similar_pod
 from agent.formats.table import (
     POD_MARKS,
     Cell,
@@ -32,7 +30,7 @@ from agent.formats.table import (
     table_lines,
     toned,
 )
-from agent.formats.topology_text import format_bytes
+from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet, union
 from agent.model.isolation import Isolation
 from agent.model.plurals import format_count, format_cpus
@@ -65,12 +63,6 @@ _DISPENSABLE_COLUMNS = ("QOS", "AGE", "MEMORY", "CORES", "INTERFERENCE", "KERNEL
 _KERNEL_MARKS = ("notApplied", "unverified")  # pod-level problems that the KERNEL column already shows per container
 _OUTCOME_TONES = {"applied": Tone.GOOD, "not applied": Tone.BAD}
 _LEVEL_TONES = {"quiet": Tone.GOOD, "disturbed": Tone.BAD}
-
-
-class NoSuchPodError(BadInputError):
-    """The requested pod was neither admitted nor rejected on this node."""
-
-    hint = "run `pinfold status -o name` to list the pods on this node"
 
 
 @click.command()
@@ -147,7 +139,7 @@ def filter_status(
     admitted, rejected = list(status["pods"]), list(status["refused"])
     if names:
         known = {_format_namespaced_name(pod) for pod in (*admitted, *rejected)}
-        wanted = {_resolve_pod_name(name, namespace, known) for name in names}
+        wanted = {resolve_pod_name(name, namespace, known) for name in names}
         admitted, rejected = (
             [pod for pod in pods if _format_namespaced_name(pod) in wanted] for pods in (admitted, rejected)
         )
@@ -165,16 +157,6 @@ def filter_status(
         "interference": [each for each in status.get("interference", ()) if each["uid"] in uids],
         "refused": [] if exclusive and not refused else rejected,
     }
-
-
-def _resolve_pod_name(name: str, namespace: str | None, known_names: set[str]) -> str:
-    candidates = full_names(name, namespace)
-    for each in candidates:
-        if each in known_names:
-            return each
-    raise NoSuchPodError(
-        f"pod {candidates[-1]} not found on this node", hint=similar_pod(candidates[-1], known_names) or None
-    )
 
 
 def format_node_status(

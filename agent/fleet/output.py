@@ -11,7 +11,7 @@ from agent.fleet.nodes import FleetNode
 from agent.fleet.pods import FleetPod
 from agent.fleet.status import AgentMode, ContainerPinning, PodState, encode_pinning
 from agent.formats.table import Cell, TableLayout, format_age
-from agent.formats.topology_text import format_bytes
+from agent.model.byte_sizes import format_bytes
 from agent.model.plurals import format_count
 from agent.model.pod import CPU, MEMORY, is_hugepages
 
@@ -137,7 +137,7 @@ def _free_resources_by_numa_node(node: FleetNode) -> Mapping[int, Mapping[str, i
 def _format_resource_amount(resource: str, amount: int) -> str:
     if resource == CPU:
         return str(amount)
-    size = format_bytes(amount).replace(" ", "").removesuffix("B")
+    size = format_bytes(amount).replace(" ", "")  # a space would shift the columns for awk and cut
     return size if resource == MEMORY else f"{size}({resource.removeprefix('hugepages-')})"
 
 

@@ -14,7 +14,7 @@ Every function is pure: the caller reads and writes. A module belongs to one of 
 | jobs | workload_manifests.py, pod_constraints.py |
 | results of commands | status.py, explanation.py, replicas.py, queue_finding.py, interference.py, topology_json.py |
 | terminal text | terminal_text.py, table.py, safe_text.py, and `*_text.py` for each command |
-| the status page | status_page.py, `status_page_*.py`, topology_map.py, topology_svg.py, cpu_owners.py, html_text.py |
+| the status page | status_page.py, `status_page_*.py`, page_sections/, topology_map.py, topology_svg.py, cpu_owners.py |
 
 The queue accountant's text and page are in `agent.queues.output`, and the kubectl plugin's tables in `agent.fleet.output`.
 Two modules are more than conversions: explanation.py and replicas.py run the admissions that they describe.
@@ -31,7 +31,7 @@ To change a format:
 | --- | --- |
 | a pod field that the policies read | pods.py; state.py if it must survive a restart |
 | a field of the state file | state.py, and checkpoints/FORMATS.md |
-| a field of the status | status.py; node_messages.py for gRPC; status_page_pods.py for the page |
+| a field of the status | status.py; node_messages.py for gRPC; status_page_pods.py or page_sections/ for the page |
 | a field of the occupancy report | occupancy.py here, in model/ and in policy/; release/reference/report_schema.py |
 
 An error names the path of the field:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from agent.formats.table import format_core_types
-from agent.formats.topology_text import format_bytes
+from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import union_of
 from agent.model.plurals import format_count, format_cpus
 from agent.model.state import Grants

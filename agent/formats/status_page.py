@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from agent.formats.cpu_owners import RESERVED, SHARED
@@ -21,22 +21,26 @@ from agent.formats.interference import (
     describe_measurement,
     has_interference,
 )
+from agent.formats.page_sections.rejections import render_rejections
+from agent.formats.page_sections.resizes import render_resizes
 from agent.formats.status_page_parts import (
+    PAGE_MARKS,
     format_pod_name,
     get_exclusive_cpus,
+    get_free_amount,
     render_colour_swatch,
     render_explain_link,
     render_highlight_attributes,
     render_search_attributes,
+    truncate_message,
 )
 from agent.formats.status_page_pods import render_pods
 from agent.formats.status_page_style import SCRIPT, STYLE
-from agent.formats.table import POD_MARKS
 from agent.formats.topology_map import render_map
 from agent.formats.topology_svg import OWNER_LOOKS, CPUOwner
-from agent.formats.topology_text import format_bytes
+from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet
-from agent.model.plurals import format_count
+from agent.model.state import PodRecord
 from agent.model.topology import Topology
 
 _ICON_SVG = (
@@ -65,6 +69,7 @@ class PageContent:
     topology: Topology | None  # None omits the topology diagram
     owners: Mapping[int, CPUOwner]
     colours: Mapping[str, str]  # pod UID -> CSS class of its CPUs
+    records: Mapping[str, PodRecord] = field(default_factory=dict)  # by UID; the status lacks the sizes of a resize
 
 
 # The search box is outside the replaced content. It stays hidden until the script runs, because it needs JavaScript.
@@ -111,10 +116,6 @@ def _render_document(node: str, head_html: str, header_html: str, main_html: str
     )
 
 
-_LISTED_NODES = 8
-_MAX_MESSAGE_LENGTH = 600  # characters; the explanation page has the full message
-
-
 def render_body(content: PageContent) -> str:
     """Render the content of the page's <main> element."""
     status = attach_measurements_to_pods(content.status)
@@ -124,9 +125,9 @@ def render_body(content: PageContent) -> str:
         _render_problems(status["problems"]),
         _render_unapplied_allocations(status["pods"]),
         _render_interference(status["pods"]),
-        _render_rejections(status),
+        render_rejections(status),
         _render_warnings(status["pods"]),
-        _render_resizes(status["pods"]),
+        render_resizes(status["pods"], content.records),
         _render_topology(content),
         _render_pod_table(content),
         _render_numa_cards(content),
@@ -196,7 +197,7 @@ def _render_interference(pods: Sequence[Mapping[str, Any]]) -> str:
 
 def _render_warnings(pods: Sequence[Mapping[str, Any]]) -> str:
     """Render the reason for each amber badge, and for each pod that asks for exclusive CPUs in vain."""
-    words = {mark: word for mark, word in POD_MARKS.items() if mark != "notApplied"} | {"whyShared": "shared"}
+    words = {mark: word for mark, word in PAGE_MARKS.items() if mark != "notApplied"} | {"whyShared": "shared"}
     affected: dict[tuple[str, str], list[str]] = {}  # a failure of the node affects many pods in the same way
     for pod in pods:
         for mark, word in words.items():
@@ -204,80 +205,10 @@ def _render_warnings(pods: Sequence[Mapping[str, Any]]) -> str:
                 link = render_explain_link(pod, safe(format_pod_name(pod)))
                 affected.setdefault((word, pod[mark]), []).append(link)
     items = "".join(
-        f'<p class="refusal wrap"><span class="pill warn">{word}</span> {", ".join(links)}: {safe(_truncate(message))}</p>'
+        f'<p class="refusal wrap"><span class="pill warn">{word}</span> {", ".join(links)}: {safe(truncate_message(message))}</p>'
         for (word, message), links in affected.items()
     )
     return items and f"<section><h2>Warnings</h2>{items}</section>"
-
-
-def _render_rejections(status: Mapping[str, Any]) -> str:
-    rejected = status["refused"]
-    if not rejected:
-        return ""
-    items = "".join(_render_rejection(each, status["numa"]) for each in rejected)
-    again = '<p class="soft">Rejected pods are retried automatically when resources are released.</p>'
-    return f'<section class="trouble"><h2>Rejected pods ({len(rejected)})</h2>{items}{again}</section>'
-
-
-def _render_rejection(rejection: Mapping[str, Any], numa_nodes: Sequence[Mapping[str, Any]]) -> str:
-    lines = [rejection["message"], *_compare_requests_with_free_resources(rejection["asked"], numa_nodes)]
-    hint = f'<p class="wrap"><b>Hint:</b> {safe(_truncate(rejection["hint"]))}</p>' if rejection["hint"] else ""
-    paragraphs = "".join(f'<p class="wrap">{safe(_truncate(line))}</p>' for line in lines)
-    return (
-        f'<div class="refusal" {render_search_attributes(rejection, "rejected")}>'
-        f'<h3 class="wrap">{safe(format_pod_name(rejection))} '
-        f'<span class="pill bad">{safe(rejection["reason"])}</span></h3>'
-        f"{paragraphs}{hint}<p>{render_explain_link(rejection, 'Show the full explanation')}</p></div>"
-    )
-
-
-def _compare_requests_with_free_resources(
-    exclusive_requests: Mapping[str, int], numa_nodes: Sequence[Mapping[str, Any]]
-) -> Iterator[str]:
-    """Yield one sentence per resource that compares the pod's exclusive request with the free amount on each NUMA node."""
-    for resource, amount in exclusive_requests.items():
-        if not amount:
-            continue
-        free = {node["node"]: _get_free_amount(node, resource) for node in numa_nodes}
-        every = ", ".join(f"NUMA {node}: {_format_amount(resource, count)}" for node, count in free.items())
-        if len(free) > _LISTED_NODES:
-            most = max(free, key=lambda node: free[node])
-            every = (
-                f"{_format_amount(resource, sum(free.values()))} on {len(free)} NUMA nodes; NUMA {most} has the most: "
-            )
-            every += _format_amount(resource, free[most])
-        requested = (
-            format_count(amount, "exclusive CPU") if resource == "cpu" else f"{format_bytes(amount)} of {resource}"
-        )
-        yield f"Requests {requested}; free now: {every}."
-
-
-def _get_free_amount(numa_node: Mapping[str, Any], resource: str) -> int:
-    if resource == "cpu":
-        return len(CPUSet.parse(numa_node["shared"]) | CPUSet.parse(numa_node["freeIsolated"]))
-    return sum(table["free"] for table in numa_node["memory"] if table["type"] == resource)
-
-
-def _format_amount(resource: str, amount: int) -> str:
-    return str(amount) if resource == "cpu" else format_bytes(amount)
-
-
-def _truncate(text: str) -> str:
-    return text if len(text) <= _MAX_MESSAGE_LENGTH else text[:_MAX_MESSAGE_LENGTH] + " …"
-
-
-def _render_resizes(pods: Sequence[Mapping[str, Any]]) -> str:
-    """Render the section on pending and in-progress resizes, or "" if there are none."""
-    waiting = [pod for pod in pods if pod["resize"] != "none"]
-    if not waiting:
-        return ""
-    items = "".join(
-        f'<div class="refusal" {render_search_attributes(pod)}><h3 class="wrap">{safe(format_pod_name(pod))} '
-        f'<span class="pill warn">{safe(pod["resize"])}</span></h3>'
-        f'<p class="wrap">{safe(pod["resizeMessage"])}</p></div>'
-        for pod in waiting
-    )
-    return f"<section><h2>Active resizes ({len(waiting)})</h2>{items}</section>"
 
 
 def _render_repaired_drift(messages: Sequence[str]) -> str:
@@ -300,7 +231,7 @@ def _render_topology(content: PageContent) -> str:
     owners = _add_interference_to_cpu_owners(content)
     readings = content.status.get("interference", ())
     unknown = sorted({each["reason"] for each in readings if each["level"] == "unknown" and each["reason"]})
-    note = f'<p class="soft wrap">Interference is not measured: {safe(_truncate("; ".join(unknown)))}.</p>'
+    note = f'<p class="soft wrap">Interference is not measured: {safe(truncate_message("; ".join(unknown)))}.</p>'
     return (
         f'<section><h2>CPU topology</h2>{_render_legend(content, owners)}<div class="machine" role="group" '
         f'aria-label="CPUs by owner">{render_map(content.topology, owners)}</div>{note if unknown else ""}'
@@ -372,7 +303,7 @@ def _render_numa_card(numa_node: Mapping[str, Any], colours: Mapping[str, str], 
         _render_cpu_item(f"node {number} {name}", f"{render_colour_swatch(colour)} {safe(name)}", cpus)
         for name, colour, cpus in owners
     )
-    free = _get_free_amount(numa_node, "cpu")
+    free = get_free_amount(numa_node, "cpu")
     bar = _render_stacked_bar([(colour, len(cpus)) for _, colour, cpus in owners])
     resources = {"cpu": (f"CPUs: {free} of {len(every)} free{bar}", cpu_items)} if every else {}
     for table in sorted(numa_node["memory"], key=lambda table: table["type"] != "memory"):

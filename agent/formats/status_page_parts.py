@@ -10,6 +10,12 @@ from agent.formats.interference import has_interference
 from agent.formats.table import POD_MARKS
 from agent.model.cpuset import CPUSet
 
+PAGE_MARKS = {
+    **POD_MARKS,
+    "unmetPreferences": "preferences not met",
+}  # a pod's status omits the last key if it is empty
+_MAX_MESSAGE_LENGTH = 600  # characters; the explanation page has the full message
+
 
 def format_pod_name(pod: Mapping[str, Any]) -> str:
     """Return the pod's "namespace/name"."""
@@ -24,6 +30,18 @@ def get_exclusive_cpus(pod: Mapping[str, Any]) -> CPUSet:
     for container in pod["containers"]:
         mask |= CPUSet.parse(container["cpus"]).mask if container["isolation"] != "host" else 0
     return CPUSet(mask)
+
+
+def get_free_amount(numa_node: Mapping[str, Any], resource: str) -> int:
+    """Return the free CPUs or bytes of an entry of `numa` in the status."""
+    if resource == "cpu":
+        return len(CPUSet.parse(numa_node["shared"]) | CPUSet.parse(numa_node["freeIsolated"]))
+    return sum(table["free"] for table in numa_node["memory"] if table["type"] == resource)
+
+
+def truncate_message(text: str) -> str:
+    """Cut off a message that is too long for the page."""
+    return text if len(text) <= _MAX_MESSAGE_LENGTH else text[:_MAX_MESSAGE_LENGTH] + " …"
 
 
 def render_colour_swatch(classes: str) -> str:
@@ -47,7 +65,7 @@ def render_highlight_attributes(key: str, cpus: CPUSet) -> str:
 def render_search_attributes(pod: Mapping[str, Any], *extra_keywords: str) -> str:
     """Return the HTML attributes that the page's search box uses to filter pods: the pod's name and keywords."""
     containers = [container["name"] for container in pod.get("containers", ())]
-    marks = [word for mark, word in POD_MARKS.items() if pod.get(mark)]
+    marks = [word for mark, word in PAGE_MARKS.items() if pod.get(mark)]
     marks += ["disturbed"] if has_interference(pod) else []
     text = " ".join([format_pod_name(pod), *containers, pod["qos"], pod.get("phase", ""), *marks, *extra_keywords])
     return f'data-pod="{safe(format_pod_name(pod))}" data-words="{safe(text.lower())}"'

@@ -8,6 +8,7 @@ from typing import Any
 from agent.formats.html_text import safe
 from agent.formats.interference import has_interference, summarize_measurement
 from agent.formats.status_page_parts import (
+    PAGE_MARKS,
     format_pod_name,
     get_exclusive_cpus,
     render_colour_swatch,
@@ -15,13 +16,14 @@ from agent.formats.status_page_parts import (
     render_highlight_attributes,
     render_search_attributes,
 )
-from agent.formats.table import POD_MARKS
-from agent.formats.topology_text import format_bytes
+from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet
 
 PodStatus = Mapping[str, Any]  # an entry of `pods` in the status, with its interference `readings`
 
 _EXPANDED_PODS = 32  # further pinned pods are collapsed
+_NAME_END = 6  # characters that are never cut: a controller ends a pod's name with "-" and five random characters
+_MAX_WHOLE_NAME = 16  # characters that fit even on a phone
 _PINNED_COLUMNS = ("Pod", "CPUs", "NUMA", "Containers", "Memory", "State")
 _SHARED_COLUMNS = ("Pod", "QoS", "Reason", "State")
 
@@ -37,19 +39,26 @@ def render_pods(status: Mapping[str, Any], colours: Mapping[str, str]) -> str:
     content = _render_table(_PINNED_COLUMNS, pinned[:_EXPANDED_PODS]) or '<p class="soft">No pod is pinned.</p>'
     if more := pinned[_EXPANDED_PODS:]:
         content += f'<details id="more-pods"><summary>{len(more)} more</summary>{_render_table(_PINNED_COLUMNS, more)}</details>'
-    sections = f"<section><h2>Pinned pods ({len(pinned)})</h2>{content}</section>"
+    sections = f"<section {_size_name_column(pods)}><h2>Pinned pods ({len(pinned)})</h2>{content}</section>"
     if shared:
         cpus = status["cpus"]["online" if status.get("released") else "shared"]
         sections += (
-            f'<section><details id="shared-pods"><summary><h2>Shared pods ({len(shared)})</h2></summary>'
+            f'<section {_size_name_column(pods)}><details id="shared-pods">'
+            f"<summary><h2>Shared pods ({len(shared)})</h2></summary>"
             f'<p class="soft wrap">These pods run on CPUs <span class="cpus">{cpus}</span>.</p>'
             f"{_render_table(_SHARED_COLUMNS, shared)}</details></section>"
         )
     return sections
 
 
+def _size_name_column(pods: Sequence[PodStatus]) -> str:
+    """Return the attribute that widens the first column for long names. A character takes about 0.7% of a wide page."""
+    longest = max(len(format_pod_name(pod)) for pod in pods)
+    return f'style="--name-width:{min(max(round(0.7 * longest) + 3, 24), 46)}%"'
+
+
 def _has_problem(pod: PodStatus) -> bool:
-    return has_interference(pod) or any(pod[mark] for mark in POD_MARKS)
+    return has_interference(pod) or any(pod.get(mark) for mark in PAGE_MARKS)
 
 
 def _is_pinned(pod: PodStatus) -> bool:
@@ -74,8 +83,15 @@ def _render_cell(column: str, text: str, html: str | None = None) -> str:
 
 
 def _render_name_cell(pod: PodStatus, colour: str = "") -> str:
-    name, swatch = safe(format_pod_name(pod)), f"{render_colour_swatch(colour)} " if colour else ""
-    return f'<th scope="row" title="{name}">{swatch}{render_explain_link(pod, name)}</th>'
+    """Render a pod's name. If it does not fit, it loses its middle, because its end tells replicas apart."""
+    name, swatch = format_pod_name(pod), f"{render_colour_swatch(colour)} " if colour else ""
+    text = safe(name)
+    if len(name) > _MAX_WHOLE_NAME:
+        split = max(len(pod["name"]) - _NAME_END, 1)
+        start, end = pod["name"][:split], pod["name"][split:]
+        namespace = f'<span class="namespace">{safe(pod["namespace"])}/</span>'  # on a phone, it has its own line
+        text = f'<span class="name-start">{namespace}{safe(start)}</span>{safe(end)}'
+    return f'<th scope="row" title="{safe(name)}">{swatch}{render_explain_link(pod, text)}</th>'
 
 
 def _render_pinned_row(pod: PodStatus, colour: str, cpus_by_numa_node: Mapping[int, CPUSet]) -> str:
@@ -131,8 +147,8 @@ def _render_badges(pod: PodStatus) -> Iterator[str]:
     for reading in pod["readings"].values():
         if reading["excess"]:
             yield _render_badge("bad", summarize_measurement(reading), "interference on the pod's exclusive CPUs")
-    for mark, word in POD_MARKS.items():
-        if pod[mark]:
+    for mark, word in PAGE_MARKS.items():
+        if pod.get(mark):
             yield _render_badge("bad" if mark == "notApplied" else "warn", word, pod[mark])
     if pod["resize"] != "none":
         yield _render_badge("warn", f"resize {pod['resize']}", pod["resizeMessage"])

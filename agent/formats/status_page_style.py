@@ -37,7 +37,8 @@ background:var(--card);color:var(--ink)}#find output{font-size:13px;color:var(--
 .facts b{font-weight:600}
 .trouble{border-color:var(--bad);border-left-width:5px}.trouble ul{margin:0;padding-left:20px}
 .refusal{border-top:1px solid var(--line);padding:9px 0 8px}.refusal:first-of-type{border-top:0;padding-top:0}
-.refusal:last-child{padding-bottom:0}
+.refusal:last-child{padding-bottom:0}.refusal h3{margin:0}.refusal p{margin:2px 0;font-size:14px}
+.note{display:inline-block}.note,.refusal summary{font-size:13px;font-weight:400}.refusal summary{color:var(--soft)}
 .machine{padding-bottom:4px}.machine~p{font-size:13px}p.refusal{margin:0;font-size:14px}
 .legend{display:flex;flex-wrap:wrap;gap:4px 16px;list-style:none;padding:0;margin:0 0 10px;font-size:13px}
 .legend li,.who{cursor:default;border-radius:4px}.legend li{display:flex;gap:6px;align-items:center}
@@ -50,13 +51,16 @@ background:var(--card);color:var(--ink)}#find output{font-size:13px;color:var(--
 .node-card li{display:flex;gap:8px;justify-content:space-between}.node-card li span:last-child{text-align:right}
 .bar{display:block;width:100%;height:8px;margin:1px 0 4px;border-radius:3px}
 .bar rect[class]{stroke:none}.bar .taken{fill:var(--accent)}.bar .rest{fill:var(--line)}
-summary{cursor:pointer}summary h2{display:inline}#more-pods summary{padding-top:6px;font-size:14px;color:var(--accent)}
+summary{cursor:pointer}summary h2{display:inline}
+#more-pods>summary,#more-rejections>summary{padding-top:6px;font-size:14px;color:var(--accent)}
 .pods{border-collapse:collapse;table-layout:fixed;width:100%;font-size:14px;line-height:20px}
 .pods th,.pods td{text-align:left;padding:2px 12px 2px 0;border-top:1px solid var(--line);white-space:nowrap;overflow:hidden;
 text-overflow:ellipsis}.pods thead th{border-top:0;font-size:12px;color:var(--soft);font-weight:600}
 .pods tbody th{font-weight:400}.pods a{text-decoration:none}.pods a:hover{text-decoration:underline}
-.pods .pill{font-size:12px;line-height:17px;padding:0 8px}
-.pod-column{width:24%}.cpus-column{width:15%}.numa-column{width:6%}.memory-column{width:11%}.state-column{width:14%}
+.name-start{display:inline-block;max-width:calc(100% - 18px - 5.2em);overflow:hidden;text-overflow:ellipsis;vertical-align:bottom;
+text-decoration:inherit}.pods td.state-column{white-space:normal}
+.pods .pill{font-size:12px;line-height:17px;padding:0 8px;border-radius:9px;max-width:100%;overflow-wrap:anywhere}
+.pod-column{width:var(--name-width)}.cpus-column{width:13%}.numa-column{width:6%}.memory-column{width:10%}.state-column{width:14%}
 .qos-column{width:10%}td.cpus-column{font-family:ui-monospace,Menlo,'DejaVu Sans Mono',monospace;font-size:13px}
 [data-cpus]{transition:background .1s}[data-cpus].on{background:color-mix(in srgb,var(--lit) 16%,transparent)}
 .map rect.cpu{transition:opacity .12s}
@@ -68,7 +72,8 @@ footer{padding-bottom:26px;font-size:13px;color:var(--soft)}
 header{position:static}#find{order:1;width:100%}#find input{width:100%}.help{display:none}
 .nodes:has(>:nth-child(3)){grid-template-columns:none;grid-auto-flow:column;grid-auto-columns:80%;overflow-x:auto}
 .numa-column,.containers-column,.memory-column,.reason-column{display:none}
-.pod-column{width:48%}.cpus-column,.qos-column{width:33%}.state-column{width:19%}
+.namespace{display:block;font-size:10px;line-height:12px;color:var(--soft);overflow:hidden;text-overflow:ellipsis}
+.pod-column{width:50%}.cpus-column,.qos-column{width:24%}.state-column{width:26%}
 .pods,td.cpus-column{font-size:12px}.pods th,.pods td{padding-right:4px}.pods .pill{padding:0 5px;font-size:11px}}
 @media (prefers-reduced-motion:reduce){*{transition:none!important}}
 @media print{#link,.skip{display:none}section{break-inside:avoid}}

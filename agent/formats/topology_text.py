@@ -13,6 +13,7 @@ from enum import StrEnum
 
 from agent.formats.safe_text import visible
 from agent.formats.terminal_text import unwrapped
+from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
 from agent.model.topology import Cache, Device, NUMANode, Topology
@@ -147,16 +148,6 @@ def _format_cache_name(cache: Cache) -> str:
 def _format_cache_size(cache: Cache) -> tuple[str, ...]:
     """Return the formatted cache size, if it is known."""
     return () if cache.size_kib is None else (format_bytes(cache.size_kib * 1024),)
-
-
-def format_bytes(count: int) -> str:
-    """Format a byte count for display: "62.8 GiB", "2 MiB"."""
-    amount, unit = float(count), "B"
-    for larger in ("KiB", "MiB", "GiB", "TiB", "PiB"):
-        if amount < 1024:
-            break
-        amount, unit = amount / 1024, larger
-    return f"{amount:.0f} {unit}" if amount == int(amount) or amount >= 100 else f"{amount:.1f} {unit}"
 
 
 _DEVICE_KINDS = {"network": "network", "gpu": "GPU", "nvme": "NVMe"}

@@ -90,4 +90,6 @@ class StatusPage:
 
 def _render_page_body(view: NodeView, machine: Topology, interference: NodeInterference) -> str:
     owners = cpu_owners(view.state, view.managers)
-    return render_body(PageContent(view.status(interference=interference), machine, owners, pod_colours(view.state)))
+    return render_body(
+        PageContent(view.status(interference=interference), machine, owners, pod_colours(view.state), view.state.pods)
+    )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ import pytest
 from agent.cli import main
 from agent.formats.occupancy_text import format_occupancy
 from agent.formats.terminal_text import display_width, wrap_line
-from tests.support.agents import Agent, pod_text, running
+from tests.support.agents import Agent, pod_text, queued_pod_text, running
 
 REFERENCE = Path(__file__).resolve().parents[2] / "docs/reference"
 
@@ -50,10 +51,37 @@ def test_table_shows_the_four_sizes_of_a_deferred_resize(agent: Agent, capsys, m
     )
 
 
+def test_pod_argument_selects_pods_in_text_and_json(agent: Agent, capsys) -> None:
+    socket = "--socket", agent.directory / "node.sock"
+    status, text = occupancy(capsys, *socket, "pod/batch")
+    assert (status, {line.split()[0] for line in text.splitlines()}) == (0, {"POD", "default/batch"})
+    report = json.loads(occupancy(capsys, *socket, "db", "-o", "json")[1])
+    jsonschema.validate(report, json.loads((REFERENCE / "report.schema.json").read_text()))
+    assert ([pod["name"] for pod in report["pods"].values()], report["totals"]["cpu"]) == (["db"], "32")
+    status, text = occupancy(capsys, *socket, "db", "-n", "other")
+    assert (status, "did you mean default/db?" in text) == (2, True)
+    assert occupancy(capsys, *socket, "-n", "other") == (0, "no pods\n")
+
+
 def test_json_output_is_a_valid_report(agent: Agent, capsys) -> None:
     report = json.loads(occupancy(capsys, "--socket", agent.directory / "node.sock", "-o", "json")[1])
     jsonschema.validate(report, json.loads((REFERENCE / "report.schema.json").read_text()))
     assert report["totals"]["cpu"] == "32"
+
+
+def test_filtered_watch_ignores_changes_of_other_pods(tmp_path: Path) -> None:
+    with running(tmp_path) as agent:
+        command = [sys.executable, "-m", "agent", "occupancy", "-w", "-o", "json", "--queue", "prod"]
+        with subprocess.Popen([*command, "--socket", agent.directory / "node.sock"], stdout=subprocess.PIPE) as process:
+            try:
+                first = json.loads(process.stdout.readline())
+                for name, queue in (("other", "research"), ("db", "prod")):
+                    agent.manifest(name, queued_pod_text(name, "1", queue))
+                    agent.until_pod(name)
+                second = json.loads(process.stdout.readline())
+            finally:
+                process.terminate()
+    assert (first["pods"], [pod["name"] for pod in second["pods"].values()]) == ({}, ["db"])
 
 
 def test_watch_prints_each_full_report_on_one_line(agent: Agent) -> None:
@@ -94,4 +122,23 @@ def test_long_and_hostile_names_fit_80_columns() -> None:
     lines = [part for line in format_occupancy(report, width=80) for part in wrap_line(line, 80)]
     assert max(map(display_width, lines)) <= 80
     assert "\x1b[2J" not in "".join(lines)
-    assert all(head in lines[2] for head in ("DESIRED", "ALLOCATED", "ACTUAL", "EFFECTIVE", "NUMA"))
+    assert all(head in lines[2] for head in ("QUEUE", "DESIRED", "ALLOCATED", "EFFECTIVE"))
+
+
+@pytest.mark.parametrize(
+    ("actual", "last_heads", "sizes"),
+    [
+        ("6100Mi", "ALLOCATED EFFECTIVE NUMA", "6.0 GiB 6.0 GiB 6.0 GiB"),
+        ("6110Mi", "ALLOCATED ACTUAL EFFECTIVE", "6100 MiB 6100 MiB 6110 MiB 6100 MiB"),
+    ],
+)
+def test_narrow_table_keeps_the_queue_and_every_size_that_differs(actual: str, last_heads: str, sizes: str) -> None:
+    report = json.loads((REFERENCE / "report.sample.json").read_text())
+    (pod,) = report["pods"].values()
+    pod |= {key: {"memory": "6100Mi"} for key in ("requested", "allocated", "effective")}
+    pod |= {"actual": {"memory": actual}, "queue": "serving", "name": "recommendation-server-7d9f8b6c5d-x7k2p"}
+    head, row = (
+        " ".join(re.sub(r"\x1b\[\d+m", "", each).split()) for each in list(format_occupancy(report, width=80))[2:4]
+    )
+    assert head == f"POD QUEUE RESOURCE DESIRED {last_heads}"
+    assert f"-x7k2p serving memory {sizes}" in row

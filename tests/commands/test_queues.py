@@ -120,7 +120,7 @@ def test_status_command_accepts_json_on_stdin() -> None:
         "items": [{"apiVersion": "scheduling.run.ai/v2", "kind": "Queue", "metadata": {"name": "a"}}],
     }
     result = run("status", "-", "--total", "cpu=64,memory=512Gi,gpu=8", text=json.dumps(queues))
-    assert "cpu 64 cores, memory 512 Gi, gpu 8 GPUs" in result.output
+    assert "cpu 64 cores, memory 512 GiB, gpu 8 GPUs" in result.output
 
 
 @pytest.mark.parametrize(

@@ -22,13 +22,13 @@ def cells(worker: Worker, *columns: str) -> list[str]:
 def test_node_row_shows_policies_and_free_resources_per_numa_node() -> None:
     worker = Worker(small(), named("db", guaranteed("2", "3Gi")))
     assert cells(worker, "STATUS", "POLICY", "FREE-CPUS", "FREE-MEMORY", "PINNED", "REASON") == [
-        "Ready", "static/Static/single-numa-node", "0:1,1:4", "0:60Gi,1:64Gi", "1", ""
+        "Ready", "static/Static/single-numa-node", "0:1,1:4", "0:60GiB,1:64GiB", "1", ""
     ]  # fmt: skip
 
 
 def test_free_amount_is_hidden_when_the_manager_policy_is_none() -> None:
     assert cells(Worker(small(memory_policy="None")), "FREE-CPUS", "FREE-MEMORY") == ["0:3,1:4", "<none>"]
-    assert cells(Worker(small(cpu_policy="none")), "FREE-CPUS", "FREE-MEMORY") == ["<none>", "0:63Gi,1:64Gi"]
+    assert cells(Worker(small(cpu_policy="none")), "FREE-CPUS", "FREE-MEMORY") == ["<none>", "0:63GiB,1:64GiB"]
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ import base64
 import hashlib
 import re
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -20,10 +21,11 @@ from agent.policy.cgroups.verification import NodeVerification
 from agent.policy.discovery import policy_machine
 from agent.policy.managers import ManagerConfig, start
 from agent.serve.node_view import NodeView
+from tests.policy.cpu_machines import regular
 from tests.serve.views import empty_view, exclusive, shared, with_pods
 from tests.support.agents import TWO_SOCKETS
 from tests.support.html_outline import Outline
-from tests.support.nodes import GIB, PODS_ON, named
+from tests.support.nodes import GIB, PODS_ON, named, node
 from tests.support.pods import app, sized
 
 MACHINE = read_topology(TWO_SOCKETS)
@@ -44,7 +46,7 @@ def two_sockets(*, scope: str = "pod") -> NodeView:
 
 def body(view: NodeView) -> str:
     owners = cpu_owners(view.state, view.managers)
-    return render_body(PageContent(view.status(), MACHINE, owners, pod_colours(view.state)))
+    return render_body(PageContent(view.status(), MACHINE, owners, pod_colours(view.state), view.state.pods))
 
 
 def pod_level(name: str) -> Pod:
@@ -109,9 +111,60 @@ def test_rejection_shows_requested_free_and_allocated_resources() -> None:
     view = with_pods(two_sockets(), exclusive("a", 14), exclusive("b", 12), exclusive("late", 9))
     text = Outline(body(view)).text
     assert "Rejected pods (1)" in text
-    assert "Requests 9 exclusive CPUs; free now: NUMA 0: 1, NUMA 1: 4." in text
+    assert "Requests 9 exclusive CPUs (5 free, at most 4 on one NUMA node) and 1 GiB of memory (" in text
     second = text[text.index("NUMA node 1") :]
     assert "default/b" in second[: second.index("shared pool (free)")]
+
+
+def test_rejections_are_compact() -> None:
+    view = empty_view(node(regular(64, sockets=2, numa=8), topology_policy="single-numa-node"))
+    html = body_without_map(with_pods(view, *(exclusive(f"big-{number}", 9) for number in range(5))))
+    section = html[html.index("Rejected pods (5)") :].partition("</section>")[0]
+    assert section.count("NUMA node 7 has 8 of 8 assignable CPUs free") == 5, "each message stays available"
+    expanded = Outline(
+        re.sub(r"<details.*?</details>", "", section.partition('<details id="more-rejections">')[0])
+    ).text
+    assert expanded.count("Requests 9 exclusive CPUs (63 free, at most 8 on one NUMA node).") == 3
+    assert "NUMA node 7" not in expanded
+
+
+def body_without_map(view: NodeView) -> str:
+    return render_body(PageContent(view.status(), None, {}, {}, view.state.pods))
+
+
+@pytest.mark.parametrize(
+    ("sizes", "change"),
+    [
+        ([("cpu=1", "cpu=2"), ("cpu=1", "cpu=3")], "main: cpu limit 2 → 3"),
+        (
+            [("cpu=1 memory=1Gi", "memory=1Gi"), ("cpu=2 memory=2Gi", "memory=2Gi")],
+            "cpu request 1 → 2, memory 1 GiB → 2 GiB",
+        ),
+        ([("memory=6100Mi", ""), ("memory=6110Mi", "")], "main: memory request 6100 MiB → 6110 MiB"),
+        ([("cpu=1", ""), ("cpu=2", ""), ("cpu=2000", "")], "main: cpu request 1 → 2 → 2k"),
+    ],
+)
+def test_active_resize_shows_old_and_new_size(sizes: list[tuple[str, str]], change: str) -> None:
+    view = empty_view()
+    for requests, limits in sizes:
+        view = with_pods(view, named("db", app(requests, limits, name="main"), app(name="idle")))
+    text = Outline(body_without_map(view)).text.partition("Active resizes (1)")[2].partition("Pinned pods")[0]
+    assert change in text
+    assert "idle" not in text
+
+
+def test_unmet_preferences_are_a_mark_like_the_others() -> None:
+    status = with_pods(two_sockets(), exclusive("a", 2), exclusive("b", 2)).status()
+    status["pods"][1] = {**status["pods"][1], "unmetPreferences": "no <b>free core"}
+    html = render_body(PageContent(status, None, {}, {}))
+    page = Outline(html)
+    assert pod_rows(html) == ["default/b", "default/a"]
+    assert "Warnings preferences not met default/b : no <b>free core" in page.text
+    assert [each["class"] for _, each in page.elements if each.get("title") == "no <b>free core"] == ["pill warn"]
+    assert ["preferences not met" in each["data-words"] for _, each in page.elements if "data-words" in each] == [
+        True,
+        False,
+    ]
 
 
 def pod_rows(html: str) -> list[str]:
@@ -180,11 +233,13 @@ def test_cpu_elements_are_keyboard_focusable() -> None:
 @given(st.text(st.characters(), max_size=60))
 def test_pod_names_are_escaped(name: str) -> None:
     view = two_sockets()
-    hostile = Pod(f"u{name}", f"n{name}", f"s{name}", exclusive("x", 2).containers)
+    hostile = Pod(f"u{name}", f"a-name-that-is-cut{name}", f"s{name}", exclusive("x", 2).containers)
     view = with_pods(view, hostile, Pod("late", f"late{name}", "d", exclusive("x", 50).containers))
     status = view.status()
     status["problems"], status["drift"] = [name], [name]
-    calm = with_pods(two_sockets(), exclusive("x", 2), Pod("late", "late", "d", exclusive("x", 50).containers))
+    calm = with_pods(
+        two_sockets(), exclusive("a-name-that-is-cut", 2), Pod("late", "late", "d", exclusive("x", 50).containers)
+    )
     calm_status = calm.status()
     calm_status["problems"], calm_status["drift"] = ["-"], ["-"]
     shapes = []

@@ -58,11 +58,11 @@ def output(user: User, *arguments: str) -> str:
 
 def test_nodes_command_prints_a_table(user: User) -> None:
     assert output(user, "nodes").splitlines() == [
-        "NAME   STATUS     POLICY                           FREE-CPUS   FREE-MEMORY     REASON",
-        "n1     Ready      static/Static/single-numa-node   0:3,1:0     0:63Gi,1:63Gi",
-        "n2     Degraded   static/Static/single-numa-node   0:3,1:4     0:63Gi,1:64Gi   NRI: \\u001b[2Jgone\\nn9 Ready",
+        "NAME   STATUS     POLICY                           FREE-CPUS   FREE-MEMORY       REASON",
+        "n1     Ready      static/Static/single-numa-node   0:3,1:0     0:63GiB,1:63GiB",
+        "n2     Degraded   static/Static/single-numa-node   0:3,1:4     0:63GiB,1:64GiB   NRI: \\u001b[2Jgone\\nn9 Ready",
         (
-            "n3     NoAgent    <none>                           <none>      <none>          "
+            "n3     NoAgent    <none>                           <none>      <none>            "
             "no agent pod and no NodeResourceTopology object"
         ),
     ]

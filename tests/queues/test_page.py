@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import re
 from dataclasses import replace
 
 import pytest
 
 from agent.formats.queue_objects import decode_objects
-from agent.model.pod import PodCondition, PodStatus
+from agent.model.pod import ContainerStatus, PodCondition, PodStatus
 from agent.model.queue import Queue
 from agent.model.state import ResizeState
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
@@ -54,7 +55,7 @@ def test_healthy_page_shows_no_problems() -> None:
     page = page_outline(report_all_nodes(accountant()))
     assert [a["class"] for tag, a in page.elements if "pill" in a.get("class", "")] == ["pill good"]
     assert "every node accounted for" in page.text
-    assert "Total capacity: cpu 192 cores , memory 768 Gi , gpu 0 GPUs" in page.text
+    assert "Total capacity: cpu 192 cores , memory 768 GiB , gpu 0 GPUs" in page.text
     assert "Queues: 3 Nodes: 3 Reservations: 0" in page.text
     assert "Problems" not in page.text
     assert "Pending resize reservations" not in page.text
@@ -182,9 +183,9 @@ def one_queue(view_of_it: AccountantView, **values: float) -> AccountantView:
             id="or at the allocation above the limit",
         ),
         pytest.param(
-            (-1, -1), {"allocated": 4_000}, {"held": 80}, id="no limit: headroom and no mark"
+            (-1, -1), {"allocated": 4_000}, {"held": 40}, id="no limit: a bar ends at the capacity"
         ),
-        pytest.param((-1, -1), {"allocated": 9_000}, {"held": 90}, id="scale is capped at total capacity"),
+        pytest.param((-1, -1), {"allocated": 9_000}, {"held": 90}, id="also if it is nearly full"),
         pytest.param((-1, -1), {"allocated": 12_000}, {"held": 100}, id="or at the allocation above total capacity"),
         pytest.param((0, 0), {"allocated": 1_000}, {"held": 100, "mark limit": 0}, id="zero limit is marked"),
     ],
@@ -261,6 +262,32 @@ def test_pending_jobs_are_listed_with_their_queue_and_request() -> None:
     assert "prod/pg leaf 1 of 2 3 cores" in text
 
 
+@pytest.mark.parametrize(
+    ("actual", "change"),
+    [
+        ({"cpu": "2"}, "2 cores → 5 cores "),
+        ({"cpu": "5", "memory": "6100Mi"}, "6.0 GiB → 0 B "),
+        ({"cpu": "5"}, "same totals "),
+        ({"cpu": "-1"}, ""),
+    ],
+)
+def test_reported_resize_shows_its_old_and_new_size(actual: dict[str, str], change: str) -> None:
+    found = report_all_nodes(accountant())
+    document = json.loads(encode_report(delta("n0", 1, 2, u0=reported(5, "db")._replace(resize=ResizeState.DEFERRED))))
+    document["pods"]["u0"] |= {"actual": actual, "requested": {"cpu": "5"}}
+    found.take_report(decode_report(json.dumps(document).encode()), 1)
+    assert f"prod/db leaf n0 deferred {change}5 cores" in activity_text(found)
+
+
+def test_resize_on_node_without_agent_shows_the_size_in_its_status() -> None:
+    found, wanted = accountant(), pod({"cpu": "6"})
+    running = ContainerStatus(wanted.containers[0].name, resources=pod({"cpu": "2"}).containers[0].resources)
+    conditions = (PodCondition("PodResizePending", "True", "Deferred"),)
+    status = PodStatus(phase="Running", conditions=conditions, container_statuses=(running,))
+    found.take_objects(objects(), 1, {"r": replace(wanted, uid="r", name="r", node_name="n0", status=status)})
+    assert "prod/r leaf n0 deferred 2 cores → 6 cores 6 cores" in activity_text(found)
+
+
 def test_resize_that_a_node_reports_is_listed_until_it_completes() -> None:
     found = report_all_nodes(accountant())
     deferred = delta("n0", 1, 2, u0=reported(5, "<b>db")._replace(resize=ResizeState.DEFERRED))
@@ -296,7 +323,7 @@ def test_reservations_are_listed_with_remaining_amount_and_expiry() -> None:
     resize(found, "u0", 2, 4)
     text = page_outline(found).text
     assert "Pending resize reservations (1)" in text
-    assert re.search(r"prod/u0 leaf 2 cores 0 bytes \d\d:\d\d:\d\d UTC", text)
+    assert re.search(r"prod/u0 leaf 2 cores 0 B \d\d:\d\d:\d\d UTC", text)
     assert "Reservations: 1" in text
 
 

@@ -62,6 +62,7 @@ def test_rejects_total_with_invalid_quantity() -> None:
         (MEMORY, 5e9, "5 GB"),
         (MEMORY, 5e6, "5 MB"),
         (MEMORY, 5e3, "5000 bytes"),
+        (MEMORY, 25168678912.0, "25168678912 bytes (23.4 GiB)"),
     ],
 )
 def test_amounts_are_formatted_exactly(resource: ResourceName, amount: float, text: str) -> None:

@@ -64,6 +64,17 @@ def test_usage_bar_shows_allocation_and_fair_share_marker() -> None:
     assert "#" not in none
 
 
+def test_unlimited_queue_has_rounded_memory_and_a_bar_that_ends_at_the_capacity() -> None:
+    queues = [queue("half"), queue("tiny")]
+    sizes = [amounts(memory=25168678912), amounts(memory=1048476 * 1024)]
+    shares = by_name([share(each, allocated=size, fair=size) for each, size in zip(queues, sizes, strict=True)])
+    _, half, tiny = (
+        " ".join(each.split()) for each in tree_lines(build(queues)[0], shares, total=amounts(memory=5e10))
+    )
+    assert half.startswith("half 100 memory ##########|......... 23.4 GiB ")
+    assert tiny.startswith("tiny 100 memory #|.................. 1024 MiB ")
+
+
 def test_reserved_column_appears_only_with_reservations() -> None:
     queues = [queue("leaf", cpu=(1000, 2000), gpu=(1, 1))]
     tree, shares = build(queues)[0], by_name([share(queues[0], allocated=amounts(cpu=1000, gpu=1))])

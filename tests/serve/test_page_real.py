@@ -82,7 +82,7 @@ def test_page_keeps_updating_after_agent_restart(agent: Agent, browser: Browser)
     agent.manifest("huge", pod_text("huge", "200"))
     text = browser.until(_TEXT, lambda text: "Rejected pods (1)" in text)
     assert "default/huge" in text
-    assert "Requests 200 exclusive CPUs; free now: NUMA 0:" in text
+    assert "Requests 200 exclusive CPUs (29 free, at most 16 on one NUMA node)" in text
     assert browser.complaints() == []
 
     agent.kill()
@@ -128,6 +128,36 @@ def test_page_fits_phone_without_horizontal_scrolling(agent: Agent, tmp_path: Pa
         browser.open(address(agent))
         widths = browser.run("return [document.documentElement.scrollWidth, window.innerWidth]")
         assert widths[0] <= widths[1]
+
+
+_CUT = """
+const sticksOut = (part, cell) => {
+  const range = document.createRange();
+  range.selectNodeContents(part);
+  return range.getBoundingClientRect().right > cell.getBoundingClientRect().right;
+};
+const starts = [...document.querySelectorAll('.name-start')], pills = [...document.querySelectorAll('.pods .pill')];
+return {
+  starts: starts.filter(start => start.scrollWidth > start.clientWidth).length,
+  ends: starts.filter(start => sticksOut(start.nextSibling, start.closest('th'))).length,
+  badges: pills.map(pill => sticksOut(pill, pill.closest('td'))),
+};
+"""
+
+
+def test_long_names_keep_their_end_and_badges_are_whole(agent: Agent, browser: Browser) -> None:
+    names = [f"recommendation-inference-server-7d9f8b6c5d-{end}" for end in ("x7k2p", "wwmww")]
+    for name in names:
+        agent.manifest(name, pod_text(name, "2"))
+    agent.until(lambda status: len(status["pods"]) == 2)
+    agent.manifest(names[0], pod_text(names[0], "4"))
+    agent.until(lambda status: any(pod["resize"] == "infeasible" for pod in status["pods"]))
+    for width, cut_starts in ((1440, 0), (390, 2)):
+        metrics = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": False}
+        browser.call("POST", "/goog/cdp/execute", {"cmd": "Emulation.setDeviceMetricsOverride", "params": metrics})
+        browser.open(address(agent))
+        assert browser.run(_CUT) == {"starts": cut_starts, "ends": 0, "badges": [False]}
+    assert "main: cpu 2 → 4" in browser.run(_TEXT)
 
 
 def test_filter_finds_pod_and_highlights_its_cpus(agent: Agent, browser: Browser) -> None:

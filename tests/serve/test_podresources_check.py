@@ -52,15 +52,15 @@ VIEW = PodResourcesView(
 )
 TEXT = """\
 {path}: connected
-ALLOCATABLE    AMOUNT  NUMA
-CPUs           2-7     -
-hugepages-2Mi  512Mi   1
+ALLOCATABLE    AMOUNT   NUMA
+CPUs           2-7      -
+hugepages-2Mi  512 MiB  1
 
-POD             CONTAINER  CPUS  MEMORY            DEVICES
-team-a/trainer  main       2-3   1Gi on NUMA 0-1   -
-team-a/trainer  logs       -     -                 -
-default/whole   (pod)      4-7   1000 B on NUMA 0  -
-default/whole   a          -     -                 -
+POD             CONTAINER  CPUS  MEMORY             DEVICES
+team-a/trainer  main       2-3   1 GiB on NUMA 0-1  -
+team-a/trainer  logs       -     -                  -
+default/whole   (pod)      4-7   1000 B on NUMA 0   -
+default/whole   a          -     -                  -
 team-a/trainer logs: runs in the node's shared pool: exclusive CPUs require a Guaranteed pod with integer CPU \
 requests, admitted under the static CPU policy
 team-a/trainer logs: memory is pinned to NUMA nodes only for Guaranteed pods

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet, format_list
 from agent.model.plurals import format_count
 from agent.model.pod import Container, ContainerKind
@@ -73,12 +74,16 @@ def anchors(containers: Iterable[Container], held: Mapping[str, CPUSet], reusabl
 def _format_requested_and_free_amounts(managers: Managers, situation: Situation, resource: str) -> str:
     """Format the requested and free amounts: "cpu: requested 4; NUMA node 0 has 1 of 6 assignable CPUs free"."""
     rows = _free_and_total_by_numa_node(managers, situation, resource)
+
+    def show(amount: int) -> str:
+        return f"{amount} ({format_bytes(amount)})" if amount and resource != "cpu" else str(amount)
+
     unit = "assignable CPUs" if resource == "cpu" else "allocatable bytes"
-    listed = [f"NUMA node {node} has {free} of {total} {unit} free" for node, free, total in rows[:_LISTED_NODES]]
+    listed = [f"NUMA node {node} has {show(free)} of {total} {unit} free" for node, free, total in rows[:_LISTED_NODES]]
     if rest := rows[_LISTED_NODES:]:
         others = format_count(len(rest), "more node has", "more nodes have")
-        listed.append(f"{others} {sum(free for _, free, _ in rest)} free")
-    return f"{resource}: requested {situation.asked[resource]}; {', '.join(listed)}"
+        listed.append(f"{others} {show(sum(free for _, free, _ in rest))} free")
+    return f"{resource}: requested {show(situation.asked[resource])}; {', '.join(listed)}"
 
 
 def _free_and_total_by_numa_node(managers: Managers, situation: Situation, resource: str) -> list[tuple[int, int, int]]:

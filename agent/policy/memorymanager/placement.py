@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from agent.model.byte_sizes import format_exact_bytes
 from agent.model.cpuset import NodeMask, bits, node_ids, node_mask
 from agent.model.state import Blocks, NUMANodeState
 from agent.policy.memorymanager.static import MachineState, Request, Reusable, place
@@ -115,7 +116,10 @@ def _free_bytes(machine: MachineState, nodes: NodeMask, resource: str) -> int:
 def _describe_shortfall(machine: MachineState, request: Mapping[str, int]) -> str:
     parts = []
     for resource, size in sorted(request.items()):
-        free = ", ".join(f"{_free_bytes(machine, 1 << node, resource)} on NUMA node {node}" for node in sorted(machine))
-        parts.append(f"{size} bytes of {resource} were requested (free bytes: {free})")
+        free = ", ".join(
+            f"{format_exact_bytes(_free_bytes(machine, 1 << node, resource))} on NUMA node {node}"
+            for node in sorted(machine)
+        )
+        parts.append(f"{format_exact_bytes(size)} of {resource} were requested; free: {free}")
     enough = all(size <= _free_bytes(machine, node_mask(machine), resource) for resource, size in request.items())
     return "; ".join([*parts, _GROUP_RULE] if enough else parts)

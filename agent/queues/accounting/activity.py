@@ -13,11 +13,12 @@ from agent.model.eviction import Eviction
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
 from agent.model.state import ResizeState
-from agent.policy.pods.requests import resize_deferred, resize_infeasible
+from agent.policy.pods.requests import SizingOptions, pod_requests, resize_deferred, resize_infeasible
 from agent.queues.accounting.accountant import Accountant
 from agent.queues.accounting.node_report import ReportedPod
 from agent.queues.accounting.view import CapturedJobs, captured_jobs, jobs_of_capture
-from agent.queues.rules.charge import NO_AMOUNTS, PodCharge
+from agent.queues.rules.charge import NO_AMOUNTS, PodCharge, QueueAmounts
+from agent.queues.rules.resize_admission import CPUMemory
 from agent.queues.scheduler.jobs import Job
 from agent.queues.scheduler.shards import Part
 
@@ -30,6 +31,8 @@ class ActiveResize(NamedTuple):
     node: str
     state: ResizeState
     charged: ResourceQuantities  # what the pod counts against its queue in the meantime
+    old: CPUMemory | None  # the pod's actual requests, if they are known
+    new: CPUMemory
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +70,7 @@ def find_activity(taken: CapturedActivity, part: Part | None = None) -> Activity
     members = {uid: each for uid, each in counted.items() if groups.get(uid, each[1].pod) in waiting}
     jobs = jobs_of_capture(replace(taken.jobs, counted=members), part)
     pending = sorted((job for job in jobs if job.queue), key=lambda job: (job.created, job.name))
-    return Activity(tuple(pending), tuple(sorted(_find_resizes(taken))))
+    return Activity(tuple(pending), tuple(sorted(_find_resizes(taken), key=lambda each: each.pod)))
 
 
 def _is_waiting(charge: PodCharge) -> bool:
@@ -79,10 +82,30 @@ def _find_resizes(taken: CapturedActivity) -> Iterator[ActiveResize]:
     for uid, (node, charge) in taken.jobs.counted.items():
         reported, pod = taken.reported.get(node, {}).get(uid), taken.jobs.pods.get(uid)
         state = reported.resize if reported is not None else ResizeState.NONE
-        if state is ResizeState.NONE and pod is not None and pod.status.conditions:
-            state = _get_resize_state(pod)
-        if state is not ResizeState.NONE and charge.queue:
-            yield ActiveResize(charge.pod, charge.queue, node, state, charge.allocated.quantities())
+        if reported is not None and state is not ResizeState.NONE:
+            old, new = reported.actual and reported.actual.cpu_memory(), reported.requested.cpu_memory()
+        elif pod is not None and pod.status.conditions and (state := _get_resize_state(pod)) is not ResizeState.NONE:
+            old, new = _find_actual_requests(pod), _sum_requests(pod)
+        else:
+            continue
+        if charge.queue:
+            yield ActiveResize(charge.pod, charge.queue, node, state, charge.allocated.quantities(), old, new)
+
+
+def _sum_requests(pod: Pod) -> CPUMemory:
+    return QueueAmounts.of(pod_requests(pod, SizingOptions())).cpu_memory()
+
+
+def _find_actual_requests(pod: Pod) -> CPUMemory | None:
+    """Return the total requests in a pod's status, or None if the status has none."""
+    actual = {each.name: each.resources for each in pod.status.container_statuses if each.resources is not None}
+    own = pod.resources
+    if own is not None and pod.status.resources is not None:
+        own = replace(own, requests=pod.status.resources.requests)
+    elif not actual:
+        return None
+    containers = tuple(replace(each, resources=actual.get(each.name, each.resources)) for each in pod.containers)
+    return _sum_requests(replace(pod, containers=containers, resources=own))
 
 
 def _get_resize_state(pod: Pod) -> ResizeState:

@@ -70,6 +70,7 @@ class ReportedPod(NamedTuple):
     # a device needs the Node object.
     gpu_memory: GPUMemory | None = None
     resize: ResizeState = ResizeState.NONE  # only displayed; it is already reflected in `allocated`
+    actual: QueueAmounts | None = None  # the size that an active resize started from; only displayed, and not stored
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +145,7 @@ def _to_reported_pod(pod: PodOccupancy) -> ReportedPod:
         QueueAmounts.of(pod.terms.desired, pod.requested_gpu_hundredths),
         pod.gpu_memory,
         pod.resize.state,
+        None if pod.resize.state is ResizeState.NONE else QueueAmounts.of(pod.terms.actual),
     )
 
 
@@ -224,6 +226,7 @@ def _decode_pod(pod: Field) -> ReportedPod:
     requested = _to_queue_amounts(
         _decode_pod_resources(pod.get("requested")), _decode_gpu_count(pod.get("requestedGpus"))
     )
+    resize = _decode_resize_state(pod.get("resize").value)
     return ReportedPod(
         kept_once(namespace),  # intern strings that thousands of pods share
         name,
@@ -233,8 +236,17 @@ def _decode_pod(pod: Field) -> ReportedPod:
         allocated,
         allocated if requested == allocated else requested,
         _decode_gpu_memory(pod.get("gpuMemory")),
-        _decode_resize_state(pod.get("resize").value),
+        resize,
+        None if resize is ResizeState.NONE else _decode_actual_size(pod.get("actual")),
     )
+
+
+def _decode_actual_size(field: Field) -> QueueAmounts | None:
+    """Decode a pod's actual size. An invalid value is ignored, because it does not affect the pod's charge."""
+    try:
+        return _to_queue_amounts(_decode_pod_resources(field), None) if field.present else None
+    except FieldError:
+        return None
 
 
 def _decode_resize_state(resize: object) -> ResizeState:
@@ -280,7 +292,7 @@ def _to_queue_amounts(resources: ResourceList, gpus: float | None) -> QueueAmoun
 
 
 def encode_report(report: NodeReport) -> bytes:
-    """Encode a report as JSON that `decode_report` decodes to an equal report."""
+    """Encode a report as JSON that `decode_report` decodes to an equal report, apart from `ReportedPod.actual`."""
     document: dict[str, object] = {
         "schema": SCHEMA,
         "node": report.node,

@@ -13,14 +13,15 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from agent.formats.html_text import safe
+from agent.model.byte_sizes import format_compared_bytes
 from agent.model.eviction import EvictionPhase
 from agent.model.plurals import format_count
 from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, ResourceName, ResourceQuantities
 from agent.model.state import ResizeState
-from agent.queues.accounting.activity import Activity
+from agent.queues.accounting.activity import ActiveResize, Activity
 from agent.queues.accounting.view import AccountantView
+from agent.queues.output.amounts import find_bar_scale, format_rounded
 from agent.queues.output.text import remark_lines, time_of_day
-from agent.queues.rules.quantities import format_amount
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory
 
 STYLE = """
@@ -56,7 +57,8 @@ summary .name{font-weight:600}summary:focus-visible{outline:2px solid var(--acce
 .says{display:block;font-size:12px;color:var(--soft);font-variant-numeric:tabular-nums}
 .bar{display:block;position:relative;height:14px;background:var(--track);border-radius:3px;margin:3px 0}
 .bar.none{opacity:.45}.bar i{position:absolute;top:0;bottom:0;left:0}
-.bar i.held,.key.held{background:var(--held)}.bar i.held{border-radius:3px 0 0 3px}.bar i.over,.key.over{background:var(--over)}
+.bar i.held,.key.held{background:var(--held)}.bar i.held{min-width:3px;border-radius:3px 0 0 3px}
+.bar i.over,.key.over{background:var(--over)}
 .bar i.fixed,.key.fixed{background:var(--fixed)}.bar i.fixed{top:auto;height:5px;border-radius:0 0 0 3px}
 .bar i.reserved,.key.reserved{background:repeating-linear-gradient(135deg,var(--reserved) 0 4px,transparent 4px 7px)}
 .bar i.mark{top:-3px;bottom:-3px;width:0;margin-left:-1px;border-left:2px solid}
@@ -145,7 +147,7 @@ def _render_summary(view: AccountantView, activity: Activity) -> str:
             f'<span class="pill bad">{format_count(len(view.violations), "limit or quota", "limits or quotas")} exceeded</span>'
         )
     total = ", ".join(
-        f"{resource} <b>{safe(format_amount(resource, amount))}</b>"
+        f"{resource} <b>{safe(format_rounded(resource, amount))}</b>"
         for resource, amount in zip(RESOURCES, view.total, strict=True)
     )
     facts = [
@@ -187,7 +189,8 @@ def _render_queues(view: AccountantView) -> str:
         '<ul class="legend"><li><i class="key held"></i>allocated</li><li><i class="key fixed"></i>non-preemptible</li>'
         '<li><i class="key reserved"></i>reserved by admitted resizes</li><li><i class="key over"></i>over limit or quota</li>'
         '<li><i class="key quota"></i>quota</li><li><i class="key fair"></i>fair share</li>'
-        '<li><i class="key limit"></i>limit</li></ul>'
+        '<li><i class="key limit"></i>limit</li>'
+        '<li class="soft">a bar without a limit ends at the total capacity</li></ul>'
     )
     rows = "".join(_render_tree_rows(view, shown))
     return (
@@ -238,9 +241,7 @@ def _render_resource_cell(view: AccountantView, share: QueueShare, resource_inde
     held, fixed = share.allocated[resource_index], share.allocated_non_preemptible[resource_index]
     quota, fair, limit = queue.deserved[resource_index], share.fair_share[resource_index], queue.limit[resource_index]
     coming = float(reserved[resource_index]) if resource_index < len(reserved) else 0.0
-    full = max(held + coming, fair, *(bound for bound in (quota, limit) if bound != UNLIMITED), 0.0)
-    if limit == UNLIMITED and full < view.total[resource_index]:
-        full = min(view.total[resource_index], full * 1.25)
+    full = find_bar_scale(share, resource_index, view.total, coming)
     over = any(each.queue == queue.name and each.resource is resource for each in view.violations)
     says = _format_bar_caption(resource, held, quota, fair, limit)
     bar = '<span class="bar none"></span>'
@@ -264,7 +265,8 @@ def _render_bar(
     def format_css_percentage(amount: float) -> str:
         return f"{min(100.0, max(0.0, amount / scale_max * 100)):.4g}%"
 
-    parts = [f'<i class="held{" over" if exceeds_bound else ""}" style="width:{format_css_percentage(allocated)}"></i>']
+    kind = "held over" if exceeds_bound else "held"
+    parts = [f'<i class="{kind}" style="width:{format_css_percentage(allocated)}"></i>'] if allocated > 0 else []
     if non_preemptible > 0:
         parts.append(f'<i class="fixed" style="width:{format_css_percentage(non_preemptible)}"></i>')
     if reserved > 0:
@@ -279,7 +281,7 @@ def _render_bar(
 
 def _format_bar_caption(resource: ResourceName, allocated: float, quota: float, fair_share: float, limit: float) -> str:
     allocated_text, quota_text, fair_share_text, limit_text = (
-        "∞" if amount == UNLIMITED else safe(_UNIT_WORDS.sub("", format_amount(resource, amount)))
+        "∞" if amount == UNLIMITED else safe(_UNIT_WORDS.sub("", format_rounded(resource, amount)))
         for amount in (allocated, quota, fair_share, limit)
     )
     return f"{allocated_text} · quota {quota_text} · fair share {fair_share_text} · limit {limit_text}"
@@ -311,12 +313,25 @@ def _render_resizes(activity: Activity) -> str:
             safe(each.queue),
             safe(each.node),
             f'<span class="pill {"bad" if each.state in _FAILED_RESIZES else "warn"}">{each.state}</span>',
+            _format_size_change(each),
             _format_amounts(each.charged),
         )
         for each in resizes[:_MAX_LISTED]
     ]
-    table = _render_table(("pod", "queue", "node", "state", "charged"), rows, len(resizes), _RESIZE_NOTE)
+    table = _render_table(("pod", "queue", "node", "state", "change", "charged"), rows, len(resizes), _RESIZE_NOTE)
     return f'<section id="resizes"><h2>Resizes in progress ({len(resizes)})</h2>{table}</section>'
+
+
+def _format_size_change(resize: ActiveResize) -> str:
+    """Format the old and the new total of each resource that changes. The result is "" if the old size is unknown."""
+    if (old := resize.old) is None:
+        return ""
+    new, changes = resize.new, []
+    if old.cpu_millis != new.cpu_millis:
+        changes.append([format_rounded(ResourceName.CPU, each.cpu_millis) for each in (old, new)])
+    if old.memory_bytes != new.memory_bytes:
+        changes.append(format_compared_bytes([old.memory_bytes, new.memory_bytes]))
+    return ", ".join(map(" → ".join, changes)) or "same totals"
 
 
 def _render_evictions(activity: Activity) -> str:
@@ -346,8 +361,8 @@ def _render_reservations(view: AccountantView) -> str:
         (
             safe(each.pod),
             safe(each.queue),
-            safe(format_amount(ResourceName.CPU, each.held.cpu_millis)),
-            safe(format_amount(ResourceName.MEMORY, each.held.memory_bytes)),
+            safe(format_rounded(ResourceName.CPU, each.held.cpu_millis)),
+            safe(format_rounded(ResourceName.MEMORY, each.held.memory_bytes)),
             time_of_day(each.expires),
         )
         for each in sorted(reservations.values(), key=lambda each: each.expires)[:_MAX_LISTED]
@@ -358,7 +373,7 @@ def _render_reservations(view: AccountantView) -> str:
 
 
 def _format_amounts(amounts: ResourceQuantities) -> str:
-    return safe(", ".join(format_amount(*each) for each in zip(RESOURCES, amounts, strict=True) if each[1]))
+    return safe(", ".join(format_rounded(*each) for each in zip(RESOURCES, amounts, strict=True) if each[1]))
 
 
 def _render_table(columns: Sequence[str], rows: Sequence[Sequence[str]], total: int, note: str) -> str:

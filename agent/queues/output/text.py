@@ -10,12 +10,21 @@ from datetime import UTC, datetime
 
 from agent.formats.table import Cell, FittedTable, TableLayout, Tone, fit_table
 from agent.model.plurals import format_count
-from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, QueueShares, ResourceName, UncheckedConstraint
+from agent.model.queue import (
+    RESOURCES,
+    ZERO,
+    QueueShare,
+    QueueShares,
+    ResourceName,
+    ResourceQuantities,
+    UncheckedConstraint,
+)
 from agent.queues.accounting.view import AccountantView
+from agent.queues.output.amounts import find_bar_scale, format_rounded
 from agent.queues.rules.capacity import BoundViolation
 from agent.queues.rules.derivation import QueueRule, QueueStep
 from agent.queues.rules.fair_share import FairShares
-from agent.queues.rules.quantities import format_amount, summed
+from agent.queues.rules.quantities import summed
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory, ResizeAnswer
 from agent.queues.rules.tree import QueueTree
 from agent.queues.scheduler.cycle import EventKind, JobAnswer, SimulatedEvent
@@ -38,7 +47,7 @@ _LAYOUT = TableLayout(
     header=Tone.PLAIN,
 )
 _LEGEND = {
-    "": "bars: # allocated, | fair share",
+    "": "bars, up to the limit or the capacity: # allocated, | fair share",
     "NON-PREEMPTIBLE": "NON-PREEMPTIBLE: the part of ALLOCATED that cannot be preempted",
     "RESERVED": "RESERVED: admitted resizes that no node has reported yet",
 }
@@ -65,13 +74,13 @@ def overview_lines(
     reserved: the amounts reserved for admitted resizes, by queue.
     """
     total = ", ".join(
-        f"{resource} {format_amount(resource, amount)}"
+        f"{resource} {format_rounded(resource, amount)}"
         for resource, amount in zip(RESOURCES, snapshot.total, strict=True)
     )
     yield f"total capacity: {total}" + (
         "; allocations are from Queue.status because the input has no pods" if snapshot.from_status else ""
     )
-    table = _build_tree_table(snapshot.tree, snapshot.shares, reserved, width)
+    table = _build_tree_table(snapshot.tree, snapshot.shares, reserved, width, snapshot.total)
     if legend := [text for head, text in _LEGEND.items() if head in table.heads]:
         yield "; ".join(legend)
     yield ""
@@ -112,7 +121,7 @@ def fair_share_lines(tree: QueueTree, shares: QueueShares, fair: FairShares, nam
         for position, (resource, steps) in enumerate(zip(RESOURCES, fair.phases(tree, queue.name), strict=True)):
 
             def format_in_unit(amount: float, resource_name: ResourceName = resource) -> str:
-                return format_amount(resource_name, amount)
+                return format_rounded(resource_name, amount)
 
             given = [dict(step.amounts) for step in steps]
             quota, over_quota, left_over = (format_in_unit(each["given"]) for each in given)
@@ -130,17 +139,28 @@ def fair_share_lines(tree: QueueTree, shares: QueueShares, fair: FairShares, nam
 
 
 def tree_lines(
-    tree: QueueTree, shares: QueueShares, reserved: Mapping[str, CPUMemory] | None = None, *, width: int | None = None
+    tree: QueueTree,
+    shares: QueueShares,
+    reserved: Mapping[str, CPUMemory] | None = None,
+    *,
+    width: int | None = None,
+    total: ResourceQuantities = ZERO,
 ) -> Iterator[str]:
     """Yield a table with a row for each queue and resource that has an allocation, a request, a quota or a limit.
 
     The RESERVED column appears only if something is reserved.
+
+    total: the total capacity, which is the scale of the bars of unlimited queues.
     """
-    yield from _build_tree_table(tree, shares, reserved, width).lines
+    yield from _build_tree_table(tree, shares, reserved, width, total).lines
 
 
 def _build_tree_table(
-    tree: QueueTree, shares: QueueShares, reserved: Mapping[str, CPUMemory] | None, width: int | None
+    tree: QueueTree,
+    shares: QueueShares,
+    reserved: Mapping[str, CPUMemory] | None,
+    width: int | None,
+    total: ResourceQuantities,
 ) -> FittedTable:
     amounts = (*_AMOUNTS[:2], "RESERVED", *_AMOUNTS[2:]) if reserved else _AMOUNTS
     heads = (*_HEAD, *amounts)
@@ -155,7 +175,8 @@ def _build_tree_table(
             if reserved:
                 cells = (*cells[:2], _format_reserved(reserved.get(name, NOTHING), resource, position), *cells[2:])
             bar = Cell(
-                _draw_allocation_bar(share, position, _BAR), brief=_draw_allocation_bar(share, position, _BRIEF_BAR)
+                _draw_allocation_bar(share, position, total, _BAR),
+                brief=_draw_allocation_bar(share, position, total, _BRIEF_BAR),
             )
             rows.append((*label, resource.value, bar, *cells))
             first = False
@@ -188,29 +209,23 @@ def _format_amount_cells(share: QueueShare, resource: ResourceName, resource_ind
         share.fair_share,
         share.queue.limit,
     )
-    return tuple(format_amount(resource, amounts[resource_index]) for amounts in columns)
+    return tuple(format_rounded(resource, amounts[resource_index]) for amounts in columns)
 
 
 def _format_reserved(amounts: CPUMemory, resource: ResourceName, resource_index: int) -> str:
     """Format a reserved amount. The result is blank for GPUs, because only CPU and memory can be resized."""
-    return format_amount(resource, amounts[resource_index]) if resource_index < len(amounts) else ""
+    return format_rounded(resource, amounts[resource_index]) if resource_index < len(amounts) else ""
 
 
-def _draw_allocation_bar(share: QueueShare, resource_index: int, length: int) -> str:
-    """Draw the allocation as a bar scaled to the largest of allocation, fair share, quota and limit."""
+def _draw_allocation_bar(share: QueueShare, resource_index: int, total: ResourceQuantities, length: int) -> str:
+    """Draw the allocation and the fair share as a bar. Any allocation has at least one cell."""
     held, fair = share.allocated[resource_index], share.fair_share[resource_index]
-    bounds = [
-        amount
-        for amount in (share.queue.deserved[resource_index], share.queue.limit[resource_index])
-        if amount != UNLIMITED
-    ]
-    full = max(held, fair, *bounds, 0.0)
-    if full <= 0:
+    if (full := find_bar_scale(share, resource_index, total)) <= 0:
         return "." * length
-    cells = round(held / full * length)
+    cells = max(round(held / full * length), 1) if held > 0 else 0
     drawn = ["#"] * cells + ["."] * (length - cells)
     if fair > 0:
-        drawn[min(length - 1, round(fair / full * length))] = "|"
+        drawn[min(length - 1, max(round(fair / full * length), min(cells, 1)))] = "|"
     return "".join(drawn)
 
 
@@ -307,7 +322,12 @@ def _is_reclaimable(proposal: ReclaimProposal, queue: str) -> bool:
 
 
 def simulation_lines(
-    tree: QueueTree, outcome: SimulationOutcome, take_backs: Mapping[str, int], *, width: int | None = None
+    tree: QueueTree,
+    outcome: SimulationOutcome,
+    take_backs: Mapping[str, int],
+    *,
+    width: int | None = None,
+    total: ResourceQuantities = ZERO,
 ) -> Iterator[str]:
     """Yield the events of a simulation, its outcome and the final queue tree."""
     for event in outcome.events:
@@ -327,7 +347,7 @@ def simulation_lines(
             if why := outcome.reasons.get(job.name):
                 yield f"  {job.name}: {why}"
     yield ""
-    yield from tree_lines(tree, outcome.shares, width=width)
+    yield from tree_lines(tree, outcome.shares, width=width, total=total)
 
 
 def _format_event(event: SimulatedEvent) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import reduce
 
-from agent.model.plurals import format_count
+from agent.model.byte_sizes import format_exact_bytes
 from agent.model.quantity import Quantity
 from agent.model.queue import RESOURCES, UNLIMITED, ZERO, QueueShare, ResourceName, ResourceQuantities
 
@@ -105,7 +105,8 @@ def over_fair_share(share: QueueShare) -> bool:
 def format_amount(resource: ResourceName, amount: float) -> str:
     """Format an amount exactly, as in "1 core", "2.5 cores", "1536 Mi" or "unlimited" for -1.
 
-    Nothing is rounded ("0.30000000000000004 GPUs"), so that an amount that exceeds a bound never looks equal to it.
+    Raw bytes are followed by their rounded form. Nothing else is rounded ("0.30000000000000004 GPUs"),
+    so that an amount that exceeds a bound never looks equal to it.
     """
     if amount == UNLIMITED:
         return "unlimited"
@@ -121,7 +122,7 @@ def format_amount(resource: ResourceName, amount: float) -> str:
     for unit, size in _BINARY + _DECIMAL:
         if whole and whole % size == 0:
             return f"{whole // size} {unit}"
-    return format_count(whole, "byte")
+    return format_exact_bytes(whole)
 
 
 def format_together(resource: ResourceName, amounts: Iterable[float]) -> list[str]:

@@ -254,7 +254,7 @@ def test_memory_rejection_reports_requested_and_free_amounts() -> None:
     verdict = admit(managers, fresh(managers), named("p", guaranteed("1", "15Gi")))
     assert verdict.reason == "TopologyAffinityError"
     assert (
-        f"memory: requested {15 * GIB}; NUMA node 0 has {9 * GIB} of {9 * GIB} allocatable bytes free"
+        f"memory: requested {15 * GIB} (15 GiB); NUMA node 0 has {9 * GIB} (9 GiB) of {9 * GIB} allocatable bytes free"
         in verdict.message
     )
     assert verdict.hint
@@ -401,7 +401,7 @@ def test_memory_shortage_error_takes_precedence_over_empty_cpu_pool_error() -> N
     pod = pod_with_pod_level_resources("2", guaranteed("2", name="main"), app(name="side"), memory="15Gi")
     verdict = admit(managers, fresh(managers), pod)
     assert (
-        f": memory: requested {15 * GIB}; NUMA node 0 has {9 * GIB} of {9 * GIB} allocatable bytes free"
+        f": memory: requested {15 * GIB} (15 GiB); NUMA node 0 has {9 * GIB} (9 GiB) of {9 * GIB} allocatable bytes free"
         in verdict.message
     )
 

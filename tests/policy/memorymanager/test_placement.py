@@ -103,8 +103,9 @@ def test_rejection_shows_free_memory_per_numa_node() -> None:
     with pytest.raises(AllocationError) as caught:
         allocated_numa_nodes(machine(n1=1), 16, ANY)
     assert caught.value.hint == (
-        f"{16 * GIB} bytes of memory were requested (free bytes: {3 * GIB} on NUMA node 0, {3 * GIB} on NUMA node 1, "
-        f"{4 * GIB} on NUMA node 2, {4 * GIB} on NUMA node 3)"
+        f"{16 * GIB} bytes (16 GiB) of memory were requested; free: {3 * GIB} bytes (3 GiB) on NUMA node 0, "
+        f"{3 * GIB} bytes (3 GiB) on NUMA node 1, {4 * GIB} bytes (4 GiB) on NUMA node 2, "
+        f"{4 * GIB} bytes (4 GiB) on NUMA node 3"
     )
 
 

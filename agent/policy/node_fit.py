@@ -6,12 +6,13 @@ here. Running pods are counted at their allocated resources.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from agent.model.pod import Pod, is_memory
 from agent.model.quantity import ZERO, Quantity
-from agent.model.state import PodRecord, ResizeState
+from agent.model.state import PodPhase, PodRecord, ResizeState
 from agent.policy.pods.partitions import counts_reserved_cpus
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.refusal import Refusal, Shortage
@@ -53,6 +54,24 @@ class OutOfResource(Refusal):
         self.lacking = requested + used - capacity
 
 
+@dataclass(slots=True)
+class PodCensus:
+    """A summary of a node's pods, with which the cost of an admission does not depend on their number.
+
+    changing: the pods that are terminating, or may hold or wait for resources because of a resize; in admission order.
+    """
+
+    pods: Mapping[str, PodRecord]
+    changing: dict[str, PodRecord]
+    requests: Counter[str] | None = None  # the sum for all other pods; None until it is needed
+
+
+def _is_changing(record: PodRecord) -> bool:
+    resize = record.resize
+    is_resized = resize.desired is not None or resize.actual is not None or resize.generation > 1
+    return is_resized or record.degraded is not None or record.phase is PodPhase.TERMINATING
+
+
 class PodAmounts:
     """A cache of the running pods' requests, most of which do not change between node fit checks.
 
@@ -61,6 +80,37 @@ class PodAmounts:
 
     def __init__(self) -> None:
         self._cache: dict[str, tuple[Pod, Mapping[str, int]]] = {}
+        self._census = PodCensus({}, {})
+
+    def census(self, pods: Mapping[str, PodRecord]) -> PodCensus:
+        """Return the summary of these pods. It is reused for the same object, which must not be modified."""
+        if not pods:  # a trial on an empty node must not replace the summary
+            return PodCensus(pods, {})
+        if pods is not self._census.pods:
+            self._census = PodCensus(pods, {uid: record for uid, record in pods.items() if _is_changing(record)})
+        return self._census
+
+    def add(self, before: Mapping[str, PodRecord], after: Mapping[str, PodRecord], record: PodRecord) -> None:
+        """Extend the summary of `before` to `after`, which has one more pod."""
+        if (census := self._census).pods is not before:
+            return
+        census.pods = after
+        if _is_changing(record):
+            census.changing[record.pod.uid] = record
+        elif census.requests is not None:
+            census.requests.update(_pod_requests_as_integers(record.pod))
+
+    def sum_requests(
+        self, pods: Mapping[str, PodRecord], pod_with_counted_requests: Callable[[PodRecord], Pod]
+    ) -> Counter[str]:
+        """Return the total requests of these pods by resource."""
+        census = self.census(pods)
+        if census.requests is None:
+            census.requests = _sum(
+                self.of(each.pod for uid, each in pods.items() if uid not in census.changing) if pods else ()
+            )
+        changing = (_pod_requests_as_integers(pod_with_counted_requests(each)) for each in census.changing.values())
+        return _sum((census.requests, *changing))
 
     def of(self, pods: Iterable[Pod]) -> list[Mapping[str, int]]:
         """Return each pod's requests by resource, as the integers that the kubelet compares."""
@@ -92,15 +142,21 @@ def check_node_fit(
 
     Raises OutOfResource if the pod does not fit.
     """
-    amounts = amounts or PodAmounts()
     others = [other for other in running if other.uid != pod.uid]
+    check_room_beside(node, len(others), _sum((amounts or PodAmounts()).of(others)), pod, allocated)
+
+
+def check_room_beside(
+    node: NodeCapacity, pod_count: int, requests: Mapping[str, int], pod: Pod, allocated: Pod | None = None
+) -> None:
+    """Like `check_node_fit`, for the number and the total requests of the other pods."""
     allocatable = node.allocatable
-    if allocated is None and "pods" in allocatable and len(others) + 1 > allocatable["pods"].value():
-        raise OutOfResource("pods", 1, len(others), allocatable["pods"].value())
-    asked, held_by_others = _pod_requests_as_integers(pod), amounts.of(others)
+    if allocated is None and "pods" in allocatable and pod_count + 1 > allocatable["pods"].value():
+        raise OutOfResource("pods", 1, pod_count, allocatable["pods"].value())
+    asked = _pod_requests_as_integers(pod)
     had = {} if allocated is None else _pod_requests_as_integers(allocated)
     for resource in sorted(asked):
-        requested, held = asked[resource], sum(each.get(resource, 0) for each in held_by_others)
+        requested, held = asked[resource], requests.get(resource, 0)
         total = amount(resource, allocatable.get(resource, ZERO))
         if resource == "ephemeral-storage" or (counts_reserved_cpus(resource) and resource not in allocatable):
             continue
@@ -136,6 +192,14 @@ def describe_resize_reservations(
         return ""
     more = f" and {len(holders) - _MAX_LISTED_RESIZES} more" if holders[_MAX_LISTED_RESIZES:] else ""
     return HELD_BY + ", ".join(text for _, text in sorted(holders)[:_MAX_LISTED_RESIZES]) + more
+
+
+def _sum(requests: Iterable[Mapping[str, int]]) -> Counter[str]:
+    total = Counter[str]()
+    for each in requests:
+        for resource, size in each.items():
+            total[resource] += size
+    return total
 
 
 def _pod_requests_as_integers(pod: Pod) -> Mapping[str, int]:

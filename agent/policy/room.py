@@ -10,7 +10,7 @@ Source: KAI-Scheduler's design "In-Place Pod Resize Accounting and Queue Admissi
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
@@ -83,6 +83,14 @@ def find_reservations(
             found.append(reservation)
             free = without_reserved(free, [reservation])
     return tuple(found)
+
+
+def pods_affecting_reservations(state: State, changing: Collection[PodRecord]) -> Collection[PodRecord]:
+    """Return the pods that `find_reservations` needs, given those of `PodCensus.changing`."""
+    if not any(map(waiting_target, changing)):
+        return changing
+    pods = {each.pod.uid: each for each in changing}
+    return (pods | {uid: state.pods[uid] for uid in state.grants.holders if uid in state.pods}).values()
 
 
 def _numa_nodes_of_pod(managers: Managers, grants: Grants, uid: str) -> NodeMask:

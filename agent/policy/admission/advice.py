@@ -16,7 +16,7 @@ from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity, PodAmounts, in_words
 from agent.policy.preferences import restrict_for_pod
-from agent.policy.room import free_for_new_pods, waiting_target
+from agent.policy.room import free_for_new_pods, pods_affecting_reservations, waiting_target
 from agent.policy.topologymanager.devices import describe_devices
 from agent.policy.topologymanager.options import TopologyPolicyName
 
@@ -73,7 +73,7 @@ def _with_capacity_advice(
     devices: PodDevices | None,
     amounts: PodAmounts,
 ) -> AdmissionResult:
-    named = name_ending_pods(managers, node, state, pod, rejected, devices)
+    named = name_ending_pods(managers, node, state, pod, rejected, devices, amounts)
     if named is not rejected:
         return named
     ways = []
@@ -82,7 +82,9 @@ def _with_capacity_advice(
         ways.append(f"request at most {in_words('cpu', fewer)}" if fewer else "request less")
     if (
         rejected.held_by
-        and admit_pod(managers, node, _drop_deferred_resizes(state), pod, devices=devices, amounts=amounts).admitted
+        and admit_pod(
+            managers, node, _drop_deferred_resizes(state, amounts), pod, devices=devices, amounts=amounts
+        ).admitted
     ):
         ways.append("withdraw the deferred resize")
     empty = replace(state, grants=fresh(managers), pods={})
@@ -100,14 +102,14 @@ def _with_capacity_advice(
     return replace(rejected, hint=hint)
 
 
-def _drop_deferred_resizes(state: State) -> State:
+def _drop_deferred_resizes(state: State, amounts: PodAmounts) -> State:
     """Return a copy of the node state in which all deferred pod resizes are canceled."""
     withdrawn = {
         uid: replace(record, resize=Resize(actual=record.resize.actual), degraded=None)
-        for uid, record in state.pods.items()
+        for uid, record in amounts.census(state.pods).changing.items()
         if record.resize.state is ResizeState.DEFERRED or waiting_target(record) is not None
     }
-    return replace(state, pods={**state.pods, **withdrawn})
+    return replace(state, pods={**state.pods, **withdrawn}) if withdrawn else state
 
 
 def _largest_admitted_cpu_count(
@@ -129,7 +131,8 @@ def _largest_admitted_cpu_count(
     if managers.cpu is None or len(asked.cpus) != 1 or asked.pod_cpus:
         return 0
     ((name, count),) = asked.cpus.items()
-    grants = free_for_new_pods(managers, state.grants, state.pods.values())
+    changing = request_cache.census(state.pods).changing.values()
+    grants = free_for_new_pods(managers, state.grants, pods_affecting_reservations(state, changing))
     restricted = restrict_for_pod(managers, grants, pod)[-1]
     manager, sizes = restricted.cpu or managers.cpu, set[int]()
     step = manager.allocation_granularity

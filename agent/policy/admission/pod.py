@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
+from agent.model.derived import without_key
 from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import PodPhase, State
@@ -26,14 +27,14 @@ from agent.policy.node_fit import (
     NodeCapacity,
     OutOfResource,
     PodAmounts,
-    check_node_fit,
+    check_room_beside,
     describe_resize_reservations,
 )
 from agent.policy.pods.charge import pod_with_admission_requests
 from agent.policy.pods.validation import InvalidPodError, require_valid
 from agent.policy.preferences import check_source
 from agent.policy.refusal import Refusal
-from agent.policy.room import describe_reservations, find_reservations
+from agent.policy.room import describe_reservations, find_reservations, pods_affecting_reservations
 from agent.policy.topologymanager.devices import device_hints
 
 _MAX_LISTED_PODS = 3  # the maximum number of terminating pods listed in one hint
@@ -76,7 +77,9 @@ def admit_pod(
             check_source(managers, pod, is_standalone=node is not None if is_standalone is None else is_standalone)
     except Refusal as rejection:
         return AdmissionResult.refused(state.grants, exclusive_requests(pod, gates), rejection)
-    held = hold_back(state.grants, state.pods.values())
+    amounts = amounts or PodAmounts()
+    changing = amounts.census(state.pods).changing.values()
+    held = hold_back(state.grants, changing)
     hints = device_hints(managers.machine.numa_mask, devices, last=managers.machine.incomplete_nodes)
 
     def admit_beside(reservations: Sequence[Reservation]) -> AdmissionResult:
@@ -90,11 +93,12 @@ def admit_pod(
     if not verdict.admitted:
         return verdict
     if reserved is None:
-        reserved = find_reservations(managers, held, state.pods.values(), before=pod.uid)
+        reserved = find_reservations(managers, held, pods_affecting_reservations(state, changing), before=pod.uid)
     counted = partial(pod_with_admission_requests, rule=managers.resize_rule)
     try:
         if node is not None:
-            check_node_fit(node, map(counted, state.pods.values()), pod, amounts)
+            others = without_key(state.pods, pod.uid)
+            check_room_beside(node, len(others), amounts.sum_requests(others, counted), pod)
         if reserved:
             verdict, binding = admit_beside(reserved), [each for each in reserved if not each.is_soft]
             if not verdict.admitted and len(binding) < len(reserved):
@@ -105,7 +109,7 @@ def admit_pod(
         if hugepages is not None and hugepages.rule is FreeHugepagesRule.REFUSE:
             check_free_hugepages(verdict.grants, pod, hugepages)
     except OutOfResource as rejection:
-        held_by = describe_resize_reservations(rejection.resource, state.pods.values(), counted)
+        held_by = describe_resize_reservations(rejection.resource, changing, counted)
         return AdmissionResult.refused(state.grants, verdict.claims, rejection).with_held_by(held_by)
     except Refusal as rejection:
         return AdmissionResult.refused(state.grants, verdict.claims, rejection)
@@ -119,11 +123,12 @@ def name_ending_pods(
     pod: Pod,
     refused: AdmissionResult,
     devices: PodDevices | None = None,
+    amounts: PodAmounts | None = None,
 ) -> AdmissionResult:
     """Return the rejection with a hint to wait, if the pod will fit once the terminating pods have exited."""
     ending = [
         record.pod
-        for uid, record in state.pods.items()
+        for uid, record in (amounts or PodAmounts()).census(state.pods).changing.items()
         if record.phase is PodPhase.TERMINATING and (node is not None or holds(state.grants, uid)) and uid != pod.uid
     ]
     if refused.admitted or not ending:

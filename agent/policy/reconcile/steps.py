@@ -113,7 +113,10 @@ class Reconciliation:
             since = (resize.since_seconds or self.seen.now_seconds) if is_waiting else 0.0
             if since != resize.since_seconds:
                 record = replace(record, resize=replace(resize, since_seconds=since))
-        self.state = replace(self.state, pods={**self.state.pods, record.pod.uid: record})
+        pods = {**self.state.pods, record.pod.uid: record}
+        if before is None:
+            self.amounts.add(self.state.pods, pods, record)
+        self.state = replace(self.state, pods=pods)
 
     def hold(self, grants: Grants) -> None:
         """Replace the node's allocations."""

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import count
 
 import pytest
 from hypothesis import given
@@ -278,3 +280,22 @@ def test_rejection_hint_names_terminating_pod_that_will_free_resources() -> None
     here.reconcile(B, alive=frozenset({("a", "app")}))
     assert here.reconcile(B, C, alive=frozenset({("a", "app")})) == "refused c"
     assert here.refused["default/c"].hint == "wait: default/a is already terminating, which will free enough resources"
+
+
+@pytest.mark.parametrize("source", ["manifests", "apiserver"])
+def test_work_of_admitting_a_list_is_proportional_to_its_length(source: str) -> None:
+    def count_calls(size: int) -> int:
+        here, calls = Node(), count()
+        here.reconcile(DesiredPod(A, source))
+        grown = named("a", guaranteed("8"))  # more than the node has
+        pods = [named(f"p{n}", guaranteed("1") if n % 8 == 0 else app("cpu=10m")) for n in range(size)]
+        previous = sys.getprofile()
+        sys.setprofile(lambda *_: next(calls))
+        try:
+            here.reconcile(*(DesiredPod(each, source) for each in (grown, *pods)))
+        finally:
+            sys.setprofile(previous)
+        assert len(here.state.pods) + len(here.refused) == size + 1
+        return next(calls)
+
+    assert count_calls(512) < 4.4 * count_calls(128)

@@ -6,7 +6,10 @@ tasks. An offlined CPU is removed from every cpuset permanently. An accepted wri
 
 from __future__ import annotations
 
+import os
+import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 from agent.model.cpuset import CPUSet, NodeMask
@@ -32,6 +35,8 @@ from agent.policy.cgroups.limits import CPU_QUOTA, MEMORY_MAX, Limits
 from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, NO_LIMIT, Observed, Settings, quota_and_period
 
 _NO_MEMORY_LIMIT = 1 << 62  # the kernel reports no limit as 2^63 rounded down to a page; real limits are far lower
+_SHRINK_ATTEMPTS = 3  # a child can be created with the old cpuset after the others have shrunk
+_NEW_CHILD_SECONDS = 0.1
 
 
 class CgroupV1:
@@ -58,7 +63,7 @@ class CgroupV1:
         return self._directory_path(controller, group) if controller in self._mounts else None
 
     def exists(self, group: PurePosixPath) -> bool:
-        return Path(self._directory_path("cpuset", group)).is_dir()
+        return os.path.isdir(self._directory_path("cpuset", group))  # noqa: PTH112 - pathlib costs more than the call
 
     def children(self, group: PurePosixPath) -> list[str]:
         path = self._directory_path("cpuset", group)
@@ -191,13 +196,36 @@ class CgroupV1:
     def _write_cpuset(self, group: PurePosixPath, file_name: str, cpuset: CPUSet, action: CgroupAction) -> None:
         if not cpuset:
             raise ValueError(f"{group}/{file_name}: cannot write an empty cpuset")
-        try:
-            self._write("cpuset", group, file_name, str(cpuset), action)
-        except CgroupBusyError:
-            self._shrink_descendants(group, file_name, cpuset, action)
-            self._write("cpuset", group, file_name, str(cpuset), action)
-        except OutsideParentError as error:
-            raise self._translate_eacces(group, file_name, cpuset, error) from error
+        shrinks = not parse_cpuset_cached(self._read("cpuset", group, file_name)) <= cpuset
+        for attempts_left in reversed(range(_SHRINK_ATTEMPTS)):
+            if shrinks:
+                self._wait_for_new_children(group, file_name)
+            try:
+                self._write("cpuset", group, file_name, str(cpuset), action)
+                return
+            except CgroupBusyError:
+                if not attempts_left:
+                    raise
+                self._shrink_descendants(group, file_name, cpuset, action)
+            except OutsideParentError as error:
+                raise self._translate_eacces(group, file_name, cpuset, error) from error
+
+    def _wait_for_new_children(self, group: PurePosixPath, file_name: str) -> None:
+        """Wait briefly until no child cgroup has an empty cpuset.
+
+        The kubelet and runc create a cgroup, read its parent's cpuset and write that to the new one. If the parent shrinks in
+        between, their write fails, and the kubelet retries the pod only after ten seconds.
+        """
+        path, ready, end = self._directory_path("cpuset", group), set[str](), time.monotonic() + _NEW_CHILD_SECONDS
+        with suppress(OSError):  # the write reports the error
+            # list again after the reads, so that the write directly follows the last check
+            while (new := set(self._files.children(path)) - ready) and time.monotonic() < end:
+                for name in new:
+                    with suppress(FileNotFoundError):
+                        if self._files.read(f"{path}/{name}/{file_name}"):
+                            ready.add(name)
+                if not new <= ready:
+                    time.sleep(0.002)
 
     def _translate_eacces(
         self, group: PurePosixPath, file_name: str, cpuset: CPUSet, error: CgroupError

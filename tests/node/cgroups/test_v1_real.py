@@ -19,7 +19,9 @@ from agent.node.cgroups.errors import (
     OutOfRangeError,
     OutsideParentError,
 )
+from agent.node.cgroups.files import KernelCgroupFiles
 from agent.node.cgroups.hierarchy import Hierarchy
+from agent.node.cgroups.v1 import CgroupV1
 from agent.node.exec_process import run_in_cgroups
 from agent.node.machine.processes import read_cpu_affinity
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
@@ -209,3 +211,25 @@ def test_a_memory_limit_can_be_lowered_below_the_page_cache_but_not_below_shared
         )
         hierarchy.write(group, Settings(memory_bytes=32 << 20))
         assert hierarchy.observe(group).memory_bytes == 32 << 20
+
+
+@pytest.mark.parametrize("is_finished", [True, False])
+def test_shrinking_a_parent_lets_the_kubelet_finish_a_new_child(subtree, is_finished, monkeypatch) -> None:
+    """The kubelet has created a cgroup and read its parent's CPUs, and writes them a moment later, or never."""
+    hierarchy, parent = subtree
+    cpus, files = need_cpus(2, hierarchy), KernelCgroupFiles()
+    child = Path(hierarchy.directory("cpuset", parent), "pod")
+    child.mkdir()
+    read, copied = files.read, []
+
+    def finish_once_it_was_seen(path):
+        text = read(path)
+        if is_finished and path == f"{child}/cpuset.cpus" and not copied:
+            copied.append((child / "cpuset.cpus").write_text(str(cpus)))
+        return text
+
+    monkeypatch.setattr(files, "read", finish_once_it_was_seen)
+    first = CPUSet.of([min(cpus)])
+    CgroupV1({"cpuset": Path(hierarchy.directory("cpuset", PurePosixPath()))}, files).write(parent, Settings(first))
+    assert hierarchy.observe(parent).cpus == first
+    assert (bool(copied), hierarchy.observe(parent / "pod").cpus) == (is_finished, first if is_finished else CPUSet())

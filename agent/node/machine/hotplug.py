@@ -9,8 +9,11 @@ import math
 import os
 import select
 import socket
+import struct
 import time
+from array import array
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Protocol
 
 import pyudev
@@ -21,6 +24,8 @@ from agent.process.worker import Worker
 SUBSYSTEMS = ("cpu", "memory", "node")
 DEBOUNCE_SECONDS = 0.2  # hotplugging a memory module or a core causes a burst of events
 LONGEST_SECONDS = 2.0
+_ACTION_LENGTHS = range(len("add"), len("offline") + 1)
+_SO_ATTACH_FILTER = 26
 
 
 class HotplugError(AgentError):
@@ -47,6 +52,22 @@ class HotplugEventSource(Protocol):
         """Release the resources of the event source."""
 
 
+def attach_system_filter(receiver: socket.socket) -> None:
+    """Make the kernel drop the events of devices outside /devices/system. Raises OSError.
+
+    libudev filters the kernel's events only after it has received them, and each pod's network interfaces cause dozens.
+    An event begins with "ACTION@/devices/system/", so this classic BPF program (filter.rst) tries each length of an action.
+    """
+    load_word, jump_if_equal, finish = 0x20, 0x15, 0x06
+    program: list[tuple[int, int, int, int]] = []
+    for length in _ACTION_LENGTHS:
+        program += [(load_word, 0, 0, length + len("@/devices/")), (jump_if_equal, 0, 1, int.from_bytes(b"syst"))]
+        program.append((finish, 0, 0, 0xFFFFFFFF))
+    program.append((finish, 0, 0, 0))
+    code = array("B", b"".join(struct.pack("HBBI", *each) for each in program))
+    receiver.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(program), code.buffer_info()[0]))
+
+
 class KernelEventSource:
     """The kernel's hotplug events. Raises HotplugError if they are unavailable."""
 
@@ -60,6 +81,8 @@ class KernelEventSource:
             raise HotplugError(f"cannot subscribe to kernel events: {error}") from error
         self._woken = os.eventfd(0)
         self._socket = socket.socket(fileno=os.dup(self._monitor.fileno()))
+        with suppress(OSError):  # it only saves CPU time
+            attach_system_filter(self._socket)
         self._poll = select.poll()
         self._poll.register(self._socket, select.POLLIN)
         self._poll.register(self._woken, select.POLLIN)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource
+from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource, attach_system_filter
 from tests.support.faults import crash_once
 from tests.support.threads import woken
 
@@ -118,3 +118,15 @@ def test_watcher_crash_is_reported_as_lost_events() -> None:
     events.next = crash_once(events.next)
     with watch_hotplug(events) as told:
         assert told.get(timeout=30) == "events were lost"
+
+
+@pytest.mark.parametrize("action", ["add", "move", "bind", "remove", "change", "online", "unbind", "offline"])
+def test_kernel_drops_the_events_of_other_devices(action: str) -> None:
+    wanted = [f"{action}@/devices/system/{name}\0ACTION=" for name in ("cpu/cpu1", "memory/memory32", "node/node1")]
+    others = [f"{action}@{path}\0ACTION=" for path in ("/devices/virtual/net/veth0", "/module/x", "/kernel/slab/a")]
+    sender, receiver = socket.socketpair(type=socket.SOCK_DGRAM)
+    with sender, receiver:
+        attach_system_filter(receiver)
+        for text in (*others, *wanted):
+            sender.send(text.encode())
+        assert [receiver.recv(100).decode() for _ in wanted] == wanted

@@ -60,8 +60,8 @@ class Field:
 
     def get(self, key: str) -> Field:
         """Return the child field named `key`. If this field is absent, the child is absent too."""
-        value = self._as_mapping().get(key)
-        return Field(value, f"{self.path}.{key}" if self.path else key)
+        members = self.value if isinstance(self.value, dict) else self._as_mapping()  # saves a call for most fields
+        return Field(members.get(key), f"{self.path}.{key}" if self.path else key)
 
     def __getitem__(self, key: str) -> Field:
         """Return the required child field named `key`. Raises FieldError if it is absent or null."""

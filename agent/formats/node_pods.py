@@ -75,7 +75,7 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
     uid = uid_on_node(pod.uid, pod.annotations)
     statuses = pod.status.container_statuses
     running = {each.name for each in statuses if each.state is ContainerState.RUNNING}
-    allocated = _pod_with_allocated_resources(replace(pod, uid=uid))
+    allocated = _pod_with_allocated_resources(pod if uid == pod.uid else replace(pod, uid=uid))
     restartable = _find_restartable_containers(obj, pod)
     return NodePod(
         allocated,
@@ -222,10 +222,8 @@ def _container_with_allocated_resources(pod: Pod, container: Container, status: 
     if _is_completed_init_container(container, status) and _find_active_condition(pod, RESIZE_PENDING) is None:
         return container
     limits = status.resources.limits if status.resources is not None else None
-    return replace(
-        container,
-        resources=_infer_allocated_resources(pod, container.resources, status.allocated_resources, limits, {}),
-    )
+    allocated = _infer_allocated_resources(pod, container.resources, status.allocated_resources, limits, {})
+    return container if allocated is container.resources else replace(container, resources=allocated)
 
 
 def _is_completed_init_container(container: Container, status: ContainerStatus) -> bool:
@@ -297,12 +295,10 @@ def _infer_allocated_resources(
 def _decode_resize(pod: Pod, allocated_pod: Pod) -> Resize:
     """Return the pod's resize state with its desired and actual resources, according to the kubelet's status."""
     pending, progress = _find_active_condition(pod, RESIZE_PENDING), _find_active_condition(pod, _RESIZE_IN_PROGRESS)
-    desired = replace(allocated_pod, containers=pod.containers, resources=pod.resources)
+    desired = _with_resources(allocated_pod, pod.containers, pod.resources)
     actual = _pod_with_actual_resources(pod, allocated_pod)
-    waits = _collect_all_resources(desired) != _collect_all_resources(allocated_pod) or (
-        pending is not None and bool(_containers_without_allocated_resources(pod))
-    )
-    moves = progress is not None or _collect_all_resources(actual) != _collect_all_resources(allocated_pod)
+    waits = desired is not allocated_pod or (pending is not None and bool(_containers_without_allocated_resources(pod)))
+    moves = progress is not None or actual is not allocated_pod
     error = progress.message if progress is not None and progress.reason == "Error" else ""
     state = ResizeState.NONE
     if waits:
@@ -318,8 +314,10 @@ def _decode_resize(pod: Pod, allocated_pod: Pod) -> Resize:
     )
 
 
-def _collect_all_resources(pod: Pod) -> object:
-    return [(container.name, container.resources) for container in pod.containers], pod.resources
+def _with_resources(pod: Pod, containers: tuple[Container, ...], resources: ResourceRequirements | None) -> Pod:
+    """Return the pod with other resources; the same object if they are equal."""
+    is_equal = (containers, resources) == (pod.containers, pod.resources)
+    return pod if is_equal else replace(pod, containers=containers, resources=resources)
 
 
 def _pod_with_actual_resources(pod: Pod, allocated_pod: Pod) -> Pod:
@@ -338,7 +336,7 @@ def _pod_with_actual_resources(pod: Pod, allocated_pod: Pod) -> Pod:
         own = _normalize_actual_resources(
             own, ResourceRequirements(reported.requests, reported.limits or {}), pod.overhead
         )
-    return replace(allocated_pod, containers=containers, resources=own)
+    return _with_resources(allocated_pod, containers, own)
 
 
 def _container_with_actual_resources(container: Container, status: ContainerStatus | None) -> Container:

@@ -13,6 +13,7 @@ import re
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import PurePosixPath
 from typing import TypeVar
 
@@ -118,7 +119,7 @@ class MessageReader:
     def _parse_frame_header(self) -> None:
         number, length = _FRAME.unpack(self._header)
         self._header.clear()
-        if number not in tuple(MuxConnection):
+        if number not in self._streams:
             raise NRIError(f"invalid NRI connection ID {number} in a frame; expected 1 or 2")
         _check_message_length("frame", length)
         self._connection, self._frame_left = MuxConnection(number), length
@@ -127,7 +128,7 @@ class MessageReader:
         buffer = self._streams[connection]
         while len(buffer) >= _HEADER.size:
             length, stream, kind, _ = _HEADER.unpack_from(buffer)
-            if kind not in tuple(MessageKind):
+            if kind not in (MessageKind.REQUEST, MessageKind.ANSWER):
                 raise NRIError(f"invalid ttrpc message type {kind}; expected 1 or 2")
             _check_message_length("message", length)
             end = _HEADER.size + length
@@ -228,6 +229,9 @@ class Event(enum.IntEnum):
     REMOVE_CONTAINER = 11
     # a runtime that lacks this event closes the connection if a plugin subscribes to it
     VALIDATE_CONTAINER_ADJUSTMENT = 14
+
+
+_EVENTS = frozenset(Event)
 
 
 @dataclass(frozen=True, slots=True)
@@ -398,7 +402,7 @@ def read_event(call: Call) -> ContainerEvent | None:
     """
     if call.method == "StateChange":
         change = _parse_protobuf(nri.StateChangeEvent(), call.payload)
-        if change.event not in tuple(Event):
+        if change.event not in _EVENTS:
             return None
         return _decode_event(Event(change.event), change.pod, change.container)
     if call.method not in _REQUESTS:
@@ -431,7 +435,12 @@ def _decode_container(pod: nri.PodSandbox | None, container: nri.Container) -> N
 
 
 def _get_pod_qos_class(pod: nri.PodSandbox) -> QOSClass | None:
-    group = parse_cgroup(_get_pod_cgroup_path(pod.linux.cgroup_parent[:4096]))
+    return _parse_qos_class(pod.linux.cgroup_parent[:4096])
+
+
+@lru_cache(maxsize=64)  # a pod has eight events or more
+def _parse_qos_class(cgroup_parent: str) -> QOSClass | None:
+    group = parse_cgroup(_get_pod_cgroup_path(cgroup_parent))
     return group.qos if group is not None else None
 
 

@@ -23,7 +23,7 @@ from agent.policy.cgroups.settings import Settings
 from agent.process.worker import Worker, backoff_seconds
 
 PLUGIN_NAME, PLUGIN_INDEX = "pinfold", "90"  # a high index, so that pinfold runs after other plugins
-_CHUNK = 256 << 10  # bytes
+_CHUNK = 64 << 10  # bytes; malloc would map and unmap a larger buffer for each message
 # the timeout for registration, which waits for other plugins, and for completing a partial message
 _TIMEOUT_SECONDS = 15.0
 _FIRST_WAIT_SECONDS, _LONGEST_WAIT_SECONDS = 0.1, 5.0
@@ -130,7 +130,9 @@ class NRIClient:
             for message in reader.feed(data):
                 if reply := session.build_response(message):
                     connection.sendall(reply)
-            connection.settimeout(_TIMEOUT_SECONDS if reader.amid_message or not session.listed else None)
+            timeout = _TIMEOUT_SECONDS if reader.amid_message or not session.listed else None
+            if timeout != connection.gettimeout():
+                connection.settimeout(timeout)
         raise NRIError(
             f"{self._path}: the runtime has closed the connection",
             hint="check that the runtime is running, and see its log",

@@ -27,6 +27,7 @@ from agent.commands.run_directory import find_writable_cgroup_hierarchy, unpack_
 from agent.commands.status import format_pod_table
 from agent.errors import AgentError
 from agent.formats.occupancy_text import format_pod_sizes
+from agent.formats.table import WIDE_NOTE
 from agent.formats.terminal_text import labelled, wrap_line
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count, format_cpus
@@ -132,7 +133,7 @@ def _print_step(number: int, text: str) -> None:
 
 def _print_result(lines: Iterable[str]) -> None:
     """Print indented lines, except a table's reference to `-o wide`, which the demo does not have."""
-    _print(_INDENT + line for line in lines if not line.startswith("(-o wide"))
+    _print(_INDENT + line for line in lines if not line.startswith(WIDE_NOTE))
 
 
 def _run_demo_on_local_machine(directory: Path) -> None:

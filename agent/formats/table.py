@@ -27,6 +27,7 @@ from agent.formats.terminal_text import Styled, Unwrapped, display_width, leadin
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_cpus
 
+WIDE_NOTE = "(-o wide adds"  # begins the line that names the omitted columns
 _GAP = 2  # between the columns of a narrowed table
 _WRAP_WIDTH = 20  # cells other than names wrap at this width before an optional column is omitted
 _ELLIPSIS = "..."
@@ -144,7 +145,7 @@ def fit_table(
     omitted += [layout.explanation or ""] if any(cell.brief is not None for cell in explanations) else []
     omitted += ["full names"] if any(old.cells != new.cells for old, new in zip(kept, shrunk, strict=True)) else []
     if omitted and layout.header is not None:
-        lines += wrap_line(f"(-o wide adds {', '.join(omitted)})", width)
+        lines += wrap_line(f"{WIDE_NOTE} {', '.join(omitted)})", width)
     return FittedTable(shown, lines)
 
 

@@ -23,7 +23,7 @@ from agent.log import log_event
 from agent.node.cgroups.enforcer import CgroupEnforcer, NoOpEnforcer
 from agent.node.cgroups.exec import ExecCgroups, ExecUnits
 from agent.node.cgroups.files import KernelCgroupFiles, TimeLimitedCgroupFiles
-from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy, write_cpus_in_batch
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.cgroups.recording import RecordingCgroupFiles
 from agent.node.cgroups.slices import WorkloadSlices
@@ -121,7 +121,10 @@ def build_backend(
         from agent.node.cgroups.runtime import RuntimeCpusetSyncer
 
         hold = RuntimeCpusetSyncer(runtime).update_stale_cpusets
-    enforcer = CgroupEnforcer(units or hierarchy, find_cgroups, time.monotonic, on_converged=hold)
+    write_batch = partial(write_cpus_in_batch, hierarchy, files) if units is None else None
+    enforcer = CgroupEnforcer(
+        units or hierarchy, find_cgroups, time.monotonic, on_converged=hold, write_batch=write_batch
+    )
     enforcement = Enforcement(
         enforcer=enforcer,
         exec_cgroups=cgroups,

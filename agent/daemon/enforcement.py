@@ -8,7 +8,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path, PurePosixPath
 
-from agent.daemon.enforcement_scope import find_changed_pods, replace_pods
+from agent.daemon.enforcement_scope import find_changed_pods, find_pods_to_read, replace_pods
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
@@ -27,7 +27,7 @@ from agent.node.machine.processes import Process
 from agent.policy.cgroups.drift import Drift
 from agent.policy.cgroups.intents import CgroupOptions, Intents, released
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
-from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, hold_back, limits_to_check, pins_of
+from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, PoolChange, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import Observed, Settings
 from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation, adjust_settings_for_task_locations
 from agent.policy.cgroups.verification import (
@@ -39,6 +39,7 @@ from agent.policy.cgroups.verification import (
     verify_container,
     verify_inherited_affinity,
 )
+from agent.policy.grants import holds
 from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.late_starts import has_inherited_cpuset
@@ -182,13 +183,14 @@ class Enforcement:
         self.kubelet.listed = {**self.kubelet.listed, container_id: key}
         key = replace(key, instance=container_id)
         with self.kubelet.restrict_to_pod(key.pod):
-            seen = self.enforcer.observe(key.pod)
+            wanted = self._get_cached_cgroup_intents(target)
+            seen = self.enforcer.observe(key.pod, lambda each: wanted.of(each).settings)
             tasks = self._locate_tasks(seen, {}, (key,) if key in seen.groups else ())
             self._record_unpinned_starts(target, seen.groups, tasks)
-            intents = adjust_settings_for_task_locations(self._get_cached_cgroup_intents(target), seen.groups, tasks)
+            intents = adjust_settings_for_task_locations(wanted, seen.groups, tasks)
             if (plan := pins_of(intents, seen.groups)).pins:
                 self.enforcer.apply(plan)
-                seen = self.enforcer.observe(key.pod)
+                seen = self.enforcer.read(seen.paths, lambda each: wanted.of(each).settings)
         if key not in seen.groups:
             raise CgroupGoneError(str(key), "the container has no cgroup")
         if pins_of(
@@ -208,12 +210,14 @@ class Enforcement:
 
         Raises CgroupError if the cgroup hierarchy cannot be read.
 
-        only_changes: visit only the pods that have changed since the last call, if the change cannot affect others.
+        only_changes: read only the pods that have changed since the last call, if the change cannot affect others. A change of
+            the shared pool is written to the others.
         """
         known = self.kubelet.listed if self.kubelet is not None else {}
         running = frozenset(self.running_containers)
         scope = self._select_pods(target, known, running) if only_changes else None
-        verdicts, last = self.verdicts, self._steady
+        idle = self._find_idle_pods(target, scope or (), known)
+        verdicts, last, pool_change = self.verdicts, self._steady, self._find_pool_change(target)
         self._applied, self.verdicts, self._steady, self._stale = None, {}, None, set()
         if self._opened_for is not None and self._opened_for is not target.machine:
             self.ensure_parent_cgroup()
@@ -226,7 +230,15 @@ class Enforcement:
         self._set_parent_cpu_weight(target)
         if scope is not None or (last is not None and not target.is_same_as(last.target)):
             last = None
-        seen, tasks = self._read_cgroups_and_tasks(target, scope, last)
+        if scope is not None and pool_change is not None:
+            paths = self._find_all_cgroups(target)
+            scope |= find_pods_to_read(target.state, paths, self.located, verdicts)
+            unread = {key for key in paths if not isinstance(key, QOSCgroup) and key.pod not in scope}
+            pool_change = replace(pool_change, cgroups=unread)
+            seen, tasks = self._read_found_cgroups(target, scope, [key for key in paths if key not in unread])
+        else:
+            pool_change = None
+            seen, tasks = self._read_cgroups_and_tasks(target, scope and scope - idle, last)
         self.located = (seen, tasks) if scope is None else self._merge_located(scope, seen, tasks)
         self._known_containers, self._known_running = known, running
         if last is not None and (seen, tasks) == (last.seen, last.tasks):
@@ -234,7 +246,7 @@ class Enforcement:
             self.enforcer.mark_converged(last.settings)
             self._steady, self.verdicts, done = last, last.verdicts, EnforcementResult()
         else:
-            done = self._write_and_verify(target, seen, tasks, scope)
+            done = self._write_and_verify(target, seen, tasks, scope, pool_change)
         if inherited := self._find_inherited_affinities(target, seen):
             self.verdicts = {**self.verdicts, **inherited}
         if scope is not None:
@@ -258,7 +270,27 @@ class Enforcement:
         uids.update((containers.get(each) or known[each]).pod for each in containers.keys() ^ known.keys())
         uids.update(key.pod for key in running ^ self._known_running)
         uids.update(self._unsettled, self._stale, in_progress(target.state))
-        return None if _EVERY_POD in uids or len(uids) > _MAX_SCOPE else uids
+        change = self._find_pool_change(target)
+        if _EVERY_POD in uids or (len(uids) > _MAX_SCOPE if change is None else not change.before & change.after):
+            return None
+        return uids
+
+    def _find_idle_pods(self, target: EnforcementTarget, uids: Collection[str], containers: Instances) -> set[str]:
+        """Return the shared kubelet pods among these that have no container yet, or no longer. They have nothing to enforce."""
+        if self._applied is None or not uids:
+            return set()
+        states = (self._applied.state, target.state)
+        busy = {key.pod for key in (*containers.values(), *self.running_containers)}.union(self._unsettled, self._stale)
+        busy.update(uid for state in states for uid in uids if holds(state.grants, uid))
+        sources = ((uid, state.pods[uid].source) for state in states for uid in uids if uid in state.pods)
+        return {uid for uid, source in sources if admitted_by_kubelet(source)} - busy - in_progress(target.state)
+
+    def _find_pool_change(self, target: EnforcementTarget) -> PoolChange | None:
+        """Return how the CPUs of the shared containers have changed since the last `apply`; None if they have not."""
+        if self._applied is None or target.released:
+            return None
+        old, new = (each.state.grants.cpu.default & target.machine.topology.all for each in (self._applied, target))
+        return None if old == new else PoolChange(old, new)
 
     def _merge_located(
         self, uids: Collection[str], seen: CgroupSnapshot, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]
@@ -273,6 +305,7 @@ class Enforcement:
         snapshot: CgroupSnapshot,
         tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
         scope: Collection[str] | None,
+        pool_change: PoolChange | None,
     ) -> EnforcementResult:
         """Plan the cgroup writes, perform them and verify the result."""
         self.found_unpinned = {
@@ -282,8 +315,8 @@ class Enforcement:
         }
         self._record_unpinned_starts(target, snapshot.groups, tasks)
         intents = adjust_settings_for_task_locations(self._get_cached_cgroup_intents(target), snapshot.groups, tasks)
-        plan = pins_of(intents, snapshot.groups) if snapshot.groups else PinPlan()
-        pinned = {pin.key for pin in plan.pins}
+        plan = pins_of(intents, snapshot.groups, pool_change) if snapshot.groups or pool_change else PinPlan()
+        pinned = {pin.key for pin in plan.pins if pin.key in snapshot.groups}
         resizing = in_progress(target.state)
         limits = limits_to_check(plan, resizing)
         plan, held = hold_back(plan, limits, self.enforcer.prepare_memory_limits(limits))
@@ -291,6 +324,10 @@ class Enforcement:
         settings = {key: intents.of(key).settings for key in snapshot.groups if key not in pinned}
         self.enforcer.mark_converged(settings, is_complete=scope is None)
         faults: dict[CgroupKey, AgentError] = {**snapshot.unreadable, **applied.failed}
+        if failed := {key.pod for key in applied.failed if key not in pinned and not isinstance(key, QOSCgroup)}:
+            # pods that were written without being read
+            pinned.update(key for key in self.located[0].groups if not isinstance(key, QOSCgroup) and key.pod in failed)
+            tasks = {**tasks, **{key: each for key, each in self.located[1].items() if key.pod in failed}}
         self.verdicts = self._verify_containers(target, snapshot, tasks, pinned, faults)
         if scope is None and not (pinned or faults or resizing or plan.starved or snapshot.drift):
             self._steady = _CachedApplyResult(target, snapshot, tasks, settings, self.verdicts)
@@ -312,9 +349,7 @@ class Enforcement:
             return intents.of(key).settings
 
         if scope is None:
-            if self.kubelet is not None:
-                self.kubelet.pods = [uid for uid, record in pods.items() if admitted_by_kubelet(record.source)]
-            paths, running = self.enforcer.find(), [key for key in self.running_containers if key.pod in pods]
+            paths, running = self._find_all_cgroups(target), [key for key in self.running_containers if key.pod in pods]
 
             def read() -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]]:
                 seen = self.enforcer.read(paths, get_settings)
@@ -323,11 +358,24 @@ class Enforcement:
             files = self.files if steady is not None else None
             seen, tasks = read() if files is None else files.reuse_if_unchanged((steady, paths, running), read)
             return seen, self._add_workload_tasks(tasks, pods)
-        pods, parts = {uid: pods[uid] for uid in scope if uid in pods}, []
+        keys: list[CgroupKey] = []
         for uid in sorted(scope):
             with self.kubelet.restrict_to_pod(uid, may_be_absent=True) if self.kubelet is not None else nullcontext():
-                parts.append(self.enforcer.observe(uid, get_settings))
-        seen = CgroupSnapshot.join(parts)
+                keys += self.enforcer.find(uid)
+        return self._read_found_cgroups(target, scope, keys)
+
+    def _find_all_cgroups(self, target: EnforcementTarget) -> Mapping[CgroupKey, PurePosixPath]:
+        if self.kubelet is not None:
+            self.kubelet.pods = [uid for uid, record in target.state.pods.items() if admitted_by_kubelet(record.source)]
+        return self.enforcer.find()
+
+    def _read_found_cgroups(
+        self, target: EnforcementTarget, uids: Collection[str], keys: Collection[CgroupKey]
+    ) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]]:
+        """Read some of the cgroups that the enforcer has just found, and find the tasks of these pods."""
+        intents, pods = self._get_cached_cgroup_intents(target), target.state.pods
+        seen = self.enforcer.read(keys, lambda key: intents.of(key).settings)
+        pods = {uid: pods[uid] for uid in uids if uid in pods}
         return seen, self._locate_tasks(seen, pods, [key for key in self.running_containers if key.pod in pods])
 
     def _locate_tasks(
@@ -476,8 +524,19 @@ class Enforcement:
         """
         containers = self.running_exec_containers(uid)
         top = self.kubelet.top if self.kubelet is not None else None
-        in_kubepods = self.hierarchy is not None and bool(list_pod_pids(self.hierarchy, uid, self.kubelet_root, top))
+        in_kubepods = self.hierarchy is not None and (
+            self._still_has_tasks(self.hierarchy, uid)
+            or bool(list_pod_pids(self.hierarchy, uid, self.kubelet_root, top))
+        )
         return (*containers, "") if in_kubepods else containers
+
+    def _still_has_tasks(self, hierarchy: Hierarchy, uid: str) -> bool:
+        """Check a container of the last pass. One read proves that a pod is still terminating, without a walk of its cgroups."""
+        seen, tasks = self.located
+        with suppress(CgroupError):
+            known = (key for key in tasks if key.pod == uid and key.instance and key in seen.paths)
+            return any(hierarchy.has_own_tasks(seen.paths[key]) for key in known)
+        return False
 
     def ensure_parent_cgroup(self) -> None:
         """Create pinfold's parent cgroup, or extend it to the machine's current CPUs. Raises CgroupError."""

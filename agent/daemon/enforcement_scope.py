@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from pathlib import PurePosixPath
 from typing import TypeVar
 
 from agent.model.derived import find_changed_keys
 from agent.model.state import State
-from agent.policy.cgroups.names import CgroupKey, QOSCgroup
+from agent.node.cgroups.enforcer import CgroupSnapshot
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, QOSCgroup
+from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation
+from agent.policy.cgroups.verification import APPLIED, ContainerVerdict
 from agent.policy.pods.partitions import is_partitioned
 
 _K = TypeVar("_K", bound=CgroupKey)
@@ -15,14 +19,46 @@ _V = TypeVar("_V")
 
 
 def find_changed_pods(before: State, after: State) -> set[str] | None:
-    """Return the UIDs of the pods whose desired settings may differ; None if the change can affect every cgroup."""
+    """Return the UIDs of the pods whose record or allocation differs; None if the change can affect any setting of the others.
+
+    If the shared pool has changed, the others still need their new CPUs: see `find_pods_to_read`.
+    """
     old, new = before.grants.cpu, after.grants.cpu
-    if old.default != new.default or (not new.default and old != new) or before.policy != after.policy:
+    if (old != new and not old.default & new.default) or before.policy != after.policy:
         return None
     maps = zip((before.pods, *before.grants.allocation_maps), (after.pods, *after.grants.allocation_maps), strict=True)
     uids = {uid for pair in maps for uid in find_changed_keys(*pair)}
     records = (state.pods[uid] for state in (before, after) for uid in uids if uid in state.pods)
     return None if any(is_partitioned(each.pod) for each in records) else uids  # it widens the QoS cgroups
+
+
+def find_pods_to_read(
+    state: State,
+    paths: Mapping[CgroupKey, PurePosixPath],
+    located: tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]],
+    verdicts: Mapping[ContainerCgroup, ContainerVerdict],
+) -> set[str]:
+    """Return the UIDs of the pods whose cgroups must be read after a change of the shared pool, even if the pod is unchanged.
+
+    The other pods have no allocation, and the last pass found nothing unusual in them. They all get the same CPUs, so their
+    cgroups are written without being read. The next resync finds any drift of their other settings.
+
+    paths: the cgroups that exist now.
+    located, verdicts: the results of the earlier passes.
+    """
+    seen, tasks = located
+    unusual: list[CgroupKey] = [
+        key for key, path in paths.items() if (old := seen.paths.get(key)) is not path and old != path
+    ]
+    unusual += paths.keys() ^ seen.groups.keys()
+    unusual += (key for key, each in seen.groups.items() if each.withheld)
+    unusual += (key for key, each in tasks.items() if each.place is not TaskLocation.OWN)
+    unusual += (key for key, each in verdicts.items() if each is not APPLIED)
+    return {
+        *state.grants.holders,
+        *(uid for uid, record in state.pods.items() if is_partitioned(record.pod)),
+        *(key.pod for key in unusual if not isinstance(key, QOSCgroup)),
+    }
 
 
 def replace_pods(entries: Mapping[_K, _V], uids: Collection[str], new_entries: Mapping[_K, _V]) -> dict[_K, _V]:

@@ -65,7 +65,8 @@ def rows(scale: Scale) -> Iterator[Row]:
                 rounds = [(on_small(is_pinned), on_large(is_pinned)) for _ in range(scale.pick(9, 1))]
                 baseline, measured = (Figure.of(each) for each in zip(*rounds, strict=True))
                 reference = Reference(f"{small} pods, {baseline.least:.1f} to {baseline.most:.1f} ms", baseline)
-                target = Target("at most twice that", "p50", 2 * baseline.p50)
+                twice = Target("at most twice that", "p50", 2 * baseline.p50)
+                target = Target("at most 100 ms", "p50", 100) if is_pinned else twice
                 yield Row(
                     f"event of a {what} pod, {large} pods", measured, reference=reference, target=target, compared="p50"
                 )

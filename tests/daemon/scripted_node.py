@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import PurePosixPath
 
 from agent.daemon.enforcement import Enforcement
@@ -12,12 +13,14 @@ from agent.kube.sources.listed_pods import PodCache
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.hierarchy import detect_hierarchy
+from agent.node.cgroups.files import TimeLimitedCgroupFiles
+from agent.node.cgroups.hierarchy import detect_hierarchy, write_cpus_in_batch
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.cgroups.recording import RecordingCgroupFiles
 from agent.policy.cgroups.names import Driver, KubepodsCgroup
 from agent.policy.cgroups.settings import Settings, quota_of
 from agent.policy.feature_gates import FeatureGates
+from agent.process.bounded_calls import BoundedCalls
 from tests.daemon.loops import looping
 from tests.kube import servers
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
@@ -61,7 +64,7 @@ class Node:
         self.hierarchy.create(group)
         self.hierarchy.write(group, Settings(CPUSet.parse(cpus) or None, quota_us=quota_of(millis) if millis else None))
         if tasks:
-            self.kernel.run(group, 100 + len(self.kernel.alive))
+            self.kernel.run(group, max(self.kernel.alive, default=99) + 1)
         return group
 
     def pod_cgroup(self, name, millis=2000):
@@ -84,7 +87,8 @@ class Node:
     @contextmanager
     def agent(self, *, enforcement=None, root="/", gates=None, managers=None, **options):
         groups, under = KubeletCgroups(self.hierarchy, root), rules()
-        enforcer = CgroupEnforcer(self.hierarchy, groups.find, time.monotonic)
+        batch = partial(write_cpus_in_batch, self.hierarchy, TimeLimitedCgroupFiles(BoundedCalls(60), self.kernel))
+        enforcer = CgroupEnforcer(self.hierarchy, groups.find, time.monotonic, write_batch=batch)
         enforcement = enforcement or Enforcement(
             enforcer=enforcer, hierarchy=self.hierarchy, files=self.files, kubelet=groups
         )

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 import pytest
 
@@ -16,13 +16,15 @@ from agent.daemon.inbox import ChangedInput, Inbox
 from agent.daemon.state import LoopOptions
 from agent.kube.sources.manifests import ManifestDirectory, ManifestListing
 from agent.kube.sources.source import SourceView
+from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod, QOSClass
 from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.files import TimeLimitedCgroupFiles
-from agent.node.cgroups.hierarchy import detect_hierarchy
+from agent.node.cgroups.hierarchy import detect_hierarchy, write_cpus_in_batch
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
+from agent.policy.cgroups.settings import Settings
 from agent.policy.reconcile.observation import DesiredPod
 from agent.process.bounded_calls import BoundedCalls
 from tests.daemon.loops import looping
@@ -187,6 +189,34 @@ def test_hung_cgroup_write_does_not_block_other_writes(tmp_path: Path, disk: Cal
         assert wait_until(lambda: cpus("shared", "a") == str(state_manager.state.grants.cpu.default))
         assert wait_until(daemon.health_checks.is_ready)
         assert calls.timed_out_count == 0
+
+
+def test_hung_write_of_the_shared_pool_abandons_the_rest_of_its_batch(tmp_path: Path, disk: CallGate) -> None:
+    kernel, late = SlowKernel(tmp_path / "cgroup", disk), threading.Event()
+    files = TimeLimitedCgroupFiles(BoundedCalls(SOON, late.set), kernel)
+    hierarchy, groups = detect_hierarchy(kernel.root, kernel), [PurePosixPath(name) for name in ("stuck", "later")]
+    for group in groups:
+        hierarchy.create(group)
+    kernel.hung = "stuck"
+    disk.open.clear()
+    assert list(write_cpus_in_batch(hierarchy, files, groups, CPUSet.parse("0-1"))) == [False, False]
+    hierarchy.write(groups[1], Settings(CPUSet.parse("2")))  # a newer value
+    disk.open.set()
+    assert late.wait(60)
+    assert str(hierarchy.observe(groups[1]).cpus) == "2"
+
+
+def test_batch_reports_cpus_that_are_accepted_but_not_effective(tmp_path: Path) -> None:
+    kernel = ScriptedV2(tmp_path / "cgroup")
+    hierarchy, groups = (
+        detect_hierarchy(kernel.root, kernel),
+        [PurePosixPath(name) for name in ("narrow/a", "b", "gone")],
+    )
+    for group in groups[:2]:
+        hierarchy.create(group)
+    hierarchy.write(groups[0].parent, Settings(CPUSet.parse("0")))
+    files = TimeLimitedCgroupFiles(BoundedCalls(60), kernel)
+    assert list(write_cpus_in_batch(hierarchy, files, groups, CPUSet.parse("0-1"))) == [False, True, False]
 
 
 class HangingManifests(ManifestDirectory):

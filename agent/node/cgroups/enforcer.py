@@ -1,17 +1,19 @@
 """Reads the cgroups, detects drift, applies planned writes, and measures the isolation gap.
 
-`agent.policy.cgroups.pins` decides what to write. This module writes in the given order, and always reads the
+`agent.policy.cgroups.pins` decides what to write. This module writes in the given order, and reads the
 actual values from the kernel instead of caching them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby, islice, repeat
 from pathlib import PurePosixPath
 from typing import Protocol
 
 from agent.errors import AgentError
+from agent.model.cpuset import CPUSet
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CgroupTimeoutError, PartitionError
 from agent.policy.cgroups.drift import Drift, drift, isolation_gap
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup
@@ -20,6 +22,7 @@ from agent.policy.cgroups.settings import EVERY_SETTING, Observed, Settings
 
 Find = Callable[[], Mapping[CgroupKey, PurePosixPath]]
 Wanted = Callable[[CgroupKey], Settings]
+_BATCH_SIZE = 32  # a batch has the timeout of one write
 
 
 def _select_all_settings(key: CgroupKey) -> Settings:
@@ -40,16 +43,6 @@ class CgroupSnapshot:
     drift: tuple[Drift, ...] = ()
     unreadable: Mapping[CgroupKey, AgentError] = field(default_factory=dict)
     paths: Mapping[CgroupKey, PurePosixPath] = field(default_factory=dict)
-
-    @classmethod
-    def join(cls, parts: Sequence[CgroupSnapshot]) -> CgroupSnapshot:
-        """Combine the snapshots of different pods."""
-        return cls(
-            {key: each for part in parts for key, each in part.groups.items()},
-            tuple(each for part in parts for each in part.drift),
-            {key: each for part in parts for key, each in part.unreadable.items()},
-            {key: each for part in parts for key, each in part.paths.items()},
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +144,7 @@ class CgroupEnforcer:
     clock: returns monotonic seconds.
     on_converged: an optional callback, called with the cgroups that already have their desired settings.
     write_exclusive: writes the cgroups that have exclusive CPUs, instead of `hierarchy.write`.
+    write_batch: writes the same CPUs to many cgroups, faster than `hierarchy.write`. Returns for each whether it succeeded.
     """
 
     def __init__(
@@ -161,8 +155,10 @@ class CgroupEnforcer:
         name: str = "cgroup",
         on_converged: Callable[[Mapping[PurePosixPath, Settings]], None] | None = None,
         write_exclusive: Callable[[PurePosixPath, Settings], None] | None = None,
+        write_batch: Callable[[Sequence[PurePosixPath], CPUSet], Sequence[bool]] | None = None,
     ) -> None:
         self._write_exclusive = write_exclusive
+        self._write_batch = write_batch
         self.name = name
         self._on_settled = on_converged
         self._hierarchy = hierarchy
@@ -179,8 +175,8 @@ class CgroupEnforcer:
         before = self._groups
         groups = found
         if pod_uid is not None:  # `find_cgroups` may have skipped the cgroups of other pods
-            found = {key: group for key, group in found.items() if _belongs_to_pod(key, pod_uid)}
-            before = {key: group for key, group in before.items() if _belongs_to_pod(key, pod_uid)}
+            found = _select_pod(found, pod_uid)
+            before = _select_pod(before, pod_uid)
             groups = {**self._groups, **found}
             for key in before.keys() - found.keys():
                 del groups[key]
@@ -216,10 +212,10 @@ class CgroupEnforcer:
         timeline: list[tuple[Pin, float | None]] = []
         gone: dict[CgroupKey, None] = {}
         failed: dict[CgroupKey, CgroupError] = {}
-        for pin in plan.pins:
+        for pin, is_written in self._write_batches(plan.pins):
             group = self._groups.get(pin.key)
             try:
-                if group is not None:
+                if group is not None and not is_written:
                     write = self._write_exclusive if pin.own and self._write_exclusive else self._hierarchy.write
                     write(group, pin.settings)
             except CgroupGoneError:
@@ -236,13 +232,34 @@ class CgroupEnforcer:
                 continue
             last = self._clock()
             timeline.append((pin, last))
-            # Used only to distinguish drift from a change of the desired settings. Writes are planned from the kernel's
-            # files alone.
-            self._written[pin.key] = self._written.get(pin.key, Settings()).overlaid(pin.settings)
+            # only to distinguish drift from a change of the desired settings; no write is planned from it
+            before = self._written.get(pin.key)
+            self._written[pin.key] = pin.settings if before is None else before.overlaid(pin.settings)
         written = sum(time is not None for _, time in timeline)
         return ApplyResult(
             written, tuple(gone), failed, last - started, isolation_gap(plan.exclusive, timeline, started)
         )
+
+    def _write_batches(self, pins: Sequence[Pin]) -> Iterator[tuple[Pin, bool]]:
+        """Yield each pin, and whether it has just been written together with others that only set the same shared CPUs.
+
+        QoS cgroups and pods without containers are left to `hierarchy.write`, which waits for children that are being created.
+        """
+        started = {pin.key.pod for pin in pins if isinstance(pin.key, ContainerCgroup)}
+
+        def shared_settings(pin: Pin) -> Settings | None:
+            is_started = not isinstance(pin.key, QOSCgroup) and pin.key.pod in started
+            return pin.settings if is_started and not pin.own and pin.key in self._groups else None
+
+        for settings, same in groupby(pins, shared_settings):
+            cpus = settings.cpus if settings is not None and settings == Settings(settings.cpus) else None
+            while batch := list(islice(same, _BATCH_SIZE)):
+                if self._write_batch is None or cpus is None or len(batch) == 1:
+                    yield from zip(batch, repeat(False))
+                else:
+                    yield from zip(
+                        batch, self._write_batch([self._groups[pin.key] for pin in batch], cpus), strict=True
+                    )
 
     def prepare_memory_limits(self, limits: Mapping[PodCgroup | ContainerCgroup, int]) -> Mapping[CgroupKey, int]:
         used: dict[CgroupKey, int] = {}
@@ -264,5 +281,5 @@ class CgroupEnforcer:
             self._on_settled({self._groups[key]: each for key, each in settings.items() if key in self._groups})
 
 
-def _belongs_to_pod(key: CgroupKey, uid: str) -> bool:
-    return not isinstance(key, QOSCgroup) and key.pod == uid
+def _select_pod(groups: Mapping[CgroupKey, PurePosixPath], uid: str) -> Mapping[CgroupKey, PurePosixPath]:
+    return {key: group for key, group in groups.items() if not isinstance(key, QOSCgroup) and key.pod == uid}

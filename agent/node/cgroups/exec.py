@@ -222,11 +222,9 @@ class ExecCgroups:
 
     def list_running_containers(self, uid: str) -> tuple[str, ...]:
         """Return the names of the pod's containers that have processes."""
-        keys = (
-            key
-            for key in self._find_pod_and_container_cgroups(uid, self.pod_cgroup_path(uid))
-            if isinstance(key, ContainerCgroup)
-        )
+        if not self._hierarchy.exists(group := self.pod_cgroup_path(uid)):
+            return ()
+        keys = (key for key in self._find_pod_and_container_cgroups(uid, group) if isinstance(key, ContainerCgroup))
         return tuple(key.container for key in keys if self.list_pids(key))
 
     def remove(self, key: ContainerCgroup | PodCgroup) -> bool:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import lru_cache, partial
 from pathlib import Path, PurePosixPath
 from typing import Protocol
@@ -102,6 +102,30 @@ class TimeLimitedCgroupFiles:
             self._calls.wait_for_effect(call, partial(self._is_value_effective, path, text))
         else:
             self._calls.wait(call)
+
+    def write_cpus(self, directories: Sequence[str], cpus: CPUSet, *, verify: bool) -> Sequence[bool]:
+        """Write the same CPUs to many cgroups, and return for each whether that succeeded. Never raises.
+
+        Passing a write to another thread costs as much as the write itself, so all of them are passed at once. The caller
+        repeats a failed one with `write`, which reports the error.
+
+        verify: whether the CPUs must be effective afterwards.
+        """
+        text, written, is_abandoned = str(cpus), [False] * len(directories), False
+
+        def write_all() -> None:
+            for index, directory in enumerate(directories):
+                if is_abandoned:
+                    return
+                with contextlib.suppress(OSError):
+                    self._files.write(f"{directory}{_CPUS}", text)
+                    written[index] = not verify or self.read(f"{directory}{_CPUS}.effective") == text
+
+        if not self._calls.running_call_names():  # otherwise these writes would probably block too
+            with contextlib.suppress(TimeoutError):
+                self._calls.run("shared pool", write_all)
+        is_abandoned = True
+        return tuple(written)
 
     def _is_value_effective(self, path: str, text: str) -> bool:
         """Return whether both the cgroup file and its `.effective` file, if any, contain `text`. Raises OSError."""

@@ -45,13 +45,15 @@ def locate_kubepods(
         one that a previous cgroup driver left behind.
     previous: the previous result, which is tried first to avoid a search.
     """
+    if previous is not None and any(_find_pod_cgroup(hierarchy, previous, uid) for uid in uids):
+        return previous
     candidates = (previous, *(KubepodsCgroup.from_cgroup_root(driver, cgroup_root) for driver in Driver))
     expected = [top for top in dict.fromkeys(candidates) if top is not None and hierarchy.exists(top.path)]
     searched = (
         KubepodsCgroup(group) for group in walk_cgroups_outside_kubepods(hierarchy) if is_kubepods_name(group.name)
     )
     for top in chain(expected, searched if uids and not cgroup_root.strip("/") else ()):
-        if any(_find_pod_cgroup(hierarchy, top, uid) for uid in uids):
+        if top != previous and any(_find_pod_cgroup(hierarchy, top, uid) for uid in uids):
             return top
     return max(expected, key=lambda top: len(_list_child_names(hierarchy, top.path)), default=None)
 
@@ -176,8 +178,10 @@ def list_pod_pids(
     hierarchy: Hierarchy, uid: str, cgroup_root: str = "/", previous: KubepodsCgroup | None = None
 ) -> tuple[int, ...]:
     """Return the PIDs of a kubelet-managed pod, including the pause container's. Raises CgroupError."""
-    top = locate_kubepods(hierarchy, cgroup_root, (uid,), previous)
-    if top is not None and (group := _find_pod_cgroup(hierarchy, top, uid)) is not None:
+    group = _find_pod_cgroup(hierarchy, previous, uid) if previous is not None else None
+    if group is None and (top := locate_kubepods(hierarchy, cgroup_root, (uid,), previous)) and top != previous:
+        group = _find_pod_cgroup(hierarchy, top, uid)
+    if group is not None:
         with contextlib.suppress(CgroupGoneError):
             return hierarchy.list_pids(group)
     return ()
@@ -257,11 +261,13 @@ class KubeletCgroups:
 
     def find(self) -> Mapping[CgroupKey, PurePosixPath]:
         """Return the QoS, pod and known container cgroups. Raises CgroupError if the hierarchy cannot be read."""
-        # locate kubepods on every call: the kubelet may start later, or restart with another driver or root
+        if self.top is not None and self._only is not None:
+            found = KubepodsScan(self._hierarchy, self.top).find_pod_cgroups(self._only, self._known_containers_by_id())
+            if found or self._keeps_top:
+                return found
+        # locate kubepods again: the kubelet may start later, or restart with another driver or root
         uids = self.pods if self._only is None else (self._only,)
-        if self.top is None or not self._keeps_top:
-            self.top = locate_kubepods(self._hierarchy, self._root, uids, self.top)
-        top = self.top
+        top = self.top = locate_kubepods(self._hierarchy, self._root, uids, self.top)
         if top is None:
             return {}
         if self._only is not None:

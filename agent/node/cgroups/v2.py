@@ -83,7 +83,7 @@ class CgroupV2:
         return self._directory_path(group)
 
     def exists(self, group: PurePosixPath) -> bool:
-        return Path(self._directory_path(group)).is_dir()
+        return os.path.isdir(self._directory_path(group))  # noqa: PTH112 - pathlib costs more than the call
 
     def children(self, group: PurePosixPath) -> list[str]:
         path = self._directory_path(group)

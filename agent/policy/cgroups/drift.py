@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import TypeAlias
 
 from agent.model.cpuset import CPUSet, node_ids
@@ -24,9 +25,9 @@ def isolation_gap(exclusive: CPUSet, timeline: Timeline, started: float) -> floa
     """
     granted: dict[int, float] = {}
     left: dict[int, float] = {}
-    for pin, written in timeline:
-        if written is None:
-            continue
+    # of the writes that make the same change, only the last one counts
+    last = {(pin.held, pin.settings.cpus, pin.own): (pin, time) for pin, time in timeline if time is not None}
+    for pin, written in sorted(last.values(), key=itemgetter(1)):
         left.update((cpu, written) for cpu in pin.shed & (exclusive - pin.own))
         if pin.settings.cpus is not None:
             granted.update((cpu, written) for cpu in (pin.settings.cpus & pin.own) - pin.held)

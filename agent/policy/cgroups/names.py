@@ -12,6 +12,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import lru_cache
 from pathlib import PurePosixPath
 from typing import TypeAlias
 
@@ -156,7 +157,7 @@ class KubepodsCgroup:
 
     def qos_cgroup_path(self, qos: QOSClass) -> PurePosixPath:
         """Return the parent cgroup for pods of a QoS class. For Guaranteed pods, this is kubepods itself."""
-        return self.path if qos is QOSClass.GUARANTEED else self._child_cgroup_path(self.path, qos.lower())
+        return self.path if qos is QOSClass.GUARANTEED else _child_cgroup_path(self.path, qos.lower())
 
     def pod_cgroup_path(self, qos: QOSClass, uid: str) -> PurePosixPath:
         """Return the path of a pod's cgroup.
@@ -166,14 +167,16 @@ class KubepodsCgroup:
         Raises CgroupNameError if the UID is invalid. With the systemd driver, a UID must not contain '_', because that driver
         encodes '-' as '_'.
         """
-        if self.path.suffix == ".slice" and "_" in uid:
+        if "_" in uid and self.path.suffix == ".slice":
             raise CgroupNameError(f"pod UID {uid[:140]!r}: '_' is not allowed with the systemd cgroup driver")
-        return self._child_cgroup_path(self.qos_cgroup_path(qos), f"pod{checked_uid(uid)}")
+        return _child_cgroup_path(self.qos_cgroup_path(qos), f"pod{checked_uid(uid)}")
 
-    def _child_cgroup_path(self, parent: PurePosixPath, name: str) -> PurePosixPath:
-        if self.path.suffix != ".slice":
-            return parent / name
-        return parent / f"{parent.stem}-{name.replace('-', '_')}.slice"
+
+@lru_cache(
+    maxsize=128
+)  # a pod is looked up several times while it starts or stops, and pathlib costs more than the kernel
+def _child_cgroup_path(parent: PurePosixPath, name: str) -> PurePosixPath:
+    return parent / (f"{parent.stem}-{name.replace('-', '_')}.slice" if parent.suffix == ".slice" else name)
 
 
 def qos_cgroup(driver: Driver, qos: QOSClass, cgroup_root: str = "/") -> PurePosixPath:

@@ -58,6 +58,15 @@ class PinPlan:
     starved: tuple[CgroupKey, ...] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class PoolChange:
+    """A change of the shared pool, and the cgroups in which nothing else changes. The two pools must overlap."""
+
+    before: CPUSet
+    after: CPUSet
+    cgroups: Collection[CgroupKey] = ()
+
+
 def pins(
     grants: Grants, pods: Mapping[str, Pod], observed: Mapping[CgroupKey, Observed], rules: CgroupOptions
 ) -> PinPlan:
@@ -70,12 +79,14 @@ def pins(
     return pins_of(Intents(grants, pods, rules), observed)
 
 
-def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed]) -> PinPlan:
+def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed], pool_change: PoolChange | None = None) -> PinPlan:
     """Plan the writes that bring every observed cgroup to its cached desired settings (`intents`).
 
     Unlike `pins`, this function lets the caller reuse the desired settings while the state is unchanged.
+
+    pool_change: more cgroups to write, which were not observed.
     """
-    planned: list[Pin] = []
+    planned: list[Pin] = [] if pool_change is None else _plan_pool_change(pool_change)
     starved: list[CgroupKey] = []
     for key, seen in observed.items():
         wanted = intents.of(key)
@@ -83,6 +94,16 @@ def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed]) -> PinPlan
             starved.append(key)
         planned += _plan_cgroup_writes(key, seen, wanted, _unchanged_cpus_of_parent_pod(key, observed, intents))
     return PinPlan(tuple(sorted(planned, key=_write_order_key)), intents.exclusive, tuple(sorted(starved, key=str)))
+
+
+def _plan_pool_change(change: PoolChange) -> list[Pin]:
+    """Plan the writes once, because all cgroups need the same ones."""
+    planned, held, own = list[Pin](), change.before, CPUSet()
+    for step, cpus in _plan_cpuset_writes(Observed(held, held), Intent(Settings(change.after)), CPUSet()):
+        settings = Settings(cpus)
+        planned += [Pin(key, step, settings, own, held) for key in change.cgroups]
+        held = cpus
+    return planned
 
 
 def _unchanged_cpus_of_parent_pod(key: CgroupKey, observed: Mapping[CgroupKey, Observed], intents: Intents) -> CPUSet:

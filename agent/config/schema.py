@@ -368,8 +368,8 @@ class UpstreamSection(Section):
     socket: PathText = "/var/lib/kubelet/pod-resources/kubelet.sock"
     """The socket of the upstream server. If unset, it is `pod-resources/kubelet.sock` in `node.kubeletRoot`."""
     periodSeconds: Annotated[float, Field(ge=0.05, le=3600)] = 60.0
-    """How often the upstream server is polled. When pods are added or removed, the server is polled immediately and again
-    shortly after."""
+    """How often the upstream server is polled. When a pod with devices is added or removed, the server is polled immediately
+    and again shortly after."""
     timeoutSeconds: Annotated[float, Field(gt=0, le=60)] = 2.0
     """The timeout of a call to the upstream server."""
     waitSeconds: Annotated[float, Field(ge=0, le=300)] = 2.0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar
 
@@ -17,10 +17,12 @@ from agent.policy.reconcile.devices import (
     DEVICES_ELSEWHERE,
     advance_waits,
     is_awaiting,
+    may_have_devices,
     requested_device_resources,
     requests_extended_resources,
 )
 from agent.policy.reconcile.events import PodEvent, device_events
+from agent.policy.reconcile.observation import DesiredPod
 
 if TYPE_CHECKING:
     from agent.serve.podresources_upstream import UpstreamPoller
@@ -56,12 +58,23 @@ class DeviceWatch:
         self._state_manager = state_manager
         self._upstream = upstream
         self._options = options or DeviceOptions()
+        self._with_devices: frozenset[str] | None = None  # the pods of the last `follow_pods`
         self._reported: Mapping[str, PodProblem] = {}
         self._devices = replace(NO_DEVICES, error=self._options.why_not_read)
 
     def refresh(self) -> None:
         """Request the kubelet's devices now, if a pod is waiting for them."""
         if self._upstream is not None and any_pod_awaits_devices(self._state_manager.state):
+            self._upstream.request_poll()
+
+    def follow_pods(self, listed: Sequence[DesiredPod]) -> None:
+        """Request the kubelet's devices now, if a pod that may have some was admitted or released."""
+        if self._upstream is None:
+            return
+        pods, known = self._state_manager.state.pods, self._with_devices
+        new = (each.pod.uid for each in listed if may_have_devices(each))
+        self._with_devices = frozenset(uid for uid in (*(known or ()), *new) if uid in pods)
+        if self._with_devices != known:
             self._upstream.request_poll()
 
     def get_pod_devices(

@@ -31,6 +31,8 @@ class ChangedInput(enum.Enum):
 
     PODS = enum.auto()
     """Pods, containers or devices have changed, or a timed-out disk operation has finished."""
+    SHARED_PODS = enum.auto()
+    """Only pods without exclusive resources or devices have changed. The loop handles such changes in batches."""
     CONFIGURATION = enum.auto()
     """The agent received SIGHUP, so the configuration must be reloaded."""
     MACHINE = enum.auto()
@@ -66,8 +68,10 @@ class Inbox:
 
     def notify(self, changed: ChangedInput = ChangedInput.PODS) -> None:
         """Mark an input as changed and wake the reconcile loop. Never blocks, so it is safe to call from a signal handler."""
+        is_batched = changed is ChangedInput.SHARED_PODS and changed in self._changed
         self._changed.add(changed)
-        self._wake()
+        if not is_batched:
+            self._wake()
 
     def stop(self) -> None:
         """Stop the loop after its current iteration."""
@@ -109,8 +113,13 @@ class Inbox:
 
     @property
     def has_changes(self) -> bool:
-        """Whether any input of the reconcile loop is marked as changed."""
-        return bool(self._changed)
+        """Whether any input other than SHARED_PODS is marked as changed."""
+        return not self._changed.issubset((ChangedInput.SHARED_PODS,))
+
+    @property
+    def has_batched_changes(self) -> bool:
+        """Whether SHARED_PODS is marked as changed."""
+        return ChangedInput.SHARED_PODS in self._changed
 
     def take_changes(self) -> set[ChangedInput]:
         """Return and clear the change flags. Call this before reading the inputs, so that no change is missed."""

@@ -72,6 +72,7 @@ _STALLED_SECONDS = 20.0
 _ERROR_PAUSE_SECONDS = 0.1  # an error that recurs must not make the loop spin
 _RETRY_SECONDS = 1.0  # retry delay after a change could not be saved or applied
 _RECLAIM_SECONDS = 0.25  # how often to check whether evicted pods have stopped
+_BATCH_SECONDS = 1.0  # a change of a shared pod is handled at once, unless the last iteration was less than this ago
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -259,6 +260,8 @@ class Daemon:
             poll = min(poll, _RETRY_SECONDS)
         if self._outputs.reclaim is not None and self._outputs.reclaim.is_busy:
             poll = min(poll, _RECLAIM_SECONDS)
+        if self.inbox.has_batched_changes:
+            poll = min(poll, _BATCH_SECONDS)
         return self._last_poll + poll, self._last_resync + options.resync_seconds
 
     def _check_liveness(self) -> HealthCheckResult:
@@ -391,6 +394,7 @@ class Daemon:
             self._problems.clear("state")
             self._recorder.record_state_repairs()
             self._recorder.record_decisions(before, decisions, time.perf_counter() - started)
+            self._devices.follow_pods(seen.wanted)
             self._devices.report_misaligned(self._outputs.announce)
             if self._outputs.evictions is not None:
                 self._outputs.evictions.update(self._state_manager.state, seen, ready=self.health_checks.is_ready())

@@ -22,6 +22,7 @@ from agent.node.cgroups.kubepods import Instances
 from agent.node.machine.devices import locate_device
 from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.grants import holds
 from agent.policy.memorymanager.hugepages import asks_for_hugepages
 from agent.policy.pod_sources import source_traits
 from agent.policy.reconcile.beside_kubelet import is_static_pod
@@ -79,10 +80,10 @@ class PodSources:
         self._deleted: frozenset[str] = frozenset()  # deleted pods that another source still lists
         self._watched: Sequence[DesiredPod] = ()  # the API server's pods at the last poll
 
-    def start(self, on_change: Callable[[], None]) -> None:
-        """Start the pod sources. They call `on_change`, from any thread, when their pods change."""
+    def start(self, on_change: Callable[[], None], on_shared_change: Callable[[], None]) -> None:
+        """Start the pod sources. They call one of these functions, from any thread; see `PodSourceRunner.start`."""
         for source in self._sources:
-            source.start(on_change)
+            source.start(on_change, on_shared_change)
 
     def stop(self) -> None:
         """Stop the sources."""
@@ -107,14 +108,14 @@ class PodSources:
         )
         for name, view in views.items():
             self._report_health(name, view)
+            ignores_static_pods = source_traits(name).is_watch and kubelet_is_reachable  # a mirror pod may be outdated
             for each in view.wanted:
                 if (each.is_finishing or each.pod.terminating) and not is_static_pod(each.pod):
                     finishing.add(each.pod.uid)
                 if each.pod.uid in wanted:
                     if each.terminal:
                         ended[each.pod.uid] = each
-                # a mirror pod may be outdated
-                elif not (source_traits(name).is_watch and kubelet_is_reachable and is_static_pod(each.pod)):
+                elif not (ignores_static_pods and is_static_pod(each.pod)):
                     wanted[each.pod.uid] = each
             instances.update(view.instances)
             ended.update(dict.fromkeys(view.deleted))
@@ -349,6 +350,9 @@ class InputCollector:
             ),
             scope=scope,
             abandoned=self.pins.abandoned(),
+            deleted=tuple(
+                sorted(uid for uid in listed.deleted & self._terminating if holds(manager.state.grants, uid))
+            ),
             queues=self._queues,
             evictions=evictions,
         )

@@ -37,7 +37,7 @@ class Publisher:
     """Publishes the node's current state to the local servers and report targets. Used only by the reconcile loop.
 
     publish_responses: receives the PodResources responses after every change.
-    upstream: the PodResources server that provides the device data. It is polled when the set of pods changes.
+    upstream: the PodResources server that provides the device data.
     observe_only: whether the agent is observe-only because the kubelet's own CPU or Memory Manager is enabled.
     unix_clock: returns Unix time in seconds, from which the reports' epoch is derived.
     """
@@ -132,8 +132,6 @@ class Publisher:
         self.answers = self._encoder.encode(self._views.build_view(state, allocatable, devices))
         self._response_inputs = (state, managers, devices)
         self._publish_responses(self.answers)
-        if self._upstream is not None and (before is None or before[0].pods.keys() != state.pods.keys()):
-            self._upstream.request_poll()
 
 
 class KubeletCheckpointWriter:

@@ -289,7 +289,7 @@ def _connect_event_sources_to_inbox(inbox: Inbox, sources: PodSources, stack: Ex
     else:
         hotplug.start()
         stack.callback(hotplug.stop)
-    sources.start(inbox.notify)
+    sources.start(inbox.notify, partial(inbox.notify, ChangedInput.SHARED_PODS))
     stack.callback(sources.stop)
     reload = partial(inbox.notify, ChangedInput.CONFIGURATION)
     handle_signals({signal.SIGTERM: inbox.stop, signal.SIGINT: inbox.stop, signal.SIGHUP: reload})

@@ -76,9 +76,9 @@ class UpstreamError(AgentError):
 class UpstreamPoller:
     """Polls the upstream PodResources server (the kubelet's) in the background.
 
-    The server is polled immediately when the set of pods changes. Further polls follow after 1 s, 2 s, 4 s and so on, up to
-    the period, because the kubelet prepares dynamic resources after admission. The backoff saves CPU time: every call wakes
-    gRPC's threads dozens of times.
+    The server is polled immediately when a pod with devices arrives or leaves. Further polls follow after 1 s, 2 s, 4 s and
+    so on, up to the period, because the kubelet prepares dynamic resources after admission. The backoff saves CPU time: every
+    call wakes gRPC's threads dozens of times.
 
     Receiving a large inventory of devices costs more than admitting a pod. It therefore has a backoff of its own, and a new
     pod causes a request for it only if the pod has or awaits a resource that the inventory lacks.
@@ -138,7 +138,7 @@ class UpstreamPoller:
         self._loop.run(self._cancel_task())
 
     def request_poll(self) -> None:
-        """Request an immediate poll, because the set of pods has changed."""
+        """Request an immediate poll, because a pod with devices has arrived or left."""
         self._loop.call_soon(self._due.set)
 
     def devices(self) -> PassedDevices:
@@ -264,7 +264,9 @@ class UpstreamPoller:
             nodes={key: held for each in pods for key, held in each.devices.nodes.items()},
             tokens={key: held for each in pods for key, held in each.devices.tokens.items()},
         )
-        has_changed = found != self._devices or recovered or not self.has_responded
+        # without assigned devices, it does not matter which pods the node had at the time of the request
+        compared = found if found.pods else replace(found, uids=self._devices.uids)
+        has_changed = compared != self._devices or recovered or not self.has_responded
         if found != self._devices:
             self._devices = found  # first, so that no thread sees a response without its devices
         self._last_response_at, self._is_unreachable, self._last_error = time.monotonic(), False, ""

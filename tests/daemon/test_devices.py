@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -15,7 +16,10 @@ from click.testing import CliRunner
 
 from agent.cli import cli
 from agent.client import connect, watch
+from agent.daemon.devices import DeviceWatch
+from agent.kube.sources.listed_pods import PodCache
 from agent.model.cpuset import CPUSet
+from agent.policy.reconcile.observation import Observation
 from agent.proto import podresources_v1_pb2 as v1
 from agent.serve.podresources_upstream import extract_devices
 from tests.formats.test_podresources import recorded
@@ -25,6 +29,7 @@ from tests.serve.kubelets import Kubelet, device, holding, serving
 from tests.serve.test_podresources_upstream import samples
 from tests.support.agents import Agent, running
 from tests.support.ports import reserve_port
+from tests.support.state_managers import started
 from tests.support.waiting import wait_until
 
 GPU = "example.com/gpu"
@@ -248,3 +253,20 @@ def test_kubelet_response_without_devices_yields_no_device_topology(shared_dir: 
     )
     told = extract_devices(listing, all_of_it, frozenset({"u"}))
     assert (len(listing.pod_resources) > 0, told.nodes, told.allocatable_nodes) == (True, {}, {})
+
+
+def test_only_pods_that_may_have_devices_cause_a_request_to_the_kubelet(tmp_path: Path) -> None:
+    upstream = SimpleNamespace(requests=0)
+    upstream.request_poll = lambda: setattr(upstream, "requests", upstream.requests + 1)
+    claiming = listed("claim")
+    claiming["spec"]["resourceClaims"] = [{"name": "gpu"}]
+    plain, gpu = listed("plain", cpu="1"), pod_with_device("gpu")
+    with started(tmp_path) as manager:
+        devices, pods, requested = DeviceWatch(manager, upstream), PodCache("kubelet"), []
+        for each in ([], [plain], [plain, gpu], [gpu], [gpu, claiming], [claiming], [claiming, plain], []):
+            pods.replace(each)
+            wanted, before = pods.build_source_view(1.0).wanted, upstream.requests
+            manager.reconcile(Observation(wanted))
+            devices.follow_pods(wanted)
+            requested.append(upstream.requests - before)
+    assert requested == [1, 0, 1, 0, 1, 1, 0, 1]

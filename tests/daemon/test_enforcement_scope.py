@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import errno
+import random
+from dataclasses import replace
+
 import pytest
 
 from tests.daemon.scripted_node import Node
@@ -34,7 +38,8 @@ def handle_change(node, name, monkeypatch):
 
 def test_shared_pod_is_enforced_without_reading_the_others(node, monkeypatch):
     node.run_pod("pinned", app="1")
-    assert handle_change(node, "pinned", monkeypatch) == {"other0", "pinned"}  # the shared pool has changed
+    assert handle_change(node, "pinned", monkeypatch) == {"pinned"}
+    assert node.allowed(node.others[0])[0] == "0,2-7"
     (group,) = node.run_pod("new", app="0.5")
     assert handle_change(node, "new", monkeypatch) == {"new"}
     assert node.allowed(group)[0] == node.allowed(node.others[0])[0]
@@ -52,6 +57,83 @@ def test_drift_of_an_unchanged_pod_is_found_by_the_next_resync(node, monkeypatch
     node.daemon.call("look", {})
     assert node.allowed(node.others[0])[0] == shared
     assert node.daemon._outputs.publisher.snapshots.read()[1].drift
+
+
+def iterate(node):
+    """Let the agent handle the changes without a resync."""
+    node.daemon.inbox.notify()
+    wait_until(lambda: not node.daemon.inbox.has_changes)
+    node.daemon.call("repair", {})  # the loop answers it after the iteration
+
+
+def test_cgroup_that_rejects_the_new_shared_pool_is_not_reported_as_applied(node, monkeypatch):
+    write = node.kernel.write
+
+    def reject(path, text):
+        if str(node.others[0].parent) in str(path):
+            raise OSError(errno.EIO, "I/O error")
+        write(path, text)
+
+    node.run_pod("pinned", app="1")
+    with monkeypatch.context() as patch:
+        patch.setattr(node.kernel, "write", reject)
+        iterate(node)
+        pods = node.daemon.call("status", {"cached": True})["pods"]
+    assert [each["name"] for each in pods if each["containers"][0]["enforcement"] != "applied"] == ["other0"]
+
+
+def test_pod_whose_tasks_are_outside_its_cgroup_is_checked_again_when_the_pool_changes(node, monkeypatch):
+    (pid,) = node.hierarchy.list_pids(node.others[0])
+    node.kernel.run(node.cgroup("system.slice/elsewhere.scope"), pid)
+    node.daemon.call("look", {})
+    node.run_pod("pinned", app="1")
+    assert handle_change(node, "pinned", monkeypatch) == {"other0", "pinned"}
+
+
+def test_shared_pod_is_read_only_once_it_has_a_container(node, monkeypatch):
+    node.run_pod("new", app="0.5")
+    statuses, node.pods["new"]["status"]["containerStatuses"] = node.pods["new"]["status"]["containerStatuses"], []
+    read, observe = [], node.hierarchy.observe
+    with monkeypatch.context() as patch:
+        patch.setattr(node.hierarchy, "observe", lambda group, *rest: read.append(group) or observe(group, *rest))
+        iterate(node)
+    assert ("new" in node.manager.state.pods, read) == (True, [])
+    node.pods["new"]["status"]["containerStatuses"] = statuses
+    assert handle_change(node, "new", monkeypatch) == {"new"}
+
+
+def test_shared_cgroups_shrink_before_a_pod_gets_its_cpus(node):
+    (group,) = node.run_pod("pinned", app="1")
+    node.kernel.writes.clear()
+    iterate(node)
+    written = [path for path, _ in node.kernel.writes if path.endswith("cpuset.cpus")]
+    first_own = next(index for index, path in enumerate(written) if str(group) in path)
+    assert all(any(str(each) in path for path in written[:first_own]) for each in node.others)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_resync_finds_nothing_to_write_after_changes_of_the_shared_pool(node, seed):
+    draw, groups = random.Random(seed), {}
+    for step in range(15):
+        for part in range(draw.choice([1, 1, 2, 3])):
+            if groups and draw.random() < 0.45:
+                name = draw.choice(sorted(groups))
+                for pid in node.hierarchy.list_pids(parent := groups.pop(name)[0].parent):
+                    node.kernel.end(pid)
+                node.hierarchy.remove(parent)
+                del node.pods[name]
+            else:
+                sizes = draw.choice([{"app": "0.1"}, {"app": "1"}, {"app": "2"}, {"app": "1", "side": "0.2"}])
+                groups[f"p{step}-{part}"] = node.run_pod(f"p{step}-{part}", **sizes)
+        iterate(node)
+        verdicts = node.daemon._verifier.verification
+        assert node.allowed(node.others[0])[0] == str(node.manager.state.grants.cpu.default)
+        node.kernel.writes.clear()
+        if step % 3 == 2:  # the other passes follow one that has not read every cgroup
+            node.daemon.call("look", {})
+            assert node.kernel.writes == []
+            assert node.daemon._verifier.verification == verdicts
+    assert not node.daemon._outputs.publisher.snapshots.read()[1].drift
 
 
 def settle(node):
@@ -87,3 +169,17 @@ def test_tasks_that_leave_a_cgroup_on_an_idle_node_are_noticed_by_one_resync(nod
     node.daemon.call("look", {})
     pods = node.daemon.call("status", {"cached": True})["pods"]
     assert [each["name"] for each in pods if each["containers"][0]["enforcement"] != "applied"] == ["pinned"]
+
+
+def test_pod_deleted_by_force_leaves_its_cpus_before_the_next_pod_runs_on_them(node, monkeypatch):
+    (old,) = node.run_pod("old", app="7")
+    iterate(node)
+    listed, view = node.view(), node.view
+    del node.pods["old"]
+    known = lambda: {**listed.instances, **view().instances}  # noqa: E731 - the runtime still knows the container
+    monkeypatch.setattr(node, "view", lambda: replace(view(), deleted=frozenset({"old"}), instances=known()))
+    iterate(node)
+    assert node.allowed(old)[0] == "1-7"
+    (new,) = node.run_pod("new", app="2")
+    iterate(node)
+    assert (node.allowed(old)[0], node.allowed(new)[0]) == ("0,3-7", "1-2")

@@ -1,8 +1,9 @@
-"""The liveness and readiness probes when the reconcile loop is stalled or a worker has crashed."""
+"""When the reconcile loop runs, and its probes when it is stalled or a worker has crashed."""
 
 import threading
 
 from agent.daemon.backends import build_observe_only_enforcement
+from agent.daemon.inbox import ChangedInput
 from agent.kube.sources.source import SourceView
 from agent.process.worker import Worker
 from tests.daemon.loops import looping
@@ -78,3 +79,17 @@ def test_readiness_check_fails_after_worker_crash(tmp_path):
         finally:
             worker.stop()
     assert problem.startswith("workers: report-writer crashed: KeyError")
+
+
+def test_changes_of_shared_pods_wait_for_their_batch_or_for_an_urgent_change(tmp_path, monkeypatch):
+    monkeypatch.setattr("agent.daemon.loop._BATCH_SECONDS", 3600.0)
+    with started(tmp_path) as manager, looping(manager, build_observe_only_enforcement(), HungSource()) as daemon:
+        inbox = daemon.inbox
+        inbox.notify(ChangedInput.SHARED_PODS)
+        daemon.call("repair", {})  # the loop answers it after the wakeup
+        assert inbox.has_batched_changes
+        inbox.notify()
+        assert wait_until(lambda: not inbox.has_batched_changes)
+        monkeypatch.setattr("agent.daemon.loop._BATCH_SECONDS", 0.01)
+        inbox.notify(ChangedInput.SHARED_PODS)
+        assert wait_until(lambda: not inbox.has_batched_changes, timeout=5)  # before the loop wakes by itself

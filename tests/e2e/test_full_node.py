@@ -64,6 +64,19 @@ def test_unplaced_pod_waits_for_a_free_cpu_by_default(cluster, shared):
     wait_for_value(lambda: mark(cluster, "extra"), "", **POLLING)
 
 
+def test_pod_that_follows_a_forced_deletion_gets_the_cpus_without_being_held(cluster):
+    size, held = (
+        {"limits": {**ONE_CPU["limits"], "cpu": str(len(cluster.cpus) - 1)}},
+        'pinfold_container_starts_total{outcome="held"}',
+    )
+    cluster.start(pod("old", size, "trap '' TERM; sleep 3600 & wait"))
+    exclusive, before = cluster.first_cpus("old"), cluster.metric(held)
+    cluster.kubectl("delete", "pod", "old", "--force", "--wait=false")
+    cluster.start(pod("new", size))
+    assert (cluster.first_cpus("new"), cluster.metric(held)) == (exclusive, before)
+    assert "Unplaced" not in cluster.events("new")
+
+
 def test_owner_is_told_when_a_waiting_pod_starts_while_the_agent_is_away(cluster, shared):
     cluster.apply(pod("extra", ONE_MORE))
     wait_until_held(cluster, "extra")

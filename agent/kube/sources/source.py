@@ -14,9 +14,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
 from agent.errors import AgentError
-from agent.model.pod import Pod
+from agent.model.derived import find_changed_keys, find_changed_slices
+from agent.model.pod import Pod, QOSClass
 from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.pods.partitions import is_partitioned
+from agent.policy.reconcile.devices import may_have_devices
 from agent.policy.reconcile.observation import DesiredPod
+from agent.policy.resize.state import same_sizes
 from agent.process.worker import RetryLoop
 
 _log = logging.getLogger("pinfold")
@@ -65,6 +69,7 @@ class PodSourceRunner:
         self._is_watching = False
         self._view = SourceView()
         self._changed: Callable[[], None] = lambda: None
+        self._shared_changed = self._changed
         self._follower = RetryLoop(f"source-{name}", work, self._record_failure, interrupt, rng, eager=is_local_kubelet)
 
     def view(self) -> SourceView:
@@ -75,12 +80,14 @@ class PodSourceRunner:
         """Store a new snapshot of the pods, and wake the reconcile loop if the change can affect allocations."""
         before, self._view = self._view, view
         if _needs_reconcile(before, view):
-            self._changed()
+            (self._shared_changed if _affects_only_shared_pods(before, view) else self._changed)()
 
     def record_contact(self) -> None:
         """Update the time of the last successful contact with the server, leaving the pods unchanged."""
         self._follower.record_response()
-        self.publish(replace(self._view, fault="", heard=time.monotonic()))
+        before, self._view = self._view, replace(self._view, fault="", heard=time.monotonic())
+        if before.fault:
+            self._changed()
 
     @contextmanager
     def track_open_watch(self) -> Iterator[None]:
@@ -95,9 +102,12 @@ class PodSourceRunner:
             self._is_watching = False
             self.publish(replace(self._view, heard=time.monotonic()))
 
-    def start(self, on_change: Callable[[], None]) -> None:
-        """Start the worker thread. `on_change` is called, from any thread, whenever the snapshot of the pods changes."""
-        self._changed = on_change
+    def start(self, on_change: Callable[[], None], on_shared_change: Callable[[], None] | None = None) -> None:
+        """Start the worker thread. `on_change` is called, from any thread, whenever the snapshot of the pods changes.
+
+        on_shared_change: called instead if shared pods without devices have only arrived, started, stopped or left.
+        """
+        self._changed, self._shared_changed = on_change, on_shared_change or on_change
         self._follower.worker.start()
 
     def refresh(self) -> None:
@@ -121,12 +131,37 @@ def _needs_reconcile(old_view: SourceView, new_view: SourceView) -> bool:
         or replace(old_view, heard=new_view.heard, wanted=new_view.wanted) != new_view
     ):
         return True
-    pairs = zip(old_view.wanted, new_view.wanted, strict=True)
+    changed = find_changed_slices(old_view.wanted, new_view.wanted)[0]
+    pairs = zip(old_view.wanted[changed], new_view.wanted[changed], strict=True)
     return any(
         _without_labels_and_annotations(old) != _without_labels_and_annotations(new)
         for old, new in pairs
         if old is not new
     )
+
+
+def _affects_only_shared_pods(old_view: SourceView, new_view: SourceView) -> bool:
+    if (old_view.synced, old_view.fault) != (new_view.synced, new_view.fault):
+        return False
+    old, new = (
+        {each.pod.uid: each for each in view.wanted[changed]}
+        for view, changed in zip(
+            (old_view, new_view), find_changed_slices(old_view.wanted, new_view.wanted), strict=True
+        )
+    )
+    for uid in find_changed_keys(old, new):
+        versions = [each[uid] for each in (old, new) if uid in each]
+        if not all(map(_is_plain_shared_pod, versions)) or not same_sizes(versions[0].pod, versions[-1].pod):
+            return False
+    return True
+
+
+def _is_plain_shared_pod(desired: DesiredPod) -> bool:
+    """Return whether a pod runs in the shared pool, has no devices, and is not being resized."""
+    pod, resize = desired.pod, desired.resize
+    if resize.desired is not None or resize.actual is not None or may_have_devices(desired) or is_partitioned(pod):
+        return False
+    return pod.status.qos_class in (QOSClass.BURSTABLE, QOSClass.BEST_EFFORT)
 
 
 def _without_labels_and_annotations(desired_pod: DesiredPod) -> DesiredPod:

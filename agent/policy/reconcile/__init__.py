@@ -22,6 +22,7 @@ Rules and their sources:
   (cmd/kubelet/app/server.go).
 * A terminated pod's CPUs are released immediately, without waiting for another event (kubernetes/kubernetes#107074).
 * A `pinfold pin` pod whose unit is deleted or masked is released only if that makes room for a waiting pod.
+* So is a pod that was deleted by force and still runs. The kubelet gives its CPUs to the next pod at once.
 * A kubelet's admission is final (beside_kubelet.py). A pod whose allocation does not fit runs in the shared pool,
   `unplaced`, and is retried.
 * Resizes are tried in the order of KEP-1287: first those that increase nothing, then by priority.

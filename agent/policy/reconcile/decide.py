@@ -50,19 +50,21 @@ def decide(
     amounts: a cache of the pods' requests. Pass the same cache to every call, so that only new pods are computed.
     """
     requests = amounts or PodAmounts()
-    if not seen.abandoned:
+    if not (candidates := (*seen.abandoned, *seen.deleted)):
         return _decide(managers, node, state, seen, refused, requests, retry=retry)
 
     @cache
     def plan_without(*uids: str) -> Plan:
-        rest = replace(seen, wanted=[each for each in seen.wanted if each.pod.uid not in uids]) if uids else seen
+        wanted = [each for each in seen.wanted if each.pod.uid not in uids]
+        alive = frozenset(each for each in seen.alive if each[0] not in uids or each[0] not in seen.deleted)
+        rest = replace(seen, wanted=wanted, alive=alive) if uids else seen
         return _decide(managers, node, state, rest, refused, requests, retry=retry or bool(uids))
 
     def count_waiting_pods(released: Sequence[str]) -> int:
         plan = plan_without(*released)
         rejected = (each.pod.uid for each in plan.refused.values())
         short = (uid for uid, record in plan.state.pods.items() if _lacks_room(record))
-        waiting = [uid for uid in (*rejected, *short) if uid not in seen.abandoned]
+        waiting = [uid for uid in (*rejected, *short) if uid not in candidates]
         # A pin that has lost both its unit and its CPUs would keep the node from becoming ready.
         return len(waiting) + sum(
             awaits_replacement(plan.state.pods[uid]) for uid in seen.abandoned if uid in plan.state.pods
@@ -71,7 +73,7 @@ def decide(
     if not count_waiting_pods(()):
         return plan_without()
     # A released pin still has its manifest, so the next reconciliation admits or rejects it like a new pod.
-    return plan_without(*fewest_to_release(seen.abandoned, count_waiting_pods))
+    return plan_without(*fewest_to_release(candidates, count_waiting_pods))
 
 
 def _lacks_room(record: PodRecord) -> bool:

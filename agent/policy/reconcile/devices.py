@@ -21,6 +21,7 @@ from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.pod_sources import source_traits
+from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.topologymanager.devices import describe_devices
 
 DEVICES_AWAITED = "DevicesAwaited"  # the unplaced reason while the kubelet has not reported the pod's devices
@@ -90,6 +91,12 @@ def with_local_devices(containers: Mapping[str, DeviceNodes], allocatable: Devic
 def requests_extended_resources(pod: Pod) -> bool:
     """Return whether a sidecar or app container requests a resource that a device plugin may provide."""
     return any(any(requested_device_resources(each)) for each in pod.containers)
+
+
+def may_have_devices(desired: DesiredPod) -> bool:
+    """Return whether any container of the pod requests an extended resource, or the pod has a resource claim."""
+    limits = (name for each in desired.pod.containers for name in each.resources.limits)
+    return desired.has_claims or any("/" in name for name in limits)
 
 
 def requested_tokens(pod: Pod) -> int:

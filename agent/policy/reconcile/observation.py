@@ -164,6 +164,8 @@ class Observation:
     scope: ReconciliationScope | None = field(default=None, compare=False, repr=False)  # None: process every pod
     # UIDs of `pinfold pin` pods whose unit is deleted or masked; they keep their allocations only while no pod waits
     abandoned: tuple[str, ...] = ()
+    # UIDs of pods that were deleted by force and still run; they too keep their allocations only while no pod waits
+    deleted: tuple[str, ...] = ()
     queues: QueueGate | None = None  # None if no accountant limits the manifest pods
     evictions: Sequence[Eviction] = ()  # the saved reclaim decisions, oldest first
 

@@ -8,8 +8,9 @@ from agent.model.state import PodPhase
 from agent.policy.reconcile.decide import decide, start_container
 from agent.policy.reconcile.observation import DecisionKind, DesiredPod, Observation
 from tests.policy.cpu_machines import regular
-from tests.policy.reconciling import A, B, Node, pod_without_uid
-from tests.support.nodes import node
+from tests.policy.reconciling import A, B, C, Node, pod_without_uid
+from tests.support.nodes import named, node
+from tests.support.pods import guaranteed
 
 
 def test_cpus_of_last_pod_are_released_immediately() -> None:
@@ -107,3 +108,15 @@ def test_non_resize_edit_recreates_pod() -> None:
         == "released web, admitted web"
     )
     assert list(here.state.pods) == ["u2"]
+
+
+def test_pod_deleted_by_force_gives_up_its_cpus_only_for_a_pod_that_needs_them() -> None:
+    here, (a, b, c) = Node(), (DesiredPod(each, "apiserver") for each in (A, B, C))
+    here.reconcile(a, b)
+    running = {"alive": frozenset({("a", ""), ("b", "")})}
+    assert here.reconcile(b, **running, deleted=("a",)) == ""
+    huge = DesiredPod(named("huge", guaranteed("6")), "apiserver")
+    assert here.reconcile(b, huge, **running, deleted=("a",)) == "unplaced huge"
+    assert here.reconcile(b, c, **running) == "released huge, unplaced c"  # it is only missing from the list
+    assert here.reconcile(b, c, **running, deleted=("a",)) == "released a, placed c"
+    assert here.cpus == "b/app=3-6 c/app=1-2,7 shared=0"

@@ -1,0 +1,56 @@
+"""Which changes of a pod source wake the reconcile loop at once, and which may wait for a batch."""
+
+import copy
+
+import pytest
+
+from agent.kube.sources.listed_pods import PodCache
+from agent.kube.sources.source import PodSourceRunner
+from tests.kube.servers import pod
+
+
+def shared(name="web", **metadata):
+    made = pod(name, status={"qosClass": "Burstable"}, metadata=metadata)
+    made["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "100m"}}
+    return made
+
+
+def changed(before, *, spec=(), status=(), **resources):
+    after = copy.deepcopy(before)
+    after["spec"].update(spec)
+    after["status"].update(status)
+    after["spec"]["containers"][0]["resources"].update(resources)
+    return after
+
+
+WEB, DB = shared(), pod("db", cpu="2", status={"qosClass": "Guaranteed"})
+RUNNING = {"containerStatuses": [{"name": "main", "state": {"running": {}}, "allocatedResources": {"cpu": "100m"}}]}
+STARTED = changed(WEB, status=RUNNING)
+PLATFORM = {"target.workload.openshift.io/management": "{}"}
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        pytest.param([DB], [DB, WEB], "batch", id="a shared pod arrives"),
+        pytest.param([WEB, DB], [STARTED, DB], "batch", id="it starts"),
+        pytest.param([WEB, DB, shared("last")], [DB], "batch", id="two leave around a pinned pod"),
+        pytest.param([WEB], [WEB, DB, shared("last")], "now", id="a pinned pod arrives among them"),
+        pytest.param([WEB, DB], [WEB], "now", id="it leaves"),
+        pytest.param([STARTED], [changed(STARTED, requests={"cpu": "1"})], "now", id="a resize is requested"),
+        pytest.param([WEB], [changed(WEB, requests={"cpu": "1"})], "now", id="a resize without a status"),
+        pytest.param([], [changed(WEB, limits={"example.com/gpu": "1"})], "now", id="a device"),
+        pytest.param([], [changed(WEB, spec={"resourceClaims": [{"name": "gpu"}]})], "now", id="a claim"),
+        pytest.param([], [shared(annotations=PLATFORM)], "now", id="a platform pod"),
+        pytest.param([], [changed(WEB, status={"qosClass": ""})], "now", id="an unknown QoS class"),
+    ],
+)
+def test_only_changes_of_plain_shared_pods_may_wait(before, after, expected):
+    woken, pods = [], PodCache("apiserver")
+    source = PodSourceRunner("apiserver", lambda: 3600.0, lambda: None)
+    source.start(lambda: woken.append("now"), lambda: woken.append("batch"))
+    for listed in (before, after):
+        pods.replace(listed)
+        source.publish(pods.build_source_view(1.0))
+    source.stop()
+    assert woken == ["now", expected]  # the first list never waits

@@ -19,9 +19,11 @@ from benchmarks.harness.row import Row
 BENCHMARKS = {
     "latency": "tail latency of a probe with noisy pods and noisy host processes (root)",
     "kubelet": "pod starts, resizes and PodResources in a real cluster, compared with the static kubelet (root)",
+    "burst": "bursts of pods in a real cluster, compared with the static kubelet (root)",
     "take_cpus": "picking CPUs",
     "hints": "NUMA hints and their merge",
     "admission": "admission of a pod, state write included",
+    "admit_list": "admission of up to 4,096 pods at once (CPU time)",
     "state_write": "one durable state write",
     "enforce": "from a change to written cpusets (root)",
     "gate": "start of a container that waits for its CPUs (root)",

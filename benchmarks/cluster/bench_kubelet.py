@@ -25,20 +25,31 @@ from tests.e2e.timed_nodes import IDLE_PLUGIN, KUBELET, PINFOLD, TimedNode, clus
 START, BURST, RESIZE = "pod creation to first output", "a burst of 20 pods", "a resize until it is shown"
 LIST, LONG_LIST = "PodResources List, 30 pods", "PodResources List, 250 pods"
 Samples = dict[tuple[str, str], list[float]]  # milliseconds by (what, role), one for each round
-_TARGETS = {(START, "p50"): 1.05, (START, "p99"): 1.2, (LIST, "p50"): 1.0, (LONG_LIST, "p50"): 0.5}
+_TARGETS = {
+    (START, "p50"): 1.05,
+    (BURST, "p50"): 1.05,
+    (START, "p99"): 1.2,
+    (LIST, "p50"): 1.0,
+    (LONG_LIST, "p50"): 0.5,
+}
 _RESAMPLES = 2000
 
 
 def rows(scale: Scale) -> Iterator[Row]:
+    yield from compare(measure_in_both_roles(lambda nodes, samples: measure(nodes, scale, samples)))
+
+
+def measure_in_both_roles(add_rounds: Callable[[Sequence[TimedNode], Samples], None]) -> Samples:
+    """Start a cluster, and call `add_rounds` for each assignment of roles to its workers."""
     samples: Samples = defaultdict(list)
     try:
         with cluster_with_chart() as cluster:
             for roles in ((KUBELET, IDLE_PLUGIN, PINFOLD), (PINFOLD, IDLE_PLUGIN, KUBELET)):
                 with timed_nodes(cluster, roles) as nodes:
-                    measure(nodes, scale, samples)
+                    add_rounds(nodes, samples)
     except pytest.skip.Exception as reason:
         raise CannotRunError(str(reason)) from reason
-    yield from compare(samples)
+    return samples
 
 
 def measure(nodes: Sequence[TimedNode], scale: Scale, samples: Samples) -> None:
@@ -64,7 +75,6 @@ def measure(nodes: Sequence[TimedNode], scale: Scale, samples: Samples) -> None:
         node.fill(scale.pick(30, 2), run=True)
         node.time_start()  # a node's first pinned pod is slower
     repeat(START, scale.pick(50, 1), nodes, lambda node, _: node.time_start())
-    repeat(BURST, scale.pick(3, 1), pair, lambda node, _: node.time_start(scale.pick(19, 1)))
     repeat(RESIZE, scale.pick(10, 1), pair, lambda node, number: node.time_resize(10 + number))
     time_lists(LIST, scale.pick(30, 2))
     time_lists(LONG_LIST, scale.pick(250, 3))

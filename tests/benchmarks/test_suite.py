@@ -38,6 +38,7 @@ CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0,
         for name in (*BENCHMARKS, *CURVES)
         if name
         not in (
+            "burst",
             "devices",
             "kubelet",
             "placement",

@@ -69,6 +69,26 @@ class TimedNode:
         time.sleep(0.15)
         return 1000 * (max(at for at, _ in outputs) - began)
 
+    def time_successions(self, count: int) -> list[float]:
+        """Time the starts of pinned pods, each a second after the forced deletion of the last, which may still be running."""
+        tasks, took = self._count_tasks(), []
+        for _ in range(count):
+            began, created = time.time(), self._create(ONE_CPU)
+            at, line = self._first_output(created)
+            assert_pinned(allowed_cpus(line))
+            took.append(1000 * (at - began))
+            self._api.request("DELETE", f"{PODS}/{created['name']}?gracePeriodSeconds=0")
+            time.sleep(1)
+        wait_for_value(self._count_tasks, tasks, **_OFTEN)
+        return took
+
+    def agent_cpu_ms(self) -> float:
+        """Return the CPU time of the agent's pod so far."""
+        (log,) = self.node.directory.glob("var/log/pods/kube-system_pinfold-*")
+        uid = log.name.rpartition("_")[2]
+        (usage,) = self._root.glob(f"sys/fs/cgroup/cpuacct/kubepods/burstable/pod{uid}/cpuacct.usage")
+        return int(usage.read_text()) / 1e6
+
     def time_resize(self, millis: int) -> float:
         """Resize a shared pod; time until the pod's status, or pinfold's report, shows the request."""
         path, cpu = f"{PODS}/{self._resident[0]['name']}", f"{millis}m"

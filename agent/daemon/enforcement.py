@@ -8,7 +8,12 @@ from contextlib import nullcontext, suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path, PurePosixPath
 
-from agent.daemon.enforcement_scope import find_changed_pods, find_pods_to_read, replace_pods
+from agent.daemon.enforcement_scope import (
+    find_changed_pods,
+    find_pods_to_read,
+    replace_pods,
+    select_pods_in_qos_cgroups,
+)
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
@@ -39,7 +44,6 @@ from agent.policy.cgroups.verification import (
     verify_container,
     verify_inherited_affinity,
 )
-from agent.policy.grants import holds
 from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.late_starts import has_inherited_cpuset
@@ -276,14 +280,11 @@ class Enforcement:
         return uids
 
     def _find_idle_pods(self, target: EnforcementTarget, uids: Collection[str], containers: Instances) -> set[str]:
-        """Return the shared kubelet pods among these that have no container yet, or no longer. They have nothing to enforce."""
+        """Return the pods among these that have nothing to enforce, because they have no container yet, or no longer."""
         if self._applied is None or not uids:
             return set()
-        states = (self._applied.state, target.state)
         busy = {key.pod for key in (*containers.values(), *self.running_containers)}.union(self._unsettled, self._stale)
-        busy.update(uid for state in states for uid in uids if holds(state.grants, uid))
-        sources = ((uid, state.pods[uid].source) for state in states for uid in uids if uid in state.pods)
-        return {uid for uid, source in sources if admitted_by_kubelet(source)} - busy - in_progress(target.state)
+        return select_pods_in_qos_cgroups(self._applied.state, target.state, set(uids) - busy)
 
     def _find_pool_change(self, target: EnforcementTarget) -> PoolChange | None:
         """Return how the CPUs of the shared containers have changed since the last `apply`; None if they have not."""

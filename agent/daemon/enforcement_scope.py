@@ -7,12 +7,15 @@ from pathlib import PurePosixPath
 from typing import TypeVar
 
 from agent.model.derived import find_changed_keys
+from agent.model.pod import QOSClass
 from agent.model.state import State
 from agent.node.cgroups.enforcer import CgroupSnapshot
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, QOSCgroup
 from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation
 from agent.policy.cgroups.verification import APPLIED, ContainerVerdict
 from agent.policy.pods.partitions import is_partitioned
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+from agent.policy.resize.state import in_progress
 
 _K = TypeVar("_K", bound=CgroupKey)
 _V = TypeVar("_V")
@@ -30,6 +33,17 @@ def find_changed_pods(before: State, after: State) -> set[str] | None:
     uids = {uid for pair in maps for uid in find_changed_keys(*pair)}
     records = (state.pods[uid] for state in (before, after) for uid in uids if uid in state.pods)
     return None if any(is_partitioned(each.pod) for each in records) else uids  # it widens the QoS cgroups
+
+
+def select_pods_in_qos_cgroups(before: State, after: State, uids: Collection[str]) -> set[str]:
+    """Return the kubelet's Burstable and BestEffort pods among these, which inherit the shared pool from their QoS cgroup."""
+    records = (state.pods[uid] for state in (before, after) for uid in uids if uid in state.pods)
+    found = {
+        each.pod.uid
+        for each in records
+        if admitted_by_kubelet(each.source) and each.pod.status.qos_class in (QOSClass.BURSTABLE, QOSClass.BEST_EFFORT)
+    }
+    return found - in_progress(after)
 
 
 def find_pods_to_read(

@@ -90,14 +90,16 @@ def test_pod_whose_tasks_are_outside_its_cgroup_is_checked_again_when_the_pool_c
     assert handle_change(node, "pinned", monkeypatch) == {"other0", "pinned"}
 
 
-def test_shared_pod_is_read_only_once_it_has_a_container(node, monkeypatch):
+@pytest.mark.parametrize(("qos", "is_read"), [("Burstable", False), ("Guaranteed", True)])
+def test_pod_without_containers_is_read_only_if_it_would_inherit_exclusive_cpus(node, monkeypatch, qos, is_read):
     node.run_pod("new", app="0.5")
+    node.pods["new"]["status"]["qosClass"] = qos
     statuses, node.pods["new"]["status"]["containerStatuses"] = node.pods["new"]["status"]["containerStatuses"], []
     read, observe = [], node.hierarchy.observe
     with monkeypatch.context() as patch:
         patch.setattr(node.hierarchy, "observe", lambda group, *rest: read.append(group) or observe(group, *rest))
         iterate(node)
-    assert ("new" in node.manager.state.pods, read) == (True, [])
+    assert ("new" in node.manager.state.pods, bool(read)) == (True, is_read)
     node.pods["new"]["status"]["containerStatuses"] = statuses
     assert handle_change(node, "new", monkeypatch) == {"new"}
 

@@ -129,8 +129,10 @@ def test_accountant_reads_the_same_report_from_its_saved_copy_and_from_the_agent
     with AccountantStore(stored / "accountant") as store:
         (report,) = store.load_reports()
     sent = decode_report((STORED / "report.json").read_bytes())
-    # the saved copy of 0.2.0 lacks the state of a resize, which is only displayed
-    assert report == replace(sent, pods={uid: pod._replace(resize=ResizeState.NONE) for uid, pod in sent.pods.items()})
+    # the saved copy of 0.2.0 lacks the state and the old size of a resize, which are only displayed
+    assert report == replace(
+        sent, pods={uid: pod._replace(resize=ResizeState.NONE, actual=None) for uid, pod in sent.pods.items()}
+    )
     assert (report.node, report.stamp, list(report.pods)) == ("worker-1", (REPORT_EPOCH, 5), ["db", "web"])
     (saved,) = STORED.glob("accountant/nodes/*.json")
     assert_nothing_lost(json.loads(saved.read_bytes()), json.loads(encode_report(report)))

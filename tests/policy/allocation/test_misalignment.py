@@ -70,7 +70,7 @@ def test_rejection_names_resources_that_cannot_share_a_numa_node() -> None:
     fillers = (named("cpus", guaranteed("3", "1Mi")), named("bytes", guaranteed("1", "3Gi")))
     verdict = assert_rejected(admit(managers, admitted(managers, *fillers), named("p", guaranteed("2", "2Gi"))))
     assert verdict.rule.endswith("a single NUMA node; cpu and memory have no preferred hint in common")
-    assert f"memory: requested {2 * GIB}; NUMA node 0 has" in verdict.message
+    assert f"memory: requested {2 * GIB} (2 GiB); NUMA node 0 has" in verdict.message
     assert verdict.hint.startswith("request less cpu or memory")
 
 

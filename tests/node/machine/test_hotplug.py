@@ -35,7 +35,8 @@ class FakeEvents:
         self.queue.put(None)
 
     def close(self) -> None:
-        assert self.queue.empty()
+        # a watcher that is stopped between two calls of `next` leaves the wakeup unread
+        assert self.queue.empty() or self.queue.get() is None
 
 
 @contextmanager

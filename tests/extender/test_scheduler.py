@@ -170,6 +170,7 @@ def test_one_victim_suffices_although_it_leaves_the_api_server_before_its_nodes_
 
 def test_benchmark_finds_no_rejected_or_overlooked_pod_in_a_burst(plane):
     scenario = replace(SCENARIOS["restricted, scope container, up to 20 CPUs"], rounds=2)
-    rejected, overlooked, _ = compare(plane, "", scenario, range(1, 2))
+    rejected, overlooked, in_use = compare(plane, "", scenario, range(1, 2))
     assert (rejected.measured.most, overlooked.measured.most) == (0, 0)
-    assert rejected.reference.figure.least > 0
+    # The nodes are busy. Whether they reject a pod of the stock scheduler depends on how it breaks ties.
+    assert in_use.measured.least > 50

@@ -7,13 +7,13 @@ from pathlib import PurePosixPath
 from typing import TypeVar
 
 from agent.model.derived import find_changed_keys
-from agent.model.pod import QOSClass
 from agent.model.state import State
 from agent.node.cgroups.enforcer import CgroupSnapshot
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, QOSCgroup
 from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation
 from agent.policy.cgroups.verification import APPLIED, ContainerVerdict
 from agent.policy.pods.partitions import is_partitioned
+from agent.policy.pods.qos import has_qos_cgroup
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.resize.state import in_progress
 
@@ -38,11 +38,7 @@ def find_changed_pods(before: State, after: State) -> set[str] | None:
 def select_pods_in_qos_cgroups(before: State, after: State, uids: Collection[str]) -> set[str]:
     """Return the kubelet's Burstable and BestEffort pods among these, which inherit the shared pool from their QoS cgroup."""
     records = (state.pods[uid] for state in (before, after) for uid in uids if uid in state.pods)
-    found = {
-        each.pod.uid
-        for each in records
-        if admitted_by_kubelet(each.source) and each.pod.status.qos_class in (QOSClass.BURSTABLE, QOSClass.BEST_EFFORT)
-    }
+    found = {each.pod.uid for each in records if admitted_by_kubelet(each.source) and has_qos_cgroup(each.pod)}
     return found - in_progress(after)
 
 

@@ -10,10 +10,8 @@ from agent.formats.interference import has_interference
 from agent.formats.table import POD_MARKS
 from agent.model.cpuset import CPUSet
 
-PAGE_MARKS = {
-    **POD_MARKS,
-    "unmetPreferences": "preferences not met",
-}  # a pod's status omits the last key if it is empty
+# a pod's status omits the last key if it is empty
+PAGE_MARKS = {**POD_MARKS, "unmetPreferences": "preferences not met"}
 _MAX_MESSAGE_LENGTH = 600  # characters; the explanation page has the full message
 
 

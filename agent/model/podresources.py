@@ -13,9 +13,8 @@ from agent.model.cpuset import CPUSet, NodeMask
 from agent.model.pod import ContainerKind
 from agent.model.state import Blocks
 
-CPU_TOKENS = (
-    "pinfold.dev/exclusive-cpus"  # the resource of pinfold's own device plugin; see agent.policy.reconcile.cpu_tokens
-)
+# the resource of pinfold's own device plugin; see agent.policy.reconcile.cpu_tokens
+CPU_TOKENS = "pinfold.dev/exclusive-cpus"
 
 # resource -> the NUMA node mask of each device, ascending; 0 if its plugin reports no topology. See `CountedDevices`.
 DeviceNodes: TypeAlias = Mapping[str, Sequence[NodeMask]]

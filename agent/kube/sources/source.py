@@ -15,10 +15,9 @@ from dataclasses import dataclass, field, replace
 
 from agent.errors import AgentError
 from agent.model.derived import find_changed_keys, find_changed_slices
-from agent.model.pod import Pod, QOSClass
+from agent.model.pod import Pod
 from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.pods.partitions import is_partitioned
-from agent.policy.reconcile.devices import may_have_devices
+from agent.policy.reconcile.desired import is_plain_shared_pod
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.resize.state import same_sizes
 from agent.process.worker import RetryLoop
@@ -151,17 +150,9 @@ def _affects_only_shared_pods(old_view: SourceView, new_view: SourceView) -> boo
     )
     for uid in find_changed_keys(old, new):
         versions = [each[uid] for each in (old, new) if uid in each]
-        if not all(map(_is_plain_shared_pod, versions)) or not same_sizes(versions[0].pod, versions[-1].pod):
+        if not all(map(is_plain_shared_pod, versions)) or not same_sizes(versions[0].pod, versions[-1].pod):
             return False
     return True
-
-
-def _is_plain_shared_pod(desired: DesiredPod) -> bool:
-    """Return whether a pod runs in the shared pool, has no devices, and is not being resized."""
-    pod, resize = desired.pod, desired.resize
-    if resize.desired is not None or resize.actual is not None or may_have_devices(desired) or is_partitioned(pod):
-        return False
-    return pod.status.qos_class in (QOSClass.BURSTABLE, QOSClass.BEST_EFFORT)
 
 
 def _without_labels_and_annotations(desired_pod: DesiredPod) -> DesiredPod:

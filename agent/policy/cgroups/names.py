@@ -172,9 +172,8 @@ class KubepodsCgroup:
         return _child_cgroup_path(self.qos_cgroup_path(qos), f"pod{checked_uid(uid)}")
 
 
-@lru_cache(
-    maxsize=128
-)  # a pod is looked up several times while it starts or stops, and pathlib costs more than the kernel
+# a pod is looked up several times while it starts or stops, and pathlib costs more than the kernel
+@lru_cache(maxsize=128)
 def _child_cgroup_path(parent: PurePosixPath, name: str) -> PurePosixPath:
     return parent / (f"{parent.stem}-{name.replace('-', '_')}.slice" if parent.suffix == ".slice" else name)
 

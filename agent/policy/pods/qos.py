@@ -55,6 +55,11 @@ def pod_qos(pod: Pod, *, pod_level_resources: bool) -> QOSClass:
         return qos_class(pod, pod_level_resources=pod_level_resources)
 
 
+def has_qos_cgroup(pod: Pod) -> bool:
+    """Return whether the pod's status says Burstable or BestEffort. Such a pod never gets exclusive resources."""
+    return pod.status.qos_class in (QOSClass.BURSTABLE, QOSClass.BEST_EFFORT)
+
+
 def container_equivalent_guaranteed(container: Container) -> bool:
     """Return whether this container alone would be Guaranteed: non-zero cpu and memory requests equal to the limits.
 

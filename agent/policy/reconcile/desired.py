@@ -8,7 +8,10 @@ from dataclasses import dataclass, replace
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, PodRecord, State
 from agent.policy.pods.host_workloads import is_host_workload
+from agent.policy.pods.partitions import is_partitioned
+from agent.policy.pods.qos import has_qos_cgroup
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+from agent.policy.reconcile.devices import may_have_devices
 from agent.policy.reconcile.observation import DesiredPod
 
 MISSING_SECONDS = 20.0
@@ -165,3 +168,11 @@ class _MissingPodRecord:
 
     def is_grace_period_over(self, now: float) -> bool:
         return self.responses >= MISSING_ANSWERS and now >= self.since + MISSING_SECONDS
+
+
+def is_plain_shared_pod(desired: DesiredPod) -> bool:
+    """Return whether a pod runs in the shared pool, has no devices, and is not being resized."""
+    pod, resize = desired.pod, desired.resize
+    if resize.desired is not None or resize.actual is not None or may_have_devices(desired) or is_partitioned(pod):
+        return False
+    return has_qos_cgroup(pod)

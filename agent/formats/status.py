@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -36,6 +37,12 @@ from agent.policy.repair.plan import RepairPlan
 from agent.policy.resize.state import conditions
 from agent.policy.room import describe_blocking_pods, reservations_in_force, waiting_target
 
+_EARLIER_PROBLEMS = (  # the messages of 0.3.0; do not update them
+    ("a setting is ignored|the configuration files differ", ProblemKind.CONFIGURATION),
+    ("reports are not delivered to", ProblemKind.REPORTS),
+    ("CPU conflict: ", ProblemKind.CPU_CONFLICT),
+    (r".*pinfold\.dev/exclusive-cpus", ProblemKind.CPU_TOKENS),
+)
 _NO_PROBLEMS: Mapping[str, PodProblem] = {}
 _UNVERIFIED = NodeVerification()
 _UNMEASURED = NodeInterference()
@@ -325,10 +332,19 @@ def _encode_problem(message: str) -> dict[str, Any]:
     return {"kind": str(problem.kind), "pods": list(problem.pods)}
 
 
+def _decode_earlier_problem(message: str) -> Problem:
+    """Recover the fields of a problem from an agent before 0.4.0, which runs until it is restarted after an upgrade."""
+    kind = next((kind for pattern, kind in _EARLIER_PROBLEMS if re.match(pattern, message)), ProblemKind.OTHER)
+    return Problem(message, kind, re.findall(r" pod (\S+)", message) if kind is ProblemKind.CPU_CONFLICT else ())
+
+
 def select_problems(status: Mapping[str, Any], kind: ProblemKind, pod: str = "") -> list[str]:
-    """Return the messages of a status's problems of one kind. An agent before 0.4.0 reports no kinds.
+    """Return the messages of a status's problems of one kind.
 
     pod: the "namespace/name" of a pod that the problems must affect.
     """
-    described = zip(status["problems"], status.get("problemDetails", ()), strict=False)
+    details = status.get("problemDetails") or [
+        _encode_problem(_decode_earlier_problem(each)) for each in status["problems"]
+    ]
+    described = zip(status["problems"], details, strict=False)
     return [message for message, each in described if each["kind"] == kind and (not pod or pod in each["pods"])]

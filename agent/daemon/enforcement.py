@@ -38,6 +38,7 @@ from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation, adju
 from agent.policy.cgroups.verification import (
     APPLIED,
     ContainerVerdict,
+    describe_observe_only_mode,
     mark_lost_allocations,
     mark_unenforced_on_released_node,
     may_inherit_manager_affinity,
@@ -557,7 +558,7 @@ class Enforcement:
 
     def problems(self) -> tuple[str, ...]:
         """Return a message for each problem that prevents pinning or could revert it."""
-        observing = (f"observe-only mode, no pod is pinned: {self.observe_reason}",) if self.observe_reason else ()
+        observing = (describe_observe_only_mode(self.observe_reason),) if self.observe_reason else ()
         conflict = (found,) if (found := self.conflicting_manager()) else ()
         units = self.units.list_warnings() if self.units is not None else ()
         return (*observing, *conflict, *units, *self._weight_problems)

@@ -242,9 +242,10 @@ class Fleet:
         problems = list(status.problems or filter(None, [heartbeat.pod_problem]))  # the status follows with details
         if count := status.pod_counts.get(PodState.NOT_APPLIED):
             problems.append(f"the kernel does not enforce the allocation of {format_count(count, 'pod')}")
-        # unless it is configured to observe, an observing agent lists the cause as a problem
-        mode = "" if status.mode is AgentMode.OBSERVING and problems else status.not_enforced
-        return AgentHealth.DEGRADED if problems else AgentHealth.READY, "; ".join(filter(None, [mode, *problems]))
+        reasons = dict.fromkeys(
+            filter(None, [status.not_enforced, *problems])
+        )  # the mode's reason may be a problem too
+        return AgentHealth.DEGRADED if problems else AgentHealth.READY, "; ".join(reasons)
 
     def _infer_health_without_status(self, node: FleetNode, *, has_topology_object: bool) -> tuple[AgentHealth, str]:
         if node.pod is not None and not node.pod.ready:

@@ -128,3 +128,12 @@ def test_reason_for_observing_is_shown_once() -> None:
     worker, why = Worker(), "the kubelet runs with cpuManagerPolicy static"
     worker.show(verification=NodeVerification(disabled=why), problems=(f"observe-only mode, no pod is pinned: {why}",))
     assert cells(worker, "STATUS", "REASON") == ["Degraded,Observing", f"observe-only mode, no pod is pinned: {why}"]
+
+
+def test_unrelated_problem_does_not_hide_the_reason_for_observing() -> None:
+    worker = Worker()
+    worker.show(verification=NodeVerification(disabled="enforcement.backend is none"), problems=("the disk is full",))
+    assert worker.node_view().reason.split("; ") == [
+        "observe-only mode, no pod is pinned: enforcement.backend is none",
+        "the disk is full",
+    ]

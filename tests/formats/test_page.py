@@ -186,7 +186,7 @@ def test_node_without_enforcement_says_so_once_and_has_no_unknown_badge() -> Non
         view.state, view.managers, {}, [], ready=True, verification=NodeVerification(disabled="the backend is none")
     )
     html = render_body(PageContent(status, MACHINE, cpu_owners(view.state, view.managers), pod_colours(view.state)))
-    assert "Not enforced: the backend is none" in Outline(html).text
+    assert "Not enforced: observe-only mode, no pod is pinned: the backend is none" in Outline(html).text
     assert "unknown" not in html
     assert 'class="doubt"' not in html
 

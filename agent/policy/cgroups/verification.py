@@ -102,12 +102,17 @@ class NodeVerification:
         The possible reasons are that cgroup access is disabled, pinning is removed from the node, or the agent is paused.
         """
         if self.disabled:
-            return f"{self.disabled}: the agent neither pins nor verifies containers"
+            return describe_observe_only_mode(self.disabled)
         if released:
             return "the node is released: no container is pinned until `pinfold pause --off` reapplies the saved allocations"
         return (
             "the node is paused: new pods get no exclusive CPUs or memory until `pinfold pause --off`" if paused else ""
         )
+
+
+def describe_observe_only_mode(reason: str) -> str:
+    """Return the message of an agent that neither pins nor verifies containers."""
+    return f"observe-only mode, no pod is pinned: {reason}"
 
 
 def verify_container(

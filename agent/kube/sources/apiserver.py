@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
+from math import inf
 
 from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient
@@ -18,6 +19,19 @@ PATH = "/api/v1/pods"
 MAX_PAGE_BYTES = 64 << 20
 # one page is enough for almost every node
 _BOUNDS = ListLimits(page=250, page_bytes=MAX_PAGE_BYTES, pages=MAX_LISTED_PODS // 250 + 1)
+_PAUSE_SECONDS = 0.08  # the kubelet takes at least 0.3 s to start a pod
+_WAIT_SECONDS = 0.001  # an event that was already buffered is read in less time
+_WORK_SECONDS = 0.02  # the minimum time between two pauses, so that a backlog always shrinks
+
+
+def is_pause_due(idle_seconds: float, seconds_since_pause: float) -> bool:
+    """Return whether the watch should pause, so that the next events of a burst accumulate.
+
+    Decoding them together takes a third less CPU time than waking up for each, and starting pods compete for that time.
+
+    idle_seconds: how long the watch has waited for the current event.
+    """
+    return _WAIT_SECONDS < idle_seconds < _PAUSE_SECONDS and seconds_since_pause > _WORK_SECONDS
 
 
 class APIServerSource:
@@ -34,6 +48,7 @@ class APIServerSource:
         where = f"{settings.url.rstrip('/')}{PATH}"
         selection = {"fieldSelector": f"spec.nodeName={node_name}"}
         self._pods = PodCache(NAME, node_name, queue_label)
+        self._idle_since = self._paused_at = -inf
         objects = ListWatch(
             server,
             where,
@@ -53,14 +68,19 @@ class APIServerSource:
         self._publish()
 
     def _apply_watch_event(self, kind: str, obj: Mapping[str, object]) -> None:
+        arrived = time.monotonic()
         if kind == "DELETED":
             self._pods.mark_deleted(uid_of(obj))
         else:
             self._pods.put(obj)
-        self._publish()
+        is_urgent = self._publish()
+        if not is_urgent and is_pause_due(arrived - self._idle_since, arrived - self._paused_at):
+            time.sleep(_PAUSE_SECONDS)
+            self._paused_at = time.monotonic()
+        self._idle_since = time.monotonic()
 
     def _record_contact(self) -> None:
         self.feed.record_contact()
 
-    def _publish(self) -> None:
-        self.feed.publish(self._pods.build_source_view(time.monotonic()))
+    def _publish(self) -> bool:
+        return self.feed.publish(self._pods.build_source_view(time.monotonic()))

@@ -75,11 +75,17 @@ class PodSourceRunner:
         """Return the latest snapshot of the pods without blocking."""
         return replace(self._view, heard=time.monotonic()) if self._is_watching else self._view
 
-    def publish(self, view: SourceView) -> None:
-        """Store a new snapshot of the pods, and wake the reconcile loop if the change can affect allocations."""
+    def publish(self, view: SourceView) -> bool:
+        """Store a new snapshot of the pods, and wake the reconcile loop if the change can affect allocations.
+
+        Return whether the change is urgent. The loop handles other changes in batches.
+        """
         before, self._view = self._view, view
-        if _needs_reconcile(before, view):
-            (self._shared_changed if _affects_only_shared_pods(before, view) else self._changed)()
+        if not _needs_reconcile(before, view):
+            return False
+        is_urgent = not _affects_only_shared_pods(before, view)
+        (self._changed if is_urgent else self._shared_changed)()
+        return is_urgent
 
     def record_contact(self) -> None:
         """Update the time of the last successful contact with the server, leaving the pods unchanged."""

@@ -14,8 +14,8 @@ import pytest
 
 from agent.kube.access import AccessConfigError, AccessError, ConnectionSettings
 from agent.kube.list_watch import WatchTimeouts
-from agent.kube.sources import listed_pods
-from agent.kube.sources.apiserver import MAX_PAGE_BYTES, APIServerSource
+from agent.kube.sources import apiserver, listed_pods
+from agent.kube.sources.apiserver import MAX_PAGE_BYTES, APIServerSource, is_pause_due
 from agent.kube.sources.source import PodSourceRunner
 from agent.process.worker import LONGEST_WAIT_SECONDS, backoff_seconds
 from tests.kube.servers import Answer, Asked, RunningHTTPServer, bookmark, certificate, event, pod, pod_list, served
@@ -86,6 +86,34 @@ def test_source_lists_once_then_watches_pods_of_own_node() -> None:
         assert second.query["fieldSelector"] == "spec.nodeName=n1"
         assert count_list_requests(part) == 1
         assert source.view().wanted[0].source == "apiserver"
+
+
+@pytest.mark.parametrize(
+    ("idle_seconds", "seconds_since_pause", "expected"),
+    [(0.01, 5.0, True), (1.0, 5.0, False), (0.0002, 5.0, False), (0.01, 0.011, False)],
+    ids=["a burst", "a single event", "a backlog", "right after a pause"],
+)
+def test_watch_pauses_only_in_a_burst(idle_seconds, seconds_since_pause, expected):
+    assert is_pause_due(idle_seconds, seconds_since_pause) is expected
+
+
+def test_watch_pauses_after_shared_pods_only_and_keeps_the_order(monkeypatch):
+    asked_after = []
+    shared = {"qosClass": "BestEffort"}
+    events = [
+        event("ADDED", each) for each in (pod("z", 2, status=shared), pod("y", 3, "1"), pod("x", 4, status=shared))
+    ]
+    start = threading.Event()
+
+    def watch(to, version):
+        start.wait()
+        watch_response(*events, end=False)(to, version)
+
+    with running_source([pod_list()], [watch]) as (source, _):
+        monkeypatch.setattr(apiserver, "is_pause_due", lambda *_: not asked_after.append(pod_names(source)))
+        start.set()
+        wait_until(lambda: len(asked_after) == 2)
+    assert asked_after == [["z"], ["z", "y", "x"]]
 
 
 def test_source_is_unsynced_before_first_list() -> None:

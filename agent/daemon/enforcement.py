@@ -17,6 +17,7 @@ from agent.daemon.enforcement_scope import (
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
+from agent.model.pod import QOSClass
 from agent.model.state import PodRecord, State
 from agent.node.cgroups.enforcer import CgroupSnapshot, Enforcer
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError
@@ -205,6 +206,20 @@ class Enforcement:
         if intents.of(key).own and key in tasks and tasks[key].place is TaskLocation.SANDBOX:
             raise CgroupError(str(key), "the cgroup contains no tasks (typical of gVisor and Kata)")
         return intents.of(key).settings
+
+    def inherits_shared_pool(self, target: EnforcementTarget, key: ContainerCgroup, qos: QOSClass) -> bool:
+        """Return whether a new container needs nothing but the shared pool, and its pod's cgroup already confines it to that.
+
+        This takes one read, so it is much faster than `pin_container`. The next `apply` visits the container.
+        """
+        if self.hierarchy is None or self.kubelet is None or self.kubelet.top is None:
+            return False
+        wanted, pool = self._get_cached_cgroup_intents(target), Settings(target.state.grants.cpu.default)
+        if not wanted.of(key).settings == wanted.of(PodCgroup(key.pod)).settings == pool:
+            return False
+        with suppress(CgroupError, CgroupNameError):
+            return self.hierarchy.observe(self.kubelet.top.pod_cgroup_path(qos, key.pod), pool).effective == pool.cpus
+        return False
 
     def mark_pinned_before_start(self, key: ContainerCgroup) -> None:
         """Record that a container's cpuset was applied before the container started running."""

@@ -99,7 +99,7 @@ class StartGate:
         self.instances: Mapping[str, ContainerCgroup] = {}
         """The runtime's containers, keyed by container ID."""
         self.starting: frozenset[str] = frozenset()
-        """IDs of the containers that have been created but not started, and can therefore still be pinned in time."""
+        """IDs of the created containers whose start the plugin has not seen. It misses one that began before it connected."""
         self.created: frozenset[str] = frozenset()
         """UIDs of the pods that had no allocation yet when the runtime called CreateContainer."""
         self.is_connected = False
@@ -121,7 +121,7 @@ class StartGate:
         events = [Event.RUN_POD_SANDBOX, Event.STOP_POD_SANDBOX, Event.REMOVE_POD_SANDBOX]
         events += [Event.CREATE_CONTAINER, Event.STOP_CONTAINER, Event.REMOVE_CONTAINER]
         if not self.options.in_creation:
-            events += [Event.START_CONTAINER, Event.POST_START_CONTAINER]
+            events += [Event.START_CONTAINER]
             events += [Event.UPDATE_CONTAINER] if self._sets_cpuset_in_spec else []
         if self.options.after_update:
             events.append(Event.POST_UPDATE_CONTAINER)
@@ -167,9 +167,6 @@ class StartGate:
                 self.instances = {**self.instances, container.id: _to_container_cgroup(container)}
                 self.starting |= {container.id}
                 self._record_start(container, self._pin_before_start(container))
-            case Event.POST_START_CONTAINER if container is not None and container.id in self.starting:
-                self.starting -= {container.id}  # the container began starting before the plugin connected
-                self._wake()
             case Event.UPDATE_CONTAINER if container is not None:
                 return exclusive_cgroup_settings(self._get_snapshot(), _to_container_cgroup(container))
             case Event.POST_UPDATE_CONTAINER if container and event.pod_uid in self._get_snapshot().state.pods:
@@ -273,7 +270,8 @@ class StartGate:
         if last is not None and not last.pod_unknown and not last.response.done() and began > last.due + self._wait:
             return StartOutcome.LATE  # the loop is stuck: do not delay every container of the node
         needs_decision = can_get_exclusive_resources(container.qos, self._get_snapshot().rules.managers)
-        request = StartRequest(_to_container_cgroup(container), container.pod, began + self._wait, pin, needs_decision)
+        key, due = _to_container_cgroup(container), began + self._wait
+        request = StartRequest(key, container.pod, due, pin, needs_decision, container.qos)
         if last is None or last.pod_unknown or last.response.done():
             self._last = request
         self._submit(request)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import queue
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -68,16 +68,23 @@ class UnpinnedStartTracker:
             log_event(_log, logging.WARNING, "earlier unpinned starts are unknown", error=error, hint=error.hint)
             self._late, self._saved = disable_restarts_for_all_containers(state_manager.state), LatePinnedContainers()
 
-    def update(self, found_unpinned: Mapping[ContainerCgroup, bool], *, all_sources_synced: bool) -> None:
+    def update(
+        self,
+        found_unpinned: Mapping[ContainerCgroup, bool],
+        running: Collection[ContainerCgroup],
+        *,
+        all_sources_synced: bool,
+    ) -> None:
         """Report and save each new container that started unpinned, and restart it if restarts are enabled.
 
         found_unpinned: for each exclusive container, whether it was unpinned when first observed.
+        running: the containers that are running according to their pod's status.
         all_sources_synced: whether all pod sources have responded. If so, `found_unpinned` covers every running
             exclusive container.
         """
         self._report_missed_waits()
         pods = self._state_manager.state.pods
-        starting = self._gate.starting if self._gate is not None else ()
+        starting = self._gate.starting - {key.instance for key in running} if self._gate is not None else ()
         found = {
             key for key, late in found_unpinned.items() if late and key.pod in pods and key.instance not in starting
         }

@@ -459,7 +459,8 @@ class Daemon:
         with self._catch_and_report_errors():
             self._verifier.update(self._state_manager.snapshot, self._observer.unreachable)
             self._recorder.emit_pod_events(self._gate.created if self._gate is not None else frozenset())
-            self._late.update(self._enforcement.found_unpinned, all_sources_synced=self._recovered)
+            running = self._enforcement.running_containers
+            self._late.update(self._enforcement.found_unpinned, running, all_sources_synced=self._recovered)
             self._meter.update(self._state_manager.snapshot.enforcement_target, sample=resync)
 
     def _publish(self) -> None:

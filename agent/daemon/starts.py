@@ -15,6 +15,7 @@ from agent.daemon.enforcement import Enforcement
 from agent.daemon.host_isolation import HostIsolation
 from agent.daemon.state import Snapshot, StateManager
 from agent.log import log_event
+from agent.model.pod import QOSClass
 from agent.model.state import State
 from agent.node.cgroups.errors import CgroupError
 from agent.node.state.mode import Mode
@@ -60,6 +61,8 @@ class StartRequest:
     """Whether the container's cgroup exists and must be written."""
     needs_decision: bool = True
     """Whether to wait for the pod's allocation decision; False if the pod's QoS class rules out exclusive resources."""
+    qos: QOSClass | None = None
+    """The pod's QoS class, if the container is new and has inherited its cpuset from the pod's cgroup."""
     response: Future[StartOutcome] = field(default_factory=Future)
     pod_unknown: bool = False
     """Whether the reconcile loop has seen this request but has no allocation decision for the pod yet."""
@@ -114,9 +117,10 @@ class PendingStarts:
     def _pin_container(self, request: StartRequest) -> StartOutcome:
         container, snapshot = request.container, self._state_manager.snapshot
         if request.pin:
-            key = replace(container, instance="")
+            key, target = replace(container, instance=""), snapshot.enforcement_target
             try:
-                self._enforcement.pin_container(snapshot.enforcement_target, container.instance, key)
+                if request.qos is None or not self._enforcement.inherits_shared_pool(target, key, request.qos):
+                    self._enforcement.pin_container(target, container.instance, key)
             except Exception as error:  # noqa: BLE001 - the container must start and the loop continue after any error
                 if not isinstance(error, CgroupError):
                     _log.error("pinning a container failed", exc_info=error)

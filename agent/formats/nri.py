@@ -215,7 +215,7 @@ def _encode_response(call: Call, response: ttrpc.Response) -> bytes:
 
 
 class Event(enum.IntEnum):
-    """The NRI pod and container events that pinfold subscribes to."""
+    """The NRI pod and container events that pinfold can decode."""
 
     RUN_POD_SANDBOX = 1
     STOP_POD_SANDBOX = 2

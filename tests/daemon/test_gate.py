@@ -216,6 +216,28 @@ def test_shared_container_never_starts_on_exclusive_cpus(node, uid, qos):
     assert node.started() == {"shared": 1}
 
 
+@pytest.mark.parametrize(("pod_cpus", "written"), [("0,2-7", []), ("0-7", ["web/app"]), ("0,2", ["web/app"])])
+def test_shared_container_is_written_before_its_start_unless_it_inherits_the_pool(node, pod_cpus, written):
+    node.create_cgroup("db")
+    node.runtime.call("StartContainer", request("db"))
+    group = node.create_cgroup("web", QOSClass.BURSTABLE, instance="e" * 64)
+    node.kernel.write(group.parent / "cpuset.cpus", pod_cpus)
+    node.runtime.call("StartContainer", request("web", 0.5, "/kubepods/burstable/pod{uid}", instance="e" * 64))
+    assert node.kernel.read(group / "cpuset.cpus.effective") == "0,2-7"
+    assert (node.cgroups.pinned[1:], node.started()) == (written, {"pinned": 1, "shared": 1})
+    node.daemon.call("look", {})
+    assert node.kernel.read(group / "cpuset.cpus") == "0,2-7"
+
+
+def test_exclusive_container_is_pinned_although_its_pod_has_the_shared_pool(node):
+    node.create_cgroup("small", instance="e" * 64)
+    node.runtime.call("StartContainer", request("small", 0.5, instance="e" * 64))
+    group = node.create_cgroup("db")
+    node.kernel.write(group.parent / "cpuset.cpus", "0,2-7")
+    node.runtime.call("StartContainer", request("db"))
+    assert node.kernel.read(group / "cpuset.cpus.effective") == "1"
+
+
 @pytest.mark.parametrize("name", ["proxy", "debugger"])
 def test_non_exclusive_container_avoids_exclusive_cpus_of_same_pod(node, name):
     node.list_pod(pod("mixed", cpu="2", proxy="200m"))
@@ -311,7 +333,7 @@ def test_new_guaranteed_pod_triggers_source_poll_before_containers_start(node: N
 def test_cri_o_receives_cpuset_on_container_create_and_update(tmp_path: Path) -> None:
     with gated(tmp_path, name="cri-o") as node:
         node.create_cgroup("db")
-        assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 6, 7, 8, 10, 11, 14))
+        assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 6, 8, 10, 11, 14))
         created = nri.CreateContainerResponse.FromString(node.runtime.call("CreateContainer", request("db")).payload)
         cpu = created.adjust.linux.resources.cpu
         assert (cpu.cpus, cpu.quota.value) == ("1", -1)

@@ -68,14 +68,15 @@ def test_container_pinned_by_start_gate_is_never_reported_as_late(tmp_path):
         connect(node, state=CREATED)
         assert pods_started_unpinned(node) == []
         node.runtime.call("StartContainer", request("db"))
-        node.runtime.call("PostStartContainer", request("db"))
+        node.list_pod(DB, running_containers=(ContainerCgroup("db", "app", ID),))
         assert (pods_started_unpinned(node), node.events) == ([], [])
 
 
 def test_container_created_before_nri_connects_is_reported_as_late_start(tmp_path):
     with gated(tmp_path, connect=False) as node:
         connect(node, state=CREATED)
-        node.runtime.call("PostStartContainer", request("db"))
+        assert pods_started_unpinned(node) == []
+        node.list_pod(DB, running_containers=(ContainerCgroup("db", "app", ID),))
         assert pods_started_unpinned(node) == ["db"]
 
 

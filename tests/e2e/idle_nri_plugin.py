@@ -13,7 +13,7 @@ class IdlePlugin:
     def on_connected(self, runtime):
         return [
             *(Event.RUN_POD_SANDBOX, Event.STOP_POD_SANDBOX, Event.REMOVE_POD_SANDBOX, Event.CREATE_CONTAINER),
-            *(Event.START_CONTAINER, Event.POST_START_CONTAINER, Event.STOP_CONTAINER, Event.REMOVE_CONTAINER),
+            *(Event.START_CONTAINER, Event.STOP_CONTAINER, Event.REMOVE_CONTAINER),
         ]
 
     def on_containers_listed(self, containers):

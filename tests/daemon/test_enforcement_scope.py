@@ -33,6 +33,7 @@ def handle_change(node, name, monkeypatch):
         patch.setattr(node.hierarchy, "observe", recording)
         node.daemon.inbox.notify()
         wait_until(lambda: name in node.daemon._verifier.verification.by_pod)
+    node.daemon.call("repair", {})  # the loop answers it after the iteration has published its result
     return read
 
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Collection, Mapping
 from contextlib import nullcontext, suppress
-from dataclasses import KW_ONLY, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 
 from agent.daemon.enforcement_scope import (
@@ -14,6 +13,7 @@ from agent.daemon.enforcement_scope import (
     replace_pods,
     select_pods_in_qos_cgroups,
 )
+from agent.daemon.enforcement_target import EnforcementTarget, compute_cgroup_intents
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
@@ -31,7 +31,7 @@ from agent.node.cgroups.units import UnitWriter
 from agent.node.host.processes import AffinityReader
 from agent.node.machine.processes import Process
 from agent.policy.cgroups.drift import Drift
-from agent.policy.cgroups.intents import CgroupOptions, Intents, released
+from agent.policy.cgroups.intents import Intents
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, PoolChange, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import Observed, Settings
@@ -54,49 +54,6 @@ from agent.policy.resize.state import Actuation, in_progress
 _EVERY_POD = "/all"  # not a valid UID
 _MANAGER_CGROUP = PurePosixPath("init.scope")
 _MAX_SCOPE = 32  # with more changed pods, one scan of all cgroups is faster than a lookup for each
-
-
-@dataclass(frozen=True, slots=True)
-class EnforcementTarget:
-    """The inputs from which the desired cgroup settings are computed."""
-
-    state: State
-    machine: Machine
-    _: KW_ONLY
-    released: bool = False  # every container may use all CPUs and memory nodes
-    strict_pod_quota: bool = False
-    cfs_quota: bool = True  # see `CgroupOptions`
-    lift_quotas: bool = True
-    # sets the CPU weight of pinfold's parent cgroup; None leaves it unchanged
-    allocatable_cpu_millis: int | None = None
-
-    def is_same_as(self, other: EnforcementTarget | None) -> bool:
-        """Return whether two targets are equal, comparing the state and the machine by identity for speed."""
-        return (
-            other is not None
-            and self.state is other.state
-            and self.machine is other.machine
-            and (self.released, self.strict_pod_quota) == (other.released, other.strict_pod_quota)
-            and (self.cfs_quota, self.lift_quotas) == (other.cfs_quota, other.lift_quotas)
-            and self.allocatable_cpu_millis == other.allocatable_cpu_millis
-        )
-
-    def cgroup_options(self, standalone_pod_uids: frozenset[str] = frozenset()) -> CgroupOptions:
-        """Return the node-level options for computing the desired cgroup settings.
-
-        standalone_pod_uids: UIDs of the pods that are not managed by a kubelet.
-        """
-        return CgroupOptions(
-            standalone_pod_uids,
-            self.strict_pod_quota,
-            os.sysconf("SC_PAGE_SIZE"),
-            self.machine.topology.all,
-            self.machine.nodes_with_memory,
-            self.state.policy.reserved_cpus,
-            cfs_quota=self.cfs_quota,
-            lift_quotas=self.lift_quotas,
-            topology=self.machine.topology,
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,9 +192,10 @@ class Enforcement:
         """
         known = self.kubelet.listed if self.kubelet is not None else {}
         running = frozenset(self.running_containers)
-        scope = self._select_pods(target, known, running) if only_changes else None
+        pool_change = self._find_pool_change(target)
+        scope = self._select_pods(target, known, running, pool_change) if only_changes else None
         idle = self._find_idle_pods(target, scope or (), known)
-        verdicts, last, pool_change = self.verdicts, self._steady, self._find_pool_change(target)
+        verdicts, last = self.verdicts, self._steady
         self._applied, self.verdicts, self._steady, self._stale = None, {}, None, set()
         if self._opened_for is not None and self._opened_for is not target.machine:
             self.ensure_parent_cgroup()
@@ -278,7 +236,11 @@ class Enforcement:
         return replace(done, faults={**faults, **self._remove_stale_cgroups(target.state)})
 
     def _select_pods(
-        self, target: EnforcementTarget, containers: Instances, running: frozenset[ContainerCgroup]
+        self,
+        target: EnforcementTarget,
+        containers: Instances,
+        running: frozenset[ContainerCgroup],
+        change: PoolChange | None,
     ) -> set[str] | None:
         """Return the UIDs of the pods whose cgroups may need a write or a new verdict; None for all cgroups."""
         before = self._applied
@@ -290,7 +252,6 @@ class Enforcement:
         uids.update((containers.get(each) or known[each]).pod for each in containers.keys() ^ known.keys())
         uids.update(key.pod for key in running ^ self._known_running)
         uids.update(self._unsettled, self._stale, in_progress(target.state))
-        change = self._find_pool_change(target)
         if _EVERY_POD in uids or (len(uids) > _MAX_SCOPE if change is None else not change.before & change.after):
             return None
         return uids
@@ -431,7 +392,7 @@ class Enforcement:
             if key.pod in target.state.pods
         }
         return (
-            mark_unenforced_on_released_node(verdicts, _compute_cgroup_intents(replace(target, released=False)))
+            mark_unenforced_on_released_node(verdicts, compute_cgroup_intents(replace(target, released=False)))
             if target.released
             else mark_lost_allocations(verdicts, target.state, target.machine)
         )
@@ -589,7 +550,7 @@ class Enforcement:
 
     def _get_cached_cgroup_intents(self, target: EnforcementTarget) -> Intents:
         if self._intents is None or not target.is_same_as(self._intents[0]):
-            self._intents = target, _compute_cgroup_intents(target)
+            self._intents = target, compute_cgroup_intents(target)
         return self._intents[1]
 
     def _remove_stale_cgroups(self, state: State) -> Mapping[CgroupKey, AgentError]:
@@ -606,15 +567,3 @@ class Enforcement:
                 except CgroupError as error:
                     faults[key] = error
         return faults
-
-
-def _compute_cgroup_intents(target: EnforcementTarget) -> Intents:
-    state, machine = target.state, target.machine
-    pods = {uid: record.pod for uid, record in state.pods.items()}
-    options = target.cgroup_options(
-        frozenset(uid for uid, record in state.pods.items() if not admitted_by_kubelet(record.source))
-    )
-    options = replace(options, unpinned=frozenset(uid for uid, each in state.pods.items() if each.first.is_unpinned))
-    if target.released:
-        return released(state.grants, pods, options, machine.topology.all, machine.nodes_with_memory)
-    return Intents(state.grants, pods, options)

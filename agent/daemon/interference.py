@@ -12,7 +12,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from agent.daemon.enforcement import Enforcement, EnforcementTarget
+from agent.daemon.enforcement import Enforcement
+from agent.daemon.enforcement_target import EnforcementTarget
 from agent.formats.interference import encode_measurement
 from agent.model.cpuset import CPUSet, union
 from agent.node.cgroups.usage import read_cpu_counters

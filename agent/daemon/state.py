@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
-from agent.daemon.enforcement import EnforcementTarget
+from agent.daemon.enforcement_target import EnforcementTarget
 from agent.log import log_event
 from agent.model.occupancy import BoundPod
 from agent.model.podresources import NO_DEVICES

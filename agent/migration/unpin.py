@@ -18,7 +18,8 @@ from typing import Any
 from agent.config.schema import Config
 from agent.daemon.backends import build_backend, probe_systemd
 from agent.daemon.control import encode_cgroup_write
-from agent.daemon.enforcement import Enforcement, EnforcementTarget
+from agent.daemon.enforcement import Enforcement
+from agent.daemon.enforcement_target import EnforcementTarget
 from agent.daemon.host_isolation import restore_host
 from agent.daemon.rules import read_machine
 from agent.errors import AgentError

@@ -8,7 +8,8 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
-from agent.daemon.enforcement import Enforcement, EnforcementTarget
+from agent.daemon.enforcement import Enforcement
+from agent.daemon.enforcement_target import EnforcementTarget
 from agent.kube.sources.source import SourceView
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.enforcement import Enforcement, EnforcementTarget
+from agent.daemon.enforcement import Enforcement
+from agent.daemon.enforcement_target import EnforcementTarget
 from agent.daemon.gate import GateOptions, StartGate
 from agent.daemon.inbox import Inbox
 from agent.daemon.observe import PodSources

@@ -14,7 +14,8 @@ from pathlib import Path, PurePosixPath
 import pytest
 import yaml
 
-from agent.daemon.enforcement import Enforcement, EnforcementTarget
+from agent.daemon.enforcement import Enforcement
+from agent.daemon.enforcement_target import EnforcementTarget
 from agent.daemon.state import NodeRules, StateManager
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod

@@ -26,7 +26,9 @@ def test_problems_are_selected_by_kind_and_pod() -> None:
 
 
 def test_problems_of_a_0_3_0_agent_are_selected_too() -> None:
-    conflict = "CPU conflict: a.service shares exclusive CPU 2 with pod default/db2 and pod default/web because it has no other CPU"
+    conflict = (
+        "CPU conflict: cron shares exclusive CPU 2 with pod default/db2 and pod default/web because it has no other CPU"
+    )
     problems = {
         ProblemKind.CONFIGURATION: [
             "a setting is ignored: enforcement.containersOnly",

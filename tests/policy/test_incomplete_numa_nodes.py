@@ -10,7 +10,8 @@ import pytest
 
 from agent.commands.status import format_numa_table
 from agent.config.schema import Config
-from agent.daemon.enforcement import Enforcement, EnforcementTarget
+from agent.daemon.enforcement import Enforcement
+from agent.daemon.enforcement_target import EnforcementTarget
 from agent.daemon.rules import ConfiguredRules
 from agent.formats.status import encode_status
 from agent.model.cpuset import CPUSet, node_ids

@@ -1,0 +1,67 @@
+"""What enforcement has to achieve: the inputs of the desired cgroup settings, and the settings that follow from them."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import KW_ONLY, dataclass, replace
+
+from agent.model.machine import Machine
+from agent.model.state import State
+from agent.policy.cgroups.intents import CgroupOptions, Intents, released
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+
+
+@dataclass(frozen=True, slots=True)
+class EnforcementTarget:
+    """The inputs from which the desired cgroup settings are computed."""
+
+    state: State
+    machine: Machine
+    _: KW_ONLY
+    released: bool = False  # every container may use all CPUs and memory nodes
+    strict_pod_quota: bool = False
+    cfs_quota: bool = True  # see `CgroupOptions`
+    lift_quotas: bool = True
+    # sets the CPU weight of pinfold's parent cgroup; None leaves it unchanged
+    allocatable_cpu_millis: int | None = None
+
+    def is_same_as(self, other: EnforcementTarget | None) -> bool:
+        """Return whether two targets are equal, comparing the state and the machine by identity for speed."""
+        return (
+            other is not None
+            and self.state is other.state
+            and self.machine is other.machine
+            and (self.released, self.strict_pod_quota) == (other.released, other.strict_pod_quota)
+            and (self.cfs_quota, self.lift_quotas) == (other.cfs_quota, other.lift_quotas)
+            and self.allocatable_cpu_millis == other.allocatable_cpu_millis
+        )
+
+    def cgroup_options(self, standalone_pod_uids: frozenset[str] = frozenset()) -> CgroupOptions:
+        """Return the node-level options for computing the desired cgroup settings.
+
+        standalone_pod_uids: UIDs of the pods that are not managed by a kubelet.
+        """
+        return CgroupOptions(
+            standalone_pod_uids,
+            self.strict_pod_quota,
+            os.sysconf("SC_PAGE_SIZE"),
+            self.machine.topology.all,
+            self.machine.nodes_with_memory,
+            self.state.policy.reserved_cpus,
+            cfs_quota=self.cfs_quota,
+            lift_quotas=self.lift_quotas,
+            topology=self.machine.topology,
+        )
+
+
+def compute_cgroup_intents(target: EnforcementTarget) -> Intents:
+    """Return the desired settings of all cgroups."""
+    state, machine = target.state, target.machine
+    pods = {uid: record.pod for uid, record in state.pods.items()}
+    options = target.cgroup_options(
+        frozenset(uid for uid, record in state.pods.items() if not admitted_by_kubelet(record.source))
+    )
+    options = replace(options, unpinned=frozenset(uid for uid, each in state.pods.items() if each.first.is_unpinned))
+    if target.released:
+        return released(state.grants, pods, options, machine.topology.all, machine.nodes_with_memory)
+    return Intents(state.grants, pods, options)

@@ -33,14 +33,15 @@ def _measure(nodes: Sequence[TimedNode], scale: Scale, samples: Samples) -> None
     for node in nodes:
         node.fill(scale.pick(30, 2), run=True)
         node.time_start()  # a node's first pinned pod is slower
-    for (
-        node
-    ) in nodes:  # first, because the kubelet later removes the bursts' sandboxes, and delays some starts meanwhile
+    # first, because the kubelet later removes the bursts' sandboxes, and delays some starts meanwhile
+    for node in nodes:
         if node.role != IDLE_PLUGIN:
             samples[SUCCESSION, node.role] += node.time_successions(scale.pick(30, 2))
-    for _ in range(scale.pick(25, 1)):
+    for _ in range(scale.pick(40, 1)):
         for node in order.sample(nodes, len(nodes)):
+            node.wait_until_quiet()
             used = own.agent_cpu_ms()
             samples[BURST, node.role].append(node.time_start(shared_pods))
             if node is own:
+                own.wait_until_quiet()
                 samples[_CPU_TIME, PINFOLD].append(own.agent_cpu_ms() - used)

@@ -1,9 +1,9 @@
 """What users wait for in a real cluster: the shipped chart beside a kubelet with the static CPU policy.
 
 Needs root and `make packages`. Three workers share this machine: one with pinfold, one with the static kubelet, and one with the
-static kubelet and an NRI plugin that does nothing. Each has 30 pods. They are measured in random order within each round. After
-half of the rounds, the workers are recreated with their roles swapped. A ratio's 95 % confidence interval is from resampling
-whole rounds.
+static kubelet and an NRI plugin that does nothing. Each has 30 pods. They are measured in random order within each round. While
+one starts pods, the others are frozen. After half of the rounds, the workers are recreated with their roles swapped. A ratio's
+95 % confidence interval is from resampling whole rounds.
 """
 
 from __future__ import annotations

@@ -135,6 +135,11 @@ launch() {
     esac
     (
         for procs in /sys/fs/cgroup/*/cgroup.procs; do echo 0 >"$procs"; done
+        # As under systemd. In the root cgroup, each thread of the runtime would have the CPU weight of all pods together.
+        [[ $1 != containerd && $1 != kubelet ]] || for weight in /sys/fs/cgroup/*/cpu.shares; do
+            mkdir -p "${weight%/*}/system.slice"
+            echo 0 >"${weight%/*}/system.slice/cgroup.procs"
+        done
         exec setsid "$1" "${flags[@]}"
     ) </dev/null >>"$home/log/$1.log" 2>&1 &
     echo $! >"/run/$1.pid"

@@ -7,7 +7,7 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import datetime
 from itertools import count
@@ -30,6 +30,7 @@ _SETTINGS = 'reservedSystemCPUs: "0"\nmaxPods: 300\n'
 _STATIC = "cpuManagerPolicy: static\ntopologyManagerPolicy: best-effort\n"
 _SHARED = {"requests": {"cpu": "0", "memory": "8Mi"}}
 _OFTEN = {"timeout": TIMEOUT_SECONDS, "interval": 0.05}
+_QUIET_SECONDS, _QUIET_CPUS = 0.3, 0.1  # an idle worker uses about 0.03 CPUs
 _numbers = count()
 
 
@@ -37,6 +38,7 @@ class TimedNode:
     def __init__(self, api: API, node: Node, role: str) -> None:
         self._api, self.node, self.role, self._resident = api, node, role, []
         self._root = Path(f"/proc/{(node.directory / 'unshare.pid').read_text().strip()}/root")
+        self._neighbors: Sequence[TimedNode] = ()
         own = role == PINFOLD
         self.socket = (
             self._root / "run/pinfold" if own else node.directory / "var/lib/kubelet"
@@ -56,11 +58,40 @@ class TimedNode:
         directory = self._root / "run/containerd/io.containerd.runtime.v2.task/k8s.io"
         return len(os.listdir(directory)) if directory.exists() else 0  # noqa: PTH208
 
+    def _read_cpu_seconds(self) -> float:
+        return int((self._root / "sys/fs/cgroup/cpuacct/cpuacct.usage").read_text()) / 1e9
+
+    def wait_until_quiet(self) -> None:
+        """Wait until this worker has finished the work that earlier pods have caused."""
+
+        def is_quiet():
+            before = self._read_cpu_seconds()
+            time.sleep(_QUIET_SECONDS)
+            return self._read_cpu_seconds() - before < _QUIET_SECONDS * _QUIET_CPUS
+
+        wait_until(is_quiet, f"the end of {self.node.name}'s work", **_OFTEN)
+
+    @contextmanager
+    def _running_alone(self) -> Iterator[None]:
+        """Freeze the other workers.
+
+        A kubelet does seconds of work long after a pod has left: it updates the shared pool and collects garbage.
+        """
+        states = [each._root / "sys/fs/cgroup/freezer/freezer.state" for each in self._neighbors]
+        try:
+            for state in states:
+                state.write_text("FROZEN")
+            yield
+        finally:
+            for state in states:
+                state.write_text("THAWED")
+
     def time_start(self, shared_pods: int = 0) -> float:
         """Create a pinned pod and this many others at once; time until the last has printed a line. Then remove them."""
-        tasks, began = self._count_tasks(), time.time()
-        pods = [self._create(ONE_CPU), *(self._create(_SHARED) for _ in range(shared_pods))]
-        outputs = [self._first_output(each) for each in pods]
+        with self._running_alone():
+            tasks, began = self._count_tasks(), time.time()
+            pods = [self._create(ONE_CPU), *(self._create(_SHARED) for _ in range(shared_pods))]
+            outputs = [self._first_output(each) for each in pods]
         if self.role == PINFOLD:  # the kubelet's managers pin a container before it starts, too
             assert_pinned(allowed_cpus(outputs[0][1]))
         for each in pods:
@@ -161,6 +192,8 @@ def timed_nodes(cluster: Cluster, roles) -> Iterator[list[TimedNode]]:
                     **POLLING,
                 )
             nodes.append(TimedNode(api, node, role))
+        for each in nodes:
+            each._neighbors = [other for other in nodes if other is not each]
         try:
             yield nodes
         finally:

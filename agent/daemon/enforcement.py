@@ -167,15 +167,14 @@ class Enforcement:
     def inherits_shared_pool(self, target: EnforcementTarget, key: ContainerCgroup, qos: QOSClass) -> bool:
         """Return whether a new container needs nothing but the shared pool, and its pod's cgroup already confines it to that.
 
-        This takes one read, so it is much faster than `pin_container`. The next `apply` visits the container.
+        Unlike `pin_container`, this reads only the pod's cpuset. The next `apply` visits the container.
         """
-        if self.hierarchy is None or self.kubelet is None or self.kubelet.top is None:
+        wanted, top = self._get_cached_cgroup_intents(target), self.kubelet.top if self.kubelet is not None else None
+        if self.hierarchy is None or top is None or not wanted.needs_only_shared_pool(key):
             return False
-        wanted, pool = self._get_cached_cgroup_intents(target), Settings(target.state.grants.cpu.default)
-        if not wanted.of(key).settings == wanted.of(PodCgroup(key.pod)).settings == pool:
-            return False
+        pool = wanted.of(key).settings
         with suppress(CgroupError, CgroupNameError):
-            return self.hierarchy.observe(self.kubelet.top.pod_cgroup_path(qos, key.pod), pool).effective == pool.cpus
+            return self.hierarchy.observe(top.pod_cgroup_path(qos, key.pod), pool).effective == pool.cpus
         return False
 
     def mark_pinned_before_start(self, key: ContainerCgroup) -> None:

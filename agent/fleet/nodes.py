@@ -242,9 +242,8 @@ class Fleet:
         problems = list(status.problems or filter(None, [heartbeat.pod_problem]))  # the status follows with details
         if count := status.pod_counts.get(PodState.NOT_APPLIED):
             problems.append(f"the kernel does not enforce the allocation of {format_count(count, 'pod')}")
-        reasons = dict.fromkeys(
-            filter(None, [status.not_enforced, *problems])
-        )  # the mode's reason may be a problem too
+        # the reason for the mode may also be one of the problems
+        reasons = dict.fromkeys(filter(None, [status.not_enforced, *problems]))
         return AgentHealth.DEGRADED if problems else AgentHealth.READY, "; ".join(reasons)
 
     def _infer_health_without_status(self, node: FleetNode, *, has_topology_object: bool) -> tuple[AgentHealth, str]:

@@ -343,8 +343,8 @@ def select_problems(status: Mapping[str, Any], kind: ProblemKind, pod: str = "")
 
     pod: the "namespace/name" of a pod that the problems must affect.
     """
-    details = status.get("problemDetails") or [
-        _encode_problem(_decode_earlier_problem(each)) for each in status["problems"]
-    ]
-    described = zip(status["problems"], details, strict=False)
+    if "problemDetails" not in status:
+        earlier = map(_decode_earlier_problem, status["problems"])
+        return [str(each) for each in earlier if each.kind is kind and (not pod or pod in each.pods)]
+    described = zip(status["problems"], status["problemDetails"], strict=False)
     return [message for message, each in described if each["kind"] == kind and (not pod or pod in each["pods"])]

@@ -128,6 +128,10 @@ class Intents:
             found = self._cache[key] = intent(key, self._grants, self._pods, self._rules)
         return found
 
+    def needs_only_shared_pool(self, key: ContainerCgroup) -> bool:
+        """Return whether a container and its pod have no desired setting other than the CPUs of the shared pool."""
+        return self.of(key).settings == self.of(PodCgroup(key.pod)).settings == Settings(self._grants.cpu.default)
+
     def with_overrides(self, changes: Mapping[CgroupKey, Intent]) -> Intents:
         """Return a copy in which `changes` override the desired settings of some cgroups."""
         if not changes:

@@ -9,7 +9,7 @@ import pytest
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod, QOSClass
 from agent.model.state import CPUState, Grants, MemoryBlock, MemoryState
-from agent.policy.cgroups.intents import CgroupOptions, Intent, intent
+from agent.policy.cgroups.intents import CgroupOptions, Intent, Intents, intent
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from tests.support.pods import app, guaranteed, init, pod, sidecar, sized
@@ -243,3 +243,17 @@ def test_openshift_platform_pod_runs_on_reserved_cpus(shared: str, platform: str
         found = intent(QOSCgroup(QOSClass.BURSTABLE), grants(shared), pods, rules)
         assert str(found.settings.cpus) == expected
     assert desired_cpus("dns", grants(shared), replace(one, annotations={}), rules) == shared
+
+
+@pytest.mark.parametrize(
+    ("held", "rules", "expected"),
+    [
+        pytest.param(grants("0-3"), CgroupOptions(), True, id="a shared pod"),
+        pytest.param(grants("0,3", db="1-2"), CgroupOptions(), False, id="beside an exclusive container"),
+        pytest.param(grants("0,3", "1-2", side="1-2"), CgroupOptions(), False, id="in a pod shared pool"),
+        pytest.param(grants("0-3"), OURS, False, id="pinfold sets its limits too"),
+        pytest.param(grants(""), CgroupOptions(), False, id="no shared pool"),
+    ],
+)
+def test_only_container_of_a_shared_pod_needs_nothing_but_the_pool(held, rules, expected):
+    assert Intents(held, {"u1": MIXED}, rules).needs_only_shared_pool(ContainerCgroup("u1", "side")) is expected

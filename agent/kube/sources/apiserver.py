@@ -27,7 +27,7 @@ _WORK_SECONDS = 0.02  # the minimum time between two pauses, so that a backlog a
 def is_pause_due(idle_seconds: float, seconds_since_pause: float) -> bool:
     """Return whether the watch should pause, so that the next events of a burst accumulate.
 
-    Decoding them together takes a third less CPU time than waking up for each, and starting pods compete for that time.
+    Decoding them together takes less CPU time than waking up for each, and starting pods compete for that time.
 
     idle_seconds: how long the watch has waited for the current event.
     """

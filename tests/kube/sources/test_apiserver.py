@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import random
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -98,22 +100,22 @@ def test_watch_pauses_only_in_a_burst(idle_seconds, seconds_since_pause, expecte
 
 
 def test_watch_pauses_after_shared_pods_only_and_keeps_the_order(monkeypatch):
-    asked_after = []
     shared = {"qosClass": "BestEffort"}
-    events = [
-        event("ADDED", each) for each in (pod("z", 2, status=shared), pod("y", 3, "1"), pod("x", 4, status=shared))
-    ]
-    start = threading.Event()
+    pods = [pod("z", 2, status=shared), pod("y", 3, status=shared), pod("x", 4, "1"), pod("w", 5, status=shared)]
+    paused_after, start = [], threading.Event()
 
     def watch(to, version):
         start.wait()
-        watch_response(*events, end=False)(to, version)
+        watch_response(*(event("ADDED", each) for each in pods), end=False)(to, version)
 
     with running_source([pod_list()], [watch]) as (source, _):
-        monkeypatch.setattr(apiserver, "is_pause_due", lambda *_: not asked_after.append(pod_names(source)))
+        clock = SimpleNamespace(  # the events seem to arrive 15 ms apart
+            monotonic=itertools.count(0.0, 0.015).__next__, sleep=lambda _: paused_after.append(pod_names(source))
+        )
+        monkeypatch.setattr(apiserver, "time", clock)
         start.set()
-        wait_until(lambda: len(asked_after) == 2)
-    assert asked_after == [["z"], ["z", "y", "x"]]
+        wait_until(lambda: len(paused_after) == 2)
+    assert paused_after == [["z", "y"], ["z", "y", "x", "w"]]
 
 
 def test_source_is_unsynced_before_first_list() -> None:

@@ -8,7 +8,7 @@ import shlex
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime
 from itertools import count
 from pathlib import Path
@@ -85,6 +85,13 @@ class TimedNode:
         finally:
             for state in states:
                 state.write_text("THAWED")
+
+    def move_daemons_to_root_cgroup(self) -> None:
+        """Give each thread of the kubelet and the runtime the CPU weight of all pods together, as without an init system."""
+        cgroups = self._root / "sys/fs/cgroup/cpu"
+        for pid in (cgroups / "system.slice/cgroup.procs").read_text().split():
+            with suppress(ProcessLookupError):
+                (cgroups / "cgroup.procs").write_text(pid)
 
     def time_start(self, shared_pods: int = 0) -> float:
         """Create a pinned pod and this many others at once; time until the last has printed a line. Then remove them."""

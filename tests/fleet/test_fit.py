@@ -30,6 +30,7 @@ from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, start
 from tests.fleet.agents import NOW, Worker, node_view, small
 from tests.node.machine.sysfs_machines import FIXTURES
+from tests.policy.resizing import deferred_swap
 from tests.support.agents import TWO_SOCKETS
 from tests.support.machines import read_machine as read_captured
 from tests.support.nodes import named
@@ -324,3 +325,14 @@ def test_agent_that_would_ignore_preferences_does_not_fit_a_pod_that_has_some() 
         for each in ({}, {CPU_PREFERENCES: "whole-cores"})
     )
     assert list(fits) == ["Yes", "No"]
+
+
+@pytest.mark.parametrize(("version", "fits"), [("1.36", "No"), ("1.37", "Yes")])
+def test_fit_counts_a_resize_between_containers_by_the_nodes_version(version: str, fits: str) -> None:
+    host = deferred_swap(version)
+    worker = Worker(host.managers)
+    worker.state, worker.capacity = host.state, host.node
+    worker.show()
+    results = [fit_on_node(worker, spec(cpus), allocatable={"memory": "100Gi"}) for cpus in ("2", "3")]
+    assert [each.fits for each in results] == [fits, "No"]
+    assert results[1].reason.startswith("OutOfcpu")

@@ -16,8 +16,9 @@ from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide, settle
 from agent.policy.reconcile.observation import Decision, DesiredPod, Observation, Refused
 from agent.policy.resize.state import Actuation, conditions
-from tests.support.nodes import node
-from tests.support.pods import amounts
+from tests.policy.cpu_machines import regular
+from tests.support.nodes import named, node
+from tests.support.pods import amounts, app
 from tests.support.states import EPOCH
 
 EXCLUSIVE = {
@@ -103,3 +104,15 @@ def sizes(pod: Pod, requests: str, limits: str | None = None, *, container: str 
 
 def said(decisions: list[Decision]) -> list[str]:
     return [str(decision.event) for decision in decisions]
+
+
+def two_containers(first: str, second: str) -> Pod:
+    return named("p", app(first, name="a"), app(second, name="b"))
+
+
+def deferred_swap(version: str) -> Node:
+    """Return a node with 2 of 12 CPUs unallocated, on which a resize from 6 + 2 to 2 + 6 CPUs waits for memory."""
+    host = Node(node(regular(16), kubelet_version=version), capacity("cpu=12 memory=8Gi"))
+    host.want(two_containers("cpu=6 memory=1Gi", "cpu=2"), named("other", app("cpu=2 memory=4Gi")))
+    assert "resize-deferred" in said(host.want(two_containers("cpu=2 memory=6Gi", "cpu=6")))
+    return host

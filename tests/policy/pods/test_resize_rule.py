@@ -17,22 +17,10 @@ from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.resize.state import effective_requests
 from tests.policy.cpu_machines import regular
-from tests.policy.resizing import Node, capacity, said
+from tests.policy.resizing import Node, capacity, deferred_swap, said, two_containers
 from tests.replay.test_decision_record import differences
 from tests.support.nodes import named, node
 from tests.support.pods import amounts, app, init, sized, spelt
-
-
-def two(first: str, second: str) -> Pod:
-    return named("p", app(first, name="a"), app(second, name="b"))
-
-
-def deferred_swap(version: str) -> Node:
-    """Return a node with 2 of 12 CPUs unallocated, on which a resize from 6 + 2 to 2 + 6 CPUs waits for memory."""
-    host = Node(node(regular(16), kubelet_version=version), capacity("cpu=12 memory=8Gi"))
-    host.want(two("cpu=6 memory=1Gi", "cpu=2"), named("other", app("cpu=2 memory=4Gi")))
-    assert "resize-deferred" in said(host.want(two("cpu=2 memory=6Gi", "cpu=6")))
-    return host
 
 
 @pytest.mark.parametrize(("version", "admitted"), [("1.36", False), ("1.37", True), ("v1.38.1", True)])
@@ -59,8 +47,8 @@ def test_report_follows_a_reloaded_version() -> None:
 @pytest.mark.parametrize(("version", "outcome"), [("1.36", "resize-deferred"), ("1.37", "resize-started")])
 def test_other_resize_fits_while_memory_moves_between_containers(version: str, outcome: str) -> None:
     host = Node(node(regular(16), kubelet_version=version), capacity("cpu=12 memory=13Gi"))
-    host.want(two("memory=6Gi", "memory=2Gi"), named("other", app("memory=1Gi")))
-    assert said(host.want(two("memory=2Gi", "memory=6Gi")))[-1] == "resize-started"
+    host.want(two_containers("memory=6Gi", "memory=2Gi"), named("other", app("memory=1Gi")))
+    assert said(host.want(two_containers("memory=2Gi", "memory=6Gi")))[-1] == "resize-started"
     assert said(host.want(named("other", app("memory=5Gi"))))[-1] == outcome
 
 

@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 
 from agent.daemon import run as assembly
+from agent.node.state.files import FileOps
 from agent.node.state.store import StateStore
 from tests.support.faults import StruckOps
 from tests.support.faulty_agent import as_told
@@ -30,9 +31,17 @@ _PIPE_BYTES = 4096
 _F_SETPIPE_SZ = 1031
 
 
+class _ReadableOps(StruckOps):
+    """As on a read-only file system, a file can still be opened for reading."""
+
+    def open(self, path: Path, flags: int, mode: int = 0o600) -> int:
+        is_read = flags & os.O_ACCMODE == os.O_RDONLY
+        return FileOps.open(self, path, flags, mode) if is_read else super().open(path, flags, mode)
+
+
 def install_fault_injection(directory: Path) -> None:
     """Make this process simulate the faults that the files in `directory` describe. Call this before starting the agent."""
-    vars(assembly)["StateStore"] = partial(StateStore, files=StruckOps(as_told(directory / "disk")))
+    vars(assembly)["StateStore"] = partial(StateStore, files=_ReadableOps(as_told(directory / "disk")))
     wall, clock = time.time, directory / "clock"
     vars(time)["time"] = lambda: wall() + (float(clock.read_text() or 0) if clock.exists() else 0.0)
     pipe = os.open(directory / "log", os.O_WRONLY)

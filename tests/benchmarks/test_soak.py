@@ -21,10 +21,13 @@ from benchmarks.soak.__main__ import main
 from benchmarks.soak.descriptors import DescriptorCounts, count_descriptors
 from benchmarks.soak.invariants import broken
 from benchmarks.soak.log_lines import log_kinds
+from benchmarks.soak.named_agent import BLOCKS_FILE
 from benchmarks.soak.result import Part, text
 from benchmarks.soak.samples import Cost, Series
 from benchmarks.soak.trend import trend
+from benchmarks.soak.troubles import TROUBLES, troubles
 from tests.policy.nodes import cpus, machine, managers
+from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text
 from tests.support.states import EPOCH
 
 
@@ -236,3 +239,19 @@ def test_failures_appear_in_text_and_json(parts: Mapping[str, Any], said: str) -
     assert part.verdicts() == [said]
     assert said in text(part)
     assert part.encode()["wrong"] == [said]
+
+
+def test_agent_can_start_during_the_fault_of_a_read_only_disk(tmp_path: Path) -> None:
+    environment = {BLOCKS_FILE: str(tmp_path / "blocks"), TROUBLES: str(tmp_path / "troubles")}
+    config = {"node": {"root": str(TWO_SOCKETS), "kubeletRoot": str(tmp_path / "kubelet")}}
+    agent = Agent(tmp_path, config, launcher=("-m", "benchmarks.soak.named_agent"), environment=environment)
+    with troubles(tmp_path / "troubles", agent.state, tmp_path / "log") as faults, launched(agent):
+        agent.manifest("db", pod_text("db", "2"))
+        agent.until_pod("db")
+        allocated = agent.cpus()
+        agent.kill()
+        (faults.directory / "disk").write_text("open EROFS")
+        agent.start()
+        agent.manifest("web", pod_text("web", "2"))
+        agent.until(lambda status: any("Read-only" in each for each in status["problems"]))
+        assert agent.cpus() == allocated

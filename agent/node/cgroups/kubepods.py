@@ -178,10 +178,8 @@ def list_pod_pids(
     hierarchy: Hierarchy, uid: str, cgroup_root: str = "/", previous: KubepodsCgroup | None = None
 ) -> tuple[int, ...]:
     """Return the PIDs of a kubelet-managed pod, including the pause container's. Raises CgroupError."""
-    group = _find_pod_cgroup(hierarchy, previous, uid) if previous is not None else None
-    if group is None and (top := locate_kubepods(hierarchy, cgroup_root, (uid,), previous)) is not None:
-        group = _find_pod_cgroup(hierarchy, top, uid)
-    if group is not None:
+    top = locate_kubepods(hierarchy, cgroup_root, (uid,), previous)
+    if top is not None and (group := _find_pod_cgroup(hierarchy, top, uid)) is not None:
         with contextlib.suppress(CgroupGoneError):
             return hierarchy.list_pids(group)
     return ()

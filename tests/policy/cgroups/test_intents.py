@@ -251,6 +251,13 @@ def test_openshift_platform_pod_runs_on_reserved_cpus(shared: str, platform: str
         pytest.param(grants("0-3"), CgroupOptions(), True, id="a shared pod"),
         pytest.param(grants("0,3", db="1-2"), CgroupOptions(), False, id="beside an exclusive container"),
         pytest.param(grants("0,3", "1-2", side="1-2"), CgroupOptions(), False, id="in a pod shared pool"),
+        pytest.param(grants("0,3", db="1-2"), CgroupOptions(lift_quotas=False), False, id="only its pod has more CPUs"),
+        pytest.param(
+            replace(grants("0-3"), memory=MemoryState(entries={"u1": {"side": (MemoryBlock("memory", GIB, 0b10),)}})),
+            CgroupOptions(),
+            False,
+            id="it has NUMA memory",
+        ),
         pytest.param(grants("0-3"), OURS, False, id="pinfold sets its limits too"),
         pytest.param(grants(""), CgroupOptions(), False, id="no shared pool"),
     ],

@@ -38,7 +38,7 @@ from agent.policy.reconcile.queue_gate import is_queued
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 from agent.replay.snapshot import AdmissionSnapshot, decode_snapshot
 from agent.serve.control_client import AgentNotRunningError, ControlClient, RemoteError
-from agent.setup.managers import feature_gates
+from agent.setup.managers import feature_gates, removes_pod_quotas
 
 _OFFLINE_HINT = "to check the file without an agent, add --offline or --lint"
 
@@ -253,7 +253,7 @@ def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
         aligned = config.topologyManagerPolicy != TopologyPolicyName.NONE
         scope = TopologyScope(config.topologyManagerScope) if aligned else TopologyScope.CONTAINER
     pods = [
-        (f"{Path(file)}:{each.desired.line}", each, _collect_lint_findings(each, gates, scope))
+        (f"{Path(file)}:{each.desired.line}", each, _collect_lint_findings(each, gates, scope, config))
         for file, found in _decode_manifest_files(files, gates).items()
         for each in found.templates
     ]
@@ -267,9 +267,10 @@ def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
 
 
 def _collect_lint_findings(
-    template: PodTemplate, gates: FeatureGates, scope: TopologyScope | None
+    template: PodTemplate, gates: FeatureGates, scope: TopologyScope | None, config: Config
 ) -> tuple[LintFinding, ...]:
-    return (*template.desired.findings, *template.prefix_finding_paths(lint_pod(template.desired.pod, gates, scope)))
+    findings = lint_pod(template.desired.pod, gates, scope, removes_pod_quota=removes_pod_quotas(config))
+    return (*template.desired.findings, *template.prefix_finding_paths(findings))
 
 
 def _format_lint_result(location: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Iterator[str]:

@@ -30,7 +30,7 @@ from agent.model.quantity import Quantity
 from agent.model.state import Blocks, Grants, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
 from agent.policy.admission.explain import Derivation, NUMAReport, derive
-from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, lint_pod
+from agent.policy.admission.lint import EXCEEDS_POD_LIMIT, NEEDS_POD_SCOPE, LintFinding, lint_pod
 from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.sharing import SharingReason, find_sharing_reasons
@@ -445,12 +445,16 @@ def _analyze_admission(
 
 def _collect_pod_warnings(managers: Managers, pod: Pod, template: PodTemplate | None = None) -> list[str]:
     asked = exclusive_requests(pod, managers.gates)
-    findings = [
-        each for each in lint_pod(pod, managers.gates, managers.effective_scope) if each.rule != NEEDS_POD_SCOPE
-    ]
-    notes: list[str] = [
-        _LintNote(each) for each in (findings if template is None else template.prefix_finding_paths(findings))
-    ]
+    removes_pod_quota = managers.cpu is not None and managers.removes_pod_quotas
+    findings: Iterable[LintFinding] = lint_pod(
+        pod, managers.gates, managers.effective_scope, removes_pod_quota=removes_pod_quota
+    )
+    notes: list[str] = []
+    for finding in findings if template is None else template.prefix_finding_paths(findings):
+        if finding.rule == EXCEEDS_POD_LIMIT:  # no other line of the explanation has its remedy
+            notes += _format_lint_findings([finding])
+        elif finding.rule != NEEDS_POD_SCOPE:
+            notes.append(_LintNote(finding))
     notes += describe_ignored_annotations(pod)
     if asked.pod_level and managers.config.topology_scope == TopologyScope.POD and not managers.aligned:
         notes.append(

@@ -12,7 +12,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 
 from agent.formats.pods import JSONObject, decode_pod
+from agent.model.derived import without_key
 from agent.model.pod import (
+    CLAIMED_CPU,
     CPU,
     MEMORY,
     Container,
@@ -71,7 +73,7 @@ def uid_on_node(object_uid: str, annotations: Mapping[str, str]) -> str:
 
 def decode_node_pod(obj: JSONObject) -> NodePod:
     """Decode a core/v1 Pod with its status. Raises PodError if it is invalid."""
-    pod = decode_pod(obj)
+    pod = _mark_claimed_cpu(decode_pod(obj), obj)
     uid = uid_on_node(pod.uid, pod.annotations)
     statuses = pod.status.container_statuses
     running = {each.name for each in statuses if each.state is ContainerState.RUNNING}
@@ -116,6 +118,27 @@ def _has_resource_claims(obj: JSONObject) -> bool:
     """Return whether the pod lists resource claims, or the scheduler has created one for an extended resource (KEP-5004)."""
     places = (("spec", "resourceClaims"), ("status", "extendedResourceClaimStatus"))
     return any(isinstance(part := obj.get(name), dict) and part.get(key) for name, key in places)
+
+
+def _mark_claimed_cpu(pod: Pod, obj: JSONObject) -> Pod:
+    """Return the pod with the annotation CLAIMED_CPU if, and only if, a claim in its status may add to its CPU limits."""
+    status = obj.get("status")
+    claims = status.get("nodeAllocatableResourceClaimStatuses") if isinstance(status, dict) else None
+    if isinstance(claims, list) and any(map(_may_provide_cpu, claims)):
+        return replace(pod, annotations={**pod.annotations, CLAIMED_CPU: "true"})
+    if CLAIMED_CPU in pod.annotations:
+        return replace(pod, annotations=without_key(pod.annotations, CLAIMED_CPU))
+    return pod
+
+
+def _may_provide_cpu(claim: object) -> bool:
+    """Return whether a claim's status lists CPU, or lists no resource in the form of Kubernetes 1.37 (the API is alpha)."""
+    names = []
+    for key in ("mapping", "overhead"):
+        amounts = claim.get(key) if isinstance(claim, dict) else None
+        if isinstance(amounts, list):
+            names += [amount.get("name") for amount in amounts if isinstance(amount, dict)]
+    return CPU in names or not names
 
 
 def _is_finishing(pod: Pod, restartable: tuple[str, ...]) -> bool:

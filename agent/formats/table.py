@@ -43,6 +43,7 @@ POD_MARKS = {
     "unbalanced": "not load-balanced",
     "notPinned": "not pinned",
     "unverified": "unverified",
+    "canExceedLimit": "can exceed limit",
 }
 
 

@@ -27,6 +27,8 @@ PLACEMENT_ANNOTATIONS = (
     *(PREFER_ISOLATED, LOAD_BALANCING),
     *(CPU_PREFERENCES[:-1], HIDE_HYPERTHREADS, GRANTED_PREFERENCES, DEVICE_NUMA_NODE),
 )
+# The agent adds this annotation to its own copy of a pod whose status lists CPU time from a resource claim.
+CLAIMED_CPU = "pinfold.dev/claimed-cpu"
 
 
 class QOSClass(StrEnum):

@@ -61,6 +61,8 @@ class ManagerConfig:
     isolated_cpus: CPUSet = field(default_factory=CPUSet)
     # the CPUs of host units with CPUAffinity= or AllowedCPUs=, smallest set first; see `agent.policy.avoidance`
     confined_cpus: tuple[CPUSet, ...] = ()
+    # False with `enforcement.podQuota: strict`, or if there are no quotas (`cpuCFSQuota: false`); affects only warnings
+    removes_pod_quotas: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +81,11 @@ class Managers:
     def online_isolated_cpus(self) -> CPUSet:
         """The online CPUs that are kept out of the shared pool because they are isolated."""
         return CPUSet() if self.cpu is None else self.cpu.isolated & self.cpu.topology.all
+
+    @property
+    def removes_pod_quotas(self) -> bool:
+        """Whether a pod's CFS quota is removed for the sake of its exclusive CPUs."""
+        return self.config.removes_pod_quotas and self.gates.disable_cpu_quota_with_exclusive_cpus
 
     @property
     def resize_rule(self) -> ResizeRule:

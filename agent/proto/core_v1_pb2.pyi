@@ -385,6 +385,7 @@ class PodStatus(_message.Message):
     ALLOCATEDRESOURCES_FIELD_NUMBER: _builtins.int
     RESOURCES_FIELD_NUMBER: _builtins.int
     EXTENDEDRESOURCECLAIMSTATUS_FIELD_NUMBER: _builtins.int
+    NODEALLOCATABLERESOURCECLAIMSTATUSES_FIELD_NUMBER: _builtins.int
     phase: _builtins.str
     message: _builtins.str
     reason: _builtins.str
@@ -403,6 +404,8 @@ class PodStatus(_message.Message):
     def resources(self) -> Global___ResourceRequirements: ...
     @_builtins.property
     def extendedResourceClaimStatus(self) -> Global___PodExtendedResourceClaimStatus: ...
+    @_builtins.property
+    def nodeAllocatableResourceClaimStatuses(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeAllocatableResourceClaimStatus]: ...
     def __init__(
         self,
         *,
@@ -417,14 +420,79 @@ class PodStatus(_message.Message):
         allocatedResources: _abc.Mapping[_builtins.str, _quantity_pb2.Quantity] | None = ...,
         resources: Global___ResourceRequirements | None = ...,
         extendedResourceClaimStatus: Global___PodExtendedResourceClaimStatus | None = ...,
+        nodeAllocatableResourceClaimStatuses: _abc.Iterable[Global___NodeAllocatableResourceClaimStatus] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["extendedResourceClaimStatus", b"extendedResourceClaimStatus", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocatedResources", b"allocatedResources", "conditions", b"conditions", "containerStatuses", b"containerStatuses", "ephemeralContainerStatuses", b"ephemeralContainerStatuses", "extendedResourceClaimStatus", b"extendedResourceClaimStatus", "initContainerStatuses", b"initContainerStatuses", "message", b"message", "phase", b"phase", "qosClass", b"qosClass", "reason", b"reason", "resources", b"resources"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocatedResources", b"allocatedResources", "conditions", b"conditions", "containerStatuses", b"containerStatuses", "ephemeralContainerStatuses", b"ephemeralContainerStatuses", "extendedResourceClaimStatus", b"extendedResourceClaimStatus", "initContainerStatuses", b"initContainerStatuses", "message", b"message", "nodeAllocatableResourceClaimStatuses", b"nodeAllocatableResourceClaimStatuses", "phase", b"phase", "qosClass", b"qosClass", "reason", b"reason", "resources", b"resources"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PodStatus: _TypeAlias = PodStatus  # noqa: Y015
+
+@_typing.final
+class NodeAllocatableResourceClaimStatus(_message.Message):
+    """The fields mapping and overhead are those of 1.37."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MAPPING_FIELD_NUMBER: _builtins.int
+    OVERHEAD_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def mapping(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeAllocatableMappedResources]: ...
+    @_builtins.property
+    def overhead(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeAllocatableOverheadResources]: ...
+    def __init__(
+        self,
+        *,
+        mapping: _abc.Iterable[Global___NodeAllocatableMappedResources] | None = ...,
+        overhead: _abc.Iterable[Global___NodeAllocatableOverheadResources] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mapping", b"mapping", "overhead", b"overhead"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeAllocatableResourceClaimStatus: _TypeAlias = NodeAllocatableResourceClaimStatus  # noqa: Y015
+
+@_typing.final
+class NodeAllocatableMappedResources(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeAllocatableMappedResources: _TypeAlias = NodeAllocatableMappedResources  # noqa: Y015
+
+@_typing.final
+class NodeAllocatableOverheadResources(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeAllocatableOverheadResources: _TypeAlias = NodeAllocatableOverheadResources  # noqa: Y015
 
 @_typing.final
 class PodCondition(_message.Message):

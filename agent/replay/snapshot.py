@@ -56,6 +56,7 @@ def encode_snapshot(node: AdmissionSnapshot) -> dict[str, Any]:
         "memoryBytes": machine.memory_bytes,
         "isolated": str(machine.isolated),
         "config": encode_config(node.managers.config),
+        "removesPodQuotas": node.managers.config.removes_pod_quotas,
         "capacity": encode_resources(node.capacity.capacity),
         "allocatable": encode_resources(node.capacity.allocatable),
         "hasKubelet": node.capacity.has_kubelet,
@@ -87,7 +88,11 @@ def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
         memory_bytes=fields["memoryBytes"],
         isolated=CPUSet.parse(fields["isolated"]),
     )
-    config = replace(decode_config(fields["config"]), feature_gates=fields["config"]["feature_gates"])
+    config = replace(
+        decode_config(fields["config"]),
+        feature_gates=fields["config"]["feature_gates"],
+        removes_pod_quotas=fields["removesPodQuotas"],
+    )
     amounts = decode_resources(root["capacity"]), decode_resources(root["allocatable"])
     return AdmissionSnapshot(
         start(machine, config),

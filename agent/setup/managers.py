@@ -146,7 +146,13 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
         kubelet_version=config.kubeletVersion,
         min_shared_cpus=config.node.minSharedCPUs,
         isolated_cpus=machine.isolated if config.node.isolatedCPUs == "exclusive" else CPUSet(),
+        removes_pod_quotas=removes_pod_quotas(config),
     )
+
+
+def removes_pod_quotas(config: Config) -> bool:
+    """Return whether pods have CFS quotas, and the configuration lets pinfold remove them."""
+    return config.cpuCFSQuota and config.enforcement.podQuota != "strict"
 
 
 def _supported_policy_options(options: Mapping[str, str], config: Config) -> Mapping[str, str]:

@@ -171,3 +171,28 @@ def test_file_without_pods_is_an_error(
         main(["explain", *options, str(path)])
     assert exit_info.value.code == 2
     assert f"{path}: no pod found" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("mode", ["--lint", "--offline"])
+@pytest.mark.parametrize(
+    ("setting", "is_warned"),
+    [
+        ("enforcement.podQuota=kubelet", True),
+        ("enforcement.podQuota=strict", False),
+        ("cpuCFSQuota=false", False),
+        ("featureGates.DisableCPUQuotaWithExclusiveCPUs=false", False),
+    ],
+)
+def test_pod_that_can_exceed_its_limit_is_reported_with_a_larger_budget(capsys, tmp_path, mode, setting, is_warned):
+    def sizes(memory):
+        return {"requests": {"cpu": "4", "memory": memory}, "limits": {"cpu": "4", "memory": memory}}
+
+    containers = [{"name": "main", "image": "db", "resources": sizes("1Gi")}, {"name": "proxy", "image": "proxy"}]
+    spec = {"resources": sizes("2Gi"), "containers": containers}
+    (file := tmp_path / "db.json").write_text(
+        json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "db"}, "spec": spec})
+    )
+    status, out = run(capsys, mode, *STATIC[2 if mode == "--lint" else 0 :], "--set", setting, str(file))
+    assert status == 0
+    assert ("the pod can exceed its CPU limit of 4: its exclusive CPUs leave nothing for proxy" in out) is is_warned
+    assert ("raise the CPU request and limit in spec.resources to 5" in out) is is_warned

@@ -11,17 +11,20 @@ import sys
 import pytest
 
 from tests.e2e.node import POLLING
-from tests.e2e.workloads import container, pod
+from tests.e2e.workloads import IDLE, container, pod
 from tests.support.waiting import wait_for_value
 from tests.systemd.cache import REPOSITORY
-from tests.twin.allowed import ALLOWED, side_effects
+from tests.twin.allowances import by_kubelet_rule, count_cpus, in_kernel
+from tests.twin.allowed import ALLOWED, compare_shape, side_effects
 from tests.twin.compare import unexplained
-from tests.twin.pods import seeded_pods
+from tests.twin.pods import SEED, seeded_pods, seeded_shapes
+from tests.twin.shapes import Bounds, list_lasting, with_programs
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
 STATIC = "cpuManagerPolicy: static\nkubeReserved: {cpu: 1m}\ncpuManagerReconcilePeriod: 1s\n"
 STEPS = ("agent start", "pinning", "resize", "drift repair", "release", "uninstall")
+BOUNDS = Bounds(budget=1500, lowest_limit=250, containers=3)  # the node has two CPUs, and the agent requests a part
 # what a GPU hook and a tuning agent would write into the cgroups of a node's default namespace
 TUNE = """
 for uid; do
@@ -49,6 +52,17 @@ class Twins:
         self.cluster.start(*pods)
         for side, node in self.sides.items():
             node.run("sh", "-ec", TUNE, "-", self.pods(side)[name]["metadata"]["uid"])
+
+    def run_shape(self, shape):
+        """Run a generated pod on both nodes until they agree, and check the kubelet's rule against the kubelet."""
+        spec = with_programs(shape, lambda name, exits: container(name, then="true" if exits else IDLE))
+        pods = [pod(f"shape-{side}", nodeName=node.name) for side, node in self.sides.items()]
+        self.cluster.start(*({**one, "spec": one["spec"] | spec} for one in pods))
+        wait_for_value(lambda: compare_shape(shape, self.read("kubelet"), self.read("pinfold")), [], **POLLING)
+        kubelet = self.read("kubelet")
+        cpu_counts = {one["name"]: count_cpus(kubelet[f"shape/{one['name']}"]) for one in list_lasting(shape)}
+        assert in_kernel(shape, kubelet, "shape") == by_kubelet_rule(shape, cpu_counts), shape
+        self.cluster.kubectl("delete", "pods", "--all", "--grace-period=1")
 
     def wait_for_shared_pool(self, cpus):
         for side, node in self.sides.items():
@@ -78,7 +92,11 @@ def twins(cluster):
     cluster.wait_for_agent()
 
 
-def test_pinfold_changes_only_what_the_static_kubelet_changes(cluster, twins):
+def test_pinfold_changes_only_what_the_static_kubelet_changes(cluster, twins, pytestconfig):
+    for seed in range(SEED, SEED + (8 if pytestconfig.getoption("--exhaustive") else 1)):
+        for shape in seeded_shapes(BOUNDS, range(1), range(1, 1000), None, seed=seed):
+            twins.run_shape(shape)
+
     with cluster.agent_down():
         twins.start("burstable")
         twins.record("before the agent")

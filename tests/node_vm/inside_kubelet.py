@@ -134,21 +134,25 @@ def guaranteed(cpu: str, memory: str = "64Mi") -> dict[str, Any]:
     return {"requests": {"cpu": cpu, "memory": memory}, "limits": {"cpu": cpu, "memory": memory}}
 
 
+def describe_container(name: str, program: str = PROGRAM) -> dict[str, Any]:
+    return {
+        "name": name,
+        "image": IMAGE,
+        "imagePullPolicy": "Never",
+        "command": ["sh", "-c", program],
+        "env": [{"name": "CONTAINER", "value": name}],
+    }
+
+
 def write_manifest(
     name: str, pod_level: dict[str, Any] | None, resources: dict[str, dict[str, Any]], labels: dict[str, str]
 ) -> None:
-    containers = [
-        {
-            "name": container,
-            "image": IMAGE,
-            "imagePullPolicy": "Never",
-            "command": ["sh", "-c", PROGRAM],
-            "env": [{"name": "CONTAINER", "value": container}],
-            "resources": sizes,
-        }
-        for container, sizes in resources.items()
-    ]
-    spec = {"hostNetwork": True, "terminationGracePeriodSeconds": 1, "containers": containers, "resources": pod_level}
+    containers = [describe_container(container) | {"resources": sizes} for container, sizes in resources.items()]
+    write_spec(name, {"containers": containers, "resources": pod_level}, labels)
+
+
+def write_spec(name: str, fields: dict[str, Any], labels: dict[str, str]) -> None:
+    spec = {"hostNetwork": True, "terminationGracePeriodSeconds": 1, **fields}
     hidden = MANIFESTS / f".{name}"
     hidden.write_text(
         json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": labels}, "spec": spec})

@@ -19,13 +19,17 @@ from tests.node_vm.guest import JOB, exhaustive, properties, sh, status, until
 from tests.node_vm.inside_kubelet import (
     FILES,
     MANIFESTS,
+    PROGRAM,
     change_mode,
+    describe_container,
     edit_kubelet_config,
     log_count,
     run,
     write_manifest,
+    write_spec,
 )
 from tests.twin.kernel import find_cgroups, read_pods
+from tests.twin.shapes import with_programs
 
 STATIC = {
     "cpuManagerPolicy": "static",
@@ -84,6 +88,22 @@ def start_pod(name: str) -> None:
     resources = json.loads((JOB / "twin_pods.json").read_text())[name]
     write_manifest(name, None, resources, {"run": str(time.monotonic())})  # a new UID on each side
     until(lambda: all(each["ready"] for each in list_pods()[name]["status"]["containerStatuses"]), name, interval=1)
+
+
+def run_shape() -> dict[str, dict[str, str]]:
+    """Start the generated pod, record its snapshot, and delete it."""
+    shape = json.loads((JOB / "twin_shape.json").read_text())
+    spec = with_programs(shape, lambda name, exits: describe_container(name, "true" if exits else PROGRAM))
+    write_spec("shape", spec, {"run": str(time.monotonic())})
+    until(
+        lambda: all(each["ready"] for each in list_pods()["shape"]["status"]["containerStatuses"]), "shape", interval=1
+    )
+    pods = {"shape": list_pods()["shape"]}
+    seen, group = read_pods(pods), list_cgroups(pods)["shape"]
+    (MANIFESTS / "shape.json").unlink()
+    until(lambda: not group.exists() and "shape" not in list_pods(), "the deletion of shape", interval=1)
+    wait_for_cpus("burstable/burst", "0-1,3-7")
+    return seen
 
 
 def cgroup_of(subject: str) -> Path:
@@ -233,7 +253,7 @@ def twin_kubelet() -> Any:
     wait_for_first_update("burstable/burst")
     wait_for_cpus("burstable/burst", "0-7")
     tune()
-    return run_pod_events(has_pinfold=False) | run_agent_events(has_pinfold=False)
+    return run_pod_events(has_pinfold=False) | {"shape": run_shape()} | run_agent_events(has_pinfold=False)
 
 
 @exhaustive
@@ -252,7 +272,7 @@ def twin_pinfold() -> Any:
     tune()
     seen = {"before the agent": snapshot()}
     start_agent()
-    seen |= run_pod_events() | run_agent_events(has_pinfold=True)
+    seen |= run_pod_events() | {"shape": run_shape()} | run_agent_events(has_pinfold=True)
     units = Path("/run/systemd/transient")
     orphans = [each.name for each in units.glob("*.scope.d") if not (units / re.sub(r"\.d$", "", each.name)).exists()]
     return {**seen, "orphans": orphans, "order": [name for name in seen if name != "output"]}

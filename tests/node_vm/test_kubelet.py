@@ -32,9 +32,11 @@ from tests.node_vm.inside_kubelet import IMAGE
 from tests.node_vm.inside_twin import TUNED
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.document import bash_blocks
-from tests.twin.allowed import ALLOWED, RELEASED, side_effects
+from tests.twin.allowances import count_cpus
+from tests.twin.allowed import ALLOWED, RELEASED, compare_allowances, side_effects
 from tests.twin.compare import Allowed, unexplained
-from tests.twin.pods import seeded_pods
+from tests.twin.pods import seeded_pods, seeded_shapes
+from tests.twin.shapes import Bounds, remainder_millis
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
@@ -42,6 +44,8 @@ EXCLUSIVE = {"db": {"cpus": "2-3", "mems": "0", "quota": "max"}, "cache": {"cpus
 SHARED = ("web", "proxy", "batch")
 SHARED_POOL = "0-1,6-7"
 AGENT_STEPS = ("agent start", "pinning", "drift repair", "release", "release without an agent", "uninstall")
+# a pod-level allocation that fits one NUMA node, and leaves whole CPUs beside `main`
+(SHAPE,) = seeded_shapes(Bounds(budget=4000, lowest_limit=300, containers=3), range(1000, 4000, 1000))
 SETTINGS_STAY = [
     Allowed("settings-stay", subject, setting, lambda each, value=value: each.pinfold == value)
     for subject in ("burstable/burst", "guaranteed/fraction")
@@ -63,9 +67,11 @@ def exact_quota(everything: Seen, event: str) -> list[Allowed]:
 def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
     directory = tmp_path_factory.mktemp("kubelet")
     (twin_pods := directory / "twin_pods.json").write_text(json.dumps(seeded_pods()))
+    (twin_shape := directory / "twin_shape.json").write_text(json.dumps(SHAPE))
     try:
         files = [
             twin_pods,
+            twin_shape,
             packages.kubernetes() / "kubelet",
             *(packages.containerd() / name for name in ("containerd", "containerd-shim-runc-v2", "ctr")),
             busybox_archive(directory / "busybox.tar", IMAGE, PAUSE),
@@ -233,6 +239,12 @@ def test_cpuset_changes_apply_to_nested_crun_cgroups(everything: Seen) -> None:
 def test_cgroups_equal_those_of_the_static_kubelet(everything: Seen, event: str) -> None:
     kubelet, pinfold = (step(everything, side)[event] for side in ("twin_kubelet", "twin_pinfold"))
     assert unexplained(event, kubelet, pinfold, [*ALLOWED, *SETTINGS_STAY, *exact_quota(everything, event)]) == []
+
+
+def test_generated_pod_in_pod_scope_keeps_its_cpu_time_and_memory(everything: Seen) -> None:
+    kubelet, pinfold = (step(everything, side)["shape"] for side in ("twin_kubelet", "twin_pinfold"))
+    assert compare_allowances(SHAPE, kubelet, pinfold) == []
+    assert 1000 * (count_cpus(pinfold["shape/sandbox"]) - count_cpus(pinfold["shape/main"])) == remainder_millis(SHAPE)
 
 
 @pytest.mark.exhaustive

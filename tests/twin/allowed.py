@@ -6,7 +6,9 @@ import re
 from collections.abc import Mapping
 from itertools import pairwise
 
-from tests.twin.compare import Allowed, Difference, Snapshot, differences
+from tests.twin.allowances import allowed_reductions, in_kernel
+from tests.twin.compare import Allowed, Difference, Snapshot, differences, unexplained
+from tests.twin.shapes import Shape
 
 CPUS = ("cpuset.cpus", "cpuset.cpus.effective", "cpuset.effective_cpus", "task CPUs")
 NODES = ("cpuset.mems", "cpuset.mems.effective", "cpuset.effective_mems", "task NUMA nodes")
@@ -23,6 +25,24 @@ ALLOWED = (
     *(Allowed("release", "*", setting, lambda each: each.step in RELEASED) for setting in (*CPUS, *NODES)),
     *(Allowed("release", "guaranteed*", setting, lambda each: each.step in RELEASED) for setting in QUOTAS),
 )
+
+
+def compare_allowances(shape: Shape, kubelet: Snapshot, pinfold: Snapshot) -> list[str]:
+    """Describe the CPU time and memory that the containers of the pod "shape" have lost or gained under pinfold.
+
+    The kubelet is older than 1.36, so it pins no pod with pod-level resources.
+    """
+    allowances = (in_kernel(shape, snapshot, "shape") for snapshot in (kubelet, pinfold))
+    return unexplained(f"the start of {shape}", *allowances, allowed_reductions(shape, "pod-level-by-default"))
+
+
+def compare_shape(shape: Shape, kubelet: Snapshot, pinfold: Snapshot) -> list[str]:
+    """Like `compare_allowances`, but also compare every other setting."""
+    allowed = list(ALLOWED)
+    if "resources" in shape:
+        allowed += [Allowed("pod-level-by-default", "shape*", setting) for setting in (*CPUS, *NODES)]
+        allowed.append(Allowed("pod-level-quota", "shape*", "cpu.cfs_quota_us", lambda each: each.pinfold == "-1"))
+    return compare_allowances(shape, kubelet, pinfold) + unexplained(f"the start of {shape}", kubelet, pinfold, allowed)
 
 
 def side_effects(snapshots: Mapping[str, Snapshot], step: str) -> list[str]:

@@ -54,7 +54,8 @@ def find_cgroups(pods: Mapping[str, Any]) -> Iterator[tuple[str, list[Path]]]:
     for name, pod in pods.items():
         uid = pod["metadata"]["uid"].replace("-", "?")  # the systemd driver writes "_"
         (group,) = (*mounts[0].glob(f"kubepods*/*pod{uid}*"), *mounts[0].glob(f"kubepods*/*/*pod{uid}*"))
-        names = {each["containerID"][-64:]: each["name"] for each in pod["status"]["containerStatuses"]}
+        statuses = [*pod["status"].get("initContainerStatuses", ()), *pod["status"]["containerStatuses"]]
+        names = {each["containerID"][-64:]: each["name"] for each in statuses}
         groups = {f"{name}/{names.get(each.stem[-64:], 'sandbox')}": each for each in group.iterdir() if each.is_dir()}
         for subject, found in {name: group, **groups}.items():
             yield subject, [each for mount in mounts if (each := mount / found.relative_to(mounts[0])).is_dir()]

@@ -6,6 +6,8 @@ import os
 import random
 from typing import Any
 
+from tests.twin.shapes import Bounds, Shape, draw_shapes, list_containers, remainder_millis
+
 SEED = int(os.environ.get("PINFOLD_TWIN_SEED", "1"))
 
 
@@ -31,3 +33,18 @@ def seeded_pods(seed: int = SEED) -> dict[str, dict[str, dict[str, Any]]]:
         },
         "guaranteed": {"exclusive": guaranteed("1"), "fraction": guaranteed()},
     }
+
+
+def seeded_shapes(bounds: Bounds, *remainders: range | None, seed: int = SEED) -> list[Shape]:
+    """Draw one pod with several containers for each range of what `main` leaves of its budget; None is any other kind of pod."""
+
+    def draw(wanted: range | None) -> Shape:
+        def is_wanted(shape: Shape) -> bool:
+            remainder = remainder_millis(shape)
+            if wanted is None:
+                return remainder is None and len(list_containers(shape)) > 1
+            return remainder is not None and remainder in wanted
+
+        return next(draw_shapes(seed, bounds, is_wanted))
+
+    return [draw(wanted) for wanted in remainders]

@@ -24,7 +24,7 @@ def test_every_difference_is_reported(pinfold, expected):
 
 
 def test_allowed_difference_covers_only_its_own_setting_and_values():
-    allowed = [Allowed("pod-pool-keeps-quota", "*/main", "cpu.*", lambda each: each.pinfold == "50000")]
+    allowed = [Allowed("pod-level-quota", "*/main", "cpu.*", lambda each: each.pinfold == "50000")]
     assert unexplained("start", KUBELET, {"db/main": {"cpu.max": "50000", "memory.oom.group": "0"}}, allowed) == [
         "after start: memory.oom.group of db/main is '1' without pinfold, '0' with pinfold"
     ]

@@ -17,6 +17,7 @@ from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.node_fit import in_words
+from agent.policy.pods.cpu_limits import find_limit_excess
 from agent.policy.pods.cpu_preferences import InvalidPreferenceError, requested_preferences
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
@@ -58,6 +59,7 @@ class LintFinding:
 
 
 NEEDS_POD_SCOPE = "needs-pod-scope"
+EXCEEDS_POD_LIMIT = "exceeds-pod-limit"
 # lower-cased misspellings of resource names -> the correct name
 _RESOURCE_ALIASES = {"cpu": CPU, "cpus": CPU, "cores": CPU, "mem": MEMORY, "memory": MEMORY, "ram": MEMORY}
 _MAX_PLAUSIBLE_CPUS = 1024  # more CPUs than the largest machines have, so the suffix "m" is probably missing
@@ -65,16 +67,21 @@ _MIN_PLAUSIBLE_BYTES = 1 << 20  # bytes; no process runs in less memory, so a un
 _SEVERITY_ORDER = (LintSeverity.ERROR, LintSeverity.WARNING, LintSeverity.NOTE)
 
 
-def lint_pod(pod: Pod, gates: FeatureGates, scope: TopologyScope | None = None) -> tuple[LintFinding, ...]:
+def lint_pod(
+    pod: Pod, gates: FeatureGates, scope: TopologyScope | None = None, *, removes_pod_quota: bool = True
+) -> tuple[LintFinding, ...]:
     """Return the lint findings for a pod, most severe first.
 
     pod: the pod to lint, with API defaults applied.
     scope: the topology manager's scope. If None, both scopes are checked, and each message names its scope.
+    removes_pod_quota: whether the node removes the CFS quota of a pod with exclusive CPUs.
     """
     findings = [*_lint_invalid_fields(pod, gates), *_lint_implausible_amounts(pod), *_lint_cpu_tokens(pod)]
     findings += _lint_cpu_preferences(pod, gates)
     if gates.pod_level_resources and pod.resources is not None:
         findings += _lint_pod_level_resources(pod, gates, scope)
+        if removes_pod_quota and gates.disable_cpu_quota_with_exclusive_cpus and scope is not TopologyScope.POD:
+            findings += _lint_pod_limit(pod, gates, "" if scope else "with topology manager scope container, ")
     elif qos_class(pod, pod_level_resources=False) is QOSClass.GUARANTEED:
         findings += [*_lint_fractional_cpu_requests(pod), *_lint_unequal_requests_and_limits(pod)]
     elif not (is_host_workload(pod.uid) and pod.status.qos_class == QOSClass.GUARANTEED):  # a pin without --memory
@@ -261,6 +268,13 @@ def _lint_pod_level_resources(pod: Pod, gates: FeatureGates, scope: TopologyScop
     if scope is not TopologyScope.CONTAINER:
         findings += _lint_pod_level_allocation(pod, asked, "" if scope else "with topology manager scope pod, ")
     return findings
+
+
+def _lint_pod_limit(pod: Pod, gates: FeatureGates, message_prefix: str) -> Iterator[LintFinding]:
+    if (excess := find_limit_excess(pod, exclusive_requests(pod, gates).cpus)) is not None:
+        severity = LintSeverity.WARNING if excess.is_lasting else LintSeverity.NOTE
+        path = f"spec.resources.limits[{CPU}]"
+        yield LintFinding(EXCEEDS_POD_LIMIT, severity, path, message_prefix + excess.message, excess.advice)
 
 
 def _build_pod_scope_finding(scope: TopologyScope | None) -> LintFinding:

@@ -30,7 +30,7 @@ def placements(grants: Grants, pod: Pod, gates: FeatureGates) -> tuple[Placement
     """Return the CPUs, memory and isolation level of each container, in spec order with init containers first.
 
     In a pod-level allocation, only containers with exclusive CPUs are isolated from the others. Containers in the pod
-    shared pool keep their CFS quota, as KEP-5526 specifies (Kubernetes 1.36 removes the quota).
+    shared pool keep their CFS quota, as KEP-5526 specifies.
     """
     entries = grants.cpu.entries.get(pod.uid, {})
     slices = exclusive_requests(pod, gates).cpus if pod.uid in grants.cpu.pod_entries else entries

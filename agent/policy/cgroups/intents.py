@@ -7,7 +7,8 @@ CPUs than it is allocated runs on its own CPUs and the shared pool, limited by i
 preferences.
 
 Quotas: containers with exclusive CPUs have no CFS quota, because it would throttle them on CPUs that no other
-container can use (kubernetes/kubernetes#70585). A container in a pod shared pool keeps its quota.
+container can use (kubernetes/kubernetes#70585). A container in a pod shared pool keeps its quota. The other containers
+of a pod with exclusive CPUs get the limits of `agent.policy.pods.cpu_limits`.
 
 `released` returns the settings of a node without pinning.
 """
@@ -32,10 +33,13 @@ from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QO
 from agent.policy.cgroups.settings import NO_LIMIT, Settings, quota_of, shares_of
 from agent.policy.cpumanager import static as cpu_static
 from agent.policy.grants import holds
+from agent.policy.pods.cpu_limits import divide_pod_limit, has_claimed_cpu, kubelet_limit_millis, needs_no_pod_quota
 from agent.policy.pods.cpu_preferences import granted_preferences, usable_threads
 from agent.policy.pods.partitions import is_partitioned
 from agent.policy.pods.qos import container_equivalent_guaranteed
 from agent.policy.pods.requests import SizingOptions, pod_limits, pod_requests
+
+UNKNOWN_QUOTA = 0  # no valid quota is this low
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +67,8 @@ class Intent:
 
     settings: Settings
     own: CPUSet = field(default_factory=CPUSet)  # its exclusive CPUs; empty if it runs in the shared pool
-    limit_us: int | None = None  # for a kubelet-managed pod whose CFS quota is removed: the original quota
+    # for a kubelet-managed pod whose CFS quota is removed: the original quota, or UNKNOWN_QUOTA
+    limit_us: int | None = None
 
 
 def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions) -> Intent:
@@ -82,7 +87,18 @@ def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: Cgrou
     )
     if not rules.cfs_quota and wanted.settings.quota_us is not None:
         return Intent(replace(wanted.settings, quota_us=NO_LIMIT), wanted.own)
+    if not isinstance(key, QOSCgroup) and key.pod in pods and key.pod not in rules.owned:
+        return _keep_claimed_cpu_time(wanted, pods[key.pod])
     return wanted
+
+
+def _keep_claimed_cpu_time(desired: Intent, pod: Pod) -> Intent:
+    """Write no quota that follows from the spec if the kubelet has added CPU time from a resource claim to it."""
+    if not has_claimed_cpu(pod):
+        return desired
+    quota = NO_LIMIT if desired.settings.quota_us == NO_LIMIT else None
+    limit = desired.limit_us if desired.limit_us in (None, NO_LIMIT) else UNKNOWN_QUOTA
+    return Intent(replace(desired.settings, quota_us=quota), desired.own, limit)
 
 
 def _drop_offline_cpus_and_nodes(desired: Intent, shared_pool: CPUSet, options: CgroupOptions) -> Intent:
@@ -154,6 +170,11 @@ def has_slice(cpu: CPUState, pod: Pod, container: Container) -> bool:
     return container_equivalent_guaranteed(container) and cpu_static.exclusive_cpus(container) > 0
 
 
+def list_exclusive_containers(cpu_state: CPUState, pod: Pod) -> list[str]:
+    """Return the names of the pod's containers that have exclusive CPUs."""
+    return [container.name for container in pod.containers if has_slice(cpu_state, pod, container)]
+
+
 def _lacks_cpus(cpu_state: CPUState, pod: Pod, container: Container, options: CgroupOptions) -> bool:
     """Return whether the kubelet has granted more CPUs than the container, or its pod-level allocation, has."""
     if granted_preferences(pod):  # the shared pool would not meet them
@@ -197,12 +218,11 @@ def _is_pod_quota_disabled(cpu_state: CPUState, pod: Pod, options: CgroupOptions
     """Return whether the pod's cgroup should have no CFS quota.
 
     A pod with a pod-level allocation needs no quota, because its cpuset already limits its CPU use. In container scope,
-    the quota is removed if any container has exclusive CPUs. Otherwise the pod's other containers could use up the
-    quota and throttle that container.
+    the pod's other containers could use up the quota, and throttle a container with exclusive CPUs.
     """
     if options.strict_pod_quota or not options.lift_quotas:
         return False
-    return pod.uid in cpu_state.pod_entries or any(has_slice(cpu_state, pod, container) for container in pod.containers)
+    return pod.uid in cpu_state.pod_entries or needs_no_pod_quota(pod, list_exclusive_containers(cpu_state, pod))
 
 
 def _pod_cfs_quota(pod_totals: _PodRequestAndLimits, *, quota_disabled: bool) -> int:
@@ -229,13 +249,13 @@ def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | 
     quota = _adjusted_container_quota(grants.cpu, pod, container, options)
     if uid not in options.owned:
         return Intent(Settings(base.cpus, base.mems, quota_us=quota), own)
-    limits, requests = container.resources.limits, container.resources.requests
-    request, memory = requests.get("cpu"), limits.get("memory")
+    # without a limit of its own, the container is bound by its pod's cgroup
+    cpu, memory = container.resources.limits.get("cpu", ZERO), container.resources.limits.get("memory")
     settings = Settings(
         cpus=base.cpus,
         mems=base.mems,
-        quota_us=quota if quota is not None else _quota_from_cpu_limit(container),
-        shares=shares_of(request.milli_value() if request else 0),
+        quota_us=quota if quota is not None else _quota_for_limit(cpu.milli_value()),
+        shares=_shares_set_by_kubelet(pod, container),
         memory_bytes=_round_down_to_pages(memory.value() if memory else None, options.page_bytes),
     )
     return Intent(settings, own)
@@ -257,7 +277,7 @@ def _pod_shared_pool(cpu_state: CPUState, uid: str, pod: Pod | None) -> CPUSet:
 def _adjusted_container_quota(
     cpu_state: CPUState, pod: Pod, container: Container, options: CgroupOptions
 ) -> int | None:
-    """Return the container's CFS quota, adjusted for its pod's exclusive CPUs, or None if no adjustment applies."""
+    """Return the container's CFS quota, adjusted for its pod's exclusive CPUs, or None to leave it to the kubelet."""
     own = cpu_state.entries.get(pod.uid, {}).get(container.name, CPUSet())
     if has_slice(cpu_state, pod, container) and options.lift_quotas:
         # a kubelet may have resized the container's CPU limit below its number of exclusive CPUs
@@ -266,82 +286,26 @@ def _adjusted_container_quota(
     # `own` is set for a container in the pod shared pool, and for an exclusive one that keeps its quota
     if own:
         return _quota_set_by_kubelet(pod, container)
-    if not _is_pod_quota_disabled(cpu_state, pod, options):
-        return _quota_set_by_kubelet(pod, container) if pod.uid in options.unpinned else None
-    total = _compute_pod_request_and_limits(pod).cpu_limit_millis
-    if total is None:
-        return _quota_from_cpu_limit(container)
-    rest = total - 1000 * _count_concurrent_exclusive_cpus(cpu_state, pod, container)
-    if pod.resources is not None and pod.resources.limits.get("cpu"):
-        return quota_of(_shared_container_cpu_limit_millis(cpu_state, pod, container, rest))
-    limit = container.resources.limits.get("cpu")
-    return quota_of(min(limit.milli_value(), rest) if limit else rest)
+    if _is_pod_quota_disabled(cpu_state, pod, options):
+        return _quota_for_limit(divide_pod_limit(pod, list_exclusive_containers(cpu_state, pod))[container.name])
+    # the quota may have been lowered or removed under an earlier allocation or configuration
+    if pod.uid in cpu_state.entries or pod.uid in options.unpinned:
+        return _quota_set_by_kubelet(pod, container)
+    return None
 
 
-def _shared_container_cpu_limit_millis(
-    cpu_state: CPUState, pod: Pod, container: Container, remaining_millis: int
-) -> int:
-    """Return the part of the pod-level CPU limit, in millicores, for one container without exclusive CPUs.
-
-    Such containers share what is left of the pod's limit after subtracting the exclusive CPUs. Each gets its request
-    plus an equal share of the remainder, capped at its own limit. This keeps them from throttling the containers with
-    exclusive CPUs.
-    """
-    kinds = (
-        (ContainerKind.SIDECAR, ContainerKind.APP)
-        if container.kind is not ContainerKind.INIT
-        else (ContainerKind.SIDECAR,)
-    )
-    sharing = [
-        one for one in pod.containers if one is container or (one.kind in kinds and not has_slice(cpu_state, pod, one))
-    ]
-    parts, most = {}, {}
-    for one in sharing:
-        request, limit = one.resources.requests.get("cpu"), one.resources.limits.get("cpu")
-        parts[one.name] = request.milli_value() if request else 0
-        most[one.name] = limit.milli_value() if limit else remaining_millis
-    left = remaining_millis - sum(parts.values())
-    while left > 0 and (growing := [name for name, part in parts.items() if part < most[name]]):
-        more = max(left // len(growing), 1)
-        for name in growing:
-            given = min(more, most[name] - parts[name], left)
-            parts[name] += given
-            left -= given
-    return parts[container.name]
-
-
-def _count_concurrent_exclusive_cpus(cpu_state: CPUState, pod: Pod, container: Container) -> int:
-    """Return the number of the pod's exclusive CPUs that are in use while `container` runs.
-
-    An init container runs only alongside sidecars. Other containers also run alongside the app containers. CPUs beyond a
-    container's limit, which it keeps so as not to split a core, do not count: its quota keeps it from using them.
-    """
-    kinds = (
-        {ContainerKind.SIDECAR, ContainerKind.APP}
-        if container.kind is not ContainerKind.INIT
-        else {ContainerKind.SIDECAR}
-    )
-    entries = cpu_state.entries.get(pod.uid, {})
-    count = 0
-    for one in pod.containers:
-        if one.kind in kinds and has_slice(cpu_state, pod, one):
-            held, limit = len(entries[one.name]), one.resources.limits.get("cpu")
-            count += min(held, limit.milli_value() // 1000) if limit else held
-    return count
-
-
-def _quota_from_cpu_limit(container: Container) -> int:
-    limit = container.resources.limits.get("cpu")
-    return quota_of(limit.milli_value()) if limit else NO_LIMIT
+def _quota_for_limit(limit_millis: int) -> int:
+    return quota_of(limit_millis) if limit_millis else NO_LIMIT
 
 
 def _quota_set_by_kubelet(pod: Pod, container: Container) -> int:
-    """Return the CFS quota that the kubelet sets for a container (getCPULimit).
+    return _quota_for_limit(kubelet_limit_millis(pod, container))
 
-    The quota is based on the container's CPU limit, or on the pod-level limit if the container has none.
-    """
-    limit = container.resources.limits.get("cpu") or (pod.resources.limits.get("cpu") if pod.resources else None)
-    return quota_of(limit.milli_value()) if limit else NO_LIMIT
+
+def _shares_set_by_kubelet(pod: Pod, container: Container) -> int:
+    """Return a container's `cpu.shares` (calculateLinuxResources). Without a request, its limit or the pod's counts."""
+    request = container.resources.requests.get("cpu")
+    return shares_of(kubelet_limit_millis(pod, container) if request is None else request.milli_value())
 
 
 def _round_down_to_pages(limit_bytes: int | None, page_bytes: int) -> int:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from agent.model.cpuset import CPUSet, union
-from agent.policy.cgroups.intents import Intent, Intents
+from agent.policy.cgroups.intents import UNKNOWN_QUOTA, Intent, Intents
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Observed
 
@@ -63,8 +63,8 @@ def adjust_settings_for_task_locations(
         if isinstance(pod, PodCgroup):
             wanted = intents.of(pod)
             if wanted.limit_us is not None and not _can_remove_quota(by_pod.get(pod.pod, ()), wanted.own):
-                # None leaves the quota unchanged while the task locations are unknown
-                quota = wanted.limit_us if pod.pod in by_pod else None
+                # None leaves the quota unchanged while the task locations, or the quota itself, are unknown
+                quota = wanted.limit_us if pod.pod in by_pod and wanted.limit_us != UNKNOWN_QUOTA else None
                 changes[pod] = replace(wanted, settings=replace(wanted.settings, quota_us=quota))
             if seen.withheld:
                 changes.update(_exclude_sibling_partition_cpus(pod.pod, seen.withheld, intents, observed))

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 
 from agent.model.cpuset import CPUSet
 from agent.model.machine import CPUTopology
-from agent.model.pod import CPU_PREFERENCES, DEVICE_NUMA_NODE, GRANTED_PREFERENCES, HIDE_HYPERTHREADS, Pod
+from agent.model.pod import CLAIMED_CPU, CPU_PREFERENCES, DEVICE_NUMA_NODE, GRANTED_PREFERENCES, HIDE_HYPERTHREADS, Pod
 from agent.model.state import Grants, PodRecord, Resize
 from agent.policy.go_text import parse_bool
 from agent.policy.refusal import Refusal
@@ -178,8 +178,8 @@ def with_granted(pod: Pod, preferences: CPUPreferences) -> Pod:
 
 
 def with_requests_of(pod: Pod, other: Pod) -> Pod:
-    """Return the pod with the annotations by which `other` requests preferences; the same object if they are equal."""
-    prefixes = (CPU_PREFERENCES[:-1], HIDE_HYPERTHREADS, DEVICE_NUMA_NODE)
+    """Return the pod with the annotations for the preferences and claims of `other`; the same object if they are equal."""
+    prefixes = (CPU_PREFERENCES[:-1], HIDE_HYPERTHREADS, DEVICE_NUMA_NODE, CLAIMED_CPU)
     annotations = {key: value for key, value in pod.annotations.items() if not key.startswith(prefixes)}
     annotations |= {key: value for key, value in other.annotations.items() if key.startswith(prefixes)}
     return pod if annotations == pod.annotations else replace(pod, annotations=annotations)

@@ -219,8 +219,9 @@ def test_sidecar_without_exclusive_cpus_is_reported_as_note() -> None:
 
 def test_container_scope_skips_pod_level_allocation_checks() -> None:
     web = pod(guaranteed("2"), app(name="side"), resources=pod_level_resources_of("2"))
-    assert finding_rules_and_paths(web, scope=CONTAINER) == []
-    (finding,) = lint(web, scope=None)
+    assert finding_rules_and_paths(web, scope=CONTAINER) == [("exceeds-pod-limit", "spec.resources.limits[cpu]")]
+    finding, excess = lint(web, scope=None)
+    assert excess.message.startswith("with topology manager scope container, the pod can exceed its CPU limit of 2")
     assert finding.message.startswith(
         "with topology manager scope pod, pod rejected, sum of exclusive container cpu requests"
     )

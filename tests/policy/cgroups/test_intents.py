@@ -98,11 +98,11 @@ def test_pod_quota_is_removed_when_a_container_has_exclusive_cpus() -> None:
     ("one", "other", "quotas"),
     [
         pytest.param("", "", [100_000, 100_000], id="equal parts"),
-        pytest.param("cpu=1500m", "", [175_000, 25_000], id="requests are served first"),
-        pytest.param("", "cpu=500m", [75_000, 125_000], id="both containers have requests"),
+        pytest.param("", "cpu=500m", [100_000, 100_000], id="a small request takes nothing from the other"),
+        pytest.param("cpu=1500m", "", [400_000, 400_000], id="less than one CPU would be left for the other"),
     ],
 )
-def test_shared_containers_together_stay_within_pod_limit(one: str, other: str, quotas: list[int]) -> None:
+def test_shared_containers_divide_the_rest_of_the_pod_limit_if_each_gets_one_cpu(one, other, quotas):
     """In a pod of 4 CPUs with an exclusive slice of 2, the workers share the other 2."""
     whole = pod(
         guaranteed("2", name="db"),
@@ -125,10 +125,14 @@ def test_shared_containers_together_stay_within_pod_limit(one: str, other: str, 
         pytest.param("4", "3", 200_000, id="the pod's limit minus its slices"),
         pytest.param("4", "1500m", 150_000, id="its own limit if that is lower"),
         pytest.param("4", "", 200_000, id="without a limit of its own"),
-        pytest.param("2", "1", 1_000, id="nothing left gives the minimum quota"),
+        pytest.param("3", "", 100_000, id="one CPU is left"),
+        pytest.param("2300m", "300m", 30_000, id="its own limit is left"),
+        pytest.param("2999m", "", 299_900, id="less than one CPU is left, so the pod's limit applies"),
+        pytest.param("2", "", 200_000, id="nothing is left, so the pod's limit applies"),
+        pytest.param("2", "300m", 30_000, id="nothing is left, so its own limit applies"),
     ],
 )
-def test_shared_container_quota_is_capped_at_pod_limit_minus_exclusive_cpus(level: str, limit: str, quota: int) -> None:
+def test_shared_container_gets_the_rest_of_the_pod_limit_unless_that_is_too_little(level, limit, quota):
     one = pod(
         guaranteed("2", name="db"),
         app("", f"cpu={limit}" if limit else "", "side"),
@@ -139,7 +143,31 @@ def test_shared_container_quota_is_capped_at_pod_limit_minus_exclusive_cpus(leve
     assert desired_settings("pod", held, one).settings.quota_us == NO_LIMIT
 
 
-def test_init_container_quota_ignores_exclusive_cpus_of_later_containers() -> None:
+def test_share_that_a_container_cannot_use_goes_to_the_others():
+    shared = (app("cpu=0", "cpu=1200m", "a"), app(name="b"), app("cpu=2", name="c"), app("cpu=0", "cpu=100m", "d"))
+    one = pod(guaranteed("2", name="db"), *shared, resources=sized("cpu=8300m", "cpu=8300m memory=4Gi"))
+    quotas = [desired_settings(each.name, grants("0,3-7", db="1-2"), one).settings.quota_us for each in shared]
+    assert quotas == [120_000, 200_000, 300_000, 10_000]
+
+
+def test_init_container_before_an_exclusive_sidecar_keeps_its_own_limit():
+    one = pod(
+        init("cpu=1001m memory=1Gi", "cpu=1001m memory=1Gi", "setup"),
+        sidecar("cpu=1 memory=1Gi", "cpu=1 memory=1Gi", "log"),
+        guaranteed("100m"),
+    )
+    assert desired_settings("setup", grants("0,2-7", log="1"), one, CgroupOptions()).settings.quota_us == 100_100
+
+
+def test_pod_level_quota_stays_if_only_an_init_container_is_exclusive():
+    setup = init("cpu=1 memory=1Gi", "cpu=1 memory=1Gi", "setup")
+    one = pod(setup, app(name="a"), app(name="b"), resources=sized("cpu=4 memory=4Gi", "cpu=4 memory=4Gi"))
+    held = grants("0,2-7", setup="1")
+    quotas = [desired_settings(name, held, one, CgroupOptions()).settings.quota_us for name in ("pod", "setup", "a")]
+    assert quotas == [400_000, NO_LIMIT, 400_000]
+
+
+def test_init_container_keeps_the_quota_that_the_kubelet_gives_it() -> None:
     one = pod(
         init("", "cpu=4", "setup"),
         sidecar("cpu=1 memory=1Gi", "cpu=1 memory=1Gi", "log"),
@@ -148,7 +176,7 @@ def test_init_container_quota_ignores_exclusive_cpus_of_later_containers() -> No
         resources=sized("cpu=4 memory=4Gi", "cpu=4 memory=4Gi"),
     )
     held = grants("0,4-7", log="1", db="2-3")
-    assert desired_settings("setup", held, one).settings.quota_us == 300_000
+    assert desired_settings("setup", held, one).settings.quota_us == 400_000
     assert desired_settings("side", held, one).settings.quota_us == 100_000
 
 

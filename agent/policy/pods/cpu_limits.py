@@ -1,0 +1,156 @@
+"""Decides the CPU limits of the shared containers in a pod that has a pod-level limit and exclusive CPUs (scope `container`).
+
+The pod's CFS quota would throttle its exclusive containers, so pinfold removes it. The shared containers then divide the
+rest of the pod's limit. If that would leave one of them too little, they all keep the limits that the kubelet gives them,
+and the pod can exceed its own.
+
+All amounts are millicores. `exclusive` names the containers that have exclusive CPUs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+
+from agent.model.pod import CLAIMED_CPU, CPU, Container, ContainerKind, Pod, ResourceList
+from agent.model.quantity import Quantity
+
+# No limit is lowered below one CPU, so a single thread is never slower than under the kubelet.
+LOWEST_SHARE_MILLIS = 1000
+_LOWEST_LIMIT_MILLIS = 10  # the kernel's minimum quota
+
+
+@dataclass(frozen=True, slots=True)
+class LimitExcess:
+    """Why a pod can use more CPU time than its pod-level limit, and how to prevent that."""
+
+    message: str
+    advice: str
+    is_lasting: bool  # False if it is possible only while an init container runs
+
+    def __str__(self) -> str:
+        return f"{self.message}; {self.advice}"
+
+
+def pod_limit_millis(pod: Pod) -> int:
+    """Return the CPU limit in `spec.resources`; 0 if there is none."""
+    return 0 if pod.resources is None else _cpu_millis(pod.resources.limits)
+
+
+def kubelet_limit_millis(pod: Pod, container: Container) -> int:
+    """Return the limit that the kubelet gives a container (getCPULimit): its own, or else the pod's; 0 if there is none."""
+    return _cpu_millis(container.resources.limits) or pod_limit_millis(pod)
+
+
+def has_claimed_cpu(pod: Pod) -> bool:
+    """Return whether the kubelet adds CPU time from resource claims to the limits in the pod's spec (KEP-5517)."""
+    return CLAIMED_CPU in pod.annotations
+
+
+def needs_no_pod_quota(pod: Pod, exclusive: Collection[str]) -> bool:
+    """Return whether the pod's quota is to be removed for the sake of its exclusive containers.
+
+    An ordinary init container is no reason to give up a pod-level limit for the pod's whole life.
+    """
+    containers = _list_lasting_containers(pod) if pod_limit_millis(pod) else pod.containers
+    return any(container.name in exclusive for container in containers)
+
+
+def divide_pod_limit(pod: Pod, exclusive: Collection[str]) -> dict[str, int]:
+    """Return the limit of each container, by name, for a pod whose own quota is removed; 0 means no limit.
+
+    Each shared sidecar and app container gets its least share, and an equal part of what is left, up to the kubelet's limit.
+    Ordinary init containers keep the kubelet's limit, and so do all containers if the least shares do not fit.
+    """
+    limits = {container.name: kubelet_limit_millis(pod, container) for container in pod.containers}
+    shared = _list_shared_containers(pod, exclusive)
+    shares = {container.name: _least_share_millis(pod, container) for container in shared}
+    left = _remaining_millis(pod, exclusive) - sum(shares.values())
+    if not pod_limit_millis(pod) or left < 0 or has_claimed_cpu(pod):
+        return limits
+    # those with the least room come first, so that the others get what they cannot use
+    names = sorted(shares, key=lambda name: limits[name] - shares[name])
+    for index, name in enumerate(names):
+        more = min(left // (len(names) - index), limits[name] - shares[name])
+        limits[name] = shares[name] + more
+        left -= more
+    return limits
+
+
+def find_limit_excess(pod: Pod, exclusive: Collection[str]) -> LimitExcess | None:
+    """Return how the pod can exceed its pod-level CPU limit once its quota is removed; None if it cannot."""
+    pod_limit = pod_limit_millis(pod)
+    if not pod_limit or not needs_no_pod_quota(pod, exclusive):
+        return None
+    limits = divide_pod_limit(pod, exclusive)
+    if sum(limits[container.name] for container in _list_lasting_containers(pod)) > pod_limit:
+        return _describe_lasting_excess(pod, exclusive)
+    started_millis = 0
+    for container in pod.containers:
+        if container.kind is ContainerKind.SIDECAR:
+            started_millis += limits[container.name]
+        elif container.kind is ContainerKind.INIT and started_millis + limits[container.name] > pod_limit:
+            return LimitExcess(
+                f"the pod can exceed its CPU limit of {_format_millis(pod_limit)} while init container {container.name} runs",
+                f"set CPU limits for it and for the sidecars before it that add up to at most {_format_millis(pod_limit)}",
+                is_lasting=False,
+            )
+    return None
+
+
+def _describe_lasting_excess(pod: Pod, exclusive: Collection[str]) -> LimitExcess:
+    pod_limit = pod_limit_millis(pod)
+    remaining = _remaining_millis(pod, exclusive)
+    shared = _list_shared_containers(pod, exclusive)
+    names = ", ".join(container.name for container in shared)
+    summary = f"the pod can exceed its CPU limit of {_format_millis(pod_limit)}"
+    own_limits = f"set CPU limits for {names} that add up to at most {_format_millis(remaining)}"
+    if has_claimed_cpu(pod):
+        message = f"{summary}: it has CPU from a resource claim, so the quotas of {names} are not lowered"
+        return LimitExcess(message, f"{own_limits}, including what they claim", is_lasting=True)
+    rest = f"only {_format_millis(remaining)}" if remaining > 0 else "nothing"
+    message = f"{summary}: its exclusive CPUs leave {rest} for {names}, so the kubelet's quotas stay in place"
+    needed = pod_limit - remaining + sum(_least_share_millis(pod, container) for container in shared)
+    advice = f"raise the CPU request and limit in spec.resources to {_format_millis(needed)}"
+    if remaining >= _sum_lowest_limits(shared):
+        advice += f", or {own_limits}"
+    return LimitExcess(message, advice, is_lasting=True)
+
+
+def _least_share_millis(pod: Pod, container: Container) -> int:
+    """Return the lowest limit that a shared container may get: its request or one CPU, unless the kubelet's limit is lower."""
+    request = _cpu_millis(container.resources.requests)
+    return min(max(request, LOWEST_SHARE_MILLIS), kubelet_limit_millis(pod, container))
+
+
+def _sum_lowest_limits(containers: Sequence[Container]) -> int:
+    return sum(max(_cpu_millis(container.resources.requests), _LOWEST_LIMIT_MILLIS) for container in containers)
+
+
+def _remaining_millis(pod: Pod, exclusive: Collection[str]) -> int:
+    """Return the pod-level limit minus the limits of the exclusive sidecars and app containers.
+
+    A container can have more or fewer CPUs than its limit after a resize, but its quota then holds it to that limit.
+    """
+    remaining = pod_limit_millis(pod)
+    for container in _list_lasting_containers(pod):
+        if container.name in exclusive:
+            remaining -= kubelet_limit_millis(pod, container)
+    return remaining
+
+
+def _list_lasting_containers(pod: Pod) -> list[Container]:
+    return [container for container in pod.containers if container.kind is not ContainerKind.INIT]
+
+
+def _list_shared_containers(pod: Pod, exclusive: Collection[str]) -> list[Container]:
+    return [container for container in _list_lasting_containers(pod) if container.name not in exclusive]
+
+
+def _cpu_millis(resources: ResourceList) -> int:
+    return resources[CPU].milli_value() if CPU in resources else 0
+
+
+def _format_millis(millis: int) -> str:
+    return str(Quantity.of(Fraction(millis, 1000)))

@@ -1,0 +1,130 @@
+"""The quotas of shared containers beside exclusive ones, on a fake cgroup v2 kernel, and what the agent says about them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import click
+import pytest
+
+from agent.commands.status import format_node_status
+from agent.formats.node_pods import decode_node_pod
+from agent.formats.pod_messages import decode_pod_message
+from agent.formats.redaction import Redaction
+from agent.policy.cgroups.settings import Settings
+from agent.policy.pods.cpu_limits import has_claimed_cpu
+from agent.proto import core_v1_pb2
+from tests.daemon.scripted_node import Node
+from tests.policy.nodes import managers
+from tests.support.state_managers import T8
+
+SHARED = "0,3-7"
+CLAIMS = "nodeAllocatableResourceClaimStatuses"
+CPU_CLAIM = {"resourceClaimName": "gpu", "containers": ["io"], "mapping": [{"name": "cpu", "quantity": "1"}]}
+MEMORY_CLAIM = {"resourceClaimName": "gpu", "containers": ["io"], "overhead": [{"name": "memory", "perPod": "1Gi"}]}
+
+
+@pytest.fixture
+def node(tmp_path):
+    return Node(tmp_path)
+
+
+def run_with_budget(node, budget):
+    """Run a pod with a pod-level budget, 2 exclusive CPUs, and a container without resources."""
+    main, proxy = node.run_pod("db", main="2", envoy=budget)
+    spec = node.pods["db"]["spec"]
+    spec["resources"] = dict.fromkeys(("requests", "limits"), {"cpu": budget, "memory": "1Gi"})  # noqa: RUF024
+    del spec["containers"][1]["resources"]
+    node.pod_cgroup("db", int(budget) * 1000)
+    return main, proxy
+
+
+def test_sidecar_keeps_its_quota_if_nothing_remains_and_every_view_says_so(node):
+    main, proxy = run_with_budget(node, "2")
+    with node.agent(managers=managers(T8)):
+        status = node.status()
+        explained = node.daemon.call("explain", {"pod": "db"})["pods"][0]["text"]
+    assert (node.allowed(main), node.allowed(proxy)) == (("1-2", None), (SHARED, 200_000))
+    shown = click.unstyle("\n".join(format_node_status(status)))
+    for text in (status["pods"][0]["canExceedLimit"], shown, explained):
+        assert "the pod can exceed its CPU limit of 2: its exclusive CPUs leave nothing for envoy" in text
+        assert "raise the CPU request and limit in spec.resources to 3" in text
+    assert "envoy" not in str(Redaction(b"key").status(status))
+
+
+def test_quota_that_an_earlier_agent_left_at_the_minimum_is_raised(node):
+    _, proxy = run_with_budget(node, "2")
+    node.hierarchy.write(proxy, Settings(quota_us=1000))
+    with node.agent(managers=managers(T8)):
+        assert node.verdict(index=1) == ("applied", "")
+    assert node.allowed(proxy) == (SHARED, 200_000)
+
+
+def test_switch_to_strict_pod_quota_gives_a_sidecar_the_kubelets_quota_back(node):
+    _, proxy = run_with_budget(node, "3")
+    with node.agent(managers=managers(T8)):
+        assert node.status()["pods"][0]["canExceedLimit"] == ""
+    assert node.allowed(proxy) == (SHARED, 100_000)
+    with node.agent(managers=managers(T8), strict_pod_quota=True):
+        node.status()
+    assert node.allowed(proxy) == (SHARED, 300_000)
+
+
+def test_pod_whose_quota_stays_is_not_said_to_exceed_its_limit(node):
+    run_with_budget(node, "2")
+    usual = managers(T8)
+    strict = replace(usual, config=replace(usual.config, removes_pod_quotas=False))
+    with node.agent(managers=strict, strict_pod_quota=True):
+        assert node.status()["pods"][0]["canExceedLimit"] == ""
+        assert "exceed" not in node.daemon.call("explain", {"pod": "db"})["pods"][0]["text"]
+
+
+@pytest.mark.parametrize(
+    ("claims", "quota"),
+    [
+        pytest.param([CPU_CLAIM], 150_000, id="mapped CPU"),
+        pytest.param([MEMORY_CLAIM, {"overhead": [{"name": "cpu", "perContainer": "1"}]}], 150_000, id="CPU overhead"),
+        pytest.param([{"resourceClaimName": "gpu", "containers": ["io"]}], 150_000, id="unknown amounts"),
+        pytest.param([MEMORY_CLAIM], 50_000, id="only memory"),
+        pytest.param([], 50_000, id="no claim"),
+    ],
+)
+def test_cpu_time_that_the_kubelet_added_for_a_claim_stays(node, claims, quota):
+    main, shared = node.run_pod("db", main="2", io="0.5")
+    node.hierarchy.write(shared, Settings(quota_us=150_000))
+    node.pods["db"]["status"][CLAIMS] = claims
+    with node.agent():
+        assert node.verdict(index=1) == ("applied", "")
+    assert (node.allowed(main), node.allowed(shared)) == (("1-2", None), (SHARED, quota))
+
+
+def test_claim_is_noticed_in_a_pod_that_was_saved_without_it_and_is_remembered(node):
+    _, shared = node.run_pod("db", main="2", io="0.5")
+    with node.agent():
+        node.status()
+        node.pods["db"]["status"][CLAIMS] = [CPU_CLAIM]
+        node.status()
+        node.hierarchy.write(shared, Settings(quota_us=150_000))
+        node.status()
+    node.pods, node.fault = {}, "connection refused"
+    with node.agent():
+        node.status()
+    assert node.allowed(shared) == (SHARED, 150_000)
+
+
+def test_sandboxed_pod_with_claimed_cpu_keeps_its_pod_quota(node):
+    node.list_pod("db", main="2")
+    node.pods["db"]["status"][CLAIMS] = [CPU_CLAIM]
+    sandbox = node.cgroup(node.pod_cgroup("db", 3000) / f"crio-{'f' * 64}.scope", tasks=True)
+    with node.agent():
+        node.status()
+    assert node.allowed(sandbox)[1] == 300_000
+
+
+def test_only_the_status_decides_whether_a_pod_has_claimed_cpu():
+    message = core_v1_pb2.Pod(metadata={"name": "db", "annotations": {"pinfold.dev/claimed-cpu": "true"}})
+    assert not has_claimed_cpu(decode_node_pod(decode_pod_message(message.SerializeToString())).pod)
+    claim = message.status.nodeAllocatableResourceClaimStatuses.add(overhead=[{"name": "memory"}])
+    assert not has_claimed_cpu(decode_node_pod(decode_pod_message(message.SerializeToString())).pod)
+    claim.mapping.add(name="cpu")
+    assert has_claimed_cpu(decode_node_pod(decode_pod_message(message.SerializeToString())).pod)

@@ -27,6 +27,7 @@ class Bounds:
     budget: int = 12_000
     lowest_limit: int = 1  # a real container needs more than this to start in time
     containers: int = 5
+    init_above_pod: bool = False  # an init container's limit may exceed the pod's; on cgroup v1, runc then fails
 
 
 def draw_shape(choose: random.Random, bounds: Bounds) -> Shape:
@@ -50,6 +51,8 @@ def draw_shape(choose: random.Random, bounds: Bounds) -> Shape:
             resources = _equal_resources(request)
         else:
             request, resources = _draw_resources(choose, room, budget, bounds, has_limit=style != "zero limit")
+            if kind != "app" and bounds.init_above_pod and "cpu" in resources["requests"] and choose.random() < 0.2:
+                resources["limits"]["cpu"] = f"{budget + 1000}m"
         if kind != "init" and index != main:
             unrequested -= request
         if kind == "sidecar":

@@ -249,12 +249,13 @@ def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | 
     quota = _adjusted_container_quota(grants.cpu, pod, container, options)
     if uid not in options.owned:
         return Intent(Settings(base.cpus, base.mems, quota_us=quota), own)
-    # without a limit of its own, the container is bound by its pod's cgroup
-    cpu, memory = container.resources.limits.get("cpu", ZERO), container.resources.limits.get("memory")
+    if quota is None:  # without a limit of its own, the container is bound by its pod's cgroup
+        quota = _quota_set_by_kubelet(pod, container) if container.resources.limits.get("cpu") else NO_LIMIT
+    memory = container.resources.limits.get("memory")
     settings = Settings(
         cpus=base.cpus,
         mems=base.mems,
-        quota_us=quota if quota is not None else _quota_for_limit(cpu.milli_value()),
+        quota_us=quota,
         shares=_shares_set_by_kubelet(pod, container),
         memory_bytes=_round_down_to_pages(memory.value() if memory else None, options.page_bytes),
     )

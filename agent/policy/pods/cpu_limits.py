@@ -39,8 +39,11 @@ def pod_limit_millis(pod: Pod) -> int:
 
 
 def kubelet_limit_millis(pod: Pod, container: Container) -> int:
-    """Return the limit that the kubelet gives a container (getCPULimit): its own, or else the pod's; 0 if there is none."""
-    return _cpu_millis(container.resources.limits) or pod_limit_millis(pod)
+    """Return a container's limit under the kubelet: the lower of its own and the pod's; 0 if there is none.
+
+    Only an init container or a sidecar can have a higher limit than its pod. cgroup v1 rejects such a quota.
+    """
+    return min(filter(None, (_cpu_millis(container.resources.limits), pod_limit_millis(pod))), default=0)
 
 
 def has_claimed_cpu(pod: Pod) -> bool:

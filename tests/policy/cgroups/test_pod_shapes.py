@@ -111,7 +111,7 @@ def millis(quota_us, unchanged):
 @pytest.fixture(scope="module")
 def cases(pytestconfig):
     count = 20_000 if pytestconfig.getoption("--exhaustive") else 400
-    shapes = islice(draw_shapes(1, Bounds()), count)
+    shapes = islice(draw_shapes(1, Bounds(init_above_pod=True)), count)
     return [Case.admitted(shape, node) for shape in shapes for node in NODES.values()]
 
 
@@ -139,6 +139,16 @@ def test_strict_pod_quota_and_release_leave_exactly_the_kubelets_limits(cases, o
             if case.exclusive:  # a quota that was lowered or removed earlier must be written again
                 keys = [PodCgroup(UID), *(ContainerCgroup(UID, one.name) for one in case.pod.containers)]
                 assert None not in [intents.of(key).settings.quota_us for key in keys], case.shape
+
+
+@pytest.mark.parametrize("options", [KUBELET_POD, MANIFEST_POD], ids=["kubelet", "manifest"])
+def test_no_quota_is_written_that_cgroup_v1_rejects_for_exceeding_the_pods(cases, options):
+    for case in cases:
+        intents = case.intents(replace(options, strict_pod_quota=True))
+        pod_quota, _ = case.quotas(intents)
+        for container in case.pod.containers:
+            written = intents.of(ContainerCgroup(UID, container.name)).settings.quota_us
+            assert written in (None, NO_LIMIT) or written // 100 <= pod_quota, case.shape
 
 
 def test_exclusive_container_is_neither_throttled_nor_joined_by_its_neighbors(cases):

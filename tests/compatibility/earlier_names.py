@@ -20,7 +20,13 @@ from types import ModuleType
 from typing import Any
 
 LIST = Path(__file__).parents[1] / "earlier_names.txt"
-RELEASES = {"559022d": "0.1.0, first build", "cebf10e": "0.1.0", "8a4be03": "0.2.0", "c5f1b90e": "0.3.0"}
+RELEASES = {
+    "559022d": "0.1.0, first build",
+    "cebf10e": "0.1.0",
+    "8a4be03": "0.2.0",
+    "c5f1b90e": "0.3.0",
+    "2e76204e": "0.4.0",
+}
 WITH_AGENT_NAMES = ("559022d", "cebf10e", "8a4be03")  # later releases add public names only to `pinfold`
 PUBLIC = (
     "pinfold",
@@ -80,6 +86,8 @@ def _defined_names(module: ModuleType) -> list[str]:
             *enums,
             *(value.name for each in enums.values() for value in each.values),
         ]
+    if "__dir__" in vars(module) and module.__name__.startswith("pinfold."):  # names that are loaded on first use
+        names += set(dir(module)).difference(vars(module))
     for statement in ast.parse(Path(str(module.__file__)).read_bytes()).body:
         if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             names.append(statement.name)

@@ -2,7 +2,8 @@
 
 In that file, an unindented line is a module, or a comment that names a release. The lines below a module are `name`,
 `name(parameters)`, where `=0` stands for any default, or `Class: members`. Each release lists only the lines that
-earlier releases lack. earlier_names.py writes the file; a name that no listed release had does not belong in it.
+earlier releases lack, which may be none. earlier_names.py writes the file; a name that no listed release had does
+not belong in it.
 """
 
 from __future__ import annotations
@@ -112,7 +113,7 @@ def received_arguments(found: Any, args: list[str], kwargs: dict[str, str]) -> d
 
 
 def test_list_has_the_names_of_every_release() -> None:
-    listed = re.findall(r"^# (.+) \((\w+)\)\n[^#]", LIST.read_text(encoding="utf-8"), re.MULTILINE)
+    listed = re.findall(r"^# (.+) \((\w+)\)$", LIST.read_text(encoding="utf-8"), re.MULTILINE)
     assert {commit: release for release, commit in listed} == RELEASES
 
 

@@ -6,7 +6,6 @@ import json
 import shutil
 from dataclasses import replace
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 
@@ -17,7 +16,6 @@ from agent.fleet.nodes import decode_published_topology
 from agent.fleet.status import AgentMode, AgentStatus, ContainerPinning, PodPinning, PodState, decode_pod_status
 from agent.formats import state as state_file
 from agent.formats.heartbeat import Heartbeat
-from agent.model.cpuset import CPUSet
 from agent.model.occupancy import STATUS_ANNOTATION, NodePolicies
 from agent.model.podresources import NodeDevices
 from agent.model.state import Epoch, ResizeState
@@ -34,37 +32,20 @@ from agent.queues.accounting.ledger import Reservation
 from agent.queues.accounting.node_report import decode_report, encode_report
 from agent.queues.rules.resize_admission import CPUMemory
 from tests.commands.test_pin import SLICE, Node
+from tests.compatibility.stored import FIXTURES, as_text, assert_nothing_lost, cpus
 from tests.fleet.agents import Worker
 
-STORED = Path(__file__).resolve().parents[2] / "fixtures/stored-0.2.0"
-STORED_0_3 = STORED.with_name("stored-0.3.0")
+STORED = FIXTURES / "stored-0.2.0"
+STORED_0_3 = FIXTURES / "stored-0.3.0"
 GPU = "example.com/gpu"
 BOOT_ID = "first"
 REPORT_EPOCH = Epoch.parse("01a2b4a79291-96bb6be7f1ce8186")
-cpus = CPUSet.parse
 
 
 @pytest.fixture
 def stored(tmp_path):
     """A copy of the fixtures, because opening a file may rewrite it."""
     return shutil.copytree(STORED, tmp_path, dirs_exist_ok=True)
-
-
-def assert_nothing_lost(old, new, path=""):
-    """Assert that every value of a stored JSON document is in its new encoding, which may have more fields."""
-    if isinstance(old, dict):
-        for key in old.keys() - {"schema"}:
-            assert key in new, f"{path}.{key}"
-            assert_nothing_lost(old[key], new[key], f"{path}.{key}")
-    elif isinstance(old, list):
-        for index, pair in enumerate(zip(old, new, strict=True)):
-            assert_nothing_lost(*pair, f"{path}[{index}]")
-    else:
-        assert new == old, path
-
-
-def as_text(resources):
-    return {name: str(amount) for name, amount in resources.items()}
 
 
 def test_state_file_has_its_allocations_and_its_infeasible_resize():

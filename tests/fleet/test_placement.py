@@ -345,6 +345,14 @@ def test_report_of_release_0_3_0_is_used():
     assert placement.count_nodes() == {"exact": 1, "estimated": 0, "unavailable": 0}
 
 
+def test_report_of_release_0_4_0_is_used_with_its_reservation():
+    path = Path(__file__).parents[2] / "fixtures/stored-0.4.0/kubernetes/noderesourcetopology.json"
+    placement = Placement()
+    assert placement.put_report(json.loads(path.read_text()), NOW) == ""
+    assert placement.check(pending(pinned("a", 1)), "n1").reason == NO_CPUS  # a resize has reserved the last CPU
+    assert placement.count_nodes() == {"exact": 1, "estimated": 0, "unavailable": 0}
+
+
 def test_node_that_omits_its_admission_inputs_is_rejected_and_the_cause_is_logged():
     devices = NodeDevices({}, {f"{'x' * 200}.example.com/r{n}": (1,) for n in range(700)}, True)
     cluster = Cluster()

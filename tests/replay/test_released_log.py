@@ -11,7 +11,12 @@ FIXTURES = Path(__file__).resolve().parents[2] / "fixtures"
 
 @pytest.mark.parametrize(
     ("version", "rejection", "records"),
-    [("0.1.0", "cpu: asked 20;", 2), ("0.2.0", "TopologyAffinityError", 4), ("0.3.0", "TopologyAffinityError", 4)],
+    [
+        ("0.1.0", "cpu: asked 20;", 2),
+        ("0.2.0", "TopologyAffinityError", 4),
+        ("0.3.0", "TopologyAffinityError", 4),
+        ("0.4.0", "UnexpectedAdmissionError", 5),
+    ],
 )
 def test_decision_log_of_each_release_replays_without_differences(capsys, version, rejection, records):
     log = FIXTURES / f"decision-log-{version}.jsonl"

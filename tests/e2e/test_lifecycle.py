@@ -12,6 +12,7 @@ from tests.e2e.cluster import AGENT, KUBELET_CONFIG
 from tests.e2e.node import POLLING
 from tests.e2e.releases import import_release
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
+from tests.release.earlier import PREVIOUS
 from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks
 
@@ -126,7 +127,7 @@ def test_upgrade_from_an_agent_with_requests_preempts_nothing(unharmed, guide):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
+@pytest.mark.parametrize("version", ["0.2.0", PREVIOUS])
 def test_rollback_on_tainted_nodes_preempts_nothing(unharmed, guide, version):
     def change_version(blocks, expected):
         guide.run(blocks)

@@ -16,6 +16,8 @@ from agent.client import connect_pod_resources
 from agent.formats.pods import PodError, decode_pod, encode_pod
 from agent.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS
 from tests.e2e import unusual_pods
+from tests.fleet.agents import NOW
+from tests.fleet.kubelets import Node, job
 from tests.kube.servers import pod
 from tests.kube.sources.pods_service import Kubelet, serving
 from tests.release.earlier import PREVIOUS, extract_release
@@ -31,6 +33,7 @@ POLICIES = {
     "resize": {"exclusive": True},
 }
 STORED_ENUMERATIONS = (
+    "agent.model.eviction:EvictionPhase",
     "agent.model.state:PodPhase",
     "agent.model.state:ResizeState",
     "agent.node.state.mode:Mode",
@@ -55,16 +58,20 @@ UNUSUAL_VALUES = (
 )
 
 
-@pytest.fixture(scope="module")
-def previous(tmp_path_factory):
-    """The environment in which `python -P` runs the previous release."""
-    source = extract_release(PREVIOUS, tmp_path_factory.mktemp("source"), ":!tests")
+def install(version, tmp_path_factory):
+    """Return the environment in which `python -P` runs a release."""
+    source = extract_release(version, tmp_path_factory.mktemp("source"), ":!tests")
     target = tmp_path_factory.mktemp("installed")
     options = ("--quiet", "--no-deps", "--no-index", "--no-build-isolation", "--no-compile", f"--target={target}")
     subprocess.run([sys.executable, "-m", "pip", "install", *options, source], check=True)
     environment = {"PYTHONPATH": str(target)}
-    assert run(environment, "-m", "agent", "--version").startswith(f"pinfold {PREVIOUS} ")
+    assert run(environment, "-m", "agent", "--version").startswith(f"pinfold {version} ")
     return environment
+
+
+@pytest.fixture(scope="module")
+def previous(tmp_path_factory):
+    return install(PREVIOUS, tmp_path_factory)
 
 
 def run(environment, *arguments, given=""):
@@ -103,13 +110,34 @@ def kubernetes_pods():
     return [*pods, pod("resized", cpu="2"), pod("waiting", cpu="2"), pod("shared"), pod("unplaced", 2, "31")]
 
 
-def test_preferences_survive_a_rollback_and_do_not_move_the_pods_of_the_previous_release(tmp_path, previous):
-    def annotated(name, annotations):
-        manifest = yaml.safe_load(pod_text(name, "2"))
-        manifest["metadata"]["annotations"] = annotations
-        return yaml.safe_dump(manifest)
+def annotated(name, annotations):
+    manifest = yaml.safe_load(pod_text(name, "2"))
+    manifest["metadata"]["annotations"] = annotations
+    return yaml.safe_dump(manifest)
 
+
+def idle_cpus(agent):
+    pods = agent.until(lambda status: status["ready"])["pods"]
+    return {pod["name"]: pod["containers"][0].get("idleCpus") for pod in pods}
+
+
+def test_preferences_stay_in_effect_through_a_rollback_and_the_next_upgrade(tmp_path, previous):
     current, earlier = agents(tmp_path, previous, **POLICIES)
+    with launched(current):
+        current.manifest("new", annotated("new", {CPU_PREFERENCES: "one-thread-per-core,numa-node=1"}))
+        current.until_pod("new")
+    with launched(earlier):
+        earlier.manifest("old", annotated("old", {HIDE_HYPERTHREADS: "true"}))
+        earlier.until_pod("old")
+        assert idle_cpus(earlier) == {"new": "24", "old": "17"}
+        before = allocations(earlier)
+    with launched(current):
+        assert (idle_cpus(current), allocations(current)) == ({"new": "24", "old": "17"}, before)
+    assert_nothing_set_aside(current)
+
+
+def test_preferences_do_not_move_the_pods_of_0_3_0_which_ignores_them(tmp_path, tmp_path_factory):
+    current, earlier = agents(tmp_path, install("0.3.0", tmp_path_factory), **POLICIES)
     with launched(current):
         current.manifest("new", annotated("new", {CPU_PREFERENCES: "one-thread-per-core,numa-node=1"}))
         current.until_pod("new")
@@ -155,7 +183,7 @@ def test_kubernetes_pods_keep_their_allocations_through_a_rollback_and_the_next_
     assert_nothing_set_aside(current)
 
 
-def test_host_with_queues_keeps_its_allocations_and_its_mode_after_a_reclaim(tmp_path, previous):
+def test_host_with_queues_keeps_its_allocations_evictions_and_mode_after_a_reclaim(tmp_path, previous):
     queues = {
         "enabled": True,
         "objects": [str(files("agent.examples") / "queues.yaml")],
@@ -163,9 +191,9 @@ def test_host_with_queues_keeps_its_allocations_and_its_mode_after_a_reclaim(tmp
         "queuePriorityInQuotaReclaim": True,
         "stateDirectory": str(tmp_path / "accountant"),
         "ledger": True,
+        "reclaim": True,
     }
     current, earlier = agents(tmp_path, previous, reservedSystemCPUs="0-25", queues=queues)
-    current.config = current.config | {"queues": queues | {"reclaim": True}}
     with launched(current):
         current.manifest("z", pod_text("z", "2"))
         current.until_pod("z")
@@ -176,11 +204,27 @@ def test_host_with_queues_keeps_its_allocations_and_its_mode_after_a_reclaim(tmp
         assert [each["name"] for each in current.until_pod("urgent")["refused"]] == ["batch"]
         run({}, "-m", "agent", "pause", f"--socket={tmp_path / 'control.sock'}")
         before = allocations(current)
+        (eviction,) = current.status()["evictions"]
     with launched(earlier):
         status = earlier.until(lambda status: status["refused"])
         assert (allocations(earlier), status["paused"]) == (before, True)
+        (kept,) = status["evictions"]
+        assert kept.items() <= eviction.items()
     assert_nothing_set_aside(current)
     run(previous, "-m", "agent", "replay", "--check", *map(str, current.state.glob("decisions*")))
+
+
+def test_previous_extender_reads_the_annotations_of_a_busy_node(previous):
+    node = Node(gpus=(50, 50), has_tokens=True).run(job("train", 3, 1, tokens=3), job("grows", 2), job("small", 1))
+    node.resize(job("grows", 4, memory=2))
+    node.reconcile()
+    node.run(job("waits", 3, annotations={CPU_PREFERENCES: "whole-cores"}))
+    program = (
+        "import json, sys; from agent.fleet.placement import Placement\n"
+        "placement = Placement()\n"
+        f"print(json.dumps([placement.put_report(json.load(sys.stdin), {NOW}), placement.count_nodes()['exact']]))"
+    )
+    assert json.loads(run(previous, "-c", program, given=json.dumps(node.publish()))) == ["", 1]
 
 
 def test_stored_enumerations_have_no_new_value(previous):

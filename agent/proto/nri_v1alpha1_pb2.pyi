@@ -309,11 +309,13 @@ class PodSandbox(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     UID_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
+    RUNTIME_HANDLER_FIELD_NUMBER: _builtins.int
     LINUX_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     uid: _builtins.str
     namespace: _builtins.str
+    runtime_handler: _builtins.str
     @_builtins.property
     def linux(self) -> Global___LinuxPodSandbox: ...
     def __init__(
@@ -323,11 +325,12 @@ class PodSandbox(_message.Message):
         name: _builtins.str = ...,
         uid: _builtins.str = ...,
         namespace: _builtins.str = ...,
+        runtime_handler: _builtins.str = ...,
         linux: Global___LinuxPodSandbox | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["linux", b"linux"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "linux", b"linux", "name", b"name", "namespace", b"namespace", "uid", b"uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "linux", b"linux", "name", b"name", "namespace", b"namespace", "runtime_handler", b"runtime_handler", "uid", b"uid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

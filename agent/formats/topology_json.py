@@ -155,7 +155,13 @@ def _encode_cpu(cpu: CPU, siblings: str) -> dict[str, JSON]:
 def _encode_hybrid_core_types(hybrid: Hybrid | None) -> dict[str, JSON] | None:
     if hybrid is None:
         return None
-    return {"capacities": list(hybrid.capacities), "pmu_groups": _encode_cpu_groups(hybrid.pmu_groups)}
+    types: dict[str, JSON] = {
+        "capacities": list(hybrid.capacities),
+        "pmu_groups": _encode_cpu_groups(hybrid.pmu_groups),
+    }
+    if hybrid.frequency_groups:
+        types["frequency_groups"] = [{"max_khz": khz, "cpus": str(cpus)} for khz, cpus in hybrid.frequency_groups]
+    return types
 
 
 def _encode_cpu_groups(groups: Iterable[tuple[str, CPUSet]]) -> dict[str, JSON]:

@@ -193,6 +193,7 @@ def _render_summary(topology: Topology, width: int) -> list[str]:
         kinds = [f"{name} {cpus}" for name, cpus in topology.hybrid.pmu_groups]
         if topology.hybrid.capacities:
             kinds.append("capacities " + ", ".join(map(str, topology.hybrid.capacities)))
+        kinds += [f"up to {khz // 1000} MHz {cpus}" for khz, cpus in topology.hybrid.frequency_groups]
         lines.append("hybrid: " + "; ".join(kinds))
     return [line for text in lines for line in textwrap.wrap(text, width, subsequent_indent="  ")]
 

@@ -128,6 +128,8 @@ class Hybrid:
 
     capacities: tuple[int, ...] = ()  # the distinct `cpu_capacity` values, if there are several
     pmu_groups: tuple[tuple[str, CPUSet], ...] = ()  # cpu_core, cpu_atom
+    # the slow cores and the fast cores, each with their highest maximum frequency in kHz; empty with `pmu_groups`
+    frequency_groups: tuple[tuple[int, CPUSet], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

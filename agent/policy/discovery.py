@@ -11,7 +11,8 @@ the same ids if they are correct, because they determine the CPU selection order
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
 
 from agent.model.cpuset import CPUSet, union
 from agent.model.machine import CPUTopology, Machine, RawCPU, discover
@@ -21,6 +22,8 @@ UNCORE_LEVEL = 3  # the lowest cache level at which cAdvisor and the kubelet tre
 LOCAL_DISTANCE, REMOTE_DISTANCE = 10, 20  # the kernel's own defaults (include/linux/topology.h)
 # Smaller differences in `cpu_capacity` also occur between cores of one type that have different maximum frequencies.
 _MAX_EFFICIENCY_CAPACITY = 0.8  # relative to the highest capacity
+# Zen 5c reaches about 0.65 of Zen 5's frequency. Preferred cores and stacked cache make a difference of a few percent.
+_MAX_EFFICIENCY_FREQUENCY = 0.8
 _BINARY_SUFFIXES = ("Ki", "Mi", "Gi", "Ti", "Pi")
 
 
@@ -47,8 +50,8 @@ def policy_machine(topology: Topology) -> Machine:
 def _cpus_by_core_type(topology: Topology) -> Mapping[str, CPUSet]:
     """Return the CPUs of the performance cores and of the efficiency cores; empty unless both types are online.
 
-    On x86, each type has its own PMU device. Elsewhere, an efficiency core is one whose capacity is closer to the lowest
-    than to the highest.
+    On Intel processors, each type has its own PMU device. Elsewhere, an efficiency core is one whose capacity is closer to
+    the lowest than to the highest. If the capacities show no types, as on AMD processors, the maximum frequencies decide.
     """
     hybrid, online = topology.hybrid, topology.lists.online
     if hybrid is None:
@@ -58,8 +61,29 @@ def _cpus_by_core_type(topology: Topology) -> Mapping[str, CPUSet]:
         low, high = min(hybrid.capacities), max(hybrid.capacities)
         limit = min((low + high) / 2, high * _MAX_EFFICIENCY_CAPACITY)
         efficiency = CPUSet.of(cpu.id for cpu in topology.cpus if cpu.capacity is not None and cpu.capacity < limit)
+    if hybrid.frequency_groups and not efficiency:
+        _, efficiency = hybrid.frequency_groups[0]
     types = {"performance": online - efficiency, "efficiency": efficiency}
     return types if all(types.values()) else {}
+
+
+def group_by_frequency(frequencies: Mapping[int, int], packages: Sequence[CPUSet]) -> tuple[tuple[int, CPUSet], ...]:
+    """Return the slow cores and the fast cores, each with their highest frequency; empty if there are no such types.
+
+    The types must be separated by one wide gap, because the ranking of preferred cores spreads frequencies in small
+    steps. Every package must have both types, because a slower processor in another socket is not a core type.
+
+    frequencies: the maximum frequency by CPU.
+    """
+    levels = sorted(set(frequencies.values()))
+    gaps = [low for low, high in pairwise(levels) if low < high * _MAX_EFFICIENCY_FREQUENCY]
+    if not gaps:
+        return ()
+    slow = CPUSet.of(cpu for cpu, frequency in frequencies.items() if frequency <= gaps[-1])
+    fast = CPUSet.of(frequencies) - slow
+    if not all(package & slow and package & fast for package in packages):
+        return ()
+    return (gaps[-1], slow), (levels[-1], fast)
 
 
 def cpu_topology(topology: Topology) -> CPUTopology:

@@ -99,8 +99,9 @@ def _find_accepted_cpus(machine: Machine, pod: Pod, wanted: CPUPreferences) -> l
         )
     if wanted.core_type and wanted.core_type not in machine.core_types:
         raise UnavailablePreferenceError(
-            "the machine does not have both performance and efficiency cores",
-            hint=f"remove the preference {wanted.core_type}-cores, or use another node",
+            "pinfold cannot tell performance and efficiency cores apart on this machine",
+            hint=f"remove the preference {wanted.core_type}-cores, or use another node; pinfold recognizes Intel's hybrid "
+            "processors, Arm's big.LITTLE, and AMD's Zen 5c if cpufreq reports its lower maximum frequency",
         )
     if wanted.numa_node is not None and wanted.numa_node not in topology.numa_masks:
         raise UnavailablePreferenceError(

@@ -941,7 +941,7 @@ def test_change_of_preferences_moves_a_running_service_unless_it_does_not_fit(ma
         node.pin(cpu="4")
         assert (node.cpus(), node.pods()["db"]["cpus"]) == ("1-2", "1-2,5-6")
         files = node.files()
-        with pytest.raises(AgentError, match="does not have both performance and efficiency cores"):
+        with pytest.raises(AgentError, match="cannot tell performance and efficiency cores apart"):
             node.pin(prefer="efficiency-cores")
         assert (node.files(), node.cpus(), node.host.agent.call("status", {})["refused"]) == (files, "1-2", [])
         node.pin(cpu="2", prefer="numa-node=1")

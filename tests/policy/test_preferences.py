@@ -123,7 +123,7 @@ def test_most_specific_annotation_of_nri_plugins_wins():
 @pytest.mark.parametrize(
     ("machine", "text", "message"),
     [
-        ("two-socket-smt", "performance-cores", "does not have both performance and efficiency cores"),
+        ("two-socket-smt", "performance-cores", "cannot tell performance and efficiency cores apart"),
         ("q-no-l3", "one-l3-cache", "the kernel reports no L3 cache"),
         ("two-socket-smt", "numa-node=2", "no CPUs on NUMA node 2"),
         ("two-socket-smt", "near=eth0", "the NUMA node of the pod's device is unknown"),

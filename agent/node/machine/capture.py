@@ -32,6 +32,7 @@ WANTED = re.compile(
     r"(?P<top>(?:\./)?(?:[^/]+/)?)"
     r"(?P<name>sys/devices/system/(?:cpu|node)/[^/]+"
     r"|sys/devices/system/cpu/cpu\d+/(?:online|cpu_capacity|topology(?:/[^/]+)?)"
+    r"|sys/devices/system/cpu/cpu\d+/cpufreq/(?:(?:cpuinfo|amd_pstate)_max_freq|scaling_driver|boost)"
     r"|sys/devices/system/cpu/cpu\d+/cache/index\d+/(?:level|type|size|id|shared_cpu_\w+)"
     r"|sys/devices/system/node/node\d+/(?:cpu\w+|meminfo|distance|hugepages/.+|access\d+/initiators/.+)"
     r"|sys/devices/cpu_[^/]+/cpus"
@@ -155,7 +156,9 @@ def capture_topology_files(root: Path) -> Iterator[tuple[str, bytes]]:
     Unreadable files are skipped.
     """
     seen: set[str] = set()
-    for top in _SEARCH_ROOTS:
+    # a walk does not follow cpuN/cpufreq, which is a link to the CPU's policy
+    policies = sorted(root.glob("sys/devices/system/cpu/cpu[0-9]*/cpufreq"))
+    for top in (*_SEARCH_ROOTS, *(path.relative_to(root).as_posix() for path in policies)):
         for directory, names, leaves in os.walk(root / top):
             names[:] = sorted(name for name in names if _SEARCHED_DIRECTORIES.fullmatch(name))
             links = [name for name in names if Path(directory, name).is_symlink()]

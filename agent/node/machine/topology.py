@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
-from agent.model.topology import CPU, Cache, Package, Topology
+from agent.model.topology import CPU, Cache, Hybrid, Package, Topology
 from agent.node.machine.caches import read_last_level_caches
 from agent.node.machine.cpus import (
     CPU_DIR,
@@ -16,6 +17,7 @@ from agent.node.machine.cpus import (
     read_cpu_lists,
     read_topology_ids,
 )
+from agent.node.machine.frequencies import read_frequency_groups
 from agent.node.machine.numa import (
     NODE_DIR,
     map_cpus_to_numa_nodes,
@@ -81,10 +83,18 @@ def _read_topology_once(sysfs: Sysfs) -> Topology:
         dies=groups.dies,
         clusters=groups.clusters,
         node_states=read_node_states(sysfs),
-        hybrid=detect_hybrid_cores(sysfs, ids_by_cpu),
+        hybrid=_read_core_types(sysfs, ids_by_cpu, groups),
         notes=sysfs.notes.lines(),
         memory_bytes=memory,
     )
+
+
+def _read_core_types(sysfs: Sysfs, ids_by_cpu: Mapping[int, TopologyIds], groups: CPUGroups) -> Hybrid | None:
+    hybrid = detect_hybrid_cores(sysfs, ids_by_cpu)
+    if hybrid is not None and hybrid.pmu_groups:
+        return hybrid
+    frequency_groups = read_frequency_groups(sysfs, groups.packages)
+    return replace(hybrid or Hybrid(), frequency_groups=frequency_groups) if frequency_groups else hybrid
 
 
 def _build_cpu_records(

@@ -105,3 +105,9 @@ def test_webhook_configuration_matches_service_and_path() -> None:
     assert 1 <= hook["timeoutSeconds"] <= 30
     assert hook["sideEffects"] in ("None", "NoneOnDryRun")
     assert hook["failurePolicy"] in ("Ignore", "Fail")
+
+
+def test_kubevirt_policy_keeps_the_labels_of_old_and_new_releases() -> None:
+    (mutation,) = documents(EXAMPLES / "kubevirt.yaml")[0]["spec"]["mutations"]
+    for path in ('"/metadata/labels/cpumanager"', 'jsonpatch.escapeKey("kubevirt.io/cpumanager")'):
+        assert f'{path}, value: "true"' in mutation["jsonPatch"]["expression"]

@@ -5,7 +5,7 @@
 | machine/ | reads the topology and the CPUs' activity from sysfs and procfs |
 | state/ | the files in the state directory |
 | cgroups/, nri.py | pin containers: through cgroup files, systemd, CRI or NRI |
-| doctor.py, other_managers.py | the checks of `pinfold doctor` |
+| doctor.py, other_managers.py, kubelet_dependents.py | the checks of `pinfold doctor` |
 | exec_process.py | starts the command of `pinfold exec` |
 
 Four places deal with systemd services:

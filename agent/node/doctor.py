@@ -28,6 +28,7 @@ from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.runtime import CRIClient
 from agent.node.cgroups.units import SystemdDetection
 from agent.node.host.units import UnitSettings
+from agent.node.kubelet_dependents import find_dependent_programs
 from agent.node.machine.processes import find_host_processes_on_cpus
 from agent.node.other_managers import PINNING_PROGRAMS, find_conflicting_programs
 from agent.policy.confinement import CONFLICT_HINT, Confinement, describe_conflicts, is_narrow
@@ -191,6 +192,7 @@ def check_conflicting_services(root: Path, agent_pids: Collection[int] = ()) -> 
     seen = {_read_text(path) for path in (root / "proc").glob("[0-9]*/comm")}
     here = [name for name in _SERVICES if name in seen]
     others = list(find_conflicting_programs(root / "proc", agent_pids))
+    others += find_dependent_programs(root / "proc")
     for other in others:
         yield CheckResult("services", Severity.WARNING, str(other), other.hint)
     for name in here:

@@ -63,8 +63,8 @@ def find_conflicting_programs(proc: Path, agent_pids: Collection[int] = ()) -> I
 
     agent_pids: the PIDs of this node's own agent.
     """
-    for process in _list_processes(proc):
-        name, pid = _read_text(process / "comm").strip(), int(process.name)
+    for process in list_processes(proc):
+        name, pid = read_process_name(process), int(process.name)
         if name in PINNING_PROGRAMS:
             yield ConflictingProgram(name, pid, *PINNING_PROGRAMS[name])
         elif pid not in agent_pids and _is_agent(process) and _writes_node_cgroups(process):
@@ -77,8 +77,8 @@ def find_misdirected_exporters(proc: Path, agent_socket: str) -> Iterator[Confli
     The program is named `app` in KAI's image, so it is recognized by the two flags that KAI's operator always passes. The
     operator mounts the socket at its path on the host. Source: KAI-Scheduler's pkg/operator/operands/numa_placement_exporter.
     """
-    for process in _list_processes(proc):
-        program, *arguments = _read_arguments(process)
+    for process in list_processes(proc):
+        program, *arguments = read_arguments(process)
         words = (part for word in arguments for part in (word.lstrip("-").split("=", 1) if word[:1] == "-" else [word]))
         flags = dict(pairwise(words))
         name = posixpath.basename(program)
@@ -105,22 +105,29 @@ def find_agent_pids(proc: Path) -> list[int]:
     """Return the PIDs of this node's agents, except those that were started with `--set enforcement.backend=none`."""
     return [
         int(process.name)
-        for process in _list_processes(proc)
-        if _is_agent(process) and f"{_BACKEND}=none" not in _read_arguments(process)
+        for process in list_processes(proc)
+        if _is_agent(process) and f"{_BACKEND}=none" not in read_arguments(process)
     ]
 
 
-def _list_processes(proc: Path) -> list[Path]:
+def list_processes(proc: Path) -> list[Path]:
+    """Return the directory of each process, by ascending PID."""
     return sorted(proc.glob("[0-9]*"), key=lambda path: int(path.name))
 
 
-def _read_arguments(process: Path) -> list[str]:
+def read_process_name(process: Path) -> str:
+    """Return the name of a process's main thread, which the kernel truncates to 15 characters."""
+    return _read_text(process / "comm").strip()
+
+
+def read_arguments(process: Path) -> list[str]:
+    """Return the command line of a process; one empty word if it cannot be read."""
     return _read_text(process / "cmdline").split("\0")
 
 
 def _is_agent(process: Path) -> bool:
     """Return whether a process is an agent of this node. One in another PID namespace belongs to another node, as with kind."""
-    return _is_agent_command_line(_read_arguments(process)) and _read_pid_namespace(process) in (
+    return _is_agent_command_line(read_arguments(process)) and _read_pid_namespace(process) in (
         "",
         _read_pid_namespace(process.parent / "self"),
     )
@@ -129,7 +136,7 @@ def _is_agent(process: Path) -> bool:
 def _writes_node_cgroups(agent_process: Path) -> bool:
     """Return whether an agent writes this node's cgroups. If its configuration cannot be read, assume that it does."""
     words = [
-        part for word in _read_arguments(agent_process) for part in (word.split("=", 1) if word[:2] == "--" else [word])
+        part for word in read_arguments(agent_process) for part in (word.split("=", 1) if word[:2] == "--" else [word])
     ]
     options = dict(pairwise(words))
     if "--directory" in options:  # a trial run manages only its own cgroup

@@ -94,6 +94,26 @@ def test_reports_services_that_interfere_with_pinning(tmp_path: Path, name: str,
     assert levels(doctor.check_conflicting_services(tmp_path)) == [level]
 
 
+@pytest.mark.parametrize(
+    ("comm", "command", "name", "remedy"),
+    [
+        ("virt-handler", "virt-handler --port 8443", "virt-handler", "kubevirt.yaml"),
+        ("reactor_0", "spdk_tgt -m 0x3", "Longhorn", "data-engine-number-of-cpu-cores"),
+        ("io-engine", "/bin/io-engine -l1,2", "Mayastor", "reservedSystemCPUs"),
+        ("tail", "tail -f virt-handler spdk_tgt", "no conflicting process", ""),
+        ("io-engine-clien", "/bin/io-engine-client", "no conflicting process", ""),
+    ],
+)
+def test_names_each_program_that_depends_on_the_static_kubelet_once(tmp_path, comm, command, name, remedy):
+    for pid in (17, 18):
+        write_file(tmp_path, f"proc/{pid}/comm", f"{comm}\n")
+        write_file(tmp_path, f"proc/{pid}/cmdline", command.replace(" ", "\0") + "\0")
+    (finding,) = doctor.check_conflicting_services(tmp_path)
+    assert finding.level is (WARNING if remedy else OK)
+    assert name in finding.text
+    assert remedy in finding.hint
+
+
 @pytest.mark.parametrize(("reserved", "expected"), [("0,4", [OK]), ("0", [WARNING])])
 def test_checks_that_reserved_cpus_are_whole_cores(reserved: str, expected: list[Severity]) -> None:
     found = list(doctor.check_reserved_cpus(regular(8, smt=2), CPUSet.parse(reserved)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import click
@@ -20,6 +20,7 @@ from agent.daemon.backends import parse_parent_cgroup_path, probe_systemd
 from agent.daemon.confined_units import read_confined_units
 from agent.daemon.preflight import check_nri_support, is_start_gate_enabled
 from agent.daemon.rules import read_machine
+from agent.daemon.sandboxes import list_sandboxed_containers
 from agent.errors import AgentError
 from agent.formats.node_resource_topology import SparseNUMAIdsError, check_numa_layout
 from agent.formats.status import select_problems
@@ -34,7 +35,9 @@ from agent.node import doctor as doctor_checks
 from agent.node.cgroups import realtime
 from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.kubepods import locate_kubepods
+from agent.node.cgroups.runtime import CRIClient
 from agent.node.doctor import CheckResult, Severity
+from agent.node.kubelet_dependents import is_kata_running
 from agent.node.machine.topology import read_topology
 from agent.node.other_managers import find_misdirected_exporters
 from agent.node.state import file_names
@@ -120,6 +123,7 @@ def run_checks(config: Config, ignored_settings: Sequence[str] = ()) -> Iterator
             section.runtimeEndpoint, kubelet.runtime_endpoint or kubelet.socket
         )
         yield from _check_nri(config)
+        yield from _check_sandboxes(config, root)
         yield from _check_kubelet(config, kubelet)
     for name, fault in probe_sources(config):
         yield _diagnose_pod_source(name, fault, kubelet)
@@ -211,6 +215,34 @@ def _check_nri(config: Config) -> Iterator[CheckResult]:
     else:
         text = f"{problem}: containers start before their cpusets are applied"
         yield CheckResult("nri", Severity.WARNING, text, problem.hint)
+
+
+def _check_sandboxes(config: Config, root: Path) -> Iterator[CheckResult]:
+    """Check that the node's sandboxed containers, if it has any, can get their CPUs in their spec."""
+    section = config.enforcement
+    count = None  # unknown
+    if section.runtimeEndpoint:
+        with suppress(AgentError), closing(CRIClient(section.runtimeEndpoint, timeout_seconds=3.0)) as client:
+            count = len(list_sandboxed_containers(client, section.sandboxedHandlers))
+    if not count and not is_kata_running(root / "proc"):
+        return
+    problems = []
+    if count == 0 or not section.sandboxedHandlers:
+        text = "Kata is running, but no container's runtime handler matches enforcement.sandboxedHandlers, so it is not pinned"
+        problems.append((text, 'add the handler of its RuntimeClass to that key, or "" if Kata is the default runtime'))
+    if not is_start_gate_enabled(config) or check_nri_support(config) is not None:
+        text = (
+            "without NRI, sandboxed containers (Kata) are created without the CPUs that the static kubelet gives them"
+        )
+        problems.append((text, "enable NRI in the runtime and set enforcement.nri: {} before you migrate this node"))
+    if not section.runtimeEndpoint:
+        text = "running sandboxed containers (Kata) cannot be updated after a resize, a repair or a release"
+        problems.append((text, "set enforcement.runtimeEndpoint"))
+    for text, hint in problems:
+        yield CheckResult("sandboxes", Severity.WARNING, text, hint)
+    if count and not problems:
+        text = f"NRI and the CRI can set the CPUs in the spec of {format_count(count, 'sandboxed container')}"
+        yield CheckResult("sandboxes", Severity.OK, text)
 
 
 def _check_systemd_units(section: EnforcementSection) -> Iterator[CheckResult]:

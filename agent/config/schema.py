@@ -666,7 +666,10 @@ class EnforcementSection(Section):
     """The kubelet's `cgroupRoot`. If it is `/`, pinfold searches for the pod cgroups."""
     runtimeEndpoint: str = ""
     """The CRI socket of the container runtime. The `cri` backend requires it. The `cgroup` backend uses it to detect
-    running containers sooner."""
+    running containers sooner, and to update sandboxed containers."""
+    sandboxedHandlers: list[str] = ["kata*"]
+    """The runtime handlers whose containers run in a sandbox, as shell patterns. Such containers get their CPUs in their
+    spec. `""` matches pods without a RuntimeClass. See `pinfold docs compatibility`."""
     containersOnly: bool = False
     """With the `cri` backend, do not write pod and QoS cgroups, so that the cgroup file system can be read-only.
     Containers then start on all CPUs."""

@@ -5,6 +5,8 @@ too, because they could inherit exclusive CPUs from their parent cgroups (after 
 
 The plugin must respond to the runtime within a deadline. On timeout, the container starts unpinned and is pinned in the next
 iteration. A container that has to wait for free CPUs is rejected on CreateContainer instead, and the kubelet retries it.
+
+A sandboxed container has no cgroup on the host, so its cpuset is added to its spec on CreateContainer and UpdateContainer.
 """
 
 from __future__ import annotations
@@ -13,9 +15,10 @@ import logging
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import CancelledError
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+from agent.daemon.sandboxes import sandbox_settings
 from agent.daemon.starts import (
     StartOutcome,
     StartRequest,
@@ -31,7 +34,8 @@ from agent.model.pod import QOSClass
 from agent.node.nri import NRIClient
 from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.cgroups.settings import Settings
+from agent.policy.cgroups.sandboxes import is_sandboxed_handler
+from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from agent.policy.grants import holds
 from agent.policy.reconcile.holding import (
     SHARE,
@@ -59,6 +63,8 @@ class GateOptions:
     in_creation: bool = False
     # pin again after the runtime has updated a container, because systemd then applies the cpuset that it last loaded
     after_update: bool = False
+    sandboxed_handlers: Collection[str] = ()  # the patterns of `enforcement.sandboxedHandlers`
+    updates_sandboxes: bool = False  # whether `agent.daemon.sandboxes` updates the specs when the shared pool changes
 
 
 class StartGate:
@@ -95,6 +101,7 @@ class StartGate:
         self._last: StartRequest | None = None
         self._logged: set[str] = set()  # connection errors since the last success
         self._held: frozenset[str] = frozenset()  # pods whose rejection was logged
+        self._created_with: dict[str, Settings] = {}  # the specs of sandboxed containers that have not started, by ID
         self._client = NRIClient(options.socket, self)
         self.instances: Mapping[str, ContainerCgroup] = {}
         """The runtime's containers, keyed by container ID."""
@@ -121,8 +128,9 @@ class StartGate:
         events = [Event.RUN_POD_SANDBOX, Event.STOP_POD_SANDBOX, Event.REMOVE_POD_SANDBOX]
         events += [Event.CREATE_CONTAINER, Event.STOP_CONTAINER, Event.REMOVE_CONTAINER]
         if not self.options.in_creation:
-            events += [Event.START_CONTAINER]
-            events += [Event.UPDATE_CONTAINER] if self._sets_cpuset_in_spec else []
+            events.append(Event.START_CONTAINER)
+        if self._keeps_cpuset_on_update or self.options.sandboxed_handlers:
+            events.append(Event.UPDATE_CONTAINER)
         if self.options.after_update:
             events.append(Event.POST_UPDATE_CONTAINER)
         self._validates = runtime.supports_validating_plugins and not self._skip_validation
@@ -148,6 +156,7 @@ class StartGate:
         # a runtime with an older NRI than its version suggests closes the connection right after the subscription
         self._skip_validation = self._validates and not self.is_connected
         self._runtime, self._validates, self.is_connected, self.starting = None, False, False, frozenset()
+        self._created_with.clear()
         self.problem = f"NRI: {error}; containers start before their cpuset is applied"
         if str(error) not in self._logged:
             self._logged.add(str(error))
@@ -168,12 +177,13 @@ class StartGate:
                 self.starting |= {container.id}
                 self._record_start(container, self._pin_before_start(container))
             case Event.UPDATE_CONTAINER if container is not None:
-                return exclusive_cgroup_settings(self._get_snapshot(), _to_container_cgroup(container))
+                return self._handle_update_container(container)
             case Event.POST_UPDATE_CONTAINER if container and event.pod_uid in self._get_snapshot().state.pods:
                 # nothing waits for the response, because the loop itself may have requested the update
                 self._submit(StartRequest(_to_container_cgroup(container), container.pod, 0.0, needs_decision=False))
             case Event.REMOVE_CONTAINER if container is not None:
                 self.starting -= {container.id}
+                self._created_with.pop(container.id, None)
             case Event.STOP_CONTAINER | Event.STOP_POD_SANDBOX | Event.REMOVE_POD_SANDBOX:
                 if container is not None:
                     self.instances = without_key(self.instances, container.id)
@@ -190,6 +200,34 @@ class StartGate:
         If so, the plugin must also handle UpdateContainer, because the runtime reapplies that cpuset on every resize.
         """
         return self.options.required or (self._runtime is not None and self._runtime.wants_cpusets_at_creation)
+
+    @property
+    def _keeps_cpuset_on_update(self) -> bool:
+        return self._sets_cpuset_in_spec and not self.options.in_creation
+
+    def _is_sandboxed(self, container: NRIContainer) -> bool:
+        return is_sandboxed_handler(container.runtime_handler, self.options.sandboxed_handlers)
+
+    def _get_sandbox_settings(self, container: NRIContainer) -> Settings | None:
+        """Return the settings to put in the spec of a sandboxed container, if any."""
+        snapshot = self._get_snapshot()
+        if snapshot.mode is Mode.RELEASED or container.qos is None:
+            return None
+        if not self.options.updates_sandboxes and not holds(snapshot.state.grants, container.pod_uid):
+            return None  # the pod's cgroup follows the shared pool, and the spec would not
+        settings = sandbox_settings(snapshot.enforcement_target, _to_container_cgroup(container))
+        # the request has the kubelet's quota, which is newer than the state during a resize
+        return settings if settings.quota_us == NO_LIMIT else replace(settings, quota_us=None)
+
+    def _handle_update_container(self, container: NRIContainer) -> Settings | None:
+        """Handle UpdateContainer, and return the settings that override those of the update, if any."""
+        snapshot = self._get_snapshot()
+        if self._is_sandboxed(container):
+            # a pod that is not adopted yet keeps the CPUs that it has
+            return self._get_sandbox_settings(container) if container.pod_uid in snapshot.state.pods else None
+        if self._keeps_cpuset_on_update:
+            return exclusive_cgroup_settings(snapshot, _to_container_cgroup(container))
+        return None
 
     def _handle_create_container(self, container: NRIContainer) -> Settings | None:
         """Handle CreateContainer, and return the settings to put in the container's spec, if any.
@@ -212,6 +250,10 @@ class StartGate:
             self._record_start(container, outcome or start_outcome(snapshot, key))
         else:
             self.starting |= {container.id}
+        if self._is_sandboxed(container):
+            settings = self._get_sandbox_settings(container)
+            self._created_with[container.id] = settings or Settings()
+            return settings
         return (
             exclusive_cgroup_settings(snapshot, key, include_shared=in_creation)
             if in_creation or self._sets_cpuset_in_spec
@@ -272,6 +314,7 @@ class StartGate:
         needs_decision = can_get_exclusive_resources(container.qos, self._get_snapshot().rules.managers)
         key, due = _to_container_cgroup(container), began + self._wait
         request = StartRequest(key, container.pod, due, pin, needs_decision, container.qos)
+        request.spec = self._created_with.pop(container.id, None)
         if last is None or last.pod_unknown or last.response.done():
             self._last = request
         self._submit(request)

@@ -35,6 +35,7 @@ from agent.daemon.publish import KubeletCheckpointWriter, Publisher
 from agent.daemon.queries import QUERIES, ControlQueries
 from agent.daemon.queue_access import QueueAccess
 from agent.daemon.reclaim import HostReclaim
+from agent.daemon.sandboxes import SandboxUpdater
 from agent.daemon.starts import PendingStarts, StartRequest
 from agent.daemon.state import StateManager
 from agent.daemon.verification import ContainerVerifier
@@ -104,6 +105,7 @@ class LoopOutputs:
     evictions: EvictionScheduler | None = None
     reclaim: HostReclaim | None = None
     host: HostIsolation | None = None
+    sandboxes: SandboxUpdater | None = None
     restart: Callable[[ContainerCgroup], None] | None = None  # stops a container that started unpinned
     recreate_sockets: Callable[[], str] = lambda: ""  # recreates removed socket files; returns the error, if any
     server_problems: Callable[[], Sequence[str]] = tuple  # those that do not affect readiness
@@ -446,6 +448,8 @@ class Daemon:
             return
         with self._catch_and_report_errors("enforcement"):
             done = self._enforcement.apply(target, only_changes=True)
+            if self._outputs.sandboxes is not None:
+                self._outputs.sandboxes.update(target, self._enforcement.located[1])
             narrow = self._enforcement.parent_cpuset_error(target.machine.topology.all)
             for line in self._recorder.record_drift(done):
                 self._outputs.publisher.record_reverted_drift(line)
@@ -525,5 +529,6 @@ class Daemon:
         host += self._units.problems(self._state_manager.snapshot) if self._units is not None else ()
         isolcpus = filter(None, [isolcpus_warning(self._state_manager.managers)])
         host += self._outputs.reclaim.problems() if self._outputs.reclaim is not None else ()
+        host += tuple(self._outputs.sandboxes.problems()) if self._outputs.sandboxes is not None else ()
         servers = self._outputs.server_problems()
         return (*self._observer.problems(), *self._enforcement.problems(), *host, *gate, *servers, *isolcpus)

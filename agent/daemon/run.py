@@ -36,6 +36,7 @@ from agent.daemon.publish import Publisher
 from agent.daemon.queue_access import build_queue_access
 from agent.daemon.reclaim import HostReclaim
 from agent.daemon.report import build_remote_sinks, build_reporter, start_event_writer
+from agent.daemon.sandboxes import start_sandbox_updater
 from agent.daemon.servers import AgentServers, bind_http
 from agent.daemon.startup_taint import StartupTaint
 from agent.daemon.state import NodeRules, Snapshot, StateManager
@@ -149,6 +150,9 @@ def run(
 
             evictions = start_evictions(config, counters, announce, inbox.notify, stack)
         restarts = gate is not None and config.enforcement.restartUnpinned
+        sandboxes = None
+        if enforces and config.sources.has_kubelet_source:
+            sandboxes = start_sandbox_updater(config.enforcement, partial(inbox.notify, ChangedInput.CGROUPS), stack)
         senders = build_remote_sinks(config, counters, health_checks, inbox.notify)
         reporter = build_reporter(config, counters, senders, queues, inbox.notify)
         queue_access = build_queue_access(
@@ -184,6 +188,7 @@ def run(
             announce=announce,
             evictions=evictions,
             reclaim=reclaim,
+            sandboxes=sandboxes,
             host=host if state_manager.frozen is None else None,
             restart=start_restart_worker(config.enforcement.runtimeEndpoint, stack) if restarts else None,
             recreate_sockets=serving.recreate_sockets,
@@ -321,6 +326,8 @@ def _build_start_gate(
         unplaced=section.unplaced,
         in_creation=section.backend_traits.through_runtime,
         after_update=has_systemd and section.backend_traits.writes_directly,
+        sandboxed_handlers=tuple(section.sandboxedHandlers),
+        updates_sandboxes=bool(section.runtimeEndpoint),
     )
     return StartGate(options, get_snapshot, counters, inbox.submit, on_containers_changed, sources.find_pod)
 

@@ -17,7 +17,7 @@ from agent.daemon.state import Snapshot, StateManager
 from agent.log import log_event
 from agent.model.pod import QOSClass
 from agent.model.state import State
-from agent.node.cgroups.errors import CgroupError
+from agent.node.cgroups.errors import CgroupError, CgroupGoneError
 from agent.node.state.mode import Mode
 from agent.policy.cgroups.intents import intent
 from agent.policy.cgroups.names import ContainerCgroup
@@ -63,6 +63,8 @@ class StartRequest:
     """Whether to wait for the pod's allocation decision; False if the pod's QoS class rules out exclusive resources."""
     qos: QOSClass | None = None
     """The pod's QoS class, if the container is new and has inherited its cpuset from the pod's cgroup."""
+    spec: Settings | None = None
+    """The settings that a sandboxed container got in its spec; None for other containers."""
     response: Future[StartOutcome] = field(default_factory=Future)
     pod_unknown: bool = False
     """Whether the reconcile loop has seen this request but has no allocation decision for the pod yet."""
@@ -122,6 +124,8 @@ class PendingStarts:
                 if request.qos is None or not self._enforcement.inherits_shared_pool(target, key, request.qos):
                     self._enforcement.pin_container(target, container.instance, key)
             except Exception as error:  # noqa: BLE001 - the container must start and the loop continue after any error
+                if isinstance(error, CgroupGoneError) and _is_pinned_by_spec(snapshot, request):
+                    return start_outcome(snapshot, container)
                 if not isinstance(error, CgroupError):
                     _log.error("pinning a container failed", exc_info=error)
                 elif time.monotonic() < request.due:  # after the deadline, the next iteration pins the container
@@ -129,6 +133,14 @@ class PendingStarts:
                     log_event(_log, logging.WARNING, "a container starts unpinned", **facts)
                 return StartOutcome.FAILED
         return start_outcome(snapshot, container)
+
+
+def _is_pinned_by_spec(snapshot: Snapshot, request: StartRequest) -> bool:
+    """Return whether a sandboxed container, which has no cgroup, has its exclusive CPUs in its spec or needs none."""
+    if request.spec is None:
+        return False
+    wanted = exclusive_cgroup_settings(snapshot, request.container)
+    return wanted is None or (wanted.cpus, wanted.mems) == (request.spec.cpus, request.spec.mems)
 
 
 def has_allocation_decision(state: State, uid: str) -> bool:

@@ -279,6 +279,7 @@ class NRIContainer:
     cpu_millis: the CPU request; 0 if there is none.
     is_restart: whether the container has been restarted.
     is_created: whether the container exists but has not been started.
+    runtime_handler: the handler of the pod's RuntimeClass; empty for the runtime's default handler.
     """
 
     id: str
@@ -289,6 +290,7 @@ class NRIContainer:
     cpu_millis: int
     is_restart: bool = False
     is_created: bool = False
+    runtime_handler: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -431,7 +433,9 @@ def _decode_container(pod: nri.PodSandbox | None, container: nri.Container) -> N
         container.annotations.get(_RESTART_COUNT, "0") != "0",
         container.state == _CONTAINER_CREATED,
     )
-    return NRIContainer(container.id, name, uid, shown, _get_pod_qos_class(pod), millis, is_restart, is_created)
+    qos = _get_pod_qos_class(pod)
+    handler = pod.runtime_handler[:_MAX_TEXT]
+    return NRIContainer(container.id, name, uid, shown, qos, millis, is_restart, is_created, handler)
 
 
 def _get_pod_qos_class(pod: nri.PodSandbox) -> QOSClass | None:

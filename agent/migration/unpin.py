@@ -22,6 +22,7 @@ from agent.daemon.enforcement import Enforcement
 from agent.daemon.enforcement_target import EnforcementTarget
 from agent.daemon.host_isolation import restore_host
 from agent.daemon.rules import read_machine
+from agent.daemon.sandboxes import list_sandboxed_containers, sandbox_settings
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.state import State
@@ -116,7 +117,9 @@ def unpin_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str, 
         warnings: list[str] = []
         if apply:
             stale, errors = _clear_stored_cpusets(config, enforcement, containers, machine.topology.all)
-            failed = {**failed, **errors}
+            sandbox_errors, sandbox_warnings = _unpin_sandboxes(config, target)
+            failed = {**failed, **errors, **sandbox_errors}
+            warnings += sandbox_warnings
             warnings += _describe_stale_cpusets({containers[each].pod for each in stale}, state)
         result = {"applied": apply, "changes": changes, "failed": {str(key): str(why) for key, why in failed.items()}}
         return {**result, "warnings": warnings} if warnings else result
@@ -157,6 +160,30 @@ def _clear_stored_cpusets(
             except AgentError as error:
                 failed[replace(key, instance=container_id)] = error
     return stale, failed
+
+
+def _unpin_sandboxes(config: Config, target: EnforcementTarget) -> tuple[Mapping[CgroupKey, AgentError], list[str]]:
+    """Reset the specs of the sandboxed containers that have a cpuset. Return the errors and the warnings."""
+    section = config.enforcement
+    failed: dict[CgroupKey, AgentError] = {}
+    if not (section.runtimeEndpoint and section.sandboxedHandlers):
+        return failed, []
+    from agent.node.cgroups.runtime import CRIClient
+
+    with closing(CRIClient(section.runtimeEndpoint, 30.0, BoundedCalls(30.0))) as client:
+        try:
+            containers = list_sandboxed_containers(client, section.sandboxedHandlers)
+        except AgentError as error:
+            return failed, [f"sandboxed containers, if there are any, are still pinned: {error}"]
+        for container_id, key in containers.items():
+            try:
+                if client.get_container_cpuset(container_id):
+                    client.update_spec(container_id, sandbox_settings(target, key))
+            except CgroupGoneError:
+                continue
+            except AgentError as error:
+                failed[replace(key, instance=container_id)] = error
+    return failed, []
 
 
 def _describe_stale_cpusets(uids: Collection[str], state: State) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import socket
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from click.testing import CliRunner
 from agent.commands.doctor import command
 from tests.kube.servers import pod_list, served
 from tests.kube.sources.pods_service import Kubelet, serving
+from tests.node.cgroups.sandbox_runtime import sandbox_runtime
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.support.agents import TWO_SOCKETS
 
@@ -171,3 +173,44 @@ def test_doctor_warns_when_isolcpus_conflicts_with_the_configuration(
     flags = config(tmp_path, node=node, cpuManagerPolicy="static", reservedSystemCPUs="0,16")
     output = CliRunner().invoke(command, flags, standalone_mode=False).output
     assert warning in output if warning else "node.isolatedCPUs" not in output
+
+
+@pytest.mark.parametrize(
+    ("handler", "changes", "expected"),
+    [
+        ("kata-qemu", {}, ("ok", "1 sandboxed container")),
+        ("kata-qemu", {"nri": None}, ("warning", "without NRI")),
+        ("kata-qemu", {"runtimeEndpoint": ""}, ("warning", "cannot be updated")),
+        ("", {}, ("warning", "no container's runtime handler matches")),
+        ("", {"sandboxedHandlers": [""]}, ("ok", "1 sandboxed container")),
+    ],
+)
+def test_doctor_names_what_kata_and_kubevirt_lack_before_the_migration(tmp_path, handler, changes, expected):
+    root = tmp_path / "machine"
+    for pid, program in ((7, "/opt/kata/bin/containerd-shim-kata-v2"), (8, "virt-handler")):
+        (root / f"proc/{pid}").mkdir(parents=True)
+        (root / f"proc/{pid}/cmdline").write_text(f"{program}\0")
+    (root / "sys").symlink_to(TWO_SOCKETS / "sys")
+    (tmp_path / "kubelet").mkdir()
+    (tmp_path / "kubelet/cpu_manager_state").write_text('{"policyName":"static","defaultCpuSet":"0-31","checksum":1}')
+    with (
+        served(lambda asked, to: to.json(pod_list())) as server,
+        sandbox_runtime(tmp_path / "cri.sock") as runtime,
+        socket.create_server(str(tmp_path / "nri.sock"), family=socket.AF_UNIX),
+    ):
+        runtime.add("vm", handler, app="1")
+        enforcement = {
+            "cgroupRoot": str(ScriptedV2(tmp_path / "cgroup").root),
+            "systemd": "none",
+            "onKubeletPolicy": "observe",
+            "runtimeEndpoint": runtime.socket,
+            "nri": {"socket": str(tmp_path / "nri.sock")},
+        }
+        node = {"root": str(root), "kubeletRoot": str(tmp_path / "kubelet")}
+        sources = {"kubelet": {"url": server.url}}
+        flags = config(tmp_path, node=node, sources=sources, enforcement=enforcement | changes)
+        output = CliRunner().invoke(command, [*flags, "-o", "json"], standalone_mode=False).output
+    (finding,) = (finding for finding in json.loads(output)["findings"] if finding["check"] == "sandboxes")
+    assert finding["level"] == expected[0]
+    assert expected[1] in finding["text"]
+    assert "virt-handler is running" in output

@@ -35,13 +35,14 @@ class Node:
     def answer(self, asked: Asked, to: Answer) -> None:
         to.json(pod_list(*self.pods.values()))
 
-    def start(self, name: str, cpus: int = 0, attempt: int = 0) -> str:
+    def start(self, name: str, cpus: int = 0, attempt: int = 0, handler: str = "") -> str:
         """Start a pod, or restart its container, and return the CPUs that its program saw at startup."""
         uid = f"uid-{name}"
         if name not in self.sandboxes:
             self.pods[name] = pod(name, len(self.pods) + 1, str(cpus) if cpus else "")
             qos = QOSClass.GUARANTEED if cpus else QOSClass.BEST_EFFORT
-            self.sandboxes[name] = self.runtime.pod(uid, f"/{pod_cgroup(Driver.CGROUPFS, qos, uid, self.root)}")
+            parent = f"/{pod_cgroup(Driver.CGROUPFS, qos, uid, self.root)}"
+            self.sandboxes[name] = self.runtime.pod(uid, parent, handler)
         log = self.runtime.directory / "logs" / f"{name}-{attempt}.log"
         if name in self.containers:
             self.runtime.call("StopContainer", {1: self.containers[name]})

@@ -4,12 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from agent.daemon.sandboxes import list_sandboxed_containers
+from agent.model.cpuset import CPUSet
+from agent.model.pod import QOSClass
+from agent.node.cgroups.hierarchy import detect_hierarchy
+from agent.node.cgroups.runtime import CRIClient
+from agent.policy.cgroups.names import Driver, pod_cgroup
+from agent.policy.cgroups.settings import Settings
+from agent.process.bounded_calls import BoundedCalls
 from tests.daemon.gated_node import Node, gated_node, until_connected
 from tests.node.cgroups.containerd import Containerd, private_containerd
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -73,3 +83,47 @@ def test_cri_backend_creates_containers_on_allocated_cpus(runtime: Containerd, t
         assert node.start("db", 1) == "1"
         assert node.start("web") == "0"
         assert node.start("db", 1, attempt=1) == "1"
+
+
+def test_only_a_sandboxed_handler_gets_cpus_in_its_spec(node: Node) -> None:
+    node.start("vm", 1, handler="kata-runc")
+    node.start("web")
+    vm, web = node.containers["vm"], node.containers["web"]
+    assert node.runtime.read_spec(vm)["cpu"].items() >= {"cpus": "1", "quota": -1}.items()
+    for container in (vm, web):  # a resize of the memory, for which the kubelet repeats the quota
+        node.runtime.call("UpdateContainerResources", {1: container, 2: {1: 100_000, 2: 100_000, 4: 1 << 27}})
+        assert node.runtime.read_spec(container)["memory"]["limit"] == 1 << 27
+    assert node.runtime.read_spec(vm)["cpu"].items() >= {"cpus": "1", "quota": -1}.items()
+    assert "cpus" not in node.runtime.read_spec(web)["cpu"]
+    with closing(CRIClient(node.runtime.socket, calls=BoundedCalls(30))) as client:
+        assert list(list_sandboxed_containers(client, ["kata*"])) == [vm]
+        assert list(list_sandboxed_containers(client, [""])) == [web]
+        node.agent.kill()
+        client.update_spec(vm, Settings(CPUSet.parse("0"), 1, quota_us=50_000))
+    assert node.runtime.read_spec(vm)["cpu"].items() >= {"cpus": "0", "mems": "0", "quota": 50_000}.items()
+    node.agent.start()
+    until_connected(node.agent)
+    node.runtime.call("UpdateContainerResources", {1: vm, 2: {4: 1 << 28}})
+    assert node.runtime.read_spec(vm)["cpu"].items() >= {"cpus": "1", "quota": -1}.items()
+
+
+def test_spec_of_a_container_without_tasks_in_its_cgroup_follows_a_release(node: Node) -> None:
+    node.start("vm", 1, handler="kata-runc")
+    vm, hierarchy = node.containers["vm"], detect_hierarchy(Path("/sys/fs/cgroup"))
+    around = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "uid-vm", node.root)
+    for pid in hierarchy.list_pids(around / vm):  # as with Kata, the sandbox's cgroup has the tasks
+        for directory in hierarchy.directories(around / node.sandboxes["vm"][0]):
+            (directory / "cgroup.procs").write_text(str(pid))
+    status = {"name": "main", "containerID": f"containerd://{vm}", "state": {"running": {}}}
+    node.pods["vm"]["status"]["containerStatuses"] = [status]
+    node.start("web", 1)  # makes the agent read the pods again
+    node.agent.until(lambda status: status["pods"][0]["containers"][0]["enforcement"] in ("unknown", "not applied"))
+
+    def read_cpu():
+        cpu = node.runtime.read_spec(vm)["cpu"]
+        return len(CPUSet.parse(cpu["cpus"])) > 1, cpu["quota"]
+
+    node.agent.control.call("release", {"apply": True})
+    wait_until(lambda: read_cpu() == (True, 100_000))
+    node.agent.control.call("pause", {"on": False})
+    wait_until(lambda: read_cpu() == (False, -1))

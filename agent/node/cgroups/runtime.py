@@ -76,17 +76,22 @@ class CRIClient:
         response = self._call(self._stub.Version, cri.VersionRequest(version="v1"))
         return f"{response.runtime_name} {response.runtime_version}"
 
-    def list_containers(self) -> Mapping[str, ContainerCgroup]:
+    def list_containers(self, has_handler: Callable[[str], bool] | None = None) -> Mapping[str, ContainerCgroup]:
         """Map the ID of each created or running container to its pod UID and container name, from the kubelet's labels.
 
         Sandboxes are listed after the containers, so that a sandbox created between the two calls is not missed.
         Raises RuntimeCallError.
+
+        has_handler: selects the containers by the runtime handler of their pod.
         """
         containers = self._call(self._stub.ListContainers, cri.ListContainersRequest()).containers
         sandboxes = self._call(self._stub.ListPodSandbox, cri.ListPodSandboxRequest()).items
         uids = {each.id: each.labels.get(POD_UID) or each.metadata.uid for each in sandboxes}
+        handlers = {sandbox.id: sandbox.runtime_handler for sandbox in sandboxes}
         found: dict[str, ContainerCgroup] = {}
         for each in containers:
+            if has_handler is not None and not has_handler(handlers.get(each.pod_sandbox_id, "")):
+                continue
             uid = each.labels.get(POD_UID) or uids.get(each.pod_sandbox_id, "")
             name = each.labels.get(CONTAINER_NAME) or each.metadata.name
             if each.state in _ALIVE and uid and name:
@@ -108,6 +113,16 @@ class CRIClient:
         """
         request = cri.UpdateContainerResourcesRequest(container_id=container_id, linux=resources)
         self._call(self._stub.UpdateContainerResources, request)
+
+    def update_spec(self, container_id: str, settings: Settings) -> None:
+        """Set a container's CPUs, memory nodes and CFS quota in one update, so that a sandbox is resized only once.
+
+        Raises the same errors as `update`.
+        """
+        resources = cri.LinuxContainerResources()
+        for message in _build_update_messages(settings):
+            resources.MergeFrom(message)
+        self.update(container_id, resources)
 
     def stop(self, container_id: str) -> None:
         """Stop a container and wait for it to exit. The container is killed after its pod's grace period.

@@ -142,6 +142,8 @@ def verify_container(
         return ContainerVerdict(
             EnforcementStatus.UNKNOWN, "the container has no allocation to enforce, and its cgroup contains no tasks"
         )
+    if tasks.place is TaskLocation.SANDBOX:
+        return _verify_sandbox(tasks, wanted, intents.of(PodCgroup(key.pod)).own)
     return _verify_unmanaged_cgroup(tasks, wanted, has_pod_cgroup=PodCgroup(key.pod) in observed)
 
 
@@ -268,6 +270,25 @@ def describe_service_outside_slice(
     return f"{service} still runs in /{path}; run `systemctl restart {shlex.quote(service)}`{leftovers}"
 
 
+def _verify_sandbox(tasks: ContainerTaskLocation, desired: Intent, pod_cpus: CPUSet) -> ContainerVerdict:
+    """Compare a sandbox with the allocation of one of its containers. The result is never `applied`.
+
+    The tasks may be only the pause container's, and the host cannot see where a container runs inside a sandbox.
+
+    pod_cpus: the exclusive CPUs of the whole pod. Its containers share the sandbox, which therefore has all of them.
+    """
+    where = f"the container has no cgroup with tasks, as with gVisor or Kata; its pod's tasks are in {tasks.path}"
+    if tasks.seen is None:
+        return ContainerVerdict(EnforcementStatus.UNKNOWN, where)
+    cpus = desired.settings.cpus
+    if cpus is not None and cpus <= tasks.seen.effective <= pod_cpus:
+        cpus = tasks.seen.effective
+    sets = Intent(Settings(cpus, desired.settings.mems), desired.own)
+    if found := list(_describe_setting_mismatches(sets, tasks.seen)):
+        return ContainerVerdict(EnforcementStatus.NOT_APPLIED, f"{where}: {'; '.join(found)}", may_have_exited=True)
+    return ContainerVerdict(EnforcementStatus.UNKNOWN, f"{where}, on {format_cpus(tasks.seen.effective)}")
+
+
 def _verify_unmanaged_cgroup(
     tasks: ContainerTaskLocation, desired: Intent, *, has_pod_cgroup: bool
 ) -> ContainerVerdict:
@@ -290,16 +311,6 @@ def _verify_unmanaged_cgroup(
                 if found
                 else APPLIED
             )
-        case TaskLocation.SANDBOX:
-            sets = Intent(Settings(desired.settings.cpus, desired.settings.mems), desired.own)
-            where = (
-                f"the container has no cgroup with tasks, as with gVisor or Kata; its pod's tasks are in {tasks.path}"
-            )
-            if tasks.seen is not None and (found := list(_describe_setting_mismatches(sets, tasks.seen))):
-                return ContainerVerdict(
-                    EnforcementStatus.NOT_APPLIED, f"{where}: {'; '.join(found)}", may_have_exited=True
-                )
-            return ContainerVerdict(EnforcementStatus.UNKNOWN, where)  # the tasks may be only the pause container's
         case _:
             missing = "its tasks were not found in any cgroup" if has_pod_cgroup else "its pod's cgroup was not found"
             remedy = "check that enforcement.cgroupRoot is the host's cgroup mount, and that the agent sees the host's processes"

@@ -43,7 +43,7 @@ subjects:
 {{- range $pool := include "pinfold.pools" . | fromJsonArray }}
 {{- /* Only the settings that locate the cgroups, so that a release with an invalid policy can still be removed. */}}
 {{- $config := pick $pool.config "cpuCFSQuota" "sources" }}
-{{- $_ := set $config "enforcement" (pick $pool.config.enforcement "backend" "containersOnly" "kubeletCgroupRoot" "runtimeEndpoint") }}
+{{- $_ := set $config "enforcement" (pick $pool.config.enforcement "backend" "containersOnly" "kubeletCgroupRoot" "runtimeEndpoint" "sandboxedHandlers") }}
 {{- with ($pool.config.node).kubeletRoot }}{{ $_ := set $config "node" (dict "kubeletRoot" .) }}{{ end }}
 {{- with ($pool.config.state).directory }}{{ $_ := set $config "state" (dict "directory" .) }}{{ end }}
 ---

@@ -103,7 +103,7 @@ class Containerd:
             answer: bytes = function(encode(request), timeout=PATIENCE_SECONDS)
         return answer[2 : 2 + answer[1]].decode(errors="replace") if answer[:1] == b"\x0a" else ""
 
-    def pod(self, uid: str, parent: str) -> tuple[str, Message]:
+    def pod(self, uid: str, parent: str, handler: str = "") -> tuple[str, Message]:
         """Run a pod sandbox with its cgroup under `parent`, as the kubelet does. Return its ID and configuration."""
         labels = {"io.kubernetes.pod.uid": uid, "io.kubernetes.pod.name": uid, "io.kubernetes.pod.namespace": "default"}
         config: Message = {
@@ -112,7 +112,7 @@ class Containerd:
             6: map_entries(labels),
             8: {1: parent, 2: {1: {1: NODE_NETWORK}}},
         }
-        sandbox = self.call("RunPodSandbox", {1: config})
+        sandbox = self.call("RunPodSandbox", {1: config, 2: handler})
         self.sandboxes.append(sandbox)
         return sandbox, config
 
@@ -144,6 +144,12 @@ class Containerd:
             15: {1: {1: 100_000, 2: 100_000 * cpus, 3: 1024 * cpus} if cpus else {3: 2}},
         }
         return self.call("CreateContainer", {1: sandbox[0], 2: config, 3: sandbox[1]})
+
+    def read_spec(self, container: str) -> dict:
+        """Return the resources in a container's OCI spec, which is what a runtime such as Kata gets."""
+        ctr = [shutil.which("ctr", path=self.tools) or "", "-a", self.socket, "-n", "k8s.io"]
+        done = subprocess.run([*ctr, "containers", "info", "--spec", container], check=True, capture_output=True)
+        return json.loads(done.stdout)["linux"]["resources"]
 
     def end(self) -> None:
         """Remove every pod, and then stop the runtime."""
@@ -230,6 +236,8 @@ state = "{dir}/state"
     runtime_type = "io.containerd.runc.v2"
     [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc.options]
       SystemdCgroup = false
+  [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.kata-runc]  # a sandboxed handler by its name only
+    runtime_type = "io.containerd.runc.v2"
 """
 
 

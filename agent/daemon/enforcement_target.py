@@ -61,7 +61,9 @@ def compute_cgroup_intents(target: EnforcementTarget) -> Intents:
     options = target.cgroup_options(
         frozenset(uid for uid, record in state.pods.items() if not admitted_by_kubelet(record.source))
     )
-    options = replace(options, unpinned=frozenset(uid for uid, each in state.pods.items() if each.first.is_unpinned))
+    # an unplaced pod may have been pinned before, by the kubelet or under a state that is lost
+    unpinned = (uid for uid, record in state.pods.items() if record.first.is_unpinned or record.unplaced is not None)
+    options = replace(options, unpinned=frozenset(unpinned))
     if target.released:
         return released(state.grants, pods, options, machine.topology.all, machine.nodes_with_memory)
     return Intents(state.grants, pods, options)

@@ -30,8 +30,8 @@ from agent.model.quantity import Quantity
 from agent.model.state import Blocks, Grants, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
 from agent.policy.admission.explain import Derivation, NUMAReport, derive
-from agent.policy.admission.lint import EXCEEDS_POD_LIMIT, NEEDS_POD_SCOPE, LintFinding, lint_pod
-from agent.policy.admission.placements import placements, with_shared_pool
+from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, lint_limit_excess, lint_pod
+from agent.policy.admission.placements import find_allocated_limit_excess, placements, with_shared_pool
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.sharing import SharingReason, find_sharing_reasons
 from agent.policy.allocation.result import AdmissionResult
@@ -445,16 +445,12 @@ def _analyze_admission(
 
 def _collect_pod_warnings(managers: Managers, pod: Pod, template: PodTemplate | None = None) -> list[str]:
     asked = exclusive_requests(pod, managers.gates)
-    removes_pod_quota = managers.cpu is not None and managers.removes_pod_quotas
-    findings: Iterable[LintFinding] = lint_pod(
-        pod, managers.gates, managers.effective_scope, removes_pod_quota=removes_pod_quota
-    )
-    notes: list[str] = []
-    for finding in findings if template is None else template.prefix_finding_paths(findings):
-        if finding.rule == EXCEEDS_POD_LIMIT:  # no other line of the explanation has its remedy
-            notes += _format_lint_findings([finding])
-        elif finding.rule != NEEDS_POD_SCOPE:
-            notes.append(_LintNote(finding))
+    # `_build_explanation` checks the pod's limit, by the allocation instead of the spec
+    linted = lint_pod(pod, managers.gates, managers.effective_scope, removes_pod_quota=False)
+    findings = [finding for finding in linted if finding.rule != NEEDS_POD_SCOPE]
+    notes: list[str] = [
+        _LintNote(each) for each in (findings if template is None else template.prefix_finding_paths(findings))
+    ]
     notes += describe_ignored_annotations(pod)
     if asked.pod_level and managers.config.topology_scope == TopologyScope.POD and not managers.aligned:
         notes.append(
@@ -485,6 +481,8 @@ def _build_explanation(
     outcome = "" if resize is None else f"resize {resize}"
     if unbalanced := describe_missing_load_balancing(managers.cpu, grants.cpu, derivation.pod):
         notes = [*notes, unbalanced]
+    excess = lint_limit_excess(find_allocated_limit_excess(managers, grants, derivation.pod))
+    notes = [*notes, *_format_lint_findings(excess if template is None else template.prefix_finding_paths(excess))]
     pod, preferences = (
         derivation.pod,
         encode_preferences(managers, grants, derivation.pod) if derivation.admitted else {},

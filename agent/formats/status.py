@@ -11,11 +11,11 @@ from agent.formats.interference import encode_measurement
 from agent.model.cpuset import CPUSet, NodeMask, node_ids, union
 from agent.model.derived import without_key
 from agent.model.isolation import Isolation
-from agent.model.pod import MEMORY, Pod
+from agent.model.pod import MEMORY
 from agent.model.problems import Problem, ProblemKind
-from agent.model.state import Blocks, CPUState, MemoryBlock, PodPhase, PodProblem, PodRecord, State
+from agent.model.state import Blocks, MemoryBlock, PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.explain import asked_amounts
-from agent.policy.admission.placements import placements, with_shared_pool
+from agent.policy.admission.placements import find_allocated_limit_excess, placements, with_shared_pool
 from agent.policy.admission.sharing import (
     SharedPoolCause,
     SharingReason,
@@ -29,7 +29,6 @@ from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.grants import Reservation
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
-from agent.policy.pods.cpu_limits import find_limit_excess
 from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile.late_starts import describe_unpinned_start
 from agent.policy.reconcile.observation import Refused
@@ -149,6 +148,7 @@ def _encode_pod(
     pod_cpus = state.grants.cpu.pod_entries.get(pod.uid)
     shared = find_sharing_reasons(pod, managers, (record, state.grants))
     blocking = describe_blocking_pods(managers, state, record)
+    excess = find_allocated_limit_excess(managers, state.grants, pod)
     is_short = waiting_target(record) is pod  # and not deferred
     return {
         "uid": pod.uid,
@@ -171,7 +171,7 @@ def _encode_pod(
         "degraded": record.degraded.message + (blocking if is_short else "") if record.degraded else "",
         "misaligned": misalignment.message if misalignment else "",
         "unbalanced": describe_missing_load_balancing(managers.cpu, state.grants.cpu, pod),
-        "canExceedLimit": _describe_limit_excess(managers, state.grants.cpu, pod),
+        "canExceedLimit": str(excess) if excess is not None and excess.is_lasting else "",
         **encode_preferences(managers, state.grants, pod),
         "startedUnpinned": describe_unpinned_start(late_started_containers),
         **_explain_missing_exclusive_cpus(record, {} if state.grants.cpu.held_by(pod.uid) else shared),
@@ -188,14 +188,6 @@ def _encode_pod(
             for placed in placements(with_shared_pool(managers, state.grants), pod, managers.gates)
         ],
     }
-
-
-def _describe_limit_excess(managers: Managers, cpu_state: CPUState, pod: Pod) -> str:
-    """Describe why a pod can use more CPU time than its pod-level limit; "" if it cannot, apart from its init containers."""
-    if pod.resources is None or pod.uid in cpu_state.pod_entries or not managers.removes_pod_quotas:
-        return ""
-    excess = find_limit_excess(pod, cpu_state.entries.get(pod.uid, {}))
-    return str(excess) if excess is not None and excess.is_lasting else ""
 
 
 def _encode_reservation(record: PodRecord, reservations: Sequence[Reservation]) -> dict[str, Any] | None:

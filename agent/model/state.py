@@ -251,7 +251,7 @@ class FirstGrant:
 
     @property
     def is_unpinned(self) -> bool:
-        """Whether a resize has moved a container from exclusive CPUs to the shared pool."""
+        """Whether a resize or a repair has moved a container from exclusive CPUs to the shared pool."""
         return not all(self.cpus.values())
 
     def within(self, grants: Grants, uid: str) -> FirstGrant:

@@ -61,7 +61,7 @@ class ManagerConfig:
     isolated_cpus: CPUSet = field(default_factory=CPUSet)
     # the CPUs of host units with CPUAffinity= or AllowedCPUs=, smallest set first; see `agent.policy.avoidance`
     confined_cpus: tuple[CPUSet, ...] = ()
-    # False with `enforcement.podQuota: strict`, or if there are no quotas (`cpuCFSQuota: false`); affects only warnings
+    # False if pods keep their CFS quota, as with `enforcement.podQuota: strict`, or have none; affects only warnings
     removes_pod_quotas: bool = True
 
 

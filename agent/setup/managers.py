@@ -152,7 +152,7 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
 
 def removes_pod_quotas(config: Config) -> bool:
     """Return whether pods have CFS quotas, and the configuration lets pinfold remove them."""
-    return config.cpuCFSQuota and config.enforcement.podQuota != "strict"
+    return config.cpuCFSQuota and config.enforcement.podQuota != "strict" and not config.enforcement.containersOnly
 
 
 def _supported_policy_options(options: Mapping[str, str], config: Config) -> Mapping[str, str]:

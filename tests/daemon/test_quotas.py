@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from dataclasses import replace
 
 import click
@@ -128,3 +129,60 @@ def test_only_the_status_decides_whether_a_pod_has_claimed_cpu():
     assert not has_claimed_cpu(decode_node_pod(decode_pod_message(message.SerializeToString())).pod)
     claim.mapping.add(name="cpu")
     assert has_claimed_cpu(decode_node_pod(decode_pod_message(message.SerializeToString())).pod)
+
+
+def test_container_without_a_limit_gets_the_pods_limit_beside_claimed_cpu(node):
+    _, proxy = run_with_budget(node, "2")
+    node.pods["db"]["status"][CLAIMS] = [CPU_CLAIM]
+    node.hierarchy.write(proxy, Settings(quota_us=1000))
+    with node.agent(managers=managers(T8)):
+        assert node.verdict(index=1) == ("applied", "")
+        assert node.status()["pods"][0]["canExceedLimit"].endswith("raise the CPU request and limit in spec.resources")
+    assert node.allowed(proxy) == (SHARED, 200_000)
+
+
+def test_pod_that_loses_its_cpus_in_a_repair_gets_the_kubelets_quotas_back(node):
+    main, proxy = run_with_budget(node, "3")
+    with node.agent(managers=managers(T8)):
+        node.status()
+    with node.agent(managers=managers(T8, cpu_policy="none")):
+        node.daemon.call("repair", {"apply": True, "directory": str(node.folder / "state")})
+        node.status()
+    assert [node.allowed(group)[1] for group in (main, proxy, main.parent)] == [200_000, 300_000, 300_000]
+
+
+def test_pod_that_is_unplaced_after_the_loss_of_the_state_gets_the_kubelets_quotas_back(node):
+    main, proxy = run_with_budget(node, "3")
+    with node.agent(managers=managers(T8)):
+        node.status()
+    shutil.rmtree(node.folder / "state")
+    with node.agent(managers=managers(T8, reserved="0-6")):
+        assert node.status()["pods"][0]["unplaced"]
+    assert [node.allowed(group)[1] for group in (main, proxy, main.parent)] == [200_000, 300_000, 300_000]
+
+
+def test_pod_level_allocation_that_cannot_shrink_is_held_to_the_new_limit(node):
+    main, _ = run_with_budget(node, "3")
+    with node.agent(managers=managers(T8, scope="pod", topology_policy="best-effort")):
+        node.status()
+        assert node.allowed(main.parent) == ("1-3", None)
+        node.pods["db"]["spec"]["resources"]["limits"]["cpu"] = "2"  # the requests are the same object
+        assert node.status()["pods"][0]["degraded"]
+    assert node.allowed(main.parent) == ("1-3", 200_000)
+
+
+@pytest.mark.parametrize(
+    ("first", "later", "can_exceed"),
+    [
+        pytest.param({}, {"scope": "pod", "topology_policy": "best-effort"}, True, id="the scope has changed"),
+        pytest.param({}, {"cpu_policy": "none"}, True, id="the policy is off"),
+        pytest.param({"reserved": "0-6"}, {"reserved": "0-6"}, False, id="unplaced"),
+    ],
+)
+def test_status_and_explain_judge_a_running_pod_by_its_allocation(node, first, later, can_exceed):
+    run_with_budget(node, "2")
+    with node.agent(managers=managers(T8, **first)):
+        node.status()
+    with node.agent(managers=managers(T8, **later)):
+        assert bool(node.status()["pods"][0]["canExceedLimit"]) is can_exceed
+        assert ("can exceed" in node.daemon.call("explain", {"pod": "db"})["pods"][0]["text"]) is can_exceed

@@ -17,7 +17,7 @@ from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.node_fit import in_words
-from agent.policy.pods.cpu_limits import find_limit_excess
+from agent.policy.pods.cpu_limits import LimitExcess, find_limit_excess
 from agent.policy.pods.cpu_preferences import InvalidPreferenceError, requested_preferences
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
@@ -81,7 +81,8 @@ def lint_pod(
     if gates.pod_level_resources and pod.resources is not None:
         findings += _lint_pod_level_resources(pod, gates, scope)
         if removes_pod_quota and gates.disable_cpu_quota_with_exclusive_cpus and scope is not TopologyScope.POD:
-            findings += _lint_pod_limit(pod, gates, "" if scope else "with topology manager scope container, ")
+            excess = find_limit_excess(pod, exclusive_requests(pod, gates).cpus)
+            findings += lint_limit_excess(excess, "" if scope else "with topology manager scope container, ")
     elif qos_class(pod, pod_level_resources=False) is QOSClass.GUARANTEED:
         findings += [*_lint_fractional_cpu_requests(pod), *_lint_unequal_requests_and_limits(pod)]
     elif not (is_host_workload(pod.uid) and pod.status.qos_class == QOSClass.GUARANTEED):  # a pin without --memory
@@ -270,8 +271,9 @@ def _lint_pod_level_resources(pod: Pod, gates: FeatureGates, scope: TopologyScop
     return findings
 
 
-def _lint_pod_limit(pod: Pod, gates: FeatureGates, message_prefix: str) -> Iterator[LintFinding]:
-    if (excess := find_limit_excess(pod, exclusive_requests(pod, gates).cpus)) is not None:
+def lint_limit_excess(excess: LimitExcess | None, message_prefix: str = "") -> Iterator[LintFinding]:
+    """Yield the finding for a pod that can exceed its pod-level CPU limit."""
+    if excess is not None:
         severity = LintSeverity.WARNING if excess.is_lasting else LintSeverity.NOTE
         path = f"spec.resources.limits[{CPU}]"
         yield LintFinding(EXCEEDS_POD_LIMIT, severity, path, message_prefix + excess.message, excess.advice)

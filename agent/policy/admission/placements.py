@@ -11,6 +11,7 @@ from agent.model.state import Blocks, Grants, nodes_of
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers
+from agent.policy.pods.cpu_limits import LimitExcess, find_limit_excess
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +55,13 @@ def placements(grants: Grants, pod: Pod, gates: FeatureGates) -> tuple[Placement
             )
         )
     return tuple(result)
+
+
+def find_allocated_limit_excess(managers: Managers, grants: Grants, pod: Pod) -> LimitExcess | None:
+    """Return how a pod with these allocations can exceed its pod-level CPU limit; None if it cannot."""
+    if pod.resources is None or pod.uid in grants.cpu.pod_entries or not managers.removes_pod_quotas:
+        return None
+    return find_limit_excess(pod, grants.cpu.entries.get(pod.uid, {}))
 
 
 def with_shared_pool(managers: Managers, grants: Grants) -> Grants:

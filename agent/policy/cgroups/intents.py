@@ -33,7 +33,13 @@ from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QO
 from agent.policy.cgroups.settings import NO_LIMIT, Settings, quota_of, shares_of
 from agent.policy.cpumanager import static as cpu_static
 from agent.policy.grants import holds
-from agent.policy.pods.cpu_limits import divide_pod_limit, has_claimed_cpu, kubelet_limit_millis, needs_no_pod_quota
+from agent.policy.pods.cpu_limits import (
+    divide_pod_limit,
+    has_claimed_cpu,
+    kubelet_limit_millis,
+    needs_no_pod_quota,
+    pod_limit_millis,
+)
 from agent.policy.pods.cpu_preferences import granted_preferences, usable_threads
 from agent.policy.pods.partitions import is_partitioned
 from agent.policy.pods.qos import container_equivalent_guaranteed
@@ -88,13 +94,19 @@ def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: Cgrou
     if not rules.cfs_quota and wanted.settings.quota_us is not None:
         return Intent(replace(wanted.settings, quota_us=NO_LIMIT), wanted.own)
     if not isinstance(key, QOSCgroup) and key.pod in pods and key.pod not in rules.owned:
-        return _keep_claimed_cpu_time(wanted, pods[key.pod])
+        return _keep_claimed_cpu_time(wanted, key, pods[key.pod])
     return wanted
 
 
-def _keep_claimed_cpu_time(desired: Intent, pod: Pod) -> Intent:
-    """Write no quota that follows from the spec if the kubelet has added CPU time from a resource claim to it."""
+def _keep_claimed_cpu_time(desired: Intent, key: PodCgroup | ContainerCgroup, pod: Pod) -> Intent:
+    """Write no quota that follows from the spec if the kubelet has added CPU time from a resource claim to it.
+
+    The kubelet adds nothing for a container without a limit of its own.
+    """
     if not has_claimed_cpu(pod):
+        return desired
+    limited = [container.name for container in pod.containers if container.resources.limits.get("cpu")]
+    if isinstance(key, ContainerCgroup) and key.container not in limited:
         return desired
     quota = NO_LIMIT if desired.settings.quota_us == NO_LIMIT else None
     limit = desired.limit_us if desired.limit_us in (None, NO_LIMIT) else UNKNOWN_QUOTA
@@ -217,12 +229,14 @@ def _desired_pod_settings(uid: str, cpu_state: CPUState, pod: Pod | None, option
 def _is_pod_quota_disabled(cpu_state: CPUState, pod: Pod, options: CgroupOptions) -> bool:
     """Return whether the pod's cgroup should have no CFS quota.
 
-    A pod with a pod-level allocation needs no quota, because its cpuset already limits its CPU use. In container scope,
+    A pod with a pod-level allocation needs no quota, if its cpuset already holds it to its limit. In container scope,
     the pod's other containers could use up the quota, and throttle a container with exclusive CPUs.
     """
     if options.strict_pod_quota or not options.lift_quotas:
         return False
-    return pod.uid in cpu_state.pod_entries or needs_no_pod_quota(pod, list_exclusive_containers(cpu_state, pod))
+    if pod.uid in cpu_state.pod_entries:  # it can keep more CPUs than its limit after a resize
+        return not 0 < pod_limit_millis(pod) < 1000 * len(cpu_state.pod_entries[pod.uid])
+    return needs_no_pod_quota(pod, list_exclusive_containers(cpu_state, pod))
 
 
 def _pod_cfs_quota(pod_totals: _PodRequestAndLimits, *, quota_disabled: bool) -> int:

@@ -109,13 +109,15 @@ def _describe_lasting_excess(pod: Pod, exclusive: Collection[str]) -> LimitExces
     names = ", ".join(container.name for container in shared)
     summary = f"the pod can exceed its CPU limit of {_format_millis(pod_limit)}"
     own_limits = f"set CPU limits for {names} that add up to at most {_format_millis(remaining)}"
+    advice = "raise the CPU request and limit in spec.resources"
     if has_claimed_cpu(pod):
         message = f"{summary}: it has CPU from a resource claim, so the quotas of {names} are not lowered"
-        return LimitExcess(message, f"{own_limits}, including what they claim", is_lasting=True)
+        advice = f"set CPU limits for {names}, and {advice}" if remaining < _sum_lowest_limits(shared) else own_limits
+        return LimitExcess(message, advice, is_lasting=True)
     rest = f"only {_format_millis(remaining)}" if remaining > 0 else "nothing"
     message = f"{summary}: its exclusive CPUs leave {rest} for {names}, so the kubelet's quotas stay in place"
     needed = pod_limit - remaining + sum(_least_share_millis(pod, container) for container in shared)
-    advice = f"raise the CPU request and limit in spec.resources to {_format_millis(needed)}"
+    advice += f" to {_format_millis(needed)}"
     if remaining >= _sum_lowest_limits(shared):
         advice += f", or {own_limits}"
     return LimitExcess(message, advice, is_lasting=True)

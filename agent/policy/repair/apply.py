@@ -143,10 +143,9 @@ def _repair_initial_allocation(
 ) -> FirstGrant:
     old, new = FirstGrant.of(grants_before, uid), FirstGrant.of(grants_after, uid)
     return FirstGrant(
-        cpus={
-            name: swapped
+        cpus={  # an empty cpuset stays, so that the container gets its CFS quota back (`is_unpinned`)
+            name: _replace_lost_initial_cpus(cpus, old.cpus.get(name, CPUSet()), new.cpus.get(name, CPUSet()))
             for name, cpus in initial_allocation.cpus.items()
-            if (swapped := _replace_lost_initial_cpus(cpus, old.cpus.get(name, CPUSet()), new.cpus.get(name, CPUSet())))
         },
         memory={
             name: shortened

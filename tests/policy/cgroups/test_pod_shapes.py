@@ -32,6 +32,7 @@ from tests.twin.allowances import (
     container_limit,
     peak,
     pod_limit,
+    request_millis,
 )
 from tests.twin.compare import differences, unexplained
 from tests.twin.shapes import Bounds, Shape, amount, draw_shapes, is_ordinary_init, list_containers, list_lasting
@@ -163,6 +164,18 @@ def test_exclusive_container_is_neither_throttled_nor_joined_by_its_neighbors(ca
             if name in case.exclusive:
                 assert pod_quota == quotas[name] == UNLIMITED, case.shape
                 assert [other for other in cpus if cpus[other] & own] == [name], case.shape
+
+
+def test_pod_shared_pool_has_at_least_one_cpu_and_the_requests_of_its_containers(cases):
+    pools = 0
+    for case in cases:
+        shared = [container for container in list_lasting(case.shape) if container["name"] not in case.exclusive]
+        if shared and UID in case.grants.cpu.pod_entries:
+            requested = sum(request_millis(container) or 0 for container in shared)
+            counts = case.cpu_counts(case.intents())
+            assert all(1000 * counts[one["name"]] >= max(requested, 1000) for one in shared), case.shape
+            pools += 1
+    assert pools >= 20
 
 
 def test_memory_nodes_are_restricted_only_to_those_of_an_allocation_that_covers_the_limit(cases):

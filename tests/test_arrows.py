@@ -55,9 +55,9 @@ MAY_IMPORT = {
 # The layers inside a package, lowest first. A subpackage or module may import only those of lower layers.
 LAYERS = {
     "policy": [
-        "confinement discovery feature_gates go_text migration pod_sources refusal startup_taint",
-        "cpumanager own_affinity pods topologymanager",
-        "memorymanager node_fit",
+        "confinement discovery feature_gates go_text migration pod_sources refusal shell_words startup_taint",
+        "cpumanager own_affinity pods shell_flow topologymanager",
+        "memorymanager node_fit start_commands",
         "managers",
         "avoidance eligibility grants",
         "preferences",

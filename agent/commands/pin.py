@@ -32,6 +32,7 @@ from agent.node.cgroups.realtime import forbids_realtime_in_cgroups
 from agent.node.cgroups.slices import UNIT_DIRECTORY
 from agent.node.cgroups.systemd import SystemdBus, SystemdError
 from agent.node.host.processes import AffinityReader
+from agent.node.service_affinity import AgentKnowledge, check_own_cpus
 from agent.policy.cgroups.limits import Size
 from agent.policy.cgroups.pins import RECLAIM_IN_PROGRESS
 from agent.policy.pods.cpu_preferences import (
@@ -231,11 +232,14 @@ def pin_workload(
     path = _resolve_manifest_path(clients, pod)
     before = _read_pinned_pod(path, service)
     limits = {**(before.containers[0].resources.limits if before else {}), **resource_limits}
-    _check_required_resources(clients, limits)
+    pins_memory = clients.agent.call("status", {})["policy"]["memoryManagerPolicy"] == "Static"
+    _check_required_resources(limits, pins_memory=pins_memory)
     labels = _merge_labels(before.labels if before else {}, queue, preemptible, answer.get("queueLabel", QUEUE_LABEL))
     earlier = before.annotations.get(CPU_PREFERENCES, "") if before else ""
     text = _build_pod_manifest(pod, service, limits, labels, earlier if preferences is None else str(preferences))
-    _check_settings(clients, service, unit, path, text)
+    affinities = {int(pid): CPUSet.parse(cpus) for pid, cpus in answer.get("affinities", {}).items()}
+    knowledge = AgentKnowledge(affinities, pins_memory)
+    _check_settings(clients, service, unit, path, text, knowledge)
     # Pins without a unit make room, but only once the manifest is written.
     holders = (
         {uid: each for uid, each in _fetch_admitted_pods(clients).items() if uid in abandoned} if abandoned else {}
@@ -254,7 +258,7 @@ def pin_workload(
         if service and _set_service_slice(clients, service, unit, undo):
             # The reload may have loaded settings that were not in effect before.
             services.check_pinnable(clients.systemd, service, unit)
-            _check_settings(clients, service, unit, path, text)
+            _check_settings(clients, service, unit, path, text, knowledge)
             _confirm_allocation(clients, pod, text)
         status = _fetch_pod_status(clients, pod)
         if status is None:
@@ -282,16 +286,18 @@ def pin_workload(
     return [*_format_pin_result(service or f"container {name}", service, unit, status), *displaced, *conflicts]
 
 
-def _check_required_resources(clients: HostClients, limits: Mapping[str, Quantity]) -> None:
+def _check_required_resources(limits: Mapping[str, Quantity], *, pins_memory: bool) -> None:
     if CPU not in limits:
         raise BadInputError("missing --cpu", hint="the first `pinfold pin` of a workload needs --cpu")
-    if MEMORY not in limits and clients.agent.call("status", {})["policy"]["memoryManagerPolicy"] == "Static":
+    if MEMORY not in limits and pins_memory:
         raise BadInputError(
             "missing --memory", hint="memoryManagerPolicy is Static, which needs the size to allocate NUMA-local memory"
         )
 
 
-def _check_settings(clients: HostClients, service: str, slice_name: str, path: Path, manifest: str) -> None:
+def _check_settings(
+    clients: HostClients, service: str, slice_name: str, path: Path, manifest: str, knowledge: AgentKnowledge
+) -> None:
     """Raise ServiceError if the workload could not use the allocation that its new manifest requests."""
     own = [each.pod for each in decode_manifests(manifest.encode(), str(path)).pods]
     others = []
@@ -302,7 +308,7 @@ def _check_settings(clients: HostClients, service: str, slice_name: str, path: P
     size = Size.of(own)
     services.check_limits(clients.systemd, service, slice_name, size, Size.of([*own, *others]))
     if service:
-        services.check_own_cpus(clients.systemd, service, slice_name, clients.cgroups, clients.affinities)
+        check_own_cpus(clients.systemd, service, slice_name, clients.cgroups, clients.affinities, knowledge)
         if size.memory_bytes:
             services.check_memory_usage(clients.systemd, service, slice_name, size.memory_bytes, clients.cgroups)
         services.check_realtime_policy(clients.systemd, service, clients.forbids_realtime)

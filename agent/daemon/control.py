@@ -99,9 +99,7 @@ class ControlMethods:
             case "manifests":
                 return {"directory": str(manifest_directory(self.state_manager.rules.options.manifests))}
             case "pin-slice":
-                name = require_workload_slices(self.enforcement).slice_path(str(params.get("uid", ""))).name
-                abandoned = list(self._find_abandoned_pins()) if "uid" in params else []
-                return {"slice": name, "abandoned": abandoned, "queueLabel": self.queue_label}
+                return self._describe_slice(params)
             case "pin-confirm":
                 with self.pins.without_grace_period():
                     return {"reclaiming": not self._confirm_pin(str(params.get("manifest", "")))}
@@ -185,6 +183,15 @@ class ControlMethods:
         return {"directory": str(own), "steps": encode_steps(plan)}
 
     # --- pin ---
+
+    def _describe_slice(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the slice of a pin, and what `pinfold pin` needs for its checks."""
+        return {
+            "slice": require_workload_slices(self.enforcement).slice_path(str(params.get("uid", ""))).name,
+            "abandoned": list(self._find_abandoned_pins()) if "uid" in params else [],
+            "queueLabel": self.queue_label,
+            "affinities": self.host.list_remembered_affinities() if self.host is not None else {},
+        }
 
     def _verify_host_workloads(self) -> None:
         """Verify the cpusets of the `pinfold pin` workloads now.

@@ -195,6 +195,10 @@ class HostIsolation:
         is_watching = IsolationTarget.SERVICES in report.goal.parts & self._goal.parts and not self._is_stalled()
         return report.result.layout.units.confinements if is_watching and report.result.layout is not None else None
 
+    def list_remembered_affinities(self) -> dict[str, str]:
+        """Return by PID the CPUs that services' processes have chosen, which a change of their cpuset may have reset."""
+        return {str(affinity.pid): str(affinity.cpus) for affinity in self._isolator.remembered_affinities}
+
     def problems(self) -> tuple[str, ...]:
         """Return a message for each host isolation failure, such as IRQs that could not be moved or restored."""
         stalled = (

@@ -13,18 +13,15 @@ from pathlib import Path, PurePosixPath
 
 from agent.errors import BadInputError
 from agent.formats.unit_files import default_template_slice, unit_cgroup
-from agent.model.plurals import format_cpus
 from agent.node.cgroups import realtime
 from agent.node.cgroups.files import KernelCgroupFiles, cgroup_and_descendants, parse_counters
 from agent.node.cgroups.limits import describe_unit_remedy, read_unit_limits
 from agent.node.cgroups.systemd import SystemdBus
 from agent.node.cgroups.v2 import subtract_cache
-from agent.node.host.processes import AffinityReader
 from agent.policy.cgroups.limits import MEMORY_HIGH, MEMORY_LIMIT, MEMORY_MAX, Size, format_limits, lower_limits
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from agent.policy.cgroups.systemd_units import NO_SETS, properties_of
 from agent.policy.go_text import print_bytes
-from agent.policy.own_affinity import find_affinity_command
 from agent.policy.pods.host_workloads import detect_container_engine, is_template, loadable_unit, uid_of_workload_slice
 
 PIN_MARK = "# Written by `pinfold pin`; `pinfold unpin` removes it."  # the first line of its files
@@ -36,7 +33,6 @@ _OWN_CPUSET = ("AllowedCPUs", "AllowedMemoryNodes")
 _OWN_PLACEMENT = ("CPUAffinity", *_OWN_CPUSET, "NUMAMask")
 _REALTIME_POLICIES = {os.SCHED_FIFO: "fifo", os.SCHED_RR: "rr"}
 _LISTED_INSTANCES = 3
-_MAX_SCRIPT_BYTES = 1 << 18
 _MIB = 1 << 20
 _FILES = KernelCgroupFiles()
 _DROP_IN = "zz-pinfold.conf"  # drop-ins apply in lexical order, and `systemctl edit` writes override.conf
@@ -151,56 +147,9 @@ def list_service_cgroups(bus: SystemdBus, service: str) -> list[PurePosixPath]:
     return [PurePosixPath(path) for path in paths if path]
 
 
-def check_own_cpus(bus: SystemdBus, service: str, target_slice: str, mount: Path, reader: AffinityReader) -> None:
-    """Raise ServiceError if the service chooses its own CPUs, and so would fail to start in its slice.
-
-    A start script is judged by its processes. Its text is searched only if they do not show whether it runs `taskset`.
-    """
-    groups = list_service_cgroups(bus, service)
-    if any(group.parent.name == target_slice for group in groups):
-        return  # it has started there, and `pinfold status` checks its affinity
-    found = reader.read_cgroups(
-        str(path.relative_to(mount)) for group in groups for path in _list_cgroup_tree(mount / group)
-    )
-    # `taskset -p` changes only the main thread, which a program may also do for itself.
-    processes = (process for each in found.values() for process in each.affinities.items())
-    is_unclear = not found or any(reader.read_thread(pid) != cpus for pid, cpus in processes)
-    quoted, scripts = shlex.quote(service), list[str]()
-    for setting in ("ExecStart", "ExecStartPost"):
-        for program, arguments, *_ in bus.get_unit_property(loadable_unit(service), "Service", setting):
-            if command := find_affinity_command(" ".join(arguments)):
-                raise ServiceError(
-                    f"{service} sets its own CPUs or NUMA nodes with `{command}`, which conflicts with pinning",
-                    hint=f"remove it from {setting}= with `systemctl edit --full {quoted}`, and restart the service",
-                )
-            scripts += [program, *arguments[1:]] if is_unclear else []
-    for script in scripts:
-        if command := find_affinity_command(_read_script(script), is_script=True):
-            raise ServiceError(
-                f"{service} sets its own CPUs or NUMA nodes with `{command}` in {script}, which conflicts with pinning",
-                hint="remove that command; if the script skips it, start the service before you pin it",
-            )
-    if own := {pid: cpus for each in found.values() for pid, cpus in each.own.items()}:
-        raise ServiceError(
-            f"{service} sets its own CPUs, which conflicts with pinning: "
-            f"its process {min(own)} may use only {format_cpus(own[min(own)])}",
-            hint="remove taskset or numactl from its start script, or disable the program's own affinity setting, and "
-            "restart it; if the program only chooses among the CPUs that it is given, stop it before you pin it",
-        )
-
-
-def _list_cgroup_tree(directory: Path) -> list[Path]:
+def list_cgroup_tree(directory: Path) -> list[Path]:
+    """Return the directories of a cgroup and of all cgroups below it."""
     return [Path(each) for each in cgroup_and_descendants(str(directory), _FILES)]
-
-
-def _read_script(path: str) -> str:
-    """Return the text of a shell script; "" for any other argument of a command."""
-    with suppress(OSError):
-        if path.startswith("/") and Path(path).is_file() and Path(path).stat().st_size:
-            with Path(path).open("rb") as file:
-                text = file.read(_MAX_SCRIPT_BYTES).decode(errors="replace")
-            return text if re.match(r"#!.*sh\b", text) or path.endswith(".sh") else ""
-    return ""
 
 
 def check_memory_usage(bus: SystemdBus, service: str, target_slice: str, limit_bytes: int, mount: Path) -> None:
@@ -222,7 +171,7 @@ def _read_usage_without_cache(directory: Path) -> int:
         stat = parse_counters(_FILES.read(f"{directory}/memory.stat"))
         return subtract_cache(int(_FILES.read(f"{directory}/memory.current")), stat)
     except OSError:  # the unit has no memory accounting
-        return sum(size for group in _list_cgroup_tree(directory) for size in _read_process_memory(group))
+        return sum(size for group in list_cgroup_tree(directory) for size in _read_process_memory(group))
 
 
 def _read_process_memory(directory: Path) -> Iterator[int]:

@@ -21,5 +21,6 @@ more pod could be allocated.
 confinement.py finds the host units that are confined to certain CPUs, and own_affinity.py the processes that confine
 themselves. avoidance.py keeps new allocations off those CPUs, and host_isolation.py keeps the host off exclusive CPUs.
 interference_causes.py identifies what still disturbs them.
+start_commands.py finds `taskset` in the commands of a service, whose scripts shell_words.py and shell_flow.py read.
 occupancy.py and podresources.py report the current allocations. startup_taint.py decides when a new node may get pods.
 """

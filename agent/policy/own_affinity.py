@@ -1,4 +1,4 @@
-"""Recognizes the host processes and commands that choose their own CPUs, as with `taskset` and `numactl`.
+"""Recognizes the host processes that choose their own CPUs, as with `taskset` and `numactl`.
 
 Such a program fails with EINVAL at its next start if its cgroup has none of these CPUs. Source: sched_setaffinity(2),
 taskset(1), numactl(8).
@@ -6,8 +6,7 @@ taskset(1), numactl(8).
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from agent.model.cpuset import CPUSet, union
@@ -16,11 +15,6 @@ from agent.policy.confinement import PROCESS, Confinement, is_narrow, is_system_
 # How long a service's CPUs count after its process has exited. A restart needs them before the new process has them.
 REMEMBERED_SECONDS = 60.0
 _CPUS_PER_WORKER = 2  # one core
-_SEPARATORS = re.compile(r"[;&|()`\n]")
-_COMMENT = re.compile(r"(?<!\S)#.*")
-_NUMACTL_LIST = re.compile(r"(?:-[CNm]|--(?:physcpubind|cpunodebind|cpubind|membind))=?(.*)")
-_NUMACTL_VALUE = re.compile(r"-[CNmipPw]|--[a-z-]*(?:bind|interleave|preferred|preferred-many)")  # options with a value
-_LITERAL = re.compile(r"!?(?:0x)?[0-9a-f][-0-9a-f,:]*", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,40 +98,3 @@ def find_confined_services(found: Mapping[str, CgroupProcesses]) -> dict[str, CP
         for name, each in found.items()
         if is_system_service(name) and each.own and len(each.own) == len(each.affinities)
     }
-
-
-def find_affinity_command(text: str, *, is_script: bool = False) -> str:
-    """Return the first `taskset` or `numactl` command that names CPUs or NUMA nodes, up to that list; otherwise "".
-
-    is_script: ignore a list in a variable, because a script usually skips the command if the variable is empty.
-    """
-    for command in _SEPARATORS.split(_COMMENT.sub("", text).replace("\\\n", " ")):
-        words = [word.strip("'\"") for word in command.split()]
-        for index, word in enumerate(words):
-            program = word.rpartition("/")[2]
-            if program in ("taskset", "numactl") and not {"echo", "printf"}.intersection(words[:index]):
-                arguments = words[index + 1 :]
-                count, value = _find_taskset_list(arguments) if program == "taskset" else _find_numactl_list(arguments)
-                if _LITERAL.fullmatch(value) or (not is_script and value.startswith(("$", "%"))):
-                    return " ".join((program, *arguments[:count]))
-    return ""
-
-
-def _find_taskset_list(arguments: Sequence[str]) -> tuple[int, str]:
-    """Return the number of arguments up to the list, and the list. `taskset -p PID` has none."""
-    operands = [index for index, word in enumerate(arguments) if not word.startswith("-")]
-    return (operands[0] + 1, arguments[operands[0]]) if len(operands) > 1 else (0, "")
-
-
-def _find_numactl_list(arguments: Sequence[str]) -> tuple[int, str]:
-    """Return the number of arguments up to the first absolute list, and that list. "all" and "+0" are relative."""
-    for index, word in enumerate(arguments):
-        if found := _NUMACTL_LIST.fullmatch(word):
-            count, value = (index + 1, found[1]) if found[1] else (index + 2, "".join(arguments[index + 1 : index + 2]))
-            if value != "all" and not value.startswith("+"):
-                return count, value.strip("'\"")
-        elif word == "--" or (
-            not word.startswith("-") and not (index and _NUMACTL_VALUE.fullmatch(arguments[index - 1]))
-        ):
-            break  # the program, whose own options follow
-    return 0, ""

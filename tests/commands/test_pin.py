@@ -23,6 +23,7 @@ from agent.commands.status import format_pod_table
 from agent.daemon.backends import build_observe_only_enforcement
 from agent.daemon.confined_units import ConfinedUnits
 from agent.daemon.enforcement import Enforcement
+from agent.daemon.host_isolation import HostIsolation
 from agent.daemon.host_workloads import PinWatch
 from agent.daemon.state import LoopOptions
 from agent.errors import AgentError
@@ -38,6 +39,7 @@ from agent.node.cgroups.systemd import SystemdBus
 from agent.node.cgroups.units import UnitWriter
 from agent.node.host.processes import AffinityReader
 from agent.policy.managers import ManagerConfig, start
+from agent.policy.own_affinity import RememberedAffinity
 from agent.policy.pods.cpu_preferences import parse_preferences
 from agent.serve.control import ControlServer
 from agent.serve.control_client import ControlClient
@@ -64,6 +66,10 @@ SERVICE = {
     "ConsistsOf": ["exporter.service"],
     "ExecStart": [],
     "ExecStartPost": [],
+    "ExecStartPre": [],
+    "Environment": [],
+    "EnvironmentFiles": [],
+    "WorkingDirectory": "",
     "Result": "success",
     "KillMode": "control-group",
     "Slice": "system.slice",
@@ -72,6 +78,12 @@ SERVICE = {
 }
 STATIC_MEMORY = nodes.managers(T8, memory_policy="Static")
 SIGNATURES = {str: "s", bool: "b", int: "t", bytes: "ay"}
+LIST_SIGNATURES = {
+    "ExecStart": "a(sas)",
+    "ExecStartPost": "a(sas)",
+    "ExecStartPre": "a(sasb)",
+    "EnvironmentFiles": "a(sb)",
+}
 
 
 class Node:
@@ -96,7 +108,7 @@ class Node:
         match member:
             case "Get":
                 value = self.property(re.sub("_(..)", lambda m: chr(int(m[1], 16)), self.manager.path), body[1])
-                kind = SIGNATURES.get(type(value), "a(sas)" if body[1].startswith("ExecStart") else "as")
+                kind = SIGNATURES.get(type(value), LIST_SIGNATURES.get(body[1], "as"))
                 return "v", ((kind, value),)
             case "ListUnitsByPatterns":
                 return "a(ss)", ([(unit, "") for unit in sorted(self.active) if fnmatch(unit, body[1][0])],)
@@ -170,12 +182,12 @@ class Node:
         )
 
     @contextmanager
-    def agent(self, enforcement=None, managers=None, boot="this-boot", units=None):
+    def agent(self, enforcement=None, managers=None, boot="this-boot", units=None, **parts):
         with (
             started(
                 self.folder / "state", rules(managers, boot_id=boot, options=LoopOptions(manifests=self.manifests))
             ) as state_manager,
-            looping(state_manager, enforcement or self.enforcement(), units=units) as daemon,
+            looping(state_manager, enforcement or self.enforcement(), units=units, **parts) as daemon,
             ControlServer(self.folder / "control.sock", daemon.call),
         ):
             yield
@@ -765,6 +777,78 @@ def test_a_start_script_is_judged_by_its_processes_or_else_by_its_text(node):
     assert node.files() == {}
     node.threads[PID] = CPUSet.parse("0-7")
     assert "exclusive CPU 1" in node.pin(cpu="1")[0]
+
+
+def run_script(node, text):
+    (script := node.folder / "gateway.sh").write_text(text)
+    node.db["ExecStart"] = [("/bin/sh", ["/bin/sh", str(script)])]
+    node.restart()
+    node.threads[PID] = CPUSet.parse("0-7")
+
+
+def test_a_script_that_always_runs_taskset_is_rejected_whatever_its_process_shows(node):
+    run_script(node, "exec taskset 0x20 sleep infinity\n")
+    with pytest.raises(AgentError, match=r"`taskset 0x20` in .*gateway\.sh"):
+        node.pin(cpu="1")
+    assert node.files() == {}
+
+
+def test_a_process_in_a_restricted_cpuset_does_not_show_that_its_script_skipped_taskset(node):
+    run_script(node, "[ -e /etc/fast ] && exec taskset -c 5 db\nexec db\n")
+    node.kernel.write(node.kernel.root / "system.slice/cpuset.cpus", "0-5")
+    node.threads[PID] = CPUSet.parse("0-5")
+    with pytest.raises(AgentError, match="`taskset -c 5`"):
+        node.pin(cpu="1")
+
+
+def test_an_affinity_that_the_agent_remembers_counts_only_while_its_process_runs(machine):
+    isolator = ScriptedHost(machine.folder / "host").isolator()
+    isolator._remembered = [RememberedAffinity("system.slice/db.service", PID, CPUSet.parse("5"), 0.0)]
+    with machine.agent(host=HostIsolation(isolator, frozenset, enforces=False)):
+        run_script(machine, "exec db\n")
+        with pytest.raises(AgentError, match=f"its process {PID} may use only CPU 5"):
+            machine.pin(cpu="1")
+        machine.restart(PID + 1)
+        machine.threads[PID + 1] = CPUSet.parse("0-7")
+        assert "exclusive CPU 1" in machine.pin(cpu="1")[0]
+
+
+def test_the_environment_and_directory_of_the_unit_are_used_to_read_its_script(node):
+    (node.folder / "defaults").write_text('# comment\nCPUS="2-3"\n')
+    (node.folder / "start").write_text('[ -n "$CPUS" ] && exec $TOOL -c "$CPUS" db\nexec db\n')
+    node.db["ExecStart"] = [("/bin/sh", ["/bin/sh", "start"])]
+    node.db |= {"Environment": ["TOOL=taskset"], "WorkingDirectory": f"!{node.folder}"}
+    node.db["EnvironmentFiles"] = [("/missing", True), (str(node.folder / "defaults"), False)]
+    with pytest.raises(AgentError, match="`taskset -c 2-3`"):
+        node.pin(cpu="1")
+    (node.folder / "defaults").write_text("CPUS=\n")
+    assert "exclusive CPU 1" in node.pin(cpu="1")[0]
+
+
+@pytest.mark.parametrize(
+    ("command", "may_fail", "is_rejected"),
+    [
+        ("taskset -c 2 warm-up", False, True),
+        ("taskset -c 2 warm-up", True, False),
+        ("taskset -pc 0 17", False, False),
+        ("numactl --membind=0 warm-up", False, False),
+    ],
+)
+def test_a_command_before_the_start_is_rejected_only_if_it_would_fail_the_start(node, command, may_fail, is_rejected):
+    node.db["ExecStartPre"] = [(f"/usr/bin/{command.split()[0]}", command.split(), may_fail)]
+    if is_rejected:
+        with pytest.raises(AgentError, match="`taskset -c 2`"):
+            node.pin(cpu="1")
+    else:
+        assert "exclusive CPU 1" in node.pin(cpu="1")[0]
+
+
+def test_a_running_script_may_bind_its_memory_unless_the_pin_does(machine):
+    run_script(machine, "exec numactl --membind=1 db\n")
+    with machine.agent(managers=STATIC_MEMORY), pytest.raises(AgentError, match="`numactl --membind=1`"):
+        machine.pin(cpu="1", memory="64Mi")
+    with machine.agent():
+        assert "exclusive CPU 1" in machine.pin(cpu="1")[0]
 
 
 def test_a_service_that_inherits_the_affinity_of_systemd_can_be_pinned(node):

@@ -12,6 +12,7 @@ from typing import Any
 
 from tests.node_vm.guest import CGROUP, exhaustive, install_unit, properties, run_steps, sh, status, until
 from tests.node_vm.inside import manifest, pod, scope_of
+from tests.node_vm.inside_services import pinfold
 
 CONFIG = 'cpuManagerPolicy: static\nreservedSystemCPUs: "0-1"\n'
 KEY = Path("/etc/pinfold/config.d/isolation.yaml")
@@ -271,6 +272,33 @@ def hand_pinned_units() -> Any:
     return seen
 
 
+def pin_hand_pinned_services() -> Any:
+    """Pin services whose affinity the kernel has reset, because host isolation has changed their cpuset for another pin."""
+    scripts = {"gateway": "exec taskset 0x20 sleep infinity", "honest": "taskset -p $$ # 0x20\nexec sleep infinity"}
+    for name, text in scripts.items():
+        Path(f"/opt/{name}.sh").write_text(f"{text}\n")
+    Path("/opt/launcher").symlink_to("/usr/bin/taskset")  # no text shows that this program sets its affinity
+    files = {f"{name}.service": f"[Service]\nExecStart=/bin/sh /opt/{name}.sh\n" for name in scripts}
+    files["program.service"] = "[Service]\nExecStart=/opt/launcher 0x20 sleep infinity\n"
+    write_units(files)
+    sh("systemctl", "start", *files)
+    until(lambda: set(affinities("gateway", "program").values()) == {"5"}, "taskset")
+    set_key(on=True)
+    seen: dict[str, Any] = {"honest": pinfold("pin", "honest", "--cpu=1")}
+    settled()
+    seen["hidden"] = affinities("gateway", "program")
+    seen |= {name: pinfold("pin", name, "--cpu=1") for name in ("gateway", "program")}
+    seen["restart"] = sh("systemctl", "restart", *files)
+    until(lambda: set(affinities("gateway", "program").values()) == {"5"}, "taskset")
+    seen["restarted"] = affinities("honest")
+    sh("systemctl", "stop", *files)
+    pinfold("unpin", "honest")
+    set_key(on=False)
+    for name in files:
+        (UNITS / name).unlink()
+    return seen
+
+
 def banned() -> str:
     from agent.node.machine.sysfs import parse_mask
 
@@ -362,7 +390,7 @@ if __name__ == "__main__":
     run_steps(
         (
             *(start, busy_service, first_instruction, daemon_reload, new_irq, key_removed, moved_irq, release),
-            *(key_removed_after_kill, hand_pinned_units, irqbalance, killed_at_writes),
+            *(key_removed_after_kill, hand_pinned_units, pin_hand_pinned_services, irqbalance, killed_at_writes),
         ),
         (),
     )

@@ -105,6 +105,15 @@ def test_new_pod_avoids_the_only_cpu_of_a_unit(everything: Seen) -> None:
     assert step(everything, "hand_pinned_units")["third"] in ("6", "7")  # the kubelet would choose CPU 3
 
 
+def test_pin_rejects_a_service_whose_own_affinity_host_isolation_has_hidden(everything: Seen) -> None:
+    seen = step(everything, "pin_hand_pinned_services")
+    print(seen)
+    assert "`taskset 0x20` in /opt/gateway.sh" in seen["gateway"]["error"]
+    assert "may use only CPU 5" in seen["program"]["error"]
+    assert seen["restart"]["code"] == 0
+    assert f"exclusive CPU {seen['restarted']['honest']} " in seen["honest"]["said"]
+
+
 def test_unit_files_are_read_as_systemd_reads_them(everything: Seen) -> None:
     seen = step(everything, "hand_pinned_units")
     assert seen["files"] == seen["systemd"]

@@ -223,6 +223,11 @@ class Isolator:
         inputs = _ConfinementInputs(cpusets, cpusets, units.settings, union(nodes.values()))
         return inputs.find_confinements(list_process_confinements(self._read_processes(inputs, before))), units
 
+    @property
+    def remembered_affinities(self) -> Sequence[RememberedAffinity]:
+        """The CPUs that the processes of system services have chosen, even if the kernel has reset them since."""
+        return self._remembered
+
     def reread_processes(self) -> tuple[Confinement, ...]:
         """Return the confinements of the last pass, with the present affinities of processes, which cannot be watched."""
         if (inputs := self._watched) is None:

@@ -45,6 +45,10 @@ class AffinityReader:
             threads = [int(each) for each in self._files.children(f"{self._proc}/{pid}/task")]
         return {cpus for thread in threads if (cpus := self.read_thread(thread))}
 
+    def read_allowed_cpus(self, cgroup: str) -> CPUSet:
+        """Return the effective CPUs of a cgroup, or of the host for ""; empty if they cannot be read."""
+        return self._read_allowed_cpus(cgroup, {})
+
     def read_cgroups(
         self, cgroups: Iterable[str], get_explained: Callable[[str], Collection[CPUSet]] = lambda cgroup: ()
     ) -> dict[str, CgroupProcesses]:

@@ -244,22 +244,30 @@ def pin_workload(
     holders = (
         {uid: each for uid, each in _fetch_admitted_pods(clients).items() if uid in abandoned} if abandoned else {}
     )
-    is_new = _fetch_pod_status(clients, pod) is None and not holders
-    preview = clients.agent.call("explain", {"manifest": text})["pods"][0]["json"] if is_new or queue else {}
+    is_admitted = _fetch_pod_status(clients, pod) is not None
+    is_new = not is_admitted and not holders
+    needs_preview = is_new or queue or MEMORY in resource_limits
+    preview = clients.agent.call("explain", {"manifest": text})["pods"][0]["json"] if needs_preview else {}
     if is_new and not preview["admitted"] and not preview.get("queue", {}).get("victims"):
         raise PinRejectedError(f"pod default/{pod} does not fit: {preview['message']}", hint=preview["hint"] or None)
+    may_fit = not is_admitted or holders or preview.get("admitted", True)  # otherwise the page cache would go in vain
+    if MEMORY in limits and may_fit and answer.get("preparesMemory"):
+        _wait_for_agent(clients, pod, "pin-memory", {"uid": pod_uid(pod), "bytes": limits[MEMORY].value()})
     started = time.time()
     with ExitStack() as undo:
         undo.callback(_request_reconcile, clients)
-        _replace_file_with_rollback(path, text, undo)
-        _confirm_allocation(clients, pod, text)
-        # Move the service only after the agent confirms the allocation, so that it cannot start in a slice without
-        # CPUs.
-        if service and _set_service_slice(clients, service, unit, undo):
-            # The reload may have loaded settings that were not in effect before.
+        # A service must not start in a slice without CPUs, so a new pod is admitted first. Any other is changed last,
+        # because a rollback cannot always return its CPUs.
+        if not is_admitted:
+            _apply_manifest(clients, pod, path, text, undo)
+        is_reloaded = bool(service) and _set_service_slice(clients, service, unit, undo)
+        if is_reloaded:  # that may have loaded settings that were not in effect before
             services.check_pinnable(clients.systemd, service, unit)
             _check_settings(clients, service, unit, path, text, knowledge)
-            _confirm_allocation(clients, pod, text)
+        if is_admitted:
+            _apply_manifest(clients, pod, path, text, undo)
+        elif is_reloaded:
+            _wait_for_agent(clients, pod, "pin-confirm", {"manifest": text})
         status = _fetch_pod_status(clients, pod)
         if status is None:
             raise AgentError(f"{path} was removed while the command was running", hint="run the command again")
@@ -314,10 +322,16 @@ def _check_settings(
         services.check_realtime_policy(clients.systemd, service, clients.forbids_realtime)
 
 
-def _confirm_allocation(clients: HostClients, pod: str, manifest: str) -> None:
-    """Wait until the agent has applied the manifest. Raises AgentError if it does not."""
+def _apply_manifest(clients: HostClients, pod: str, path: Path, manifest: str, undo: ExitStack) -> None:
+    """Write the manifest, and wait until the agent has applied it. Raises AgentError if it does not."""
+    _replace_file_with_rollback(path, manifest, undo)
+    _wait_for_agent(clients, pod, "pin-confirm", {"manifest": manifest})
+
+
+def _wait_for_agent(clients: HostClients, pod: str, method: str, params: Mapping[str, Any]) -> None:
+    """Repeat a request for as long as the agent is reclaiming memory or CPUs for the pod. Raises AgentError."""
     deadline = time.monotonic() + _RECLAIM_SECONDS
-    while clients.agent.call("pin-confirm", {"manifest": manifest}).get("reclaiming"):
+    while clients.agent.call(method, params).get("reclaiming"):
         if time.monotonic() > deadline:
             why = f"{RECLAIM_IN_PROGRESS}, or evicted pods are still stopping"
             raise PinRejectedError(f"pod default/{pod} has not got its resources: {why}", hint="run the command again")
@@ -483,7 +497,8 @@ def _write_or_remove_file(path: Path, text: str | None) -> None:
 
 def _request_reconcile(clients: HostClients) -> None:
     with suppress(AgentError):  # do not mask the error that caused the rollback
-        clients.agent.call("look", {})
+        for _ in range(2):  # an edit other than a resize counts once the agent has read it twice
+            clients.agent.call("look", {})
 
 
 def _format_pin_result(subject: str, service: str, slice_name: str, status: Mapping[str, Any]) -> Iterator[str]:

@@ -12,7 +12,13 @@ from agent.daemon.confined_units import BEFORE_ALLOCATING_SECONDS
 from agent.daemon.desired import DesiredSettings
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.host_isolation import HostIsolation, HostRestoreResult
-from agent.daemon.host_workloads import PinWatch, confirm_pod_pinned, manifest_directory, require_workload_slices
+from agent.daemon.host_workloads import (
+    PinWatch,
+    confirm_pod_pinned,
+    manifest_directory,
+    prepare_memory_limit,
+    require_workload_slices,
+)
 from agent.daemon.state import StateManager
 from agent.errors import AgentError, BadInputError
 from agent.formats.manifests import decode_manifests
@@ -100,6 +106,8 @@ class ControlMethods:
                 return {"directory": str(manifest_directory(self.state_manager.rules.options.manifests))}
             case "pin-slice":
                 return self._describe_slice(params)
+            case "pin-memory":
+                return {"reclaiming": not self._prepare_memory_limit(params)}
             case "pin-confirm":
                 with self.pins.without_grace_period():
                     return {"reclaiming": not self._confirm_pin(str(params.get("manifest", "")))}
@@ -191,7 +199,14 @@ class ControlMethods:
             "abandoned": list(self._find_abandoned_pins()) if "uid" in params else [],
             "queueLabel": self.queue_label,
             "affinities": self.host.list_remembered_affinities() if self.host is not None else {},
+            "preparesMemory": True,  # the method `pin-memory` exists
         }
+
+    def _prepare_memory_limit(self, params: Mapping[str, Any]) -> bool:
+        limit_bytes = params.get("bytes")
+        if not isinstance(limit_bytes, int) or limit_bytes <= 0:
+            raise BadInputError("pin-memory: `bytes` must be a positive integer", hint="run `pinfold pin`")
+        return prepare_memory_limit(str(params.get("uid", "")), limit_bytes, self.enforcement)
 
     def _verify_host_workloads(self) -> None:
         """Verify the cpusets of the `pinfold pin` workloads now.

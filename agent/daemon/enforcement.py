@@ -295,12 +295,16 @@ class Enforcement:
         plan = pins_of(intents, snapshot.groups, pool_change) if snapshot.groups or pool_change else PinPlan()
         pinned = {pin.key for pin in plan.pins if pin.key in snapshot.groups}
         resizing = in_progress(target.state)
-        limits = limits_to_check(plan, resizing)
+        # A pod that is not being resized may also run already, as after the loss of the state.
+        limits = limits_to_check(plan, target.state.pods)
         plan, held = hold_back(plan, limits, self.enforcer.prepare_memory_limits(limits))
         applied = self.enforcer.apply(plan)
         settings = {key: intents.of(key).settings for key in snapshot.groups if key not in pinned}
         self.enforcer.mark_converged(settings, is_complete=scope is None)
         faults: dict[CgroupKey, AgentError] = {**snapshot.unreadable, **applied.failed}
+        for limit in held:
+            if limit.key.pod not in resizing:  # a resize reports this in its own status
+                faults[limit.key] = AgentError(str(limit), hint="raise the limit, or make the workload free memory")
         if failed := {key.pod for key in applied.failed if key not in pinned and not isinstance(key, QOSCgroup)}:
             # pods that were written without being read
             pinned.update(key for key in self.located[0].groups if not isinstance(key, QOSCgroup) and key.pod in failed)

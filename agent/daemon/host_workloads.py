@@ -14,16 +14,18 @@ from agent.errors import AgentError
 from agent.kube.sources.manifests import ManifestListing
 from agent.model.pod import MEMORY, Pod
 from agent.model.state import PodPhase, PodRecord, ResizeState, State
-from agent.node.cgroups.errors import CgroupError
+from agent.node.cgroups.errors import CgroupError, CgroupTimeoutError
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.services import list_pinned_services
 from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.cgroups.pins import HeldBack
 from agent.policy.pods.host_workloads import CONTAINER, is_host_workload, systemd_service_for_pod
 from agent.policy.resize.state import same_sizes
 from agent.serve.control_client import PinRejectedError
 
 # How long a unit must be missing before its pin gives way to a pod that waits. A package upgrade may remove it briefly.
 MISSING_UNIT_SECONDS = 60.0
+_MEMORY_HINT = "request more memory, or make the workload free some; files in tmpfs and locked pages count as usage"
 
 
 class PinWatch:
@@ -142,6 +144,25 @@ def find_newly_running_pods(state: State, enforcement: Enforcement) -> list[str]
     return [uid for uid in waiting if enforcement.running_exec_containers(uid)]
 
 
+def prepare_memory_limit(uid: str, limit_bytes: int, enforcement: Enforcement) -> bool:
+    """Reclaim the page cache of a pin's slice above a new limit, and return False while the kernel is still doing so.
+
+    A resize does the same, but only after it has changed the CPUs, which the pod might not get back.
+    Raises PinRejectedError if the slice uses more than the limit, and CgroupError.
+    """
+    slices, hierarchy = require_workload_slices(enforcement), enforcement.hierarchy
+    key = ContainerCgroup(uid, CONTAINER)
+    if hierarchy is None or (group := slices.find().get(key)) is None:
+        return True
+    try:
+        usage_bytes = hierarchy.prepare_memory_limit(group, limit_bytes)
+    except CgroupTimeoutError:
+        return False
+    if usage_bytes is not None and usage_bytes > limit_bytes:
+        raise PinRejectedError(f"{group.name}: {HeldBack(key, limit_bytes, usage_bytes)}", hint=_MEMORY_HINT)
+    return True
+
+
 def _lowers_memory_limit(record: PodRecord) -> bool:
     """Return whether the pod's cgroup may still have a higher memory limit than the pod requests."""
     actual = record.resize.actual or record.pod  # the larger of the old and the new size
@@ -162,7 +183,7 @@ def confirm_pod_pinned(
     if record is not None and (why := record.resize.error or record.resize.message):
         hint = "request different resources, or run `pinfold unpin`, restart the workload and pin it again"
         if record.resize.error and _lowers_memory_limit(record):
-            hint = "request more memory, or make the workload free some; files in tmpfs and locked pages count as usage"
+            hint = _MEMORY_HINT
         lacks_room = record.resize.state is ResizeState.DEFERRED
         raise PinRejectedError(f"pod {name} cannot be resized: {why}", hint=None if lacks_room else hint)
     key, target = ContainerCgroup(pod.uid, CONTAINER), state_manager.snapshot.enforcement_target

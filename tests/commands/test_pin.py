@@ -190,7 +190,7 @@ class Node:
             looping(state_manager, enforcement or self.enforcement(), units=units, **parts) as daemon,
             ControlServer(self.folder / "control.sock", daemon.call),
         ):
-            yield
+            yield state_manager
 
     def pin(self, name="db", *, container=False, queue=None, preemptible=None, prefer=None, **sizes):
         amounts = {resource: Quantity.parse(text) for resource, text in sizes.items()}

@@ -11,6 +11,7 @@ from agent.daemon.inbox import Inbox
 from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
 from agent.daemon.observe import PodSources
 from agent.daemon.publish import Publisher
+from agent.daemon.queue_access import QueueAccess
 from agent.daemon.state import StateManager
 from agent.serve.health import HealthChecks
 from agent.serve.node_view import NodeSnapshots
@@ -27,6 +28,7 @@ def looping(
     meter=None,
     views=None,
     units=None,
+    queues=None,
     **outputs,
 ) -> Iterator[Daemon]:
     """Run a daemon whose periodic resync never fires."""
@@ -36,7 +38,13 @@ def looping(
         inbox or Inbox(),
         state_manager,
         enforcement,
-        LoopInputs(sources=PodSources(sources, health_checks), gate=gate, meter=meter, units=units),
+        LoopInputs(
+            sources=PodSources(sources, health_checks),
+            gate=gate,
+            meter=meter,
+            units=units,
+            queues=queues or QueueAccess(),
+        ),
         LoopOutputs(publisher=publisher, health_checks=health_checks, counters=Counters(), **outputs),
     )
     daemon.run_first_iteration()

@@ -92,6 +92,16 @@ def test_reclaimed_room_is_kept_but_the_rest_is_not(evicting):
     assert (host.sizes(), host.state.pods["small"].resize.state) == ({"small": 1, "urgent": 4}, ResizeState.DEFERRED)
 
 
+def test_pin_with_new_preferences_does_not_grow_into_the_room_of_the_reclaimer(start):
+    host = start()
+    host.put("pin.db", "", 1)
+    host.put("batch", "research", 4, MARKED, runs=True)
+    host.set_queues(queue("prod", 5, priority=200), queue("research", 1))
+    host.put("urgent", "prod", 5)
+    host.put("pin.db", "", 3, metadata={"annotations": {"pinfold.dev/cpu-preferences": "numa-node=0"}})
+    assert (host.sizes(), host.reasons()["pin.db"]) == ({"pin.db": 1, "batch": 4}, "RoomReserved")
+
+
 def test_new_pod_waits_if_the_reclaimer_needs_the_free_cpus(start):
     host = start()
     host.put("fixed", "research", 3)

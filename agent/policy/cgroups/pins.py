@@ -217,7 +217,7 @@ class HeldBack:
 
 
 def limits_to_check(plan: PinPlan, resizing: Collection[str]) -> dict[PodCgroup | ContainerCgroup, int]:
-    """Return the new memory limits of the pods being resized, by cgroup.
+    """Return the new memory limits of the pods with these UIDs, by cgroup.
 
     The caller must compare each limit with the cgroup's current memory usage before writing it.
     """

@@ -7,9 +7,10 @@ runs these steps (steps.py) in order:
 2. `release_unknown`: allocations of pods that have no record.
 3. `finish_reclaim`: pods that were evicted for a pod of another queue (reclaim.py), and that pod.
 4. `replace_lost`: pods whose CPUs or NUMA nodes did not come back after a reboot (../repair/replacement.py).
-5. `try_resizes`: pending resizes, in the kubelet's order (../resize).
-6. `place`: unplaced pods, which a kubelet runs although their allocation did not fit.
-7. `admit_new`: desired pods that are not admitted yet (../admission), if their queues allow it (queue_gate.py).
+5. `change_pins`: `pinfold pin` pods with new CPU preferences or a new queue (pin_changes.py).
+6. `try_resizes`: pending resizes, in the kubelet's order (../resize).
+7. `place`: unplaced pods, which a kubelet runs although their allocation did not fit.
+8. `admit_new`: desired pods that are not admitted yet (../admission), if their queues allow it (queue_gate.py).
 
 Resources that one step releases are available to the next, so running pods take precedence over unplaced pods, and
 those over new pods.
@@ -25,6 +26,7 @@ Rules and their sources:
 * So is a pod that was deleted by force and still runs. The kubelet gives its CPUs to the next pod at once.
 * A kubelet's admission is final (beside_kubelet.py). A pod whose allocation does not fit runs in the shared pool,
   `unplaced`, and is retried.
+* A running manifest pod gets a new size only in `start_resize`, so that its limits are checked against its usage.
 * Resizes are tried in the order of KEP-1287: first those that increase nothing, then by priority.
 
 Example: 8 CPUs, CPU 0 reserved. A kubelet lists the running pods a (2 CPUs), b (4) and c (3):

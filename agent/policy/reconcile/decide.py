@@ -19,6 +19,7 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.desired import with_uids
 from agent.policy.reconcile.devices import misaligned
 from agent.policy.reconcile.observation import Decision, DecisionKind, Observation, Plan, ReconciliationScope, Refused
+from agent.policy.reconcile.pin_changes import change_pins
 from agent.policy.reconcile.reclaim import finish_reclaim
 from agent.policy.reconcile.steps import (
     Reconciliation,
@@ -101,6 +102,7 @@ def _decide(
     # a pod that replaces a just-terminated one of the same name gets a new UID
     wanted = finish_reclaim(run, with_uids(run.state, scope.wanted, seen.fresh_uids, waiting))
     replace_lost(run)
+    change_pins(run)
     try_resizes(run, retry=retry)
     free = retry or run.released or run.resized
     place(run, retry=free)

@@ -70,4 +70,4 @@ def _can_skip_pod(managers: Managers, state: State, record: PodRecord, desired: 
     alone = replace(state, pods={record.pod.uid: record})
     trial = Reconciliation(managers, _ANY_NODE, alone, Observation(), alone, PodAmounts())
     follow_known(trial, with_uids(state, [desired]))
-    return trial.state is alone and not trial.refused
+    return trial.state is alone and not trial.changed_pins

@@ -13,7 +13,7 @@ from functools import partial
 
 from agent.model.derived import without_key
 from agent.model.plurals import format_cpus
-from agent.model.pod import CPU_PREFERENCES, Pod
+from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import Affinity, FirstGrant, Grants, PodPhase, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
@@ -23,13 +23,8 @@ from agent.policy.grants import free_again, hold_back, holds, init_containers_en
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
 from agent.policy.node_fit import NodeCapacity, PodAmounts, describe_resize_reservations
-from agent.policy.pods.charge import combine_sizes, pod_with_resources_in_use
-from agent.policy.pods.cpu_preferences import (
-    grant_preferences,
-    granted_preferences,
-    has_other_request,
-    with_requests_of,
-)
+from agent.policy.pods.charge import pod_with_resources_in_use
+from agent.policy.pods.cpu_preferences import grant_preferences
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import (
@@ -47,7 +42,7 @@ from agent.policy.reconcile.beside_kubelet import (
 from agent.policy.reconcile.desired import goes_on, speakers, without_record
 from agent.policy.reconcile.devices import asks_for_a_place, awaited, awaiting, devices_for_admission, is_awaiting
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Refused
-from agent.policy.reconcile.preferences import follow_preferences
+from agent.policy.reconcile.preferences import follow_preferences, has_new_preferences
 from agent.policy.reconcile.queue_gate import (
     AWAITING_QUEUE,
     ROOM_RESERVED,
@@ -88,6 +83,7 @@ class Reconciliation:
     uids: Sequence[str] | None = None  # the existing pods to process; None for all
     rejected: Mapping[str, Refused] = field(default_factory=dict)  # `refused` of the previous reconciliation
     reclaimer: Pod | None = None  # the waiting pod for which the victims are being stopped
+    changed_pins: list[DesiredPod] = field(default_factory=list)  # for `pin_changes.change_pins`
 
     @property
     def victims(self) -> Collection[str]:
@@ -139,7 +135,7 @@ class Reconciliation:
 
         If another pod's memory decrease is not applied yet, its previous memory still counts as allocated.
         """
-        return hold_back(self.state.grants, (each for each in self.state.pods.values() if each is not record))
+        return hold_back(self.state.grants, (other for uid, other in self.state.pods.items() if uid != record.pod.uid))
 
     def hold_resized(self, grants: Grants, free: Grants, uid: str) -> None:
         """Store the node's allocations after a resize of this pod.
@@ -169,6 +165,11 @@ class Reconciliation:
     def ask_queue(self, pod: Pod, held: Pod | None = None) -> QueueVerdict:
         """Decide whether a manifest pod's queues allow it; see `QueueGate.check`."""
         return QueueVerdict() if self.seen.queues is None else self.seen.queues.check(self.state, pod, held)
+
+    def changes_queue(self, record: PodRecord, pod: Pod) -> bool:
+        """Return whether a pod's new version has another queue or preemptibility than its record."""
+        queues = self.seen.queues
+        return queues is not None and not is_in_same_queue(record.pod, pod, queues.label)
 
     def note_unchecked(self, pod: Pod, verdict: QueueVerdict) -> None:
         """Warn if a pod or resize was allowed without a check of its queue."""
@@ -218,15 +219,17 @@ def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
             elif not _is_pod_confirmed_gone(run, uid):
                 continue
         if each is not None and goes_on(record, each):
-            if is_host_workload(uid) and _has_new_preferences(run, record.pod, each.pod):
-                _admit_again(run, record, each)
+            if is_host_workload(uid) and (
+                has_new_preferences(record.pod, each.pod, run.state.grants) or run.changes_queue(record, each.pod)
+            ):
+                run.changed_pins.append(each)
                 continue
             record, each = _update_preferences(run, record, each)
             record = _update_kubelet_pod_record(run, record, each)
             if admitted_by_kubelet(each.source):
                 _record_kubelet_resize(run, record, each)
-            elif _may_change_queue(run, record, each.pod):
-                _record_manifest_resize(run, _update_host_workload_record(run, record, each), each.pod)
+            else:
+                record_manifest_resize(run, update_host_workload_record(run, record, each), each.pod)
         else:
             _terminate_pod(run, record, is_listed_by_source=each is not None)
 
@@ -254,25 +257,6 @@ def _update_preferences(run: Reconciliation, record: PodRecord, desired: Desired
     return after, desired
 
 
-def _has_new_preferences(run: Reconciliation, pod: Pod, desired: Pod) -> bool:
-    """Return whether a pin's manifest has changed its preferences, or a rollback has dropped the granted ones."""
-    can_be_granted = CPU_PREFERENCES in desired.annotations and bool(run.state.grants.cpu.held_by(pod.uid))
-    is_edited = with_requests_of(pod, desired) is not pod
-    return (is_edited or can_be_granted) and has_other_request(desired, granted_preferences(pod))
-
-
-def _admit_again(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> None:
-    """Give a pin a new allocation, because its CPU preferences have changed. If it is rejected, it stays as it is."""
-    trial = replace(run, refused={}, decisions=[])
-    trial.release(record)
-    try_admit(trial, desired)
-    if desired.pod.uid in trial.state.pods:
-        run.state, run.released = trial.state, True
-        run.decisions += trial.decisions
-    elif (rejection := trial.refused.get(desired.pod.namespaced_name)) is not None:
-        run.refused[desired.pod.namespaced_name] = rejection
-
-
 def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> PodRecord:
     """Update the source, name and phase in the record of a kubelet-managed pod, and return the record."""
     if not admitted_by_kubelet(desired.source):
@@ -297,21 +281,7 @@ def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, desired: 
     return after
 
 
-def _may_change_queue(run: Reconciliation, record: PodRecord, pod: Pod) -> bool:
-    """Check a pin that changes its queue or preemptibility like a new pod. If it is rejected, it stays as it is."""
-    queues = run.seen.queues
-    if queues is None or not is_host_workload(record.pod.uid) or is_in_same_queue(record.pod, pod, queues.label):
-        return True
-    rule = run.managers.resize_rule
-    pod = combine_sizes(charged_pod(record, rule), pod, rule)
-    if not (verdict := run.ask_queue(pod)).allowed:
-        _reject_for_queue(run, pod, verdict, has_room=True)
-        return False
-    run.note_unchecked(pod, verdict)
-    return True
-
-
-def _update_host_workload_record(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> PodRecord:
+def update_host_workload_record(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> PodRecord:
     """Update the record of a host service that was pinned with `pinfold pin`.
 
     If the record was terminating, it becomes running again, because the service has been pinned again.
@@ -338,7 +308,7 @@ def _release_init_container_resources(run: Reconciliation, pod: Pod, container: 
         run.resized = True
 
 
-def _record_manifest_resize(run: Reconciliation, record: PodRecord, pod: Pod) -> None:
+def record_manifest_resize(run: Reconciliation, record: PodRecord, pod: Pod) -> None:
     """Record a change to a manifest's CPU or memory as a resize request, for `try_resizes` to process."""
     if record.unplaced is not None:
         if not same_sizes(record.pod, pod):
@@ -483,30 +453,20 @@ def _apply_kubelet_resize(run: Reconciliation, record: PodRecord, previous_pod: 
 def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
     desired, resize = record.resize.desired, record.resize
     assert desired is not None
-    rule = run.managers.resize_rule
-    in_use = partial(pod_with_resources_in_use, rule=rule)
-    running = map(in_use, run.state.pods.values())
     free = run.free_for(record)
-    verdict = decide_resize(run.managers, run.node, free, running, record, desired, run.amounts)
-    if verdict.reason == "OutOfmemory":
-        others = (each for each in run.state.pods.values() if each is not record)
-        verdict = replace(verdict, message=verdict.message + describe_resize_reservations("memory", others, in_use))
-    queue = run.ask_queue(desired, charged_pod(_find_earlier_record(run, record), rule))
+    verdict = decide_in_place(run, record, desired, free)
+    queue = run.ask_queue(desired, charged_pod(_find_earlier_record(run, record), run.managers.resize_rule))
     if why := run.seen.over_queue.get(desired.namespaced_name, queue.message if queue.allowed is False else ""):
         verdict = ResizeResult(ResizeState.INFEASIBLE, run.state.grants, OVER_QUEUE, why)
     after = answered(record, verdict)
     if verdict.state is not ResizeState.INFEASIBLE:
-        if queue.allowed is None or _takes_reclaimed_room(run, after, verdict, free):
+        if queue.allowed is None or resize_takes_reclaimed_room(run, after, verdict, free):
             if resize.state is ResizeState.INFEASIBLE and resize.reason != OVER_QUEUE:
                 run.put(answered(record, ResizeResult(ResizeState.PENDING, run.state.grants)))
             return False
         run.note_unchecked(desired, queue)
     if verdict.state is ResizeState.IN_PROGRESS:
-        run.hold_resized(verdict.grants, free, record.pod.uid)
-        if is_host_workload(record.pod.uid):  # a `pinfold pin` pod may shrink below its initial allocation
-            after = replace(after, first=after.first.within(run.state.grants, record.pod.uid))
-        run.put(after)
-        run.say(DecisionKind.RESIZE_STARTED, after.pod, trigger, resize_events.started(after.pod, resize.generation))
+        start_resize(run, after, verdict, free, trigger)
         return True
     if after != record:
         run.put(after)
@@ -520,13 +480,42 @@ def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
     return False
 
 
+def decide_in_place(run: Reconciliation, record: PodRecord, desired: Pod, free: Grants) -> ResizeResult:
+    """Decide on a resize that adds to or takes from the pod's allocation. `free` is from `Reconciliation.free_for`."""
+    in_use = partial(pod_with_resources_in_use, rule=run.managers.resize_rule)
+    running = map(in_use, run.state.pods.values())
+    verdict = decide_resize(run.managers, run.node, free, running, record, desired, run.amounts)
+    if verdict.reason != "OutOfmemory":
+        return verdict
+    others = (other for uid, other in run.state.pods.items() if uid != record.pod.uid)
+    return replace(verdict, message=verdict.message + describe_resize_reservations("memory", others, in_use))
+
+
+def start_resize(
+    run: Reconciliation, resized: PodRecord, verdict: ResizeResult, free: Grants, trigger: str = ""
+) -> None:
+    """Commit the new size of a manifest pod. Its limits are written once they cover its memory usage.
+
+    resized: the record that `answered` has returned for the verdict.
+    free: the allocations against which the resize was decided.
+    trigger: what has caused the retry of a deferred resize.
+    """
+    pod = resized.pod
+    run.hold_resized(verdict.grants, free, pod.uid)
+    if is_host_workload(pod.uid):  # a `pinfold pin` pod may shrink below its initial allocation
+        resized = replace(resized, first=resized.first.within(run.state.grants, pod.uid))
+    run.put(resized)
+    run.say(DecisionKind.RESIZE_STARTED, pod, trigger, resize_events.started(pod, resized.resize.generation))
+
+
 def _find_earlier_record(run: Reconciliation, record: PodRecord) -> PodRecord:
     """Return the record with the deferred resize that an edit has just replaced, if any: its queue has allowed that size."""
     before = run.before.pods.get(record.pod.uid, record)
     return before if before.resize.state is ResizeState.DEFERRED else record
 
 
-def _takes_reclaimed_room(run: Reconciliation, resized: PodRecord, verdict: ResizeResult, free: Grants) -> bool:
+def resize_takes_reclaimed_room(run: Reconciliation, resized: PodRecord, verdict: ResizeResult, free: Grants) -> bool:
+    """Return whether a resize would keep the reclaimer from fitting; see `start_resize` for the arguments."""
     if run.reclaimer is None:
         return False
     uid, grants = resized.pod.uid, run.state.grants
@@ -662,7 +651,7 @@ def try_admit(run: Reconciliation, desired: DesiredPod) -> None:
     is_checked = not admitted_by_kubelet(desired.source) and verdict.reason != INVALID_POD
     queue = run.ask_queue(pod) if is_checked else QueueVerdict()
     if queue.allowed is False or (queue.allowed is None and verdict.admitted):
-        _reject_for_queue(run, pod, queue, has_room=verdict.admitted)
+        reject_for_queue(run, pod, queue, has_room=verdict.admitted)
     elif (
         is_checked
         and verdict.admitted
@@ -685,7 +674,8 @@ def try_admit(run: Reconciliation, desired: DesiredPod) -> None:
         _record_rejection(run, previous_rejection, rejection, verdict=verdict)
 
 
-def _reject_for_queue(run: Reconciliation, pod: Pod, verdict: QueueVerdict, *, has_room: bool) -> None:
+def reject_for_queue(run: Reconciliation, pod: Pod, verdict: QueueVerdict, *, has_room: bool) -> None:
+    """Record that a pod's queue has rejected it, or has not answered yet."""
     is_answered = verdict.allowed is not None
     rejection = Refused(
         pod, OVER_QUEUE if is_answered else AWAITING_QUEUE, verdict.message, verdict.hint, awaits_queue=has_room

@@ -46,6 +46,7 @@ class ResizeResult:
     message: str = ""
     shortfall: tuple[Shortfall, ...] = ()
     affinities: Mapping[str, Affinity] = field(default_factory=dict)  # the merged hints of the containers that grew
+    hint: str = ""  # what to do about a rejection
 
 
 def decide_resize(
@@ -62,11 +63,8 @@ def decide_resize(
     running: all admitted pods, each with the resources that it currently occupies.
     amounts: a cache of the pods' requests, to reuse when deciding many resizes.
     """
-    gates, allocated = managers.gates, record.pod
-    violations = resize_violations(allocated, desired, pod_level_resources=gates.pod_level_resources)
-    if violations:
-        return ResizeResult(_NEVER, grants, "invalid", "; ".join(map(str, violations)))
-    never = _check_resize_feasibility(managers, node, grants, allocated, desired)
+    allocated = record.pod
+    never = check_resize(managers, node, grants, allocated, desired)
     if never is not None:
         return never
     pinned = None
@@ -103,11 +101,13 @@ def _is_guaranteed(managers: Managers, pod: Pod) -> bool:
     return pod_qos(pod, pod_level_resources=managers.gates.pod_level_resources) is QOSClass.GUARANTEED
 
 
-def _check_resize_feasibility(
+def check_resize(
     managers: Managers, node: NodeCapacity, grants: Grants, allocated: Pod, desired: Pod
 ) -> ResizeResult | None:
-    """Return an Infeasible result if the configuration or the node's capacity rules out the resize; otherwise None."""
+    """Return an Infeasible result if validation, the configuration or the node's capacity rules out the resize, or None."""
     gates = managers.gates
+    if violations := resize_violations(allocated, desired, pod_level_resources=gates.pod_level_resources):
+        return ResizeResult(_NEVER, grants, "invalid", "; ".join(map(str, violations)))
     if not gates.in_place_pod_vertical_scaling:
         return ResizeResult(_NEVER, grants, "feature_gate_off", "InPlacePodVerticalScaling is disabled")
     if desired.resources != allocated.resources and not gates.in_place_pod_level_resources_vertical_scaling:

@@ -92,6 +92,13 @@ def resize_pinned(
     return _resize_or_reject(managers, grants, new, lambda *node: replace(draft(*node), initial=initial))
 
 
+def check_pin_resize(managers: Managers, grants: Grants, first: FirstGrant, old: Pod, new: Pod) -> None:
+    """Raise PinnedResizeRefusal if `resize_pinned` rejects a `pinfold pin` pod's new size, whichever CPUs it would get."""
+    asked = exclusive_requests(new, managers.gates)
+    floor = _relax_minimum_allocation(_minimum_allocation(grants, first, new.uid), asked)
+    _check_against_initial_allocation(managers, grants, floor, exclusive_requests(old, managers.gates), asked, new)
+
+
 def resize_freely(
     managers: Managers,
     grants: Grants,

@@ -1,0 +1,103 @@
+"""Changes the CPU preferences or the queue of an admitted `pinfold pin` pod, together with its size.
+
+The change is a resize, with all of its checks. Unlike other resizes, it is never deferred: it takes effect as a whole, or the
+pod stays as it is and the change is tried again in the next reconciliation.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from agent.model.pod import Pod
+from agent.model.state import Affinity, FirstGrant, PodRecord, ResizeState
+from agent.policy.grants import holds
+from agent.policy.pods.charge import combine_sizes
+from agent.policy.pods.cpu_preferences import grant_preferences
+from agent.policy.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
+from agent.policy.reconcile.observation import DesiredPod, Refused
+from agent.policy.reconcile.preferences import follow_preferences, has_new_preferences
+from agent.policy.reconcile.queue_gate import ROOM_RESERVED, charged_pod
+from agent.policy.reconcile.steps import (
+    Reconciliation,
+    decide_in_place,
+    record_manifest_resize,
+    reject_for_queue,
+    resize_takes_reclaimed_room,
+    start_resize,
+    update_host_workload_record,
+)
+from agent.policy.resize.decide import ResizeResult, check_resize
+from agent.policy.resize.pinned import PinnedResizeRefusal, check_pin_resize
+from agent.policy.resize.state import answered, same_sizes
+
+
+def change_pins(run: Reconciliation) -> None:
+    """Apply or reject each change that `follow_known` has found."""
+    for desired in run.changed_pins:
+        pod = desired.pod
+        record = run.state.pods[pod.uid]
+        claim = pod
+        held: Pod | None = charged_pod(record, run.managers.resize_rule)
+        if run.changes_queue(record, pod):  # the new queue takes the pod as a new one, and with what it still holds
+            claim, held = combine_sizes(held, pod, run.managers.resize_rule), None
+        queue = run.ask_queue(claim, held)
+        if not queue.allowed:
+            reject_for_queue(run, claim, queue, has_room=True)
+            continue
+        trial = replace(run, decisions=[])
+        if (rejection := _change_pin(trial, record, desired)) is not None:
+            run.refused[pod.namespaced_name] = rejection
+            continue
+        run.state = trial.state
+        run.resized = True
+        run.decisions += trial.decisions
+        run.note_unchecked(pod, queue)
+
+
+def _change_pin(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> Refused | None:
+    """Apply one change. If it is rejected, return the reason; `run` must then be discarded."""
+    uid = record.pod.uid
+    needs_new_cpus = has_new_preferences(record.pod, desired.pod, run.state.grants)
+    if not needs_new_cpus:
+        record, desired = follow_preferences(record, desired)
+    pod = desired.pod
+    record_manifest_resize(run, update_host_workload_record(run, record, desired), pod)
+    record = run.state.pods[uid]
+    if not needs_new_cpus and record.resize.desired is None:
+        return None
+    if run.seen.paused and holds(run.state.grants, uid):
+        return Refused(pod, PAUSED, PAUSED_MESSAGE, PAUSED_HINT)
+    record = replace(record, resize=replace(record.resize, desired=pod))
+    free = run.state.grants if needs_new_cpus else run.free_for(record)
+    verdict = _decide_on_new_cpus(run, record, pod) if needs_new_cpus else decide_in_place(run, record, pod, free)
+    if verdict.state is not ResizeState.IN_PROGRESS:
+        return Refused(pod, verdict.reason, verdict.message, verdict.hint)
+    after = answered(record, verdict)
+    if needs_new_cpus:
+        first = FirstGrant.of(verdict.grants, uid)
+        after = replace(
+            grant_preferences(after, verdict.grants), first=first, affinities=verdict.affinities, degraded=None
+        )
+    if resize_takes_reclaimed_room(run, after, verdict, free):
+        return Refused(pod, ROOM_RESERVED, "the pod would take the room that is being reclaimed for another pod")
+    start_resize(run, after, verdict, free)
+    return None
+
+
+def _decide_on_new_cpus(run: Reconciliation, record: PodRecord, pod: Pod) -> ResizeResult:
+    """Decide on a resize whose CPUs and memory are chosen as for a new pod."""
+    grants = run.state.grants
+    if not same_sizes(record.pod, pod):
+        if (infeasible := check_resize(run.managers, run.node, grants, record.pod, pod)) is not None:
+            return infeasible
+        try:
+            check_pin_resize(run.managers, grants, record.first, record.pod, pod)
+        except PinnedResizeRefusal as rejection:
+            return ResizeResult(ResizeState.INFEASIBLE, grants, rejection.reason, str(rejection), hint=rejection.hint)
+    without = replace(run, decisions=[])
+    without.release(record)
+    admission = without.admit(pod, record.source)
+    if not admission.admitted:
+        return ResizeResult(ResizeState.INFEASIBLE, grants, admission.reason, admission.message, hint=admission.hint)
+    affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in admission.affinities.items()}
+    return ResizeResult(ResizeState.IN_PROGRESS, admission.grants, affinities=affinities)

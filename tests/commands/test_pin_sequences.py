@@ -1,0 +1,310 @@
+"""Random sequences of `pinfold pin` with all of its options, beside a simulated systemd, cgroup tree and queues."""
+
+from __future__ import annotations
+
+import errno
+import random
+import time
+from collections import Counter
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from agent.accountant.service import AccountantService
+from agent.commands.pin import pin
+from agent.daemon.queue_access import QueueAccess
+from agent.errors import AgentError
+from agent.formats.queue_objects import QueueObjects
+from agent.model.cpuset import CPUSet
+from agent.model.machine import RawCPU, discover
+from agent.model.pod import GRANTED_PREFERENCES
+from agent.model.quantity import Quantity
+from agent.model.state import ResizeState
+from agent.model.versions import ResizeRule
+from agent.queues.accounting.accountant import AccountantOptions
+from agent.queues.rules.options import QueueOptions
+from tests.commands.test_pin import PID, ROOT, Node
+from tests.daemon.queued_host import LABEL, PREEMPTIBILITY, queue
+from tests.policy import nodes
+
+MIB = 1 << 20
+NAMES = ("db", "shop")  # a service and a container
+CPU_LIMITS = {"small": 2, "large": 5}
+CPU_QUOTAS = {"small": 1, "large": 4}
+VALUES = {
+    "cpu": ("1", "2", "2", "3", "4", "6", "500m"),
+    "memory": ("64Mi", "256Mi", "1Gi"),
+    "queue": ("", *CPU_LIMITS),
+    "preemptible": (True, False),
+    "prefer": ("", "whole-cores", "one-thread-per-core", "numa-node=0", "numa-node=1", "efficiency-cores"),
+}
+NUMA_CPUS = {"numa-node=0": CPUSet.parse("0-1,4-5"), "numa-node=1": CPUSet.parse("2-3,6-7")}
+TOPOLOGY = discover(RawCPU(cpu, cpu % 4, cpu % 4 // 2, cpu % 4 // 2) for cpu in range(8))
+WAITING_POD = """\
+{apiVersion: v1, kind: Pod, metadata: {name: batch, uid: batch},
+ spec: {containers: [{name: main, image: none, resources: {limits: {cpu: "%d", memory: 64Mi}}}]}}
+"""
+
+
+class Host(Node):
+    """A host with two threads per core and two NUMA nodes, whose workloads have a page cache that may be stuck."""
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.is_cache_stuck = False
+        self._write, self.kernel.write = self.kernel.write, self.write_cgroup_file
+        self.kills = []
+        self.accountant = AccountantService(AccountantOptions(QueueOptions()), time.time, local_node="node")
+        self.set_queues(*(queue(name, CPU_QUOTAS[name], limit) for name, limit in CPU_LIMITS.items()))
+
+    def set_queues(self, *queues):
+        self.accountant.apply_object_changes(QueueObjects(queues=queues))
+
+    def write_cgroup_file(self, path, text):
+        group = Path(path).parent
+        if Path(path).name == "memory.reclaim":
+            if self.is_cache_stuck:
+                raise OSError(errno.EAGAIN, "try again")
+            usage, cache = self.read_usage(group), int((group / "memory.stat").read_text().split()[1])
+            return self.set_usage(group, usage - int(text), cache - int(text))
+        if Path(path).name == "memory.max" and text.strip() != "max" and int(text) < self.read_usage(group):
+            self.kills.append(group.name)
+        return self._write(path, text)
+
+    @contextmanager
+    def running(self, memory_policy="None"):
+        def read():
+            return self.accountant.host_queues(LABEL, ResizeRule.PER_CONTAINER)
+
+        machine = replace(nodes.machine({0: "0-3", 1: "4-7"}), topology=TOPOLOGY)
+        managers = nodes.managers(machine, memory_policy=memory_policy)
+        with self.agent(managers=managers, queues=QueueAccess(LABEL, read, read)) as self.state_manager:
+            yield
+
+    def group(self, name):
+        return self.kernel.root / ROOT / f"pinfold-pin.{name}.slice"
+
+    def read_usage(self, group):
+        return int((group / "memory.current").read_text()) if (group / "memory.current").exists() else 0
+
+    def set_usage(self, group, usage, cache=0):
+        (group / "memory.current").write_text(str(usage))
+        (group / "memory.stat").write_text(f"inactive_file {cache}\n")
+
+    def read_limit(self, name):
+        text = (self.group(name) / "memory.max").read_text().strip()
+        return None if text == "max" else int(text)
+
+    def start(self, name):
+        if name == "db":
+            self.restart()
+        else:
+            self.hierarchy.create(ROOT / self.group(name).name / "libpod-1.scope")
+            self.kernel.run(ROOT / self.group(name).name / "libpod-1.scope", PID + 1)
+        self.look()
+
+    def look(self):
+        self.host.agent.call("look", {})
+
+    def pin(self, name, **options):
+        return super().pin(name, container=name != "db", **options)
+
+    def observe(self):
+        """Return everything that a rejected command must leave as it is."""
+        state = self.state_manager.state
+        records = {
+            uid: (record.pod, record.phase, record.admitted_seconds, record.resize.state, record.resize.desired)
+            for uid, record in state.pods.items()
+        }
+        groups = [self.group(name) for name in NAMES if f"pin.{name}" in state.pods]
+        kernel = {group / file: (group / file).read_text() for group in groups for file in CGROUP_FILES}
+        return self.files(), state.grants, records, kernel, sorted(self.state_manager.rejected)
+
+
+CGROUP_FILES = ("cpuset.cpus", "cpuset.mems", "cpu.max", "memory.max")
+
+
+@pytest.fixture
+def host(tmp_path):
+    made = Host(tmp_path)
+    with made.manager.listening():
+        yield made
+
+
+def check_pin(host, name, wanted):
+    """Check that a workload has what the accepted commands have requested."""
+    state, uid = host.state_manager.state, f"pin.{name}"
+    record, cpus = state.pods[uid], state.grants.cpu.held_by(uid)
+    in_kernel = CPUSet.parse((host.group(name) / "cpuset.cpus").read_text())
+    prefer = wanted.get("prefer", "")
+    assert record.resize.state is ResizeState.NONE
+    assert len(cpus) == (0 if wanted["cpu"] == "500m" else int(wanted["cpu"]))
+    assert not cpus or host.pods()[name]["isolation"] != "host"
+    assert host.read_limit(name) == (Quantity.parse(wanted["memory"]).value() if "memory" in wanted else None)
+    assert record.pod.labels.get(LABEL, "") == wanted.get("queue", "")
+    assert (record.pod.labels.get(PREEMPTIBILITY) == "preemptible") == wanted.get("preemptible", False)
+    assert record.pod.annotations.get(GRANTED_PREFERENCES, "") == prefer
+    assert cpus <= NUMA_CPUS.get(prefer, TOPOLOGY.all)
+    if prefer in ("whole-cores", "one-thread-per-core"):
+        assert TOPOLOGY.whole_cores_of(cpus) == cpus
+    if cpus:
+        assert in_kernel == (cpus & CPUSet.parse("0-3") if prefer == "one-thread-per-core" else cpus)
+
+
+def check_queues(pins):
+    for name, limit in CPU_LIMITS.items():
+        members = [wanted for wanted in pins.values() if wanted.get("queue") == name]
+        assert sum(Quantity.parse(wanted["cpu"]).number for wanted in members) <= limit
+
+
+def change_the_surroundings(host, draw, pins):
+    """Let the workloads use memory, and let a pod wait for any CPU that becomes free."""
+    for name in pins:
+        usage = min(draw.choice((0, 100, 700)) * MIB, host.read_limit(name) or 1 << 40)
+        host.set_usage(host.group(name), usage, draw.choice((0, usage)))
+    host.is_cache_stuck = draw.random() < 0.3
+    (host.manifests / "batch.yaml").unlink(missing_ok=True)
+    host.look()
+    if draw.random() < 0.4:
+        (host.manifests / "batch.yaml").write_text(WAITING_POD % len(host.state_manager.state.grants.cpu.default))
+        host.look()
+
+
+def run_sequence(host, seed, length):
+    draw, pins, outcomes = random.Random(seed), {}, Counter()
+    unpinned = set()
+    for _ in range(length):
+        change_the_surroundings(host, draw, pins)
+        name = draw.choice(NAMES)
+        if name in pins and name not in unpinned and draw.random() < 0.1:
+            host.unpin(name, container=name != "db")  # it keeps running, and its next pin starts without options
+            unpinned.add(name)
+        is_first = name not in pins or name in unpinned
+        options = {option: draw.choice(values) for option, values in VALUES.items() if draw.random() < 0.45}
+        if is_first:
+            options.setdefault("cpu", "2")
+        before = host.observe()
+        print(name, options)
+        try:
+            host.pin(name, **options)
+        except AgentError as error:
+            print("  rejected:", error)
+            outcomes["rejected"] += 1
+            assert host.observe() == before
+        else:
+            outcomes["accepted"] += 1
+            if name not in pins:
+                host.start(name)
+            pins[name] = options if is_first else pins[name] | options
+            unpinned.discard(name)
+        for each, wanted in pins.items():
+            check_pin(host, each, wanted)
+            assert host.read_usage(host.group(each)) <= (host.read_limit(each) or 1 << 40)
+        check_queues(pins)
+        assert host.kills == []
+    return outcomes
+
+
+def test_every_option_of_the_command_is_drawn():
+    options = {option.opts[0].removeprefix("--") for option in pin.params}
+    assert options == {*VALUES, "name", "container", "socket"}
+
+
+@pytest.mark.parametrize(
+    ("seed", "length"), [(0, 12), *(pytest.param(seed, 30, marks=pytest.mark.long) for seed in (1, 2))]
+)
+def test_a_command_does_what_it_says_or_changes_nothing(host, seed, length):
+    with host.running("Static" if seed % 2 else "None"):
+        assert run_sequence(host, seed, length).keys() == {"accepted", "rejected"}
+
+
+@pytest.mark.parametrize(("name", "cache"), [("db", 0), pytest.param("shop", 690 * MIB, marks=pytest.mark.long)])
+def test_a_limit_below_the_usage_is_rejected_before_other_options_take_effect(host, name, cache):
+    host.is_cache_stuck = True
+    with host.running():
+        host.pin(name, cpu="2", memory="1Gi")
+        host.start(name)
+        host.set_usage(host.group(name), 700 * MIB, cache)
+        (host.manifests / "batch.yaml").write_text(WAITING_POD % 6)  # it would take a CPU that the pin gives up
+        host.look()
+        before = host.observe()
+        for options in ({"prefer": "numa-node=1"}, {"queue": "large"}, {"cpu": "1"}):
+            with pytest.raises(AgentError, match="below current usage"):
+                host.pin(name, memory="64Mi", **options)
+            assert host.observe() == before
+
+
+def test_an_edited_manifest_moves_the_pin_but_its_limit_waits_for_the_usage(host):
+    with host.running():
+        host.pin("db", cpu="2", memory="1Gi", prefer="numa-node=0")
+        host.start("db")
+        host.set_usage(host.group("db"), 700 * MIB)
+        path = host.manifests / "pin-db.yaml"
+        path.write_text(path.read_text().replace("1Gi", "64Mi").replace("numa-node=0", "numa-node=1"))
+        host.look()
+        host.look()
+        assert "below current usage" in host.state_manager.state.pods["pin.db"].resize.error
+        assert (host.cpus(), host.read_limit("db")) == ("2,6", 1024 * MIB)
+        host.set_usage(host.group("db"), 700 * MIB, cache=690 * MIB)
+        host.look()
+        assert (host.read_limit("db"), host.kills) == (64 * MIB, [])
+
+
+def test_a_pin_stays_in_its_queue_if_its_new_size_does_not_fit(host):
+    with host.running():
+        host.pin("db", cpu="2", queue="small", preemptible=True)
+        host.pin("shop", cpu="4")
+        host.set_queues(queue("small", 1, 1), queue("large"))  # it would not take the pin back
+        before = host.observe()
+        with pytest.raises(AgentError):
+            host.pin("db", cpu="5", queue="large")
+        assert host.observe() == before
+        host.pin("db", prefer="whole-cores")  # like any resize that requests no more, this needs no room in the queue
+
+
+def test_new_preferences_do_not_move_a_pin_between_shared_and_exclusive_cpus(host):
+    with host.running():
+        host.pin("db", cpu="2", prefer="whole-cores")
+        with pytest.raises(AgentError, match="not a whole number of CPUs"):
+            host.pin("db", cpu="500m", prefer="")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("prefer", ["", "whole-cores"])
+def test_a_workload_that_is_unpinned_and_pinned_again_without_memory_keeps_exclusive_cpus(host, prefer):
+    with host.running():
+        host.pin("db", cpu="2", memory="1Gi")
+        host.start("db")
+        host.unpin()
+        host.pin("db", cpu="4", prefer=prefer)
+        check_pin(host, "db", {"cpu": "4", "prefer": prefer})
+
+
+def test_a_resize_that_another_drop_in_would_undo_is_rejected_before_it_frees_cpus(host):
+    with host.running():
+        host.pin("db", cpu="4")
+        host.overriding_slice = host.db["Slice"] = "system.slice"
+        (host.manifests / "batch.yaml").write_text(WAITING_POD % 5)
+        host.look()
+        before = host.observe()
+        with pytest.raises(AgentError, match="another drop-in overrides"):
+            host.pin("db", cpu="2")
+        assert host.observe() == before
+
+
+def test_a_running_pod_that_is_admitted_anew_keeps_a_limit_that_covers_its_usage(host):
+    with host.running():
+        host.pin("db", cpu="2", memory="1Gi")
+        host.start("db")
+    host.set_usage(host.group("db"), 700 * MIB)
+    path = host.manifests / "pin-db.yaml"
+    path.write_text(path.read_text().replace("1Gi", "64Mi"))
+    for file in (host.folder / "state").iterdir():
+        with suppress(IsADirectoryError):
+            file.unlink()
+    with host.running():
+        status = host.host.agent.call("status", {})
+        assert host.read_limit("db") == 1024 * MIB
+        assert any("below current usage" in problem for problem in status["problems"])

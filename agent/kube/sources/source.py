@@ -17,6 +17,7 @@ from agent.errors import AgentError
 from agent.model.derived import find_changed_keys, find_changed_slices
 from agent.model.pod import Pod
 from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.pods.metadata import with_decision_metadata
 from agent.policy.reconcile.desired import is_plain_shared_pod
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.resize.state import same_sizes
@@ -138,11 +139,7 @@ def _needs_reconcile(old_view: SourceView, new_view: SourceView) -> bool:
         return True
     changed = find_changed_slices(old_view.wanted, new_view.wanted)[0]
     pairs = zip(old_view.wanted[changed], new_view.wanted[changed], strict=True)
-    return any(
-        _without_labels_and_annotations(old) != _without_labels_and_annotations(new)
-        for old, new in pairs
-        if old is not new
-    )
+    return any(_select_decision_inputs(old) != _select_decision_inputs(new) for old, new in pairs if old is not new)
 
 
 def _affects_only_shared_pods(old_view: SourceView, new_view: SourceView) -> bool:
@@ -161,11 +158,11 @@ def _affects_only_shared_pods(old_view: SourceView, new_view: SourceView) -> boo
     return True
 
 
-def _without_labels_and_annotations(desired_pod: DesiredPod) -> DesiredPod:
-    """Return the pod without its labels and annotations. Changes to them do not trigger admission, resize or eviction."""
+def _select_decision_inputs(desired_pod: DesiredPod) -> DesiredPod:
+    """Return the pod without the metadata that no decision reads."""
 
     def strip_metadata(pod: Pod) -> Pod:
-        return replace(pod, labels={}, annotations={}, generation=0)
+        return replace(with_decision_metadata(pod), generation=0)
 
     desired, actual = desired_pod.resize.desired, desired_pod.resize.actual
     resize = replace(

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
+from agent.model.occupancy import STATUS_ANNOTATION
+from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION
 from agent.policy.pods import kai
 
-_LABELS = (kai.PREEMPTIBILITY_LABEL, kai.PRIORITY_CLASS_LABEL, "app.kubernetes.io/name")
-_ANNOTATIONS = frozenset({POD_GROUP_ANNOTATION, kai.FRACTION, kai.MEMORY_MIB, kai.DEVICES})
+_DECISION_LABELS = ("app.kubernetes.io/name",)
+_LABELS = (kai.PREEMPTIBILITY_LABEL, kai.PRIORITY_CLASS_LABEL, *_DECISION_LABELS)
+_QUEUE_ANNOTATIONS = frozenset({POD_GROUP_ANNOTATION, kai.FRACTION, kai.MEMORY_MIB, kai.DEVICES})
 _ANNOTATION_PREFIXES = ("kubernetes.io/config.", "pinfold.dev/", "target.workload.openshift.io/")
 _ANNOTATION_DOMAINS = (".crio.io", ".resource-policy.nri.io")
+_OWN_ANNOTATIONS = frozenset(
+    {STATUS_ANNOTATION, "pinfold.dev/not-pinned", "pinfold.dev/room-found"}
+)  # written by pinfold
 
 
 def used_labels(labels: Mapping[str, object], queue_label: str) -> dict[str, object]:
@@ -26,7 +33,17 @@ def used_annotations(annotations: Mapping[str, object]) -> dict[str, object]:
     return {
         key: value
         for key, value in annotations.items()
-        if key in _ANNOTATIONS
+        if key in _QUEUE_ANNOTATIONS
         or key.startswith(_ANNOTATION_PREFIXES)
         or key.partition("/")[0].endswith(_ANNOTATION_DOMAINS)
     }
+
+
+def with_decision_metadata(pod: Pod) -> Pod:
+    """Return a kubelet's pod with only the labels and annotations on which a decision of the agent can depend.
+
+    The agent checks no queue for such a pod, and does not read what pinfold has written on it.
+    """
+    labels = {key: pod.labels[key] for key in _DECISION_LABELS if key in pod.labels}
+    keys = used_annotations(pod.annotations).keys() - _QUEUE_ANNOTATIONS - _OWN_ANNOTATIONS
+    return replace(pod, labels=labels, annotations={key: pod.annotations[key] for key in keys})

@@ -4,8 +4,12 @@ import copy
 
 import pytest
 
+from agent.extender.cluster import WAKE_ANNOTATION
+from agent.kube.placements import NOT_PINNED, PLACEMENT, STATUS
 from agent.kube.sources.listed_pods import PodCache
 from agent.kube.sources.source import PodSourceRunner
+from agent.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS, PLACEMENT_ANNOTATIONS
+from agent.policy.reconcile import holding
 from tests.kube.servers import pod
 
 
@@ -54,3 +58,26 @@ def test_only_changes_of_plain_shared_pods_may_wait(before, after, expected):
         source.publish(pods.build_source_view(1.0))
     source.stop()
     assert woken == ["now", expected]  # the first list never waits
+
+
+@pytest.mark.parametrize(
+    ("field", "key", "wakes"),
+    [
+        *(
+            ("annotations", key, True)
+            for key in (*PLACEMENT_ANNOTATIONS, CPU_PREFERENCES, holding.ANNOTATION, *PLATFORM)
+        ),
+        ("annotations", f"{HIDE_HYPERTHREADS}/container.main", True),
+        ("labels", "app.kubernetes.io/name", True),
+        *(("annotations", key, False) for key in (*STATUS.keys, *NOT_PINNED.keys, *PLACEMENT.keys, WAKE_ANNOTATION)),
+        ("annotations", "example.com/note", False),
+    ],
+)
+def test_an_edit_of_the_metadata_wakes_the_loop_if_a_decision_reads_it(field, key, wakes):
+    pods = PodCache("apiserver")
+    source = PodSourceRunner("apiserver", lambda: 3600.0, lambda: None)
+    is_urgent = []
+    for values in ({}, {key: "a"}, {key: "b"}, {}):
+        pods.replace([{**DB, "metadata": {**DB["metadata"], field: values}}])
+        is_urgent.append(source.publish(pods.build_source_view(1.0)))
+    assert is_urgent[1:] == [wakes] * 3

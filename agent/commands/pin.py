@@ -252,7 +252,7 @@ def pin_workload(
         raise PinRejectedError(f"pod default/{pod} does not fit: {preview['message']}", hint=preview["hint"] or None)
     may_fit = not is_admitted or holders or preview.get("admitted", True)  # otherwise the page cache would go in vain
     if MEMORY in limits and may_fit and answer.get("preparesMemory"):
-        _wait_for_agent(clients, pod, "pin-memory", {"uid": pod_uid(pod), "bytes": limits[MEMORY].value()})
+        _wait_for_agent(clients, pod, "pin-memory", {"pod": pod, "bytes": limits[MEMORY].value()})
     started = time.time()
     with ExitStack() as undo:
         undo.callback(_request_reconcile, clients)

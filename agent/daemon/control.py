@@ -206,7 +206,7 @@ class ControlMethods:
         limit_bytes = params.get("bytes")
         if not isinstance(limit_bytes, int) or limit_bytes <= 0:
             raise BadInputError("pin-memory: `bytes` must be a positive integer", hint="run `pinfold pin`")
-        return prepare_memory_limit(str(params.get("uid", "")), limit_bytes, self.enforcement)
+        return prepare_memory_limit(str(params.get("pod", "")), limit_bytes, self.enforcement)
 
     def _verify_host_workloads(self) -> None:
         """Verify the cpusets of the `pinfold pin` workloads now.

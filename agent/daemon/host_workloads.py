@@ -19,7 +19,7 @@ from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.services import list_pinned_services
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.pins import HeldBack
-from agent.policy.pods.host_workloads import CONTAINER, is_host_workload, systemd_service_for_pod
+from agent.policy.pods.host_workloads import CONTAINER, is_host_workload, pod_uid, systemd_service_for_pod
 from agent.policy.resize.state import same_sizes
 from agent.serve.control_client import PinRejectedError
 
@@ -144,14 +144,14 @@ def find_newly_running_pods(state: State, enforcement: Enforcement) -> list[str]
     return [uid for uid in waiting if enforcement.running_exec_containers(uid)]
 
 
-def prepare_memory_limit(uid: str, limit_bytes: int, enforcement: Enforcement) -> bool:
+def prepare_memory_limit(name: str, limit_bytes: int, enforcement: Enforcement) -> bool:
     """Reclaim the page cache of a pin's slice above a new limit, and return False while the kernel is still doing so.
 
     A resize does the same, but only after it has changed the CPUs, which the pod might not get back.
     Raises PinRejectedError if the slice uses more than the limit, and CgroupError.
     """
     slices, hierarchy = require_workload_slices(enforcement), enforcement.hierarchy
-    key = ContainerCgroup(uid, CONTAINER)
+    key = ContainerCgroup(pod_uid(name), CONTAINER)
     if hierarchy is None or (group := slices.find().get(key)) is None:
         return True
     try:
@@ -159,7 +159,8 @@ def prepare_memory_limit(uid: str, limit_bytes: int, enforcement: Enforcement) -
     except CgroupTimeoutError:
         return False
     if usage_bytes is not None and usage_bytes > limit_bytes:
-        raise PinRejectedError(f"{group.name}: {HeldBack(key, limit_bytes, usage_bytes)}", hint=_MEMORY_HINT)
+        why = HeldBack(key, limit_bytes, usage_bytes)
+        raise PinRejectedError(f"pod default/{name} cannot be resized: {why}", hint=_MEMORY_HINT)
     return True
 
 

@@ -231,7 +231,7 @@ def test_a_limit_below_the_usage_is_rejected_before_other_options_take_effect(ho
         host.look()
         before = host.observe()
         for options in ({"prefer": "numa-node=1"}, {"queue": "large"}, {"cpu": "1"}):
-            with pytest.raises(AgentError, match="below current usage"):
+            with pytest.raises(AgentError, match=f"pod default/{name} cannot be resized: .* below current usage"):
                 host.pin(name, memory="64Mi", **options)
             assert host.observe() == before
 

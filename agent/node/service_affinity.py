@@ -37,7 +37,8 @@ def check_own_cpus(
     """Raise ServiceError if the service chooses its own CPUs. Its commands and scripts are searched, and its processes read.
 
     The processes can clear only a command that a script may skip, and only if no cpuset restricts them: a cpuset replaces an
-    affinity that has none of its CPUs, and before Linux 6.2 every change of a cpuset resets the affinity.
+    affinity that has none of its CPUs, and before Linux 6.2 every change of a cpuset resets the affinity. Host isolation
+    then gives such a service a cpuset with exactly its own CPUs, in which its processes look like any others.
     """
     groups = list_service_cgroups(bus, service)
     if any(group.parent.name == target_slice for group in groups):

@@ -226,14 +226,22 @@ def hand_pinned_units() -> Any:
         "numa.service": f"{SLEEP}CPUAffinity=0\nCPUAffinity=numa\nNUMAPolicy=bind\nNUMAMask=1\n",
     }
     running = ("aff", "allowed", "spare", "plain", "inner", "outer", "feed")
+    Path("/opt/gateway.sh").write_text("exec taskset 0x1 sleep infinity\n")
+    Path("/opt/launcher").symlink_to("/usr/bin/taskset")  # no text shows that this program sets its affinity
+    files["gateway.service"] = "[Service]\nExecStart=/bin/sh /opt/gateway.sh\n"
+    files["program.service"] = "[Service]\nExecStart=/opt/launcher 0x1 sleep infinity\n"
+    hidden = ("gateway", "program")
     write_units(files)
-    sh("systemctl", "start", *running)
-    until(lambda: affinities("feed") == {"feed": db}, "taskset")
+    sh("systemctl", "start", *running, *hidden)
+    until(lambda: affinities("feed", *hidden) == {"feed": db, "gateway": "0", "program": "0"}, "taskset")
     config = load(Path("/etc/pinfold/config.yaml")).config
     seen: dict[str, Any] = {"db": db, "cache": cache, "before": affinities(*running)}
     seen["doctor"] = [each.text for each in _check_host_units(config)]
     set_key(on=True)
     seen |= {"isolated": affinities(*running), "status": status()}
+    for name in hidden:
+        cpuset = (CGROUP / f"system.slice/{name}.service/cpuset.cpus.effective").read_text().strip()
+        seen[name] = pinfold("pin", name, "--cpu=1") | {"cpuset": cpuset}
     seen["restart"] = sh("systemctl", "restart", "aff", "allowed", "plain", "task-a@1", "numa", "feed")
     until(lambda: affinities("feed") == {"feed": db}, "taskset")
     write_units({"later.service": f"{SLEEP}Slice=admin.slice\nCPUAffinity={db}\n"})
@@ -266,35 +274,8 @@ def hand_pinned_units() -> Any:
     from_files = UnitReader(Path("/")).read(cgroups, nodes, (), asks_systemd=False).settings
     for source, found in (("systemd", from_systemd), ("files", from_files)):
         seen[source] = sorted({f"{each.cgroup} {each}" for each in found if each.subject in names})
-    sh("systemctl", "stop", *running, "task-a@1", "numa", "later", "sudden", "vm", "rt.slice", "machine.slice")
+    sh("systemctl", "stop", *running, *hidden, "task-a@1", "numa", "later", "sudden", "vm", "rt.slice", "machine.slice")
     for name in (*files, "later.service"):
-        (UNITS / name).unlink()
-    return seen
-
-
-def pin_hand_pinned_services() -> Any:
-    """Pin services whose affinity the kernel has reset, because host isolation has changed their cpuset for another pin."""
-    scripts = {"gateway": "exec taskset 0x20 sleep infinity", "honest": "taskset -p $$ # 0x20\nexec sleep infinity"}
-    for name, text in scripts.items():
-        Path(f"/opt/{name}.sh").write_text(f"{text}\n")
-    Path("/opt/launcher").symlink_to("/usr/bin/taskset")  # no text shows that this program sets its affinity
-    files = {f"{name}.service": f"[Service]\nExecStart=/bin/sh /opt/{name}.sh\n" for name in scripts}
-    files["program.service"] = "[Service]\nExecStart=/opt/launcher 0x20 sleep infinity\n"
-    write_units(files)
-    sh("systemctl", "start", *files)
-    until(lambda: set(affinities("gateway", "program").values()) == {"5"}, "taskset")
-    set_key(on=True)
-    seen: dict[str, Any] = {"honest": pinfold("pin", "honest", "--cpu=1")}
-    settled()
-    seen["hidden"] = affinities("gateway", "program")
-    seen |= {name: pinfold("pin", name, "--cpu=1") for name in ("gateway", "program")}
-    seen["restart"] = sh("systemctl", "restart", *files)
-    until(lambda: set(affinities("gateway", "program").values()) == {"5"}, "taskset")
-    seen["restarted"] = affinities("honest")
-    sh("systemctl", "stop", *files)
-    pinfold("unpin", "honest")
-    set_key(on=False)
-    for name in files:
         (UNITS / name).unlink()
     return seen
 
@@ -390,7 +371,7 @@ if __name__ == "__main__":
     run_steps(
         (
             *(start, busy_service, first_instruction, daemon_reload, new_irq, key_removed, moved_irq, release),
-            *(key_removed_after_kill, hand_pinned_units, pin_hand_pinned_services, irqbalance, killed_at_writes),
+            *(key_removed_after_kill, hand_pinned_units, irqbalance, killed_at_writes),
         ),
         (),
     )

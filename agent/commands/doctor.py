@@ -225,6 +225,8 @@ def _check_sandboxes(config: Config, root: Path) -> Iterator[CheckResult]:
         with suppress(AgentError), closing(CRIClient(section.runtimeEndpoint, timeout_seconds=3.0)) as client:
             count = len(list_sandboxed_containers(client, section.sandboxedHandlers))
     if not count and not is_kata_running(root / "proc"):
+        if not doctor_checks.sees_node_processes(root):
+            yield doctor_checks.warn_about_hidden_processes("sandboxes", "Kata", root)
         return
     problems = []
     if count == 0 or not section.sandboxedHandlers:

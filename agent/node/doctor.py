@@ -29,8 +29,9 @@ from agent.node.cgroups.runtime import CRIClient
 from agent.node.cgroups.units import SystemdDetection
 from agent.node.host.units import UnitSettings
 from agent.node.kubelet_dependents import find_dependent_programs
+from agent.node.machine.activity import read_threads
 from agent.node.machine.processes import find_host_processes_on_cpus
-from agent.node.other_managers import PINNING_PROGRAMS, find_conflicting_programs
+from agent.node.other_managers import PINNING_PROGRAMS, find_conflicting_programs, list_processes, read_process_name
 from agent.policy.confinement import CONFLICT_HINT, Confinement, describe_conflicts, is_narrow
 from agent.process.own_pod import hint_for_deployment
 
@@ -63,6 +64,8 @@ _LISTED_PODS, _LISTED_UNITS = 5, 8
 _UNIT = "pinfold.service"
 _UNIT_DIRECTORIES = tuple(f"{prefix}/systemd/system" for prefix in ("etc", "usr/local/lib", "usr/lib", "lib"))
 _EARLIEST_SECONDS = 1_735_689_600  # 2025-01-01: an earlier time means that the clock was never set
+_INIT_NAMES = ("systemd", "init")
+_NODE_DAEMONS = ("kubelet", "containerd", "crio", "dockerd", "k3s")  # prefixes of process names
 _SERVICES = {  # process name -> severity, how it interferes with pinning, and a hint
     "irqbalance": (
         Severity.WARNING,
@@ -184,6 +187,30 @@ def check_container_runtime(endpoint: str, detected_endpoint: str) -> Iterator[C
         client.close()
 
 
+def sees_node_processes(root: Path) -> bool:
+    """Return whether /proc shows the node's processes, and not only those of one pod or one user.
+
+    Kernel threads prove that it does. A node in a container, as with kind or systemd-nspawn, has none in its PID
+    namespace, and is recognized by its init system, its kubelet or its container runtime.
+    """
+    first_process = read_process_name(root / "proc/1")
+    if not first_process:  # /proc is missing, or mounted with hidepid
+        return False
+    names = map(read_process_name, list_processes(root / "proc"))
+    if first_process in _INIT_NAMES or any(name.startswith(_NODE_DAEMONS) for name in names):
+        return True
+    return any(thread.is_kernel for thread in read_threads(root).values())
+
+
+def warn_about_hidden_processes(check: str, subject: str, root: Path) -> CheckResult:
+    """Return the result of a check that could not look for `subject` among the node's processes."""
+    text = f"not checked: cannot look for {subject}, because {root / 'proc'} hides the node's processes"
+    hint = (
+        "run as root on the node, or in a pod with hostPID: true; if node.root is set, it must contain the node's /proc"
+    )
+    return CheckResult(check, Severity.WARNING, text, hint)
+
+
 def check_conflicting_services(root: Path, agent_pids: Collection[int] = ()) -> Iterator[CheckResult]:
     """Check for processes that are known to interfere with CPU pinning.
 
@@ -198,7 +225,9 @@ def check_conflicting_services(root: Path, agent_pids: Collection[int] = ()) -> 
     for name in here:
         level, what, hint = _SERVICES[name]
         yield CheckResult("services", level, f"{name} is running: it {what}", hint)
-    if not here and not others:
+    if not sees_node_processes(root):
+        yield warn_about_hidden_processes("services", "conflicting programs", root)
+    elif not here and not others:
         text = f"no conflicting process ({', '.join((*_SERVICES, *PINNING_PROGRAMS))} or a second pinfold)"
         yield CheckResult("services", Severity.OK, text)
 
@@ -256,12 +285,17 @@ def check_reserved_cpus(topology: CPUTopology, reserved: CPUSet) -> Iterator[Che
 
 
 def check_host_processes(
-    cgroup_mount: Path, container_cgroups: Iterable[PurePosixPath], exclusive: CPUSet, non_exclusive: CPUSet
+    cgroup_mount: Path,
+    container_cgroups: Iterable[PurePosixPath],
+    exclusive: CPUSet,
+    non_exclusive: CPUSet,
+    root: Path = Path("/"),
 ) -> Iterator[CheckResult]:
     """Check for host processes that are allowed to run on exclusive CPUs.
 
     container_cgroups: the cgroups that contain the containers' processes.
     non_exclusive: the non-exclusive CPUs, which any process may use.
+    root: contains the /proc of this process's PID namespace, from which affinities are read.
     """
     if not exclusive:
         return
@@ -271,6 +305,9 @@ def check_host_processes(
         found = [process.info["name"] for process in find_host_processes_on_cpus(exclusive, owners)]
     except (AgentError, OSError) as error:
         yield CheckResult("strangers", Severity.WARNING, f"cannot list processes: {error}", "run as root")
+        return
+    if not found and not sees_node_processes(root):
+        yield warn_about_hidden_processes("strangers", "host processes on exclusive CPUs", root)
         return
     if not found:
         yield CheckResult("strangers", Severity.OK, f"no host process can run on the exclusive CPUs {exclusive}")

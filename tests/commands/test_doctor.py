@@ -102,6 +102,7 @@ def test_other_cpu_pinning_programs_are_reported(tmp_path: Path) -> None:
     root = tmp_path / "machine"
     shutil.copytree(TWO_SOCKETS, root)
     for pid, name, words in (
+        (1, "systemd", ["/sbin/init"]),
         (7, "kubelet", ["/usr/bin/kubelet", "--cpu-manager-policy", "static"]),
         (8, "koordlet", ["koordlet"]),
         (9, "pinfold", ["/usr/bin/python3", "/usr/local/bin/pinfold", "run"]),
@@ -214,3 +215,17 @@ def test_doctor_names_what_kata_and_kubevirt_lack_before_the_migration(tmp_path,
     assert finding["level"] == expected[0]
     assert expected[1] in finding["text"]
     assert "virt-handler is running" in output
+
+
+@pytest.mark.parametrize(("first_process", "expected"), [("systemd", []), ("pinfold", ["sandboxes", "services"])])
+def test_doctor_says_that_it_cannot_look_for_kata_in_a_pod_without_host_pid(tmp_path, first_process, expected):
+    root = tmp_path / "machine"
+    (root / "proc/1").mkdir(parents=True)
+    (root / "proc/1/comm").write_text(f"{first_process}\n")
+    (root / "sys").symlink_to(TWO_SOCKETS / "sys")
+    enforcement = {"cgroupRoot": str(ScriptedV2(tmp_path / "cgroup").root), "systemd": "none"}
+    node = {"root": str(root), "kubeletRoot": str(tmp_path / "kubelet")}
+    flags = config(tmp_path, node=node, enforcement=enforcement)
+    output = CliRunner().invoke(command, [*flags, "-o", "json"], standalone_mode=False).output
+    findings = json.loads(output)["findings"]
+    assert [finding["check"] for finding in findings if "hides the node's processes" in finding["text"]] == expected

@@ -89,6 +89,7 @@ def test_reports_a_detected_but_unconfigured_runtime() -> None:
     ],
 )
 def test_reports_services_that_interfere_with_pinning(tmp_path: Path, name: str, level: Severity) -> None:
+    write_file(tmp_path, "proc/1/comm", "systemd\n")
     write_file(tmp_path, "proc/17/comm", f"{name}\n")
     write_file(tmp_path, "proc/self/comm", "numad\n")  # not a process id
     assert levels(doctor.check_conflicting_services(tmp_path)) == [level]
@@ -105,6 +106,7 @@ def test_reports_services_that_interfere_with_pinning(tmp_path: Path, name: str,
     ],
 )
 def test_names_each_program_that_depends_on_the_static_kubelet_once(tmp_path, comm, command, name, remedy):
+    write_file(tmp_path, "proc/1/comm", "systemd\n")
     for pid in (17, 18):
         write_file(tmp_path, f"proc/{pid}/comm", f"{comm}\n")
         write_file(tmp_path, f"proc/{pid}/cmdline", command.replace(" ", "\0") + "\0")
@@ -112,6 +114,45 @@ def test_names_each_program_that_depends_on_the_static_kubelet_once(tmp_path, co
     assert finding.level is (WARNING if remedy else OK)
     assert name in finding.text
     assert remedy in finding.hint
+
+
+@pytest.mark.parametrize(
+    ("processes", "is_hidden"),
+    [
+        pytest.param({}, True, id="no proc"),
+        pytest.param({1: "pinfold", 9: "sh"}, True, id="pod without hostPID"),
+        pytest.param({1: "pause", 9: "pinfold"}, True, id="pod with shareProcessNamespace"),
+        pytest.param({900: "systemd", 901: "containerd"}, True, id="hidepid=2 and a user's own services"),
+        pytest.param({1: None, 2: None, 900: "systemd"}, True, id="hidepid=1"),
+        pytest.param({1: "runit", 2: "kthreadd"}, False, id="host with any init"),
+        pytest.param({1: "systemd"}, False, id="kind or systemd-nspawn"),
+        pytest.param({1: "node.sh", 40: "containerd"}, False, id="nested node whose kubelet is stopped"),
+        pytest.param({1: "docker-init", 7: "k3s-server"}, False, id="k3d"),
+    ],
+)
+def test_says_if_it_cannot_see_the_processes_of_the_node(tmp_path, processes, is_hidden):
+    for pid, name in processes.items():
+        (tmp_path / f"proc/{pid}").mkdir(parents=True)
+        if name is not None:
+            flags = 0x00200000 if name == "kthreadd" else 0
+            write_file(tmp_path, f"proc/{pid}/comm", f"{name}\n")
+            write_file(tmp_path, f"proc/{pid}/task/{pid}/stat", f"{pid} ({name}) S 0 0 0 0 0 {flags}{' 0' * 43}")
+    (finding,) = doctor.check_conflicting_services(tmp_path)
+    assert finding.level is (WARNING if is_hidden else OK)
+    assert finding.text.startswith("not checked" if is_hidden else "no conflicting process")
+
+
+def test_reports_a_visible_conflict_although_other_processes_are_hidden(tmp_path):
+    write_file(tmp_path, "proc/17/comm", "numad\n")
+    assert levels(doctor.check_conflicting_services(tmp_path)) == [FAILURE, WARNING]
+
+
+@pytest.mark.parametrize(("first_process", "level"), [("systemd", OK), ("pinfold", WARNING)])
+def test_exclusive_cpus_count_as_free_of_host_processes_only_if_those_are_visible(tmp_path, first_process, level):
+    write_file(tmp_path, "proc/1/comm", f"{first_process}\n")
+    mount = ScriptedV2(tmp_path / "cgroup").root
+    found = doctor.check_host_processes(mount, [], CPUSet.parse("8191"), CPUSet.parse("0"), tmp_path)
+    assert levels(found) == [level]
 
 
 @pytest.mark.parametrize(("reserved", "expected"), [("0,4", [OK]), ("0", [WARNING])])

@@ -17,8 +17,8 @@ from agent.log import log_event
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.sandboxes import compute_released_spec_settings, compute_spec_settings, is_sandboxed_handler
-from agent.policy.cgroups.settings import Settings
-from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation
+from agent.policy.cgroups.settings import NO_LIMIT, Settings
+from agent.policy.cgroups.tasks import ContainerTaskLocation
 from agent.process.bounded_calls import BoundedCalls
 from agent.process.worker import RetryLoop
 
@@ -64,12 +64,13 @@ class SandboxUpdater:
     def update(self, target: EnforcementTarget, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]) -> None:
         """Set the desired state. Call this after the pods' cgroups are written, because they enclose the sandboxes.
 
-        tasks: where the tasks of the running containers are. A node without sandboxes causes no call to the runtime.
+        tasks: where the tasks of the running containers are. A sandbox can be outside its pod's cgroup, so the runtime
+            is asked once for the handler of each container that has no tasks in its own cgroup.
         """
         keys = frozenset(
             key
             for key, location in tasks.items()
-            if location.place is TaskLocation.SANDBOX and key.instance and key.pod in target.state.pods
+            if not location.is_managed and key.instance and key.pod in target.state.pods
         )
         if keys or self._desired is not None:
             self._desired = (target, keys) if keys else None
@@ -110,14 +111,26 @@ class SandboxUpdater:
 
     def _send_if_changed(self, target: EnforcementTarget, key: ContainerCgroup) -> None:
         settings = sandbox_settings(target, key)
-        if not settings or self._sent.get(key.instance) == settings:
+        if not settings:
+            return
+        if self._sent.get(key.instance) == settings and not self._has_unwanted_quota(key, settings):
             return
         was_sent = self._sent.pop(key.instance, None) is not None  # a failed update can be partly applied
         # a cpuset in a spec that has none would give a container without a limit one vCPU for each CPU of the node
         if not target.released or was_sent or self._client.get_container_cpuset(key.instance):
             self._client.update_spec(key.instance, settings)
+            if self._has_unwanted_quota(key, settings):
+                raise CgroupError(key.instance, "the spec still has a CFS quota after the update")
             self._on_updated()
         self._sent[key.instance] = settings
+
+    def _has_unwanted_quota(self, key: ContainerCgroup, settings: Settings) -> bool:
+        """Return whether the spec has a quota although `settings` remove it.
+
+        Each update by the kubelet restores the quota, unless the gate is connected. Kata then sizes the virtual machine
+        for that container alone. The pod's record does not show when this happens, so the runtime is asked.
+        """
+        return settings.quota_us == NO_LIMIT and self._client.has_container_quota(key.instance)
 
     def _report_failure(self, error: Exception) -> None:
         if not isinstance(error, CgroupError):

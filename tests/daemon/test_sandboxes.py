@@ -11,6 +11,7 @@ from agent.config.schema import EnforcementSection
 from agent.daemon.sandboxes import start_sandbox_updater
 from agent.formats.nri import Event
 from agent.model.cpuset import CPUSet
+from agent.proto import cri_runtime_v1_pb2 as cri
 from agent.proto import nri_v1alpha1_pb2 as nri
 from tests.daemon.scripted_node import Node
 from tests.daemon.test_gate import gated, request
@@ -62,6 +63,13 @@ def test_shared_pod_gets_the_shared_pool_only_if_its_spec_can_follow_it(tmp_path
         assert create(node, sandboxed("small", "")) == nri.LinuxCPU(cpus=expected)
 
 
+def test_without_the_cri_a_spec_keeps_its_cpus_after_a_release(tmp_path):
+    with gated(tmp_path, sandboxed_handlers=["kata*"], updates_sandboxes=False) as node:
+        assert create(node, sandboxed("db")).cpus == update(node, sandboxed("db")).cpus == "1"
+        node.daemon.call("release", {"apply": True})
+        assert update(node, sandboxed("db")) == create(node, sandboxed("db")) == nri.LinuxCPU()
+
+
 def test_virtual_machine_has_vcpus_and_host_cpus_for_every_request(tmp_path):
     """Kata's rule: the sum of the quotas, or the size of the cpusets if there is no quota."""
     with gated(tmp_path, **KATA) as node:
@@ -99,8 +107,11 @@ class KataNode(Node):
         self.runtime, self.sandboxes = runtime, {}
         runtime.on_update = self.confine
 
-    def run_sandbox(self, name, handler="kata-qemu", **cpus):
-        self.sandboxes[name] = self.cgroup(self.pod_cgroup(name) / f"kata_{'5' * 64}", tasks=True)
+    def run_sandbox(self, name, handler="kata-qemu", *, outside=False, **cpus):
+        """outside: take systemd's `slice:prefix:id` as a path, as Kata does with `sandbox_cgroup_only = false`."""
+        parent = self.pod_cgroup(name)
+        group = f"{parent.name}:cri-containerd:{'5' * 64}" if outside else parent / f"kata_{'5' * 64}"
+        self.sandboxes[name] = self.cgroup(group, tasks=True)
         ids = self.list_pod(name, **cpus)
         self.runtime.add(name, handler, **dict(zip(cpus, ids, strict=True)))
         return ids
@@ -142,6 +153,56 @@ def test_running_sandbox_follows_its_allocation_but_is_never_applied(node):
         node.wait_for_spec(vm, "0-7", 300_000)
         node.daemon.call("pause", {"on": False})
         node.wait_for_spec(vm, "1-3", -1)
+
+
+def test_sandbox_outside_its_pods_cgroup_follows_its_allocation(node):
+    (vm,) = node.run_sandbox("db", outside=True, main="2")
+    with node.updating():
+        node.wait_for_spec(vm, "1-2", -1)
+        node.list_pod("db", main="4")
+        node.wait_for_spec(vm, "1-4", -1)
+        node.daemon.call("release", {"apply": True})
+        node.wait_for_spec(vm, "0-7", 400_000)
+
+
+def test_status_names_the_setting_that_puts_a_sandbox_outside_its_pods_cgroup(node):
+    node.run_sandbox("db", outside=True, main="2")
+    with node.updating():
+        _, reason = node.verdict()
+    assert "sandbox_cgroup_only" in reason
+    assert "cgroupRoot" not in reason
+
+
+def test_ordinary_container_without_tasks_is_looked_up_once_and_not_updated(node):
+    node.run_sandbox("db", "runc", outside=True, main="2")
+    with node.updating():
+        wait_until(lambda: node.runtime.calls)
+        for _ in range(3):
+            node.status()
+    assert node.runtime.calls == ["list"]
+
+
+def test_quota_that_the_kubelet_restores_without_nri_is_removed_again(node):
+    main, proxy = node.run_sandbox("db", main="4", proxy="1")
+    with node.updating():
+        node.wait_for_spec(main, "1-4", -1)
+        node.wait_for_spec(proxy, "5", -1)
+        for _ in range(2):  # the kubelet's update can come long after the pod has changed
+            node.status()
+            node.runtime.specs[proxy].MergeFrom(cri.LinuxContainerResources(cpu_quota=100_000))
+            node.wait_for_spec(proxy, "5", -1)
+        node.status()
+    assert node.runtime.calls.count("update") == 4
+
+
+def test_quota_that_stays_after_an_update_is_reported(node):
+    (vm,) = node.run_sandbox("db", main="2")
+    node.runtime.on_update = lambda uid: node.runtime.specs[vm].MergeFrom(cri.LinuxContainerResources(cpu_quota=1000))
+    with node.updating():
+        wait_until(lambda: "still has a CFS quota" in str(node.status()["problems"]))
+        node.runtime.on_update = node.confine
+        wait_until(lambda: not node.status()["problems"])
+        assert node.runtime.spec(vm) == ("1-2", -1)
 
 
 def test_shared_container_of_a_sandbox_follows_the_shared_pool(node):

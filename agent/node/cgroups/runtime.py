@@ -106,6 +106,11 @@ class CRIClient:
         response = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id))
         return CPUSet.parse(response.status.resources.linux.cpuset_cpus)
 
+    def has_container_quota(self, container_id: str) -> bool:
+        """Return whether the runtime has stored a CFS quota for the container. Raises the same errors as `update`."""
+        response = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id))
+        return response.status.resources.linux.cpu_quota > 0
+
     def update(self, container_id: str, resources: cri.LinuxContainerResources) -> None:
         """Update a container's resources.
 

@@ -311,10 +311,16 @@ def _verify_unmanaged_cgroup(
                 if found
                 else APPLIED
             )
+        case _ if has_pod_cgroup:
+            reason = (
+                "the container is reported as running, but its pod's cgroup has none of its tasks, so its CPUs cannot "
+                "be verified; with Kata, set sandbox_cgroup_only = true to keep the sandbox in that cgroup; otherwise, "
+                "check that the agent sees the host's processes"
+            )
+            return ContainerVerdict(EnforcementStatus.NOT_APPLIED, reason, may_have_exited=True)
         case _:
-            missing = "its tasks were not found in any cgroup" if has_pod_cgroup else "its pod's cgroup was not found"
             remedy = "check that enforcement.cgroupRoot is the host's cgroup mount, and that the agent sees the host's processes"
-            reason = f"the container is reported as running, but {missing}; {remedy}"
+            reason = f"the container is reported as running, but its pod's cgroup was not found; {remedy}"
             return ContainerVerdict(EnforcementStatus.NOT_APPLIED, reason, may_have_exited=True)
 
 

@@ -6,6 +6,7 @@ Only comparisons of known strings are evaluated. Any other condition may be true
 from __future__ import annotations
 
 import re
+from collections import ChainMap
 from collections.abc import Iterator, MutableMapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
@@ -19,10 +20,14 @@ from agent.policy.shell_words import (
     UNSET,
     expand_fields,
     expand_word,
+    list_substitutions,
     split_tokens,
 )
 
-_ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)=(.*)", re.DOTALL)
+_ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)(\+?)=(.*)", re.DOTALL)
+_DEFAULT_ASSIGNMENT = re.compile(r'"?\$\{(\w+):?=.*\}"?')
+_AFFINITY_PROGRAM = re.compile("taskset|numactl")
+_MAX_ARGUMENTS = 500  # of one command; wrappers and their options come first
 _DECLARATIONS = ("export", "local", "readonly", "declare")
 _SUCCEEDS = frozenset({":", "true", "cd", "mkdir", "rm", "umask", "ulimit", "echo", "sleep", ".", "source"})
 _POSITIONAL = (*"123456789", "@", "*")
@@ -48,7 +53,9 @@ class _Block:
     earlier: Truth = Truth.NO  # whether an earlier branch was taken
     subject: str | None = None  # the word of a `case`
     awaits_pattern: bool = False
-    is_function: bool = False
+    is_in_function: bool = False
+    function: str = ""  # the name, if the block is a function's body
+    start: int = 0  # the index of its first token
 
     def take_branch(self, condition: Truth) -> None:
         self.branch = min(condition, self.earlier.negated())
@@ -58,7 +65,8 @@ class _Block:
 class ScriptReader:
     """Follows one script from its first line to its last.
 
-    variables: its environment and positional parameters. Its assignments are stored there.
+    variables: its environment and positional parameters. Its assignments are stored there, and so is the text of
+        each function, as "NAME()".
     runs: whether the script itself runs.
     """
 
@@ -69,11 +77,16 @@ class ScriptReader:
         self._status = Truth.YES  # whether the previous commands of the list have succeeded
         self._operator = ";"  # precedes the current command
         self._awaits_body = False  # a function's name has been read
+        self._function = ""  # that name
+        self._tokens: list[str] = []
+        self._index = 0  # of the current token
 
     def list_commands(self, text: str) -> Iterator[tuple[list[str], Truth]]:
         """Yield the arguments of each command that may run, and whether it does."""
         words: list[str] = []
-        for token in (*split_tokens(text), "\n"):
+        self._tokens = [*split_tokens(text), "\n"]
+        for index, token in enumerate(self._tokens):
+            self._index = index
             block = self._blocks[-1]
             if block.awaits_pattern and token != "esac":
                 self._read_pattern(block, token, words)
@@ -82,11 +95,13 @@ class ScriptReader:
                 words.clear()
             elif token == "{" and words[:1] == ["function"]:
                 self._awaits_body = True
+                self._function = words[-1]
                 self._open()
                 words.clear()
             elif token in OPERATORS:
                 if words and token == "(":
                     self._awaits_body = not words[-1].endswith("=")  # otherwise an array
+                    self._function = words[-1]
                 elif words:
                     yield from self._read_command(words)
                 self._read_operator(token, follows_command=bool(words))
@@ -100,22 +115,27 @@ class ScriptReader:
         return min(block.outer, block.branch, self._continues, after)
 
     def _scope(self) -> MutableMapping[str, str]:
-        if any(block.is_function for block in self._blocks):
-            return {**self._variables, **dict.fromkeys(_POSITIONAL, UNKNOWN)}
+        if self._blocks[-1].is_in_function:
+            return ChainMap(dict.fromkeys(_POSITIONAL, UNKNOWN), self._variables)
         return self._variables
 
     def _open(self, branch: Truth = Truth.YES, subject: str | None = None) -> None:
         block = _Block(self._runs(), branch, subject=subject, awaits_pattern=subject is not None)
+        block.is_in_function = self._awaits_body or self._blocks[-1].is_in_function
         if self._awaits_body:
             block.branch = Truth.MAYBE
-            block.is_function = True
+            if not self._blocks[-1].is_in_function:
+                block.function = self._function
+                block.start = self._index + 1
         self._blocks.append(block)
         self._operator = ";"
         self._awaits_body = False
 
     def _close(self) -> None:
         if len(self._blocks) > 1:
-            self._blocks.pop()
+            block = self._blocks.pop()
+            if block.function:
+                self._variables[f"{block.function}()"] = " ".join(self._tokens[block.start : self._index])
         self._status = Truth.MAYBE
 
     def _read_keyword(self, word: str) -> bool:
@@ -162,10 +182,17 @@ class ScriptReader:
         if runs is Truth.NO:
             return
         arguments: list[str] = []
-        for word in words[1:] if words[0] in _DECLARATIONS else words:
+        if words[0] in _DECLARATIONS:
+            words = [word for word in words[1:] if not word.startswith("-")]
+        for word in words:
+            if _AFFINITY_PROGRAM.search(word):
+                yield from ((["sh", "-c", text], Truth.MAYBE) for text in list_substitutions(word))
             if not arguments and (assignment := _ASSIGNMENT.fullmatch(word)):
-                self._assign(assignment[1], expand_word(assignment[2], self._scope()), runs)
-            else:
+                name, appends, value = assignment.groups()
+                self._assign(name, expand_word(f"${{{name}:-}}{value}" if appends else value, self._scope()), runs)
+            elif arguments == [":"] and (default := _DEFAULT_ASSIGNMENT.fullmatch(word)):
+                self._assign(default[1], expand_word(word, self._scope()), runs)
+            elif len(arguments) < _MAX_ARGUMENTS:
                 arguments += expand_fields(word, self._scope())
         status = _evaluate(arguments)
         if self._operator == "&&":
@@ -175,18 +202,25 @@ class ScriptReader:
         self._status = status
         if arguments:
             self._follow_builtin(arguments, runs)
-            yield arguments, runs
+            may_fail = self._tokens[self._index : self._index + 2] in (["||", "true"], ["||", ":"])
+            yield arguments, Truth.MAYBE if may_fail else runs
 
     def _assign(self, name: str, value: str, runs: Truth) -> None:
         if runs is not Truth.YES:
-            value = MAYBE + (value or self._variables.get(name, ""))
+            earlier = self._variables.get(name, "")
+            keeps_earlier = not value or (_AFFINITY_PROGRAM.search(earlier) and not _AFFINITY_PROGRAM.search(value))
+            value = MAYBE + (earlier if keeps_earlier else value)
         self._variables[name] = value
 
     def _follow_builtin(self, arguments: Sequence[str], runs: Truth) -> None:
         program = arguments[0]
-        if program == "exec" and arguments[1:]:
+        if program == "exec" and arguments[1:] and self._tokens[self._index] not in ("&", "|"):
             is_nested = len(self._blocks) > 1  # it may be a subshell
             self._continues = min(self._continues, Truth.MAYBE if is_nested else runs.negated())
+        elif program == "exit" and runs is Truth.YES and list(arguments[1:]) in ([], ["0"]):
+            self._continues = Truth.MAYBE  # not NO, because its condition may read a variable that was not found
+        elif program == "for" and arguments[3:] and arguments[3].isdecimal():
+            self._variables[arguments[1]] = MAYBE + arguments[3]
         elif program in ("read", "for", "getopts"):
             self._variables.update(dict.fromkeys(arguments[1:], UNKNOWN))
         elif program == "shift" or (program == "set" and "--" in arguments):

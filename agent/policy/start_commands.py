@@ -10,13 +10,17 @@ import posixpath
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 
 from agent.model.cpuset import CPUListError, CPUSet
 from agent.policy.shell_flow import ScriptReader, Truth
 from agent.policy.shell_words import MARKS, MAYBE, OWN_CPUS, UNKNOWN, UNSET
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"  # systemd.exec(5)
-_MAX_SCRIPTS = 40  # for one command line; scripts may call each other
+# Scripts may call each other. For one command line, no further text is read after so many characters, or at such a depth.
+_MAX_CHARACTERS = 1 << 19
+_MIN_TEXT_CHARACTERS = 256  # what a shorter text counts as
+_MAX_DEPTH = 20
 _OWN_PID = "$$"
 _SHELLS = frozenset({"sh", "bash", "dash", "ash", "ksh", "zsh"})
 _TAKE_SHELL_TEXT = frozenset({"su", "runuser", "sg", "flock", "script"})  # with -c
@@ -25,7 +29,13 @@ _WRAPPERS = _TAKE_SHELL_TEXT | {
     *("sudo", "setpriv", "prlimit", "chpst", "gosu", "tini", "dumb-init", "daemonize", "start-stop-daemon", "busybox"),
     *("taskset", "numactl"),
 }
-_RUN_NOTHING = frozenset({"echo", "printf", "logger", "grep", "pgrep", "pkill", "test", "[", "[[", "for", ":"})
+_MAY_TAKE_SHELL_TEXT = frozenset(
+    {"daemon", "tmux"}
+)  # as any argument; `daemon` is a function of Red Hat's init scripts
+_RUN_NOTHING = frozenset(
+    {"echo", "printf", "logger", "grep", "pgrep", "pkill", "test", "[", "[[", "for", ":", "which", "type", "hash"}
+)
+_SHELL_TEXT_OPTION = re.compile(r"-[a-z]*c|--command(?:=(.*))?", re.DOTALL)
 _SHEBANG = re.compile(r"#!.*sh\b")
 _NUMACTL_LIST = re.compile(r"(-[CNm]|--(?:physcpubind|cpunodebind|cpubind|membind))=?(.*)")
 _NUMACTL_VALUE = re.compile(r"-[CNmipPw]|--[a-z-]*(?:bind|interleave|preferred|preferred-many)")  # options with a value
@@ -85,7 +95,7 @@ def find_affinity_commands(
     for argument in arguments:
         value = _UNIT_VARIABLE.sub(expand, argument)
         expanded += value.split() if re.fullmatch(r"\$\w+", argument) else [value]
-    return list(_Search(host).search_command(expanded, _Caller("", variables)))
+    return list(dict.fromkeys(_Search(host).search_command(expanded, _Caller("", variables))))
 
 
 class _Search:
@@ -93,7 +103,10 @@ class _Search:
 
     def __init__(self, host: StartHost) -> None:
         self._host = host
-        self._scripts_left = _MAX_SCRIPTS
+        self._read_file = lru_cache(maxsize=128)(host.read_file)
+        self._characters_left = _MAX_CHARACTERS
+        self._function_characters_left = _MAX_CHARACTERS // 4  # calls must leave room for the scripts that follow
+        self._open_texts: list[str] = []
 
     def search_command(self, arguments: Sequence[str], caller: _Caller) -> Iterator[AffinityCommand]:
         if any(MAYBE in argument for argument in arguments):
@@ -104,6 +117,8 @@ class _Search:
         program = posixpath.basename(words[0]) if words else ":"
         if program in _RUN_NOTHING or (program == "command" and words[1:2] in (["-v"], ["-V"])):
             return
+        if body := caller.variables.get(f"{words[0]}()"):
+            yield from self._search_function(body, words[1:], caller)
         if program == "eval":
             yield from self._search_text(" ".join(words[1:]), caller)
         elif words[0] in (".", "source") and words[1:]:
@@ -112,10 +127,18 @@ class _Search:
         else:
             yield from self._search_programs(words, caller)
 
+    def _search_function(self, body: str, arguments: Sequence[str], caller: _Caller) -> Iterator[AffinityCommand]:
+        """Search a function again, with the arguments and variables of a call."""
+        self._function_characters_left -= max(len(body), _MIN_TEXT_CHARACTERS)
+        if self._function_characters_left > 0:
+            inner = _call(
+                caller.script, [caller.variables.get("0", UNKNOWN), *arguments], caller.variables, Truth.MAYBE
+            )
+            yield from self._search_text(body, inner)
+
     def _search_programs(self, words: Sequence[str], caller: _Caller) -> Iterator[AffinityCommand]:
         """Search a command, in which any word may be the program that a wrapper runs."""
         is_wrapped = posixpath.basename(words[0]) in _WRAPPERS
-        caller = replace(caller, variables=dict(caller.variables))
         earlier: set[str] = set()
         for index, word in enumerate(words):
             name = posixpath.basename(word)
@@ -125,12 +148,14 @@ class _Search:
             elif name in _SHELLS and not earlier & _TAKE_SHELL_TEXT:
                 yield from self._search_shell(rest, caller)
                 return
-            elif word in ("-c", "--command") and earlier & _TAKE_SHELL_TEXT:
-                yield from self._search_shell(["-c", *rest], caller)
+            elif earlier & _TAKE_SHELL_TEXT and (option := _SHELL_TEXT_OPTION.fullmatch(word)):
+                yield from self._search_shell(["-c", *([option[1]] if option[1] else rest)], caller)
                 return
+            elif earlier & _MAY_TAKE_SHELL_TEXT and " " in word:
+                yield from self._search_shell(["-c", word], replace(caller, runs=Truth.MAYBE))
             elif "env" in earlier and re.match(r"\w+=", word):
                 variable, _, value = word.partition("=")
-                caller.variables[variable] = value
+                caller = replace(caller, variables={**caller.variables, variable: value})
             elif index == 0 or is_wrapped or (not caller.script and word.startswith("/")):
                 runs = caller.runs if index == 0 or is_wrapped else Truth.MAYBE
                 if (script := self._read_script(word, caller, is_shell_input=name.endswith(".sh"))) is not None:
@@ -154,10 +179,14 @@ class _Search:
                 return
 
     def _search_text(self, text: str, caller: _Caller) -> Iterator[AffinityCommand]:
-        self._scripts_left -= 1
-        if self._scripts_left >= 0:
-            for arguments, runs in ScriptReader(caller.variables, caller.runs).list_commands(text):
-                yield from self.search_command(arguments, replace(caller, runs=runs))
+        is_recursive = self._open_texts.count(text) > 1  # a script may run itself once, with other arguments
+        if is_recursive or self._characters_left <= 0 or len(self._open_texts) >= _MAX_DEPTH:
+            return
+        self._characters_left -= max(len(text), _MIN_TEXT_CHARACTERS)
+        self._open_texts.append(text)
+        for arguments, runs in ScriptReader(caller.variables, caller.runs).list_commands(text):
+            yield from self.search_command(arguments, replace(caller, runs=runs))
+        self._open_texts.pop()
 
     def _read_script(self, word: str, caller: _Caller, *, is_shell_input: bool) -> tuple[str, str] | None:
         """Return the path and the text of the shell script that a word names, if it names one."""
@@ -170,7 +199,7 @@ class _Search:
             directories = [*directories, *searched] if is_shell_input else searched
         for directory in dict.fromkeys(directories) if word and not word.startswith("-") else ():
             path = posixpath.normpath(posixpath.join(directory, word))
-            if path.startswith("/") and (text := self._host.read_file(path)) is not None:
+            if path.startswith("/") and (text := self._read_file(path)) is not None:
                 is_script = _SHEBANG.match(text) or (is_shell_input and "\0" not in text)
                 return (path, text) if is_script else None
         return None

@@ -122,3 +122,59 @@ def test_the_search_ends_for_scripts_that_call_themselves_and_for_broken_ones():
     for _ in range(400):
         text = " ".join(draw.choices(pieces, k=12))
         assert all(command.split()[0] in ("taskset", "numactl") for command in find_in_script(text))
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("exec 200>/run/lock\nexec {log}>>/run/log\ntaskset -c 2 db", "taskset -c 2"),
+        ("exec logger &\ntaskset -c 2 db", "taskset -c 2"),
+        ("TASKSET=$(command -v taskset)\n$TASKSET -c 2 db", "taskset -c 2"),
+        ("`which numactl 2>/dev/null` -N 1 db", "numactl -N 1"),
+        ('PID="$(taskset -c 2 db --fork)"', "taskset -c 2?"),
+        ("RUN=nice\nRUN+=' taskset -c 2'\n$RUN db", "taskset -c 2"),
+        ("declare -r RUN='taskset -c 2'\n$RUN db", "taskset -c 2"),
+        (': "${CPUS:=2}"\n[ -n "$CPUS" ] && exec taskset -c $CPUS db', "taskset -c 2"),
+        ("su -lc 'taskset -c 2 db' db", "taskset -c 2"),
+        ("runuser db --command='taskset -c 2 db'", "taskset -c 2"),
+        ("daemon --user db 'taskset -c 2 db'", "taskset -c 2?"),
+        ("tmux new-session -d 'taskset -c 2 db'", "taskset -c 2?"),
+        ('start() {\n [ -n "$CPUS" ] && taskset -c $CPUS db\n}\n. /etc/db\nstart', "taskset -c 4?"),
+        ('on() { taskset -c "$1" db; }\nfunction main { on 3; }\nmain', "taskset -c 3?"),
+        ("for cpu in 2 3; do taskset -c $cpu db & done", "taskset -c 2?"),
+        ("RUN='taskset -c 2'\n[ -e /etc/slow ] && RUN=nice\n$RUN db", "taskset -c 2?"),
+        ('[ -n "$INVOCATION_ID" ] && exec taskset -c 2 db', "taskset -c 2?"),
+        ('[ -n "$SET_ELSEWHERE" ] || exit 1\nexec taskset -c 2 db', "taskset -c 2"),
+        ("eval A=1\n" * 50 + "eval taskset -c 2 db", "taskset -c 2"),
+    ],
+)
+def test_common_idioms_do_not_hide_a_command(text, expected):
+    assert find_in_script(text) == [expected]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("which numactl taskset bc awk; type taskset dd db; hash taskset dd db", []),
+        ("db\nexit\ntaskset -c 2 bench", ["taskset -c 2?"]),
+        ('taskset -c "$(cat /sys/devices/system/cpu/online)" db', []),
+        ("CPUS=$(grep Cpus_allowed_list /proc/self/status | cut -f2)\ntaskset -c ${CPUS%%-*} db", []),
+        ("case $1 in start) db; exit;; esac\ntaskset -c 2 bench", ["taskset -c 2?"]),
+        ("taskset -pc 9 $$ || true\nexec db", ["taskset -pc 9?"]),
+    ],
+)
+def test_a_command_that_cannot_fail_the_start_is_not_certain(text, expected):
+    assert find_in_script(text) == expected
+
+
+def test_the_work_is_bounded_for_long_scripts_and_commands():
+    def count_reads(text):
+        reads = []
+        host = StartHost(
+            CPUSet(), CPUSet(), lambda path: reads.append(path) or {"/run": f"#!/bin/sh\n{text}"}.get(path)
+        )
+        find_affinity_commands(["/run"], {}, host)
+        return len(reads)
+
+    assert count_reads("/run\n" * 100) == 1
+    assert count_reads("env " + " ".join(f"/{number}" for number in range(2000))) < 1000

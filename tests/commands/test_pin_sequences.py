@@ -308,3 +308,13 @@ def test_a_running_pod_that_is_admitted_anew_keeps_a_limit_that_covers_its_usage
         status = host.host.agent.call("status", {})
         assert host.read_limit("db") == 1024 * MIB
         assert any("below current usage" in problem for problem in status["problems"])
+
+
+def test_a_pin_that_has_lost_its_memory_limit_can_be_resized_again(host):
+    with host.running():
+        host.pin("db", cpu="2", memory="1Gi")
+        host.start("db")
+        host.unpin()
+        host.pin("db", cpu="2")
+        host.pin("db", cpu="4", prefer="whole-cores")
+        check_pin(host, "db", {"cpu": "4", "prefer": "whole-cores"})

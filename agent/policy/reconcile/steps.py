@@ -13,7 +13,7 @@ from functools import partial
 
 from agent.model.derived import without_key
 from agent.model.plurals import format_cpus
-from agent.model.pod import Pod
+from agent.model.pod import Pod, QOSClass
 from agent.model.podresources import PodDevices
 from agent.model.state import Affinity, FirstGrant, Grants, PodPhase, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
@@ -26,6 +26,7 @@ from agent.policy.node_fit import NodeCapacity, PodAmounts, describe_resize_rese
 from agent.policy.pods.charge import pod_with_resources_in_use
 from agent.policy.pods.cpu_preferences import grant_preferences
 from agent.policy.pods.host_workloads import is_host_workload
+from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import (
     admitted_by_kubelet,
@@ -289,12 +290,19 @@ def update_host_workload_record(run: Reconciliation, record: PodRecord, desired:
     if not is_host_workload(record.pod.uid):
         return record
     phase = PodPhase.RUNNING if record.phase is PodPhase.TERMINATING else record.phase
+    # A resize keeps the pod's status, so a pod that gives up its memory limit needs its manifest's QoS class beforehand.
+    status = record.pod.status
+    if desired.pod.status.qos_class == QOSClass.GUARANTEED and not status.qos_class:
+        has_exclusive_cpus = bool(run.state.grants.cpu.held_by(record.pod.uid))
+        if has_exclusive_cpus or pod_qos(record.pod, pod_level_resources=False) is QOSClass.GUARANTEED:
+            status = replace(status, qos_class=desired.pod.status.qos_class)
 
     def with_metadata(pod: Pod) -> Pod:
         return replace(pod, labels=desired.pod.labels, annotations=desired.pod.annotations)
 
     resize = replace(record.resize, desired=record.resize.desired and with_metadata(record.resize.desired))
-    after = replace(record, pod=with_metadata(record.pod), phase=phase, fingerprint=desired.fingerprint, resize=resize)
+    pod = replace(with_metadata(record.pod), status=status)
+    after = replace(record, pod=pod, phase=phase, fingerprint=desired.fingerprint, resize=resize)
     if after != record:
         run.put(after)
     return after

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -17,6 +18,7 @@ from agent.model.state import PodPhase, PodRecord, ResizeState, State
 from agent.node.cgroups.errors import CgroupError, CgroupTimeoutError
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.services import list_pinned_services
+from agent.policy.cgroups.limits import MEMORY_MAX
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.pins import HeldBack
 from agent.policy.pods.host_workloads import CONTAINER, is_host_workload, pod_uid, systemd_service_for_pod
@@ -154,6 +156,8 @@ def prepare_memory_limit(name: str, limit_bytes: int, enforcement: Enforcement) 
     key = ContainerCgroup(pod_uid(name), CONTAINER)
     if hierarchy is None or (group := slices.find().get(key)) is None:
         return True
+    if hierarchy.read_limits(group).get(MEMORY_MAX, math.inf) <= limit_bytes:
+        return True  # the limit is not lowered
     try:
         usage_bytes = hierarchy.prepare_memory_limit(group, limit_bytes)
     except CgroupTimeoutError:

@@ -318,3 +318,11 @@ def test_a_pin_that_has_lost_its_memory_limit_can_be_resized_again(host):
         host.pin("db", cpu="2")
         host.pin("db", cpu="4", prefer="whole-cores")
         check_pin(host, "db", {"cpu": "4", "prefer": "whole-cores"})
+
+
+def test_only_a_lower_memory_limit_is_compared_with_the_usage(host):
+    with host.running():
+        host.pin("db", cpu="2", memory="1Gi")
+        host.start("db")
+        host.set_usage(host.group("db"), 1025 * MIB)  # the kernel lets some allocations exceed the limit
+        assert "exclusive CPUs" in host.pin("db", cpu="3")[0]

@@ -231,9 +231,13 @@ def pin_workload(
         services.check_pinnable(clients.systemd, service, unit)
     path = _resolve_manifest_path(clients, pod)
     before = _read_pinned_pod(path, service)
+    if before is None and _fetch_pod_status(clients, pod) is not None:
+        _check_manifest_is_readable(path)
     limits = {**(before.containers[0].resources.limits if before else {}), **resource_limits}
     pins_memory = clients.agent.call("status", {})["policy"]["memoryManagerPolicy"] == "Static"
     _check_required_resources(limits, pins_memory=pins_memory)
+    if MEMORY in limits and limits[MEMORY].number <= 0:
+        raise BadInputError(f"{path} has a memory limit of {limits[MEMORY]}", hint="pass --memory, or correct the file")
     labels = _merge_labels(before.labels if before else {}, queue, preemptible, answer.get("queueLabel", QUEUE_LABEL))
     earlier = before.annotations.get(CPU_PREFERENCES, "") if before else ""
     text = _build_pod_manifest(pod, service, limits, labels, earlier if preferences is None else str(preferences))
@@ -408,6 +412,13 @@ def _read_pinned_pod(path: Path, service: str) -> Pod | None:
         hint = "pass --container for a container and omit it for a service; if both have the same name, rename the container"
         raise BadInputError(f"{path} belongs to {owner or 'a container'}", hint=hint)
     return pods[0].pod if pods else None
+
+
+def _check_manifest_is_readable(path: Path) -> None:
+    """Raise BadInputError if an edit has broken a manifest, because the options that it holds would be lost."""
+    if path.exists() and (problems := decode_manifests(path.read_bytes(), str(path)).problems):
+        hint = "correct the file, or delete it and run `pinfold pin` with all of the workload's options"
+        raise BadInputError(str(problems[0]), hint=hint)
 
 
 def _merge_labels(

@@ -326,3 +326,15 @@ def test_only_a_lower_memory_limit_is_compared_with_the_usage(host):
         host.start("db")
         host.set_usage(host.group("db"), 1025 * MIB)  # the kernel lets some allocations exceed the limit
         assert "exclusive CPUs" in host.pin("db", cpu="3")[0]
+
+
+def test_a_manifest_that_an_edit_has_broken_is_not_replaced_with_fewer_options(host):
+    with host.running():
+        host.pin("db", cpu="2", memory="1Gi", queue="large")
+        path = host.manifests / "pin-db.yaml"
+        text = path.read_text()
+        for old, new, message in (("kind: Pod", "kind: [", "invalid YAML"), ("1Gi", "0", "memory limit of 0")):
+            path.write_text(text.replace(old, new))
+            with pytest.raises(AgentError, match=rf"pin-db\.yaml.*{message}"):
+                host.pin("db", cpu="3")
+            assert (path.read_text(), host.read_limit("db")) == (text.replace(old, new), 1024 * MIB)

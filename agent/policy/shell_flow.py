@@ -30,6 +30,8 @@ _AFFINITY_PROGRAM = re.compile("taskset|numactl")
 _MAX_ARGUMENTS = 500  # of one command; wrappers and their options come first
 _DECLARATIONS = ("export", "local", "readonly", "declare")
 _SUCCEEDS = frozenset({":", "true", "cd", "mkdir", "rm", "umask", "ulimit", "echo", "sleep", ".", "source"})
+# the tokens after a command whose failure does not end the script
+_TOLERATES_FAILURE = {(";", "then"), ("\n", "then"), *(("||", word) for word in ("true", ":", "echo", "logger"))}
 _POSITIONAL = (*"123456789", "@", "*")
 
 
@@ -202,7 +204,7 @@ class ScriptReader:
         self._status = status
         if arguments:
             self._follow_builtin(arguments, runs)
-            may_fail = self._tokens[self._index : self._index + 2] in (["||", "true"], ["||", ":"])
+            may_fail = tuple(self._tokens[self._index : self._index + 2]) in _TOLERATES_FAILURE
             yield arguments, Truth.MAYBE if may_fail else runs
 
     def _assign(self, name: str, value: str, runs: Truth) -> None:

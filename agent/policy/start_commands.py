@@ -35,6 +35,7 @@ _MAY_TAKE_SHELL_TEXT = frozenset(
 _RUN_NOTHING = frozenset(
     {"echo", "printf", "logger", "grep", "pgrep", "pkill", "test", "[", "[[", "for", ":", "which", "type", "hash"}
 )
+_CONTAINER_CLIENTS = ("docker", "podman", "kubectl")
 _SHELL_TEXT_OPTION = re.compile(r"-[a-z]*c|--command(?:=(.*))?", re.DOTALL)
 _SHEBANG = re.compile(r"#!.*sh\b")
 _NUMACTL_LIST = re.compile(r"(-[CNm]|--(?:physcpubind|cpunodebind|cpubind|membind))=?(.*)")
@@ -143,6 +144,9 @@ class _Search:
         for index, word in enumerate(words):
             name = posixpath.basename(word)
             rest = words[index + 1 :]
+            is_remote = name == "ssh" or (name in _CONTAINER_CLIENTS and "exec" in rest)
+            if is_remote and (index == 0 or earlier == {"exec"}):
+                return  # the rest runs outside the service's cgroup
             if name in ("taskset", "numactl"):
                 yield from self._check_affinity_command(name, rest, caller)
             elif name in _SHELLS and not earlier & _TAKE_SHELL_TEXT:

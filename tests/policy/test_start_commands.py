@@ -54,6 +54,9 @@ def find_in_script(text, **environment):
         ('run() {\n [ "$1" = fast ] && taskset -c 2 db\n}\nrun fast', "taskset -c 2?"),
         ("function run { taskset -c 2 db; }", "taskset -c 2?"),
         ("while sleep 1; do taskset -c 2 db; done", "taskset -c 2?"),
+        ("taskset -pc 2 $$ || echo not pinned", "taskset -pc 2?"),
+        ("taskset -pc 2 $$ || exit 1", "taskset -pc 2"),
+        ("if taskset -pc 2 $$; then echo pinned; fi", "taskset -pc 2?"),
     ],
 )  # fmt: skip
 def test_a_command_that_names_cpus_or_nodes_is_found(text, expected):
@@ -70,6 +73,8 @@ def test_a_command_that_names_cpus_or_nodes_is_found(text, expected):
         "command -v taskset > /dev/null || echo try taskset -c 2 db",
         "# taskset -c 2 db\ndb # numactl -N 1 db",
         "mytaskset -c 2 db",
+        "exec ssh backup taskset -c 2 db",
+        "docker exec db taskset -c 2 vacuum",
         "db --note 'taskset -c 2 db'",
         'echo "usage:\n  taskset -c 2 db"',
         "cat <<END\ntaskset -c 2 db\nEND",

@@ -148,7 +148,8 @@ def test_undecodable_update_retains_last_valid_object() -> None:
         broken["spec"]["resources"]["cpu"]["limit"] = "much"
         cluster.stream("queues").put({"type": "MODIFIED", "object": broken})
         cluster.stream("queues").put({"type": "ADDED", "object": stored(queue("other"), "q2", 12)})
-        assert [(each.name, each.limit.cpu) for each in read(found, part).queues] == [("leaf", 1000), ("other", -1)]
+        part.until(lambda: any(known.name == "other" for known in read_all(found)))  # events are applied in order
+        assert [(known.name, known.limit.cpu) for known in read_all(found)] == [("leaf", 1000), ("other", -1)]
 
 
 def test_watch_ignores_update_that_changes_only_resource_version() -> None:
@@ -247,7 +248,7 @@ def test_expired_watch_triggers_immediate_relist(inside: bool) -> None:
         assert not found.watch_errors(), "an expired watch is not an error"
 
 
-def read_all(found: ClusterObjectCache) -> tuple[object, ...]:
+def read_all(found: ClusterObjectCache) -> tuple[Any, ...]:
     objects = found.read()
     return () if objects is None else objects.queues
 

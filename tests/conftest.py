@@ -11,7 +11,9 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from agent.process.worker import Worker
 from agent.serve.loop import ServingLoop
+from tests.support import delays
 from tests.support.shared import SHARED
 
 YOUNG_OBJECTS = 20_000  # allocations between two garbage collections; Python's default is 700
@@ -41,6 +43,21 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("exhaustive" if config.getoption("--exhaustive") else "quick")
     if config.getoption("--exhaustive") and config.option.timeout is None:
         config.option.timeout = EXHAUSTIVE_TIMEOUT_SECONDS
+    if delays.selected_seed():
+        _delay_workers(config)
+
+
+def _delay_workers(config: pytest.Config) -> None:
+    """Delay the start of each of pinfold's background threads in this process."""
+    run = Worker.run
+
+    def run_late(worker: Worker) -> None:
+        delays.delay()
+        run(worker)
+
+    patch = pytest.MonkeyPatch()
+    patch.setattr(Worker, "run", run_late)
+    config.add_cleanup(patch.undo)
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m is evaluated
@@ -69,6 +86,11 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
         gc.set_threshold(YOUNG_OBJECTS)
         gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)  # before the fixtures start their servers
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    delays.restart(item.nodeid)
 
 
 @pytest.hookimpl(wrapper=True)

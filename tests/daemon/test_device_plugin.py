@@ -7,7 +7,6 @@ import json
 import queue
 import threading
 from collections import Counter
-from concurrent import futures
 from contextlib import ExitStack, contextmanager
 
 import grpc
@@ -23,6 +22,7 @@ from tests.kube.servers import pod as listed
 from tests.kube.servers import served
 from tests.serve.kubelets import Kubelet, device, holding, serving
 from tests.support.agents import running
+from tests.support.grpc_servers import fake_grpc_server
 from tests.support.waiting import wait_for_value, wait_until
 
 
@@ -150,7 +150,7 @@ class DeviceManager(rpc.RegistrationServicer):
         self.directory.mkdir(exist_ok=True)
         for path in self.directory.iterdir():
             path.unlink()
-        server = grpc.server(futures.ThreadPoolExecutor(2))
+        server = fake_grpc_server(2)
         rpc.add_RegistrationServicer_to_server(self, server)
         server.add_insecure_port(f"unix:{self.directory}/kubelet.sock")
         server.start()

@@ -19,6 +19,7 @@ from agent.kube.report_parts import WriterOptions
 from agent.kube.reports import ReportWriter
 from tests.formats.occupancy_reports import labelled_pod, report_of, small_node
 from tests.policy.resizing import Node
+from tests.support.delays import delay
 from tests.support.nodes import named
 from tests.support.pods import app
 from tests.support.waiting import wait_until
@@ -136,8 +137,10 @@ def serving(cluster: Cluster) -> Iterator[None]:
             parts = urlsplit(self.path)
             length = int(self.headers.get("Content-Length", "0"))
             body = json.loads(self.rfile.read(length)) if length else None
+            delay()
             status, answer = cluster.answer(self.command, parts.path, dict(parse_qsl(parts.query)), body)
             data = json.dumps(answer).encode()
+            delay()
             self.send_response(status)
             self.send_header("Content-Length", str(len(data)))
             self.end_headers()

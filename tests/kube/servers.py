@@ -17,6 +17,7 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 from agent.serve.tls import peer_name
+from tests.support.delays import delay
 from tests.support.waiting import wait_until
 
 
@@ -47,6 +48,7 @@ class Answer:
         self.raw(json.dumps(value).encode(), status, **headers)
 
     def raw(self, body: bytes, status: int = 200, **headers: str) -> None:
+        delay()
         self._handler.send_response(status)
         self._handler.send_header("Content-Length", str(len(body)))
         for name, value in headers.items():
@@ -56,11 +58,13 @@ class Answer:
 
     def announce(self, length: int) -> None:
         """Send the headers of a response of this length, and no body."""
+        delay()
         self._handler.send_response(200)
         self._handler.send_header("Content-Length", str(length))
         self._handler.end_headers()
 
     def open(self) -> None:
+        delay()
         self._handler.send_response(200)
         self._handler.send_header("Transfer-Encoding", "chunked")
         self._handler.end_headers()
@@ -70,10 +74,12 @@ class Answer:
             self.send_raw(json.dumps(event).encode() + b"\n")
 
     def send_raw(self, data: bytes) -> None:
+        delay()
         self._handler.wfile.write(b"%x\r\n%s\r\n" % (len(data), data))
         self._handler.wfile.flush()
 
     def end(self) -> None:
+        delay()
         self._handler.wfile.write(b"0\r\n\r\n")
 
 
@@ -130,6 +136,7 @@ def served(
             asked = Asked(
                 parts.path, dict(parse_qsl(parts.query)), token, self.command, body, headers, peer_name(shown)
             )
+            delay()
             part.asked.append(asked)
             self.close_connection = not keep_alive
             answer(asked, Answer(self))

@@ -24,6 +24,7 @@ from agent.queues.accounting.node_report import ReportedPod, decode_report
 from agent.queues.accounting.sources import Stamp
 from tests.formats.occupancy_reports import report_of, small_node
 from tests.policy.resizing import Node, sizes
+from tests.support.delays import delay
 from tests.support.nodes import named
 from tests.support.pods import app
 from tests.support.waiting import wait_until
@@ -81,11 +82,13 @@ def listening(accountant: Accountant) -> Iterator[str]:
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
+            delay()
             answer = accountant.post(self.rfile.read(int(self.headers["Content-Length"])))
             if answer is None:
                 self.close_connection = True
                 return
             data = json.dumps(answer[1]).encode()
+            delay()
             self.send_response(answer[0])
             self.send_header("Content-Length", str(len(data)))
             self.end_headers()

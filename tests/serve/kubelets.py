@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from concurrent import futures
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -12,6 +11,7 @@ import grpc
 
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto import podresources_v1_pb2_grpc as v1_grpc
+from tests.support.grpc_servers import fake_grpc_server
 
 
 class Kubelet(v1_grpc.PodResourcesListerServicer):
@@ -48,7 +48,7 @@ class Kubelet(v1_grpc.PodResourcesListerServicer):
 
 @contextmanager
 def serving(kubelet: Kubelet, path: Path) -> Iterator[None]:
-    server = grpc.server(futures.ThreadPoolExecutor(4))
+    server = fake_grpc_server(4)
     v1_grpc.add_PodResourcesListerServicer_to_server(kubelet, server)
     server.add_insecure_port(f"unix:{path}")
     server.start()

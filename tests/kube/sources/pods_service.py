@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import queue
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
@@ -18,6 +17,7 @@ from agent.proto import pods_v1alpha1_pb2 as v1alpha1
 from agent.proto.meta_v1_pb2 import Time
 from agent.proto.pods_v1alpha1_pb2_grpc import PodsServicer, add_PodsServicer_to_server
 from agent.proto.quantity_pb2 import Quantity
+from tests.support.grpc_servers import fake_grpc_server
 
 Event = v1alpha1.WatchPodsEvent
 Events: TypeAlias = "queue.SimpleQueue[Event | None]"
@@ -161,7 +161,7 @@ def scripted_stream(*events: Event, then: grpc.StatusCode | None = None, text: s
 @contextmanager
 def serving(path: Path, kubelet: PodsServicer | None) -> Iterator[None]:
     """Run a server on this socket, without the service if the kubelet is None. Its streams are closed on exit."""
-    server = grpc.server(ThreadPoolExecutor(8), options=[("grpc.max_send_message_length", -1)])
+    server = fake_grpc_server(8, options=[("grpc.max_send_message_length", -1)])
     if kubelet is not None:
         add_PodsServicer_to_server(kubelet, server)
     assert server.add_insecure_port(f"unix:{path}")

@@ -12,6 +12,8 @@ from typing import Any
 
 from jeepney import DBusAddress, HeaderFields, Message, Parser, new_error, new_method_return, new_signal
 
+from tests.support.delays import delay
+
 Answer = tuple[str, tuple[Any, ...]]  # D-Bus signature and body
 
 
@@ -117,4 +119,5 @@ class ScriptedManager:
             reply = new_method_return(message, signature or None, body)
         except RefusalError as refusal:
             reply = new_error(message, refusal.args[0], "s", (refusal.args[1],))
+        delay()
         peer.sendall(reply.serialise(serial=10))

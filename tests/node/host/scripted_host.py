@@ -18,6 +18,7 @@ from agent.node.host.units import UnitReader
 from agent.node.machine.sysfs import parse_mask
 from agent.node.state.host_record import HostRecordFile
 from agent.policy.host_isolation import DesiredIsolation, IsolationTarget, workload_cgroups
+from tests.support.delays import delay
 from tests.support.faults import Strike, StruckOps, nothing
 
 NODES = {0: CPUSet.parse("0-3"), 1: CPUSet.parse("4-7")}
@@ -210,6 +211,7 @@ class ScriptedIrqbalance:
             while True:
                 with server.accept()[0] as peer, suppress(BrokenPipeError):
                     self.accepting.wait()
+                    delay()
                     request = peer.recv(500).decode()
                     if request == "setup":
                         self.queries += 1

@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, settings
 
 from agent.process.worker import Worker
 from agent.serve.loop import ServingLoop
-from tests.support import delays
+from tests.support import delays, forked
 from tests.support.shared import SHARED
 
 YOUNG_OBJECTS = 20_000  # allocations between two garbage collections; Python's default is 700
@@ -43,6 +43,7 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("exhaustive" if config.getoption("--exhaustive") else "quick")
     if config.getoption("--exhaustive") and config.option.timeout is None:
         config.option.timeout = EXHAUSTIVE_TIMEOUT_SECONDS
+    config.add_cleanup(forked.SERVER.close)
     if delays.selected_seed():
         _delay_workers(config)
 
@@ -91,6 +92,7 @@ def pytest_collection() -> Generator[None, object, object]:
 @pytest.hookimpl(tryfirst=True)  # before the fixtures start their servers
 def pytest_runtest_setup(item: pytest.Item) -> None:
     delays.restart(item.nodeid)
+    forked.SERVER.enabled = not (item.get_closest_marker("long") or item.get_closest_marker("exhaustive"))
 
 
 @pytest.hookimpl(wrapper=True)

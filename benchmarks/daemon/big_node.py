@@ -5,7 +5,6 @@ from __future__ import annotations
 import compileall
 import contextlib
 import os
-import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,6 +19,7 @@ from benchmarks.harness.machine import ROOT
 from benchmarks.harness.problems import WrongResultError
 from tests.node.machine.sysfs_tree import regular, write_tree
 from tests.support.agents import Agent
+from tests.support.forked import Process
 from tests.support.ports import reserve_port
 
 TIMEOUT_SECONDS = 120.0  # allows for a busy machine
@@ -98,7 +98,7 @@ def until_ready(agent: Agent, pods: int) -> tuple[float, float]:
     raise WrongResultError(f"not ready with {pods} pods within {TIMEOUT_SECONDS:.0f} s: {seen}")
 
 
-def process_of(agent: Agent) -> subprocess.Popen[bytes]:
+def process_of(agent: Agent) -> Process:
     if agent.process is None:
         raise WrongResultError("the agent is not started")
     return agent.process

@@ -5,12 +5,11 @@ from __future__ import annotations
 import http.client
 import json
 import os
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 import pytest
 import yaml
@@ -20,6 +19,7 @@ from agent.accountant.webhook import PATH
 from tests.accountant.clusters import node, pod_group, post, queue, trusting
 from tests.support.agents import PATIENCE_SECONDS
 from tests.support.certificates import Pair
+from tests.support.forked import Process, start_process
 from tests.support.ports import reserve_port
 
 CLUSTER = [queue("dept"), queue("leaf", "dept", 10_000), pod_group("pg", "leaf"), node("n1")]
@@ -34,7 +34,8 @@ def write_objects(path: Path, objects: list[dict[str, Any]]) -> None:
 class RunningAccountant:
     """A running accountant process with its clients."""
 
-    def __init__(self, directory: Path, ca: Pair, process: subprocess.Popen[str], started, startup_log="") -> None:
+    def __init__(self, directory: Path, ca: Pair, process: Process, stderr: TextIO, started, startup_log="") -> None:
+        self._stderr = stderr
         self.directory, self.ca, self.process, self.startup_log = directory, ca, process, startup_log
         self.webhook_port = int(started["webhook"].rpartition(":")[2])
         self.api_port = int(started["api"].rpartition(":")[2])
@@ -43,7 +44,7 @@ class RunningAccountant:
     def log(self) -> Iterator[str]:
         """Yield the lines that have not been read yet, and wait for more."""
         yield from self.startup_log.splitlines()
-        yield from self.process.stderr
+        yield from self._stderr
 
     def get(self, path: str) -> Any:
         return json.loads(self.client.get(path))
@@ -97,18 +98,20 @@ def serving(
     (directory / "config.yaml").write_text(yaml.safe_dump({"queues": values, "sources": sources or {}}))
     command = [sys.executable, *launcher, "queues", "serve", "--config", str(directory / "config.yaml")]
     environment = {key: value for key, value in os.environ.items() if key not in ("NOTIFY_SOCKET", "JOURNAL_STREAM")}
-    process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment)
-    assert process.stderr is not None
+    reader, writer = os.pipe()
+    with os.fdopen(writer, "wb") as output:
+        process = start_process(command, output, output, environment)
+    stderr = os.fdopen(reader)
     try:
         log = ""
-        for line in process.stderr:
+        for line in stderr:
             if '"queue accounting started"' in line:
                 break
             log += line
         else:
             pytest.fail(f"the accountant exited with status {process.wait(PATIENCE_SECONDS)} during startup:\n{log}")
-        yield RunningAccountant(directory, ca, process, json.loads(line), log)
+        yield RunningAccountant(directory, ca, process, stderr, json.loads(line), log)
     finally:
         process.kill()
         process.wait()
-        process.stderr.close()
+        stderr.close()

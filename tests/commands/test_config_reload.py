@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from tests.support.agents import Agent, running
+from tests.support.forked import run_pinfold
 
 
 def reload(agent: Agent) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "agent", "config", "reload", "--socket", str(agent.directory / "control.sock")]
-    return subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, timeout=60, check=False)
+    return run_pinfold("config", "reload", "--socket", agent.directory / "control.sock")
 
 
 def test_reload_returns_once_the_new_configuration_is_in_effect(tmp_path: Path) -> None:

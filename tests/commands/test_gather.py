@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 import tarfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -17,6 +16,7 @@ from agent.node.machine.sysfs import MAX_FILE_BYTES
 from agent.node.machine.topology import read_topology
 from agent.node.state.support_archive import SupportArchive
 from tests.support.agents import TWO_SOCKETS, Agent, running
+from tests.support.forked import run_pinfold
 
 SECRETS = ("payroll", "treasury", "auditor", "hush", "swordfish", "vault-uid-7")
 
@@ -56,14 +56,9 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         yield agent
 
 
-def pinfold(*arguments: object) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "agent", *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-
-
 def run_gather(agent: Agent, path: Path, *options: str) -> subprocess.CompletedProcess[str]:
     config, socket = agent.directory / "config.yaml", agent.directory / "control.sock"
-    return pinfold("gather", "-o", path, "--config", config, "--socket", socket, *options)
+    return run_pinfold("gather", "-o", path, "--config", config, "--socket", socket, *options)
 
 
 def read_archive_files(path: Path) -> dict[str, bytes]:
@@ -99,7 +94,7 @@ def test_bundle_contains_no_workload_names(archive: Path) -> None:
 
 
 def test_decisions_in_the_bundle_replay_with_the_same_outcome(agent: Agent, archive: Path, tmp_path: Path) -> None:
-    done = pinfold("replay", "--check", archive)
+    done = run_pinfold("replay", "--check", archive)
     assert done.returncode == 0, done.stdout
     records = [json.loads(line) for line in read_archive_files(archive)["decisions.jsonl"].splitlines()]
     decided = [
@@ -120,7 +115,7 @@ def test_replay_detects_a_changed_outcome(archive: Path, tmp_path: Path) -> None
     )
     path = tmp_path / "changed.jsonl"
     path.write_text(lines)
-    done = pinfold("replay", "--check", path)
+    done = run_pinfold("replay", "--check", path)
     assert done.returncode == 1
     assert "1-2,17-18" in done.stdout
 
@@ -138,7 +133,7 @@ def test_names_are_kept_when_redaction_is_disabled(agent: Agent, tmp_path: Path)
     run_gather(agent, path, "--no-redact")
     assert b"payroll-0" in read_archive_files(path)["status.json"]
     assert read_archive_index(path)["redacted"] is False
-    assert pinfold("replay", "--check", path).returncode == 0
+    assert run_pinfold("replay", "--check", path).returncode == 0
 
 
 def test_pseudonyms_differ_between_bundles(agent: Agent, archive: Path, tmp_path: Path) -> None:
@@ -182,7 +177,7 @@ def test_an_archive_without_decisions_is_an_error(tmp_path: Path) -> None:
     archive = SupportArchive(1 << 20)
     archive.add("status.json", b"{}")
     archive.write(tmp_path / "support.tar.gz", {}, 0)
-    done = pinfold("replay", tmp_path / "support.tar.gz")
+    done = run_pinfold("replay", tmp_path / "support.tar.gz")
     assert done.returncode == 2
     assert "contains no decisions" in done.stderr
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,6 +10,7 @@ import yaml
 
 from tests.node.machine.sysfs_tree import regular, write_tree
 from tests.support.agents import running
+from tests.support.forked import run_pinfold
 from tests.support.waiting import wait_until
 
 
@@ -70,8 +69,7 @@ def test_explain_applies_same_hugepage_check_as_admission(
         where = ["--socket", str(agent.directory / "control.sock")]
         if not online:
             where = ["--config", str(agent.directory / "config.yaml")]
-        command = [sys.executable, "-m", "agent", "explain", *where, str(path)]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        done = run_pinfold("explain", *where, path)
     assert done.returncode == status, done.stderr
     assert said in done.stdout
     assert ("free hugepages" in done.stdout) == bool(said)

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import html
-import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -23,6 +21,7 @@ from tests.kube.report_cluster import Cluster, serving
 from tests.kube.test_accountant_client import Accountant, listening
 from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, Agent, pod_text, running
 from tests.support.certificates import make_ca, make_pair
+from tests.support.forked import run_pinfold
 from tests.support.ports import reserve_port
 from tests.support.waiting import wait_until
 
@@ -126,8 +125,7 @@ def test_each_destination_that_gets_no_reports_is_a_problem_until_it_does(tmp_pa
                 "reports.accountant",
                 "reports.kubernetes",
             ]
-            command = [sys.executable, "-m", "agent", "doctor", "--config", tmp_path / "config.yaml"]
-            doctor = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+            doctor = run_pinfold("doctor", "--config", tmp_path / "config.yaml").stdout
             with urlopen(f"http://127.0.0.1:{port}/") as response:
                 page = html.unescape(response.read().decode())
             assert [each for each in problems if each not in doctor or each not in page] == []

@@ -6,7 +6,6 @@ import json
 import os
 import queue
 import socket
-import subprocess
 import sys
 import threading
 import time
@@ -25,6 +24,7 @@ from agent.kube.access import AccessConfigError, AccessError, ConnectionSettings
 from agent.kube.client import HTTPClient
 from tests.fleet.agents import Worker
 from tests.kube.servers import event, pod, served, write_kubeconfig
+from tests.support.forked import PINFOLD, start_process
 from tests.support.ports import reserve_port
 from tests.support.waiting import wait_for_value, wait_until
 
@@ -88,15 +88,16 @@ class Cluster:
     @contextmanager
     def running(self, directory):
         with served(self.answer) as self.server:
-            command = [sys.executable, "-m", "agent", "scheduler-extender", f"--port={self.port}"]
+            command = [*PINFOLD, "scheduler-extender", f"--port={self.port}"]
             environment = {**os.environ, "KUBECONFIG": f"/missing:{write_kubeconfig(directory, self.server.url)}"}
-            with subprocess.Popen(command, env=environment) as process:
-                try:
-                    wait_for_value(lambda: self.status("/readyz" if self.has_crd else "/livez"), 200, timeout=120)
-                    yield self
-                finally:
-                    process.terminate()
-                    self.events.put(None)
+            process = start_process(command, sys.__stdout__, sys.__stderr__, environment)
+            try:
+                wait_for_value(lambda: self.status("/readyz" if self.has_crd else "/livez"), 200, timeout=120)
+                yield self
+            finally:
+                process.terminate()
+                self.events.put(None)
+                process.wait()
         assert process.returncode == 0
 
 

@@ -18,6 +18,7 @@ import yaml
 
 from agent.errors import AgentError
 from agent.serve.control_client import ControlClient
+from tests.support.forked import Process, start_process
 from tests.support.waiting import wait_until
 
 PATIENCE_SECONDS = 30.0  # an upper bound for a busy machine; a passing test never waits this long
@@ -58,7 +59,7 @@ class Agent:
 
     directory: Path
     config: dict[str, Any] = field(default_factory=dict)
-    process: subprocess.Popen[bytes] | None = None
+    process: Process | None = None
     launcher: Sequence[str] = ("-m", "agent")
     environment: Mapping[str, str] = field(default_factory=dict)
     program: str = sys.executable
@@ -102,7 +103,10 @@ class Agent:
         command = [self.program, *self.launcher, "run", "--config", str(self.write_config()), *self.options]
         env = {**os.environ, **self.environment}
         with (self.directory / "log").open("ab") as log:
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env)
+            if self.process is None and not self.environment:
+                self.process = start_process(command, log, log)
+            else:  # a restart must not share the earlier process's hash seed, and /proc must show the environment
+                self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env)
         if wait:
             self.until(lambda status: True)
 

@@ -1,0 +1,43 @@
+"""A forked `pinfold` must behave like one that was started in a new interpreter."""
+
+import os
+import signal
+import subprocess
+
+import psutil
+import pytest
+
+from tests.support.agents import running
+from tests.support.forked import PINFOLD, SERVER, ForkedProcess, run_pinfold
+
+
+@pytest.fixture(autouse=True)
+def _in_the_checkout(monkeypatch, request):
+    monkeypatch.chdir(request.config.rootpath)
+
+
+@pytest.mark.parametrize("arguments", [("help",), ("no-such-command", "caf\u00e9")])
+def test_forked_command_has_the_status_and_output_of_a_new_interpreter(arguments):
+    assert SERVER.can_fork(PINFOLD, os.environ)
+    forked = run_pinfold(*arguments)
+    started = subprocess.run([*PINFOLD, *arguments], capture_output=True, text=True, check=False)
+    assert (forked.returncode, forked.stdout, forked.stderr) == (started.returncode, started.stdout, started.stderr)
+
+
+def test_forked_agent_reports_its_signal_and_restarts_in_a_new_interpreter(tmp_path):
+    with running(tmp_path) as agent:
+        assert isinstance(agent.process, ForkedProcess)
+        with pytest.raises(subprocess.TimeoutExpired):
+            agent.process.wait(0.01)
+        agent.kill()
+        assert agent.process.poll() == -signal.SIGKILL
+        assert not psutil.pid_exists(agent.process.pid)
+        agent.start(wait=False)
+        assert isinstance(agent.process, subprocess.Popen)
+
+
+def test_command_is_not_forked_with_other_startup_variables_or_another_directory(monkeypatch, tmp_path):
+    assert SERVER.can_fork(PINFOLD, {**os.environ, "KUBECONFIG": "other"})
+    assert not SERVER.can_fork(PINFOLD, {**os.environ, "PYTHONPATH": str(tmp_path)})
+    monkeypatch.chdir(tmp_path)
+    assert not SERVER.can_fork(PINFOLD, os.environ)

@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, settings
 from agent.process.worker import Worker
 from agent.serve.loop import ServingLoop
 from tests.support import delays, forked
+from tests.support.collection import StaggeredCollection
 from tests.support.shared import SHARED
 
 YOUNG_OBJECTS = 20_000  # allocations between two garbage collections; Python's default is 700
@@ -43,6 +44,10 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("exhaustive" if config.getoption("--exhaustive") else "quick")
     if config.getoption("--exhaustive") and config.option.timeout is None:
         config.option.timeout = EXHAUSTIVE_TIMEOUT_SECONDS
+    if worker := getattr(config, "workerinput", None):
+        config.pluginmanager.register(
+            StaggeredCollection(int(worker["workerid"].removeprefix("gw")), worker["workercount"])
+        )
     config.add_cleanup(forked.SERVER.close)
     if delays.selected_seed():
         _delay_workers(config)

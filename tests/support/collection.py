@@ -1,0 +1,45 @@
+"""A pytest plugin that lets parallel workers share the work of compiling the tests."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from pathlib import Path
+
+import pytest
+
+_TESTS = Path(__file__).resolve().parents[1]
+
+
+class StaggeredCollection:
+    """Starts each worker's collection at a different entry of `tests/`, and restores the order afterwards.
+
+    In a new clone, more than half of a collection is spent on rewriting assertions and compiling. Workers that collect in
+    the same order all do that for every module at the same moment. Staggered workers find each other's cached bytecode.
+    """
+
+    def __init__(self, worker: int, workers: int) -> None:
+        self._offset = worker % workers / workers  # a replacement for a crashed worker has a higher number
+        self._positions: dict[str, int] = {}
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_make_collect_report(
+        self, collector: pytest.Collector
+    ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+        report = yield
+        if collector.path == _TESTS:
+            entries = report.result
+            self._positions = {entry.path.name: position for position, entry in enumerate(entries)}
+            first = int(len(entries) * self._offset)
+            report.result = entries[first:] + entries[:first]
+        return report
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> Generator[None, None, None]:
+        """Restore the order before any other plugin sees it. All workers must report the same list."""
+        items.sort(key=self._position)
+        return (yield)
+
+    def _position(self, item: pytest.Item) -> int:
+        if not item.path.is_relative_to(_TESTS):
+            return -1
+        return self._positions.get(item.path.parts[len(_TESTS.parts)], -1)

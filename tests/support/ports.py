@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import socket
 from collections import deque
 
@@ -24,3 +25,10 @@ def reserve_port() -> int:
         _reservations.popleft().close()
     port: int = reservation.getsockname()[1]
     return port
+
+
+@atexit.register
+def _release_ports() -> None:
+    """Close the reservations, each of which would otherwise print a ResourceWarning after the tests."""
+    while _reservations:
+        _reservations.pop().close()

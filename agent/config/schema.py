@@ -683,7 +683,7 @@ class EnforcementSection(Section):
     """How often the cgroups are reconciled with the allocations."""
     podQuota: Literal["kubelet", "strict"] = "kubelet"
     """`strict` keeps a pod's CFS quota even if one of its containers has exclusive CPUs. `kubelet` removes the quota of such
-    a pod, as the kubelet does."""
+    a pod. The kubelet does so too, except for a pod with `spec.resources` and shared containers."""
     eviction: EvictionSection | None = None
     nri: NRISection | None = None
     unplaced: Literal["share", "wait"] = "share"

@@ -61,8 +61,7 @@ def compute_cgroup_intents(target: EnforcementTarget) -> Intents:
     options = target.cgroup_options(
         frozenset(uid for uid, record in state.pods.items() if not admitted_by_kubelet(record.source))
     )
-    # an unplaced pod may have been pinned before, by the kubelet or under a state that is lost
-    unpinned = (uid for uid, record in state.pods.items() if record.first.is_unpinned or record.unplaced is not None)
+    unpinned = (uid for uid, record in state.pods.items() if record.may_have_lost_cpus)
     options = replace(options, unpinned=frozenset(unpinned))
     if target.released:
         return released(state.grants, pods, options, machine.topology.all, machine.nodes_with_memory)

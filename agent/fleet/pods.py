@@ -17,12 +17,11 @@ from agent.formats.fields import Field, FieldError
 from agent.formats.json_text import compact
 from agent.formats.node_pods import MIRROR
 from agent.formats.pods import JSONObject, decode_pod
-from agent.model.occupancy import STATUS_ANNOTATION
+from agent.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION
 from agent.model.pod import QOSClass
 from agent.policy.admission.sharing import find_sharing_reasons, main_sharing_reason
 from agent.policy.pods.qos import pod_qos
 
-_NOT_PINNED = "pinfold.dev/not-pinned"  # written if `reports.kubernetes.unplacedAnnotations` is set
 _OWN_POD = "pinfold's own pod needs no exclusive CPUs"
 
 
@@ -103,7 +102,7 @@ def _format_last_reported_status(pod_object: Field, reported_status: PodPinning 
         return f"; last report: {reported_status.state}" + (
             f" on CPUs {reported_status.cpus}" if reported_status.cpus else ""
         )
-    unplaced = pod_object["metadata"].get("annotations").get(_NOT_PINNED).text()
+    unplaced = pod_object["metadata"].get("annotations").get(NOT_PINNED_ANNOTATION).text()
     return f"; last report: {PodState.UNPLACED}: {unplaced}" if unplaced else ""
 
 

@@ -30,7 +30,7 @@ from agent.kube.report_parts import (
     is_pod_update_denied,
 )
 from agent.model.derived import IncrementalCache
-from agent.model.occupancy import STATUS_ANNOTATION, Occupancy, Pinning
+from agent.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION, Occupancy, Pinning
 from agent.process.worker import backoff_seconds
 
 _FOREIGN_WINDOW_SECONDS = 600.0
@@ -55,7 +55,7 @@ class Annotation:
 
 PLACEMENT = Annotation((OBSERVED, MEMORY_GROUPS), encode_kai_annotations, is_for_kai=True)
 NOT_PINNED = Annotation(
-    ("pinfold.dev/not-pinned",), lambda report, uid: (report.pods[uid].unplaced or None,), outlives_pod=True
+    (NOT_PINNED_ANNOTATION,), lambda report, uid: (report.pods[uid].unplaced or None,), outlives_pod=True
 )
 STATUS = Annotation((STATUS_ANNOTATION,), lambda report, uid: (_status_annotations_by_uid(report).get(uid),))
 

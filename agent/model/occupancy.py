@@ -168,6 +168,7 @@ class BoundPod(NamedTuple):
 
 
 STATUS_ANNOTATION = "pinfold.dev/status"  # set on pods and on NodeResourceTopology objects
+NOT_PINNED_ANNOTATION = "pinfold.dev/not-pinned"  # set on pods with `reports.kubernetes.unplacedAnnotations`
 
 
 @dataclass(frozen=True, slots=True)

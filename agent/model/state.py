@@ -286,6 +286,14 @@ class PodRecord:
     unplaced: PodProblem | None = None  # set if it requested an exclusive allocation but runs in the shared pool
     degraded: PodProblem | None = None  # set if part of its allocation has been lost
 
+    @property
+    def may_have_lost_cpus(self) -> bool:
+        """Whether a shared container may have had exclusive CPUs before, and so may still lack its CFS quota.
+
+        An unplaced pod may have been pinned by the kubelet, or under a state that is lost.
+        """
+        return self.first.is_unpinned or self.unplaced is not None
+
 
 @dataclass(frozen=True, slots=True)
 class PolicyInForce:

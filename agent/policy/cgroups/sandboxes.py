@@ -44,7 +44,7 @@ def compute_spec_settings(key: ContainerCgroup, state: State, options: CgroupOpt
         intent(ContainerCgroup(key.pod, name), state.grants, pods, options).settings.quota_us
         for name in (*names, key.container)
     }
-    may_lack_quota = holds(state.grants, key.pod) or record.first.is_unpinned or record.unplaced is not None
+    may_lack_quota = holds(state.grants, key.pod) or record.may_have_lost_cpus
     if quotas != {NO_LIMIT} and may_lack_quota:
         options = replace(options, lift_quotas=False, unpinned=frozenset(pods))
     return intent(key, state.grants, pods, options).settings

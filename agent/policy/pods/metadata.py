@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from agent.model.occupancy import STATUS_ANNOTATION
+from agent.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION
 from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION
 from agent.policy.pods import kai
@@ -15,9 +15,8 @@ _LABELS = (kai.PREEMPTIBILITY_LABEL, kai.PRIORITY_CLASS_LABEL, *_DECISION_LABELS
 _QUEUE_ANNOTATIONS = frozenset({POD_GROUP_ANNOTATION, kai.FRACTION, kai.MEMORY_MIB, kai.DEVICES})
 _ANNOTATION_PREFIXES = ("kubernetes.io/config.", "pinfold.dev/", "target.workload.openshift.io/")
 _ANNOTATION_DOMAINS = (".crio.io", ".resource-policy.nri.io")
-_OWN_ANNOTATIONS = frozenset(
-    {STATUS_ANNOTATION, "pinfold.dev/not-pinned", "pinfold.dev/room-found"}
-)  # written by pinfold
+# written by the agent, and the last one by the scheduler extender
+_OWN_ANNOTATIONS = frozenset({STATUS_ANNOTATION, NOT_PINNED_ANNOTATION, "pinfold.dev/room-found"})
 
 
 def used_labels(labels: Mapping[str, object], queue_label: str) -> dict[str, object]:

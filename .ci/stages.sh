@@ -10,7 +10,10 @@ stage_packages() {
     apt-get -qq update
     apt-get -qq install -y --no-install-recommends make python3-venv > /dev/null
     if [ "$selected" = "packages lint" ]; then make venv; else make packages; fi
+    .venv/bin/python -m tests.rotation select > "$work/rotation"
 }
+
+rotating() { PINFOLD_ROTATION=$(< "$work/rotation") "$@"; }
 
 stage_lint() {
     make lint
@@ -71,10 +74,10 @@ stage_slow() {
 
 stage_root() { make test-root; }
 
-stage_tools() { weighted cluster make test-tools; }
+stage_tools() { rotating weighted cluster make test-tools; }
 
 # Its many short commands must not queue behind the cluster's nodes.
-stage_cluster() { TMPDIR=$work weighted cluster nice -n -10 make test-e2e; }
+stage_cluster() { TMPDIR=$work rotating weighted cluster nice -n -10 make test-e2e; }
 
 # The installed wheel, on the Python of the image.
 stage_wheel() {
@@ -91,4 +94,4 @@ stage_wheel() {
         pytest --long -m 'long and not real' ${WHEEL_TESTS[*]}"
 }
 
-stage_vm() { weighted vm .venv/bin/python -m pytest -q --long --basetemp="$work/vm" "tests/node_vm/test_$1.py"; }
+stage_vm() { rotating weighted vm .venv/bin/python -m pytest -q --long --basetemp="$work/vm" "tests/node_vm/test_$1.py"; }

@@ -13,6 +13,7 @@ from hypothesis import HealthCheck, settings
 
 from agent.process.worker import Worker
 from agent.serve.loop import ServingLoop
+from tests import rotation
 from tests.support import delays, forked
 from tests.support.collection import StaggeredCollection
 from tests.support.shared import SHARED
@@ -69,17 +70,28 @@ def _delay_workers(config: pytest.Config) -> None:
 @pytest.hookimpl(tryfirst=True)  # before -m is evaluated
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Mark `real` and `shared` tests as `long`, and deselect the tiers that were not requested."""
-    excluded = {"exhaustive"} if config.getoption("--long") else {"exhaustive", "long"}
+    try:
+        checks = rotation.selected_checks(config)
+    except rotation.RotationError as error:
+        raise pytest.UsageError(str(error)) from error
     selected, deselected = [], []
     for item in items:
         if item.get_closest_marker("shared") and not SHARED.is_dir():
             item.add_marker(pytest.mark.skip(reason=f"test vectors not found: {SHARED}"))
         if item.get_closest_marker("real") or item.get_closest_marker("shared"):
             item.add_marker(pytest.mark.long)
-        wanted = config.getoption("--exhaustive") or excluded.isdisjoint(mark.name for mark in item.iter_markers())
-        (selected if wanted else deselected).append(item)
+        (selected if _is_requested(item, checks) else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
+
+
+def _is_requested(item: pytest.Item, checks: set[str]) -> bool:
+    """Return whether the options select the test's tier, and the rotation its check."""
+    if item.config.getoption("--exhaustive"):
+        return True
+    if mark := item.get_closest_marker("exhaustive"):
+        return item.config.getoption("--long") and not checks.isdisjoint(mark.args)
+    return item.config.getoption("--long") or not item.get_closest_marker("long")
 
 
 @pytest.hookimpl(wrapper=True)

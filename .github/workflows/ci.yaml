@@ -26,32 +26,22 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make ${{ matrix.target }}
 
-  # The stages of .ci/run need Debian 12 with cgroup v1, which hosted runners lack. To enable these jobs, set the repository
-  # variable ROOT_RUNNER to the label of disposable runners that run as root. They never run for pull requests.
-  list:
-    if: github.event_name == 'push' && vars.ROOT_RUNNER != ''
+  # Real cgroups, systemd and a kubelet, in virtual machines with KVM.
+  vm:
     runs-on: ubuntu-24.04
-    timeout-minutes: 5
-    outputs:
-      stages: ${{ steps.list.outputs.stages }}
+    timeout-minutes: 60
+    container:
+      image: debian:12
+      options: --privileged # for /dev/kvm, and for the mounts that build the guest's disk
+    env:
+      PINFOLD_ROTATION_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
     steps:
-      - uses: actions/checkout@v4
-        with: {persist-credentials: false}
-      - id: list
-        run: echo "stages=$(.ci/run --list | jq --raw-input --null-input --compact-output '[inputs]')" >> "$GITHUB_OUTPUT"
-
-  stage:
-    name: ${{ matrix.stage }}
-    needs: list
-    runs-on: ${{ vars.ROOT_RUNNER }}
-    timeout-minutes: 55
-    strategy:
-      fail-fast: false
-      matrix:
-        stage: ${{ fromJSON(needs.list.outputs.stages) }}
-    steps:
+      - run: apt-get -qq update && apt-get -qq install -y --no-install-recommends ca-certificates git
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-          fetch-depth: 0 # the upgrade tests build an earlier release
-      - run: .ci/run ${{ matrix.stage }}
+          fetch-depth: 0 # the rotation compares with the base
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: mamba-org/setup-micromamba@v2
+        with: {micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none}
+      - run: .ci/run vm

@@ -18,8 +18,9 @@
 # nothing listens on the host, and killing its first process kills all others. There is no cluster DNS.
 set -euo pipefail
 : "${CLUSTER_DIR:?}" "${CNI_BIN:?}" "${FEATURE_GATES:=}"
-self=$(realpath "$0")
-dir=$(realpath -m "$CLUSTER_DIR")
+self=$0 dir=$CLUSTER_DIR
+[[ $self == /* ]] || self=$PWD/$self
+[[ $dir == /* ]] || dir=$PWD/$dir
 pki=$dir/pki
 usage() { sed -n '2,18s/^# \?//p' "$self" >&2; exit 2; }
 [[ ${1:-} == node[1-9] ]] || usage
@@ -41,10 +42,17 @@ await() { # what, command...
 }
 
 first_process() { # [a node's directory]: its id on the host; fails if the node is down
-    local pid
-    pid=$(pgrep -P "$(cat "${1:-$home}/unshare.pid" 2>/dev/null)" 2>/dev/null) &&
-        grep -qzxF "CLUSTER_DIR=$dir" "/proc/$pid/environ" && echo "$pid"
+    local pid variable
+    { # with builtins only, because every command of the tests calls this
+        read -r pid <"${1:-$home}/init.pid" || return
+        while read -rd '' variable; do
+            [ "$variable" != "FIRST_PROCESS_OF=${1:-$home}" ] || { echo "$pid" && return; }
+        done <"/proc/$pid/environ"
+    } 2>/dev/null
+    return 1
 }
+
+save_first_process() { pgrep -P "$(<"$home/unshare.pid")" >"$home/init.pid"; }
 
 on_node() { # replaces the shell, so that a timeout kills the command
     local pid
@@ -177,9 +185,10 @@ up)
             [ ! -e "$own/cpu.shares" ] || echo 65536 >"$own/cpu.shares"
             echo 0 >"$own/cgroup.procs"
         done <<<"$(hierarchies)"
-        exec setsid unshare --mount --net --pid --uts --cgroup --kill-child --mount-proc "$self" "$node" _init
+        FIRST_PROCESS_OF=$home exec setsid unshare --mount --net --pid --uts --cgroup --kill-child --mount-proc "$self" "$node" _init
     ) </dev/null >"$home/log/init.log" 2>&1 &
     echo $! >"$home/unshare.pid"
+    await "first process" save_first_process
     await namespaces "$self" "$node" run test -e /run/node-prepared
     if ((number > 1)); then # a cable between the bridges of this node and node1
         nsenter -t "$hub" -n ip link delete "$node" 2>/dev/null || true # of the previous boot
@@ -253,7 +262,7 @@ down)
     [ ! -e "$home/cgroups" ] || while read -r own; do
         [ ! -d "$own" ] || await "cgroups removed" find "$own" -depth -type d -delete >/dev/null
     done <"$home/cgroups"
-    rm -f "$home/cgroups" "$home/unshare.pid"
+    rm -f "$home"/{cgroups,unshare.pid,init.pid}
     ;;
 *) usage ;;
 esac

@@ -283,7 +283,7 @@ def assert_upgraded(cluster, neighbour, cpus):
     assert_never_moved(cluster, "db", cpus, since=1)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("chart-policies")
 def test_helm_adopts_a_manifest_installation_without_moving_containers(cluster, guide, neighbour, old_db):
     guide.follow("Move from the manifests to Helm")
     assert_upgraded(cluster, neighbour, old_db)

@@ -21,6 +21,7 @@ import pytest
 
 from agent.errors import AgentError
 from agent.model.pod import CPU_PREFERENCES
+from tests import rotation
 from tests.e2e import expected_totals as expected
 from tests.e2e.api import API, PODS
 from tests.e2e.cluster import NODE
@@ -283,7 +284,7 @@ class Mix:
 def test_all_interfaces_agree_with_the_pods_after_changes_and_restarts(cluster, workers, seed, pytestconfig):
     # An agent without cgroups keeps a pod that was deleted during its restart for 20 s, so the short run avoids that.
     rounds = [("ccrrr", "agent"), ("cccrrd", "accountant"), ("cccrrdd", "scheduler"), ("ccrrrd", "")]
-    if pytestconfig.getoption("--exhaustive"):
+    if rotation.is_selected(pytestconfig, "combined-rounds"):
         rounds = list(product(("ccrrrd", "ccrrrd", "cccdd", "cccrdd"), (*COMPONENTS, "kubelet", "", "")))
     mix = Mix(cluster, workers, seed)
     mix.wait_until_quiet()

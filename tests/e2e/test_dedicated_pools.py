@@ -53,14 +53,14 @@ def test_uninstall_says_why_its_pod_has_no_node(cluster):
     assert "pod pinfold-cleanup did not start on any node: Unschedulable: " in output
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("chart-policies")
 @pytest.mark.usefixtures("reinstalled")
 def test_uninstall_says_that_its_image_is_missing(cluster):
     cluster.upgrade({"image": {"tag": "missing", "pullPolicy": "Never"}})
     assert "ErrImageNeverPull" in cluster.helm("uninstall", "pinfold", "--timeout=8s", check=False)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("chart-policies")
 @pytest.mark.usefixtures("reinstalled")
 def test_upgrade_needs_no_free_quota(cluster):
     with in_namespace(cluster, quota({"pods": "1", "limits.memory": "512Mi"})):
@@ -71,7 +71,7 @@ def test_upgrade_needs_no_free_quota(cluster):
     cluster.helm("uninstall", "pinfold")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("chart-policies")
 @pytest.mark.usefixtures("reinstalled")
 @pytest.mark.parametrize("effect", ["NoSchedule", "PreferNoSchedule", "NoExecute"])
 def test_uninstall_runs_on_a_tainted_pool_that_alone_has_the_image(cluster, effect):
@@ -82,7 +82,7 @@ def test_uninstall_runs_on_a_tainted_pool_that_alone_has_the_image(cluster, effe
         assert "released nodes: 1" in cluster.helm("uninstall", "pinfold", "--timeout=90s", check=False)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("chart-policies")
 @pytest.mark.parametrize(("policies", "values", "reason"), CASES)
 def test_chart_and_api_server_reject_the_same_pods(cluster, request, policies, values, reason):
     def render(own):

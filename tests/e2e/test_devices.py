@@ -8,6 +8,7 @@ import time
 import pytest
 
 from benchmarks.cluster.bench_devices import compare
+from tests import rotation
 from tests.e2e.cluster import AGENT, CHART, NODE
 from tests.e2e.device_sequences import (
     KUBELET,
@@ -39,7 +40,7 @@ FORGOTTEN_SECONDS = 5 * 60 + 20  # the kubelet forgets a plugin at its first sta
 
 @pytest.fixture(scope="module")
 def scenarios(machine, guide, pytestconfig):
-    rounds = 200 if pytestconfig.getoption("--exhaustive") else 6
+    rounds = 200 if rotation.is_selected(pytestconfig, "device-churn") else 6
     with priorities_and_webhook(machine):
         yield {"preemption": preemption, "changed pods": changed_pods, "churn": lambda driver: churn(driver, rounds)}
 
@@ -271,7 +272,7 @@ class TestWithThePlugin:
         """It is last, because an agent without cgroups keeps the pods that were deleted during its restart for 20 s."""
 
         def roll_out():
-            for _ in range(6 if pytestconfig.getoption("--exhaustive") else 1):
+            for _ in range(6 if rotation.is_selected(pytestconfig, "device-churn") else 1):
                 wait_for_value(lambda: numa.allocatable()[TOKENS], "128", **POLLING)
                 wait_until(lambda: sum(numa.free_cpus()) >= 22, "the release of deleted pods", **POLLING)
                 pid = numa.status()["agent"]["pid"]
@@ -282,7 +283,7 @@ class TestWithThePlugin:
         assert twin["rollout"] == {"short pods": {"outcomes": "admitted"}}
         assert unexplained("rollout", twin["rollout"], stream(driver, roll_out)) == []
 
-    @pytest.mark.exhaustive
+    @pytest.mark.exhaustive("device-upgrade")
     def test_pods_of_0_3_0_survive_upgrade_and_rollback_and_restart_long_after_the_plugin_is_off(self, cluster, numa):
         def change_release(chart, *flags):
             cluster.helm("upgrade", "pinfold", chart, "--reset-then-reuse-values", "--force-conflicts", *flags)

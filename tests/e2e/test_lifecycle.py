@@ -126,7 +126,7 @@ def test_upgrade_from_an_agent_with_requests_preempts_nothing(unharmed, guide):
     wait_for_value(lambda: sum(name.startswith("urgent") for name in running(cluster)), 3, **POLLING)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("chart-rollback")
 @pytest.mark.parametrize("version", ["0.2.0", PREVIOUS])
 def test_rollback_on_tainted_nodes_preempts_nothing(unharmed, guide, version):
     def change_version(blocks, expected):
@@ -153,7 +153,7 @@ def test_rollback_on_tainted_nodes_preempts_nothing(unharmed, guide, version):
         cluster.kubectl("taint", "nodes", "--all", "pool-")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("chart-partition")
 def test_value_changed_during_a_partition_reaches_every_node(unharmed):
     cluster, cut = unharmed, unharmed.workers["node3"]
     with cut.partitioned():
@@ -165,7 +165,7 @@ def test_value_changed_during_a_partition_reaches_every_node(unharmed):
     assert [policy(cluster, node) for node in nodes(cluster)] == ["restricted"] * 3
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("chart-partition")
 def test_failed_uninstall_on_tainted_nodes_can_be_repeated_and_a_new_release_pins_again(unharmed):
     cluster, (crowded, cut) = unharmed, unharmed.workers.values()
     tolerations = [{"operator": "Exists", "effect": effect} for effect in ("NoSchedule", "NoExecute")]

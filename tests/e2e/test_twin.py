@@ -10,6 +10,7 @@ import sys
 
 import pytest
 
+from tests import rotation
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import IDLE, container, pod
 from tests.support.waiting import wait_for_value
@@ -93,7 +94,7 @@ def twins(cluster):
 
 
 def test_pinfold_changes_only_what_the_static_kubelet_changes(cluster, twins, pytestconfig):
-    for seed in range(SEED, SEED + (8 if pytestconfig.getoption("--exhaustive") else 1)):
+    for seed in range(SEED, SEED + (8 if rotation.is_selected(pytestconfig, "twin-shapes") else 1)):
         for shape in seeded_shapes(BOUNDS, range(1), range(1, 1000), None, seed=seed):
             twins.run_shape(shape)
 

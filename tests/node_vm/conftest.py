@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from release.bundle import build_wheel
+from tests import rotation
+from tests.node_vm.machine import accelerator
 from tests.node_vm.scenario import Seen
 from tests.systemd.cache import PYTHON, REPOSITORY, dependency_wheels, run
 
@@ -26,7 +28,7 @@ DURATIONS = pytest.StashKey[dict[str, dict[str, float]]]()  # scenario -> boot o
 def pytest_terminal_summary(terminalreporter, config: pytest.Config) -> None:
     """Print how long each boot and each guest step took."""
     for scenario, durations in config.stash.get(DURATIONS, {}).items():
-        terminalreporter.section(f"guest steps of {scenario}")
+        terminalreporter.section(f"guest steps of {scenario}, with {' '.join(accelerator()[:2])}")
         for name, seconds in (*durations.items(), ("total", sum(durations.values()))):
             terminalreporter.line(f"{seconds:7.1f} s  {name}")
 
@@ -44,8 +46,7 @@ def pinfold_job(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.C
         shutil.copytree(REPOSITORY / name, job / name)
     (job / "tests/support").mkdir()
     shutil.copy(REPOSITORY / "tests/support/waiting.py", job / "tests/support")
-    if pytestconfig.getoption("--exhaustive"):
-        (job / "exhaustive").touch()  # see guest.exhaustive
+    (job / "checks").write_text(" ".join(rotation.selected_checks(pytestconfig)))  # see guest.exhaustive
     return job
 
 

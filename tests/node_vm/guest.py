@@ -28,13 +28,17 @@ _LONGEST_PAUSE_SECONDS = 1.5
 QUIET_GO = "CPUAffinity=0\nTimerSlackNSec=10ms"
 
 Step = Callable[[], Any]
-_EXHAUSTIVE: set[Step] = set()
+_CHECKS: dict[Step, str] = {}
 
 
-def exhaustive(step: Step) -> Step:
-    """Run this step only with `--exhaustive`. Its tests need the mark of that name, and no other step may depend on it."""
-    _EXHAUSTIVE.add(step)
-    return step
+def exhaustive(check: str) -> Callable[[Step], Step]:
+    """Run a step only with this check of `tests/rotation.py`. Its tests need the same mark. No other step may depend on it."""
+
+    def register(step: Step) -> Step:
+        _CHECKS[step] = check
+        return step
+
+    return register
 
 
 def sh(*command: str, seconds: float = TIMEOUT_SECONDS) -> dict[str, Any]:
@@ -137,7 +141,7 @@ def run_steps(first_boot: Sequence[Step], second_boot: Sequence[Step], *, with_p
     sys.path.insert(0, "/opt/pinfold/site")
     seen, durations = {}, {f"boot {boot}": time.monotonic()}
     for step in first_boot if boot == 1 else second_boot:
-        if step in _EXHAUSTIVE and not (JOB / "exhaustive").exists():
+        if step in _CHECKS and _CHECKS[step] not in (JOB / "checks").read_text().split():
             continue
         started = time.monotonic()
         try:

@@ -258,12 +258,12 @@ def restart() -> Any:
     }
 
 
-@exhaustive
+@exhaustive("vm-unit")
 def reload() -> Any:
     return {**sh("systemctl", "reload", "pinfold"), **show("ActiveState")}
 
 
-@exhaustive
+@exhaustive("vm-unit")
 def host_services() -> Any:
     """Confine the host's services to the reserved CPUs and undo that, recording the affinities at each stage."""
 
@@ -326,17 +326,17 @@ def _restarted(kill: int) -> Any:
     return {"before": before, "after": after, "pods": allocations() == held, **show("ActiveState", "NRestarts")}
 
 
-@exhaustive
+@exhaustive("vm-unit")
 def killed() -> Any:
     return _restarted(signal.SIGKILL)
 
 
-@exhaustive
+@exhaustive("vm-unit")
 def watchdog() -> Any:
     return _restarted(signal.SIGSTOP)
 
 
-@exhaustive
+@exhaustive("vm-unit")
 def beside() -> Any:
     """Simulate a kubelet with the systemd cgroup driver: its slices, its scopes and its /pods endpoint."""
 

@@ -289,7 +289,7 @@ def banned() -> str:
         return str(parse_mask(peer.recv(4096).decode().rpartition(" ")[2]))
 
 
-@exhaustive
+@exhaustive("vm-irqbalance")
 def irqbalance() -> Any:
     """Record the CPUs that irqbalance is banned from using, before and after it restarts.
 

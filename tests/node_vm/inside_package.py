@@ -152,7 +152,7 @@ def package_pin() -> Any:
     return {"ran": ran, **agent()}
 
 
-@exhaustive
+@exhaustive("vm-package")
 def package_upgrade() -> Any:
     Path("/root/pinfold_first.deb").unlink()
     Path("/root/pinfold_newer.deb").symlink_to(JOB / "newer.deb")

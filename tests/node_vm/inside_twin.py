@@ -256,7 +256,7 @@ def twin_kubelet() -> Any:
     return run_pod_events(has_pinfold=False) | {"shape": run_shape()} | run_agent_events(has_pinfold=False)
 
 
-@exhaustive
+@exhaustive("vm-kubelet")
 def twin_cri() -> Any:
     reset_node_for_pinfold("cri")
     start_agent()

@@ -1,7 +1,8 @@
-"""Boots the virtual node in qemu with software emulation: 2 sockets x 2 cores x 2 threads, 2 NUMA nodes, cgroup v2, systemd."""
+"""Boots the virtual node in qemu, with KVM or emulation: 2 sockets x 2 cores x 2 threads, 2 NUMA nodes, cgroup v2, systemd."""
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -14,7 +15,10 @@ JOB_DISK = "700M"
 CPU = "max,vendor=GenuineIntel,family=6,model=85,stepping=7"
 CPU += ",-erms,-fsrm,-la57,-smap,-smep,-pku,-avx,-avx2"  # slower in emulation than what the guest does without them
 # One host thread for all CPUs: with a thread each, on a small or busy host, CPUs spin on locks whose holders are not scheduled.
-EMULATION = ("-accel", "tcg,thread=single")
+EMULATION = ("-accel", "tcg,thread=single", "-cpu", CPU)
+KVM = ("-accel", "kvm", "-cpu", "host,topoext=on")  # an AMD guest needs topoext to see its SMT siblings
+# Other backends, such as kvm_pvm, also provide /dev/kvm, but need a guest kernel that is built for them.
+KVM_BACKENDS = ("kvm_intel", "kvm_amd")
 KERNEL_ARGUMENTS = (
     "root=/dev/vda rw console=ttyS0 quiet no_timer_check oops=panic panic=-1",
     "mitigations=off nokaslr norandmaps cryptomgr.notests init_on_alloc=0",  # for speed
@@ -27,6 +31,18 @@ NUMA = [
     *("-numa", "node,nodeid=0,cpus=0-3,memdev=m0", "-numa", "node,nodeid=1,cpus=4-7,memdev=m1"),
     *("-numa", "dist,src=0,dst=1,val=21"),
 ]
+
+
+def accelerator(root: Path = Path("/")) -> tuple[str, ...]:
+    """Return qemu's options for KVM if this user can run an ordinary x86 guest with it, and those for emulation otherwise."""
+    has_backend = any((root / "sys/module" / name).is_dir() for name in KVM_BACKENDS)
+    if not has_backend or os.environ.get("PINFOLD_TEST_EMULATE"):
+        return EMULATION
+    try:
+        (root / "dev/kvm").open("rb+").close()
+    except OSError:
+        return EMULATION
+    return KVM
 
 
 class EmulatorCrashError(Exception):
@@ -64,7 +80,7 @@ class Machine:
         command = [
             *("setpriv", "--pdeathsig=KILL"),  # qemu ends with the test process, however that ends
             *OWN_SCHEDULER_GROUP,
-            *("qemu-system-x86_64", *EMULATION, "-machine", "q35", "-cpu", CPU, "-m", "2048"),
+            *("qemu-system-x86_64", *accelerator(), "-machine", "q35", "-m", "2048"),
             *("-smp", "8,sockets=2,cores=2,threads=2", *NUMA, *drives, "-nodefaults", "-no-user-config"),
             *("-device", "virtio-rng-pci,vectors=0"),  # a device with an IRQ that a scenario may remove and add
             *("-display", "none", "-no-reboot", "-serial", f"file:{console}"),

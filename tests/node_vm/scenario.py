@@ -70,6 +70,6 @@ def _boot(job: Path, directory: Path, boots: Sequence[str]) -> Seen:
 def step(everything: Seen, name: str) -> Seen:
     """Return the result of a step. Fails the test if this step or an earlier one failed."""
     if name not in everything:
-        pytest.fail(f"step {name} did not complete:\n{everything.get('error', 'it needs --exhaustive')}")
+        pytest.fail(f"step {name} did not complete:\n{everything.get('error', 'its check is not selected')}")
     seen: Seen = everything[name]
     return seen

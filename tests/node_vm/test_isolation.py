@@ -161,7 +161,7 @@ def test_disabling_isolation_after_an_agent_crash_restores_host_settings(
     assert seen["host"] == original
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("vm-irqbalance")
 def test_irqbalance_ban_on_exclusive_cpus_survives_an_irqbalance_restart(everything: Seen, exclusive: CPUSet) -> None:
     seen = step(everything, "irqbalance")
     assert seen["first"] == seen["second"] == str(exclusive | CPUSet.parse("7"))

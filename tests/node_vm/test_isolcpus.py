@@ -123,7 +123,7 @@ def test_packaged_agent_pins_services_and_isolates_the_host(everything: Seen) ->
     assert seen["host"] != step(everything, "package_before")["host"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("vm-package")
 def test_apt_upgrade_restarts_only_the_agent_and_moves_nothing(everything: Seen) -> None:
     before, seen = step(everything, "package_pin"), step(everything, "package_upgrade")
     assert failures(seen) == []
@@ -188,7 +188,7 @@ def test_slice_cpu_weight_is_proportional_to_allocatable_cpus(everything: Seen) 
     assert step(everything, "daemon_reload") == {"weight": 196, "CPUWeight": "196"}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("vm-package")
 def test_uninstall_unpins_the_containers_of_the_kubelet_and_of_exec(everything: Seen) -> None:
     seen = step(everything, "uninstall")
     assert (seen["code"], seen["state"]) == (0, False), seen["said"]

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from agent.model.cpuset import CPUSet
+from tests import rotation
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.document import bash_blocks
 
@@ -20,7 +21,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]  # not `real`: .ci/ru
 @pytest.fixture(scope="module")
 def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Seen:
     guides = {"host services": bash_blocks("host-isolation.md", "Confine services to the reserved CPUs")}
-    boots = ("", "") if pytestconfig.getoption("--exhaustive") else ("",)
+    boots = ("", "") if rotation.is_selected(pytestconfig, "vm-unit") else ("",)
     return run_scenario("inside", pinfold_job, tmp_path_factory.mktemp("node"), boots=boots, guides=guides)
 
 
@@ -115,13 +116,13 @@ def test_exec_processes_and_allocations_survive_an_agent_restart(everything: See
     assert seen["repairs"] == []
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("vm-unit")
 def test_reload_succeeds_and_the_unit_stays_active(everything: Seen) -> None:
     seen = step(everything, "reload")
     assert (seen["code"], seen["ActiveState"]) == (0, "active")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("vm-unit")
 def test_host_services_are_confined_to_reserved_cpus_and_restored(everything: Seen) -> None:
     seen = step(everything, "host_services")
     assert [each for each in seen["ran"] if each["code"] != 0] == []
@@ -147,7 +148,7 @@ def test_offline_cpu_is_removed_from_shared_container_affinity(everything: Seen)
     assert cpus(seen["during"]) == cpus(seen["before"]) - cpus(seen["cpu"])
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("vm-unit")
 @pytest.mark.parametrize("name", ["killed", "watchdog"])
 def test_agent_restarts_without_moving_containers(everything: Seen, name: str) -> None:
     seen = step(everything, name)
@@ -156,7 +157,7 @@ def test_agent_restarts_without_moving_containers(everything: Seen, name: str) -
     assert (seen["ActiveState"], int(seen["NRestarts"]) > 0) == ("active", True)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("vm-unit")
 def test_pins_kubelet_containers_under_the_systemd_cgroup_driver(everything: Seen) -> None:
     seen = step(everything, "beside")
     assert seen["code"] == 0
@@ -172,7 +173,7 @@ def test_pins_kubelet_containers_under_the_systemd_cgroup_driver(everything: See
     assert seen["problems"] == []
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("vm-unit")
 def test_a_reboot_keeps_the_state(everything: Seen) -> None:
     before, after = step(everything, "before_reboot"), step(everything, "after_reboot")
     held = [[(pod["uid"], pod["name"], pod["containers"]) for pod in each["pods"]] for each in (before, after)]

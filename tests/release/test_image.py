@@ -49,7 +49,7 @@ def folder() -> Iterator[Path]:
         yield directory
 
 
-@pytest.mark.exhaustive
+@pytest.mark.exhaustive("image")
 def test_the_containerfile_builds_from_a_clone_and_the_image_runs(folder: Path) -> None:
     for tool in ("buildah", "mmdebstrap"):
         if shutil.which(tool) is None:

@@ -45,7 +45,8 @@ def test_apt_accepts_the_package_only_where_it_can_run(
 
 
 @pytest.mark.parametrize(
-    "version", [pytest.param(each, marks=() if each == IMAGE_PYTHON else pytest.mark.exhaustive) for each in PYTHONS]
+    "version",
+    [pytest.param(each, marks=() if each == IMAGE_PYTHON else pytest.mark.exhaustive("pythons")) for each in PYTHONS],
 )
 def test_packaged_program_runs_on_each_python(package: Path, tmp_path: Path, version: str) -> None:
     other = Package("python", "conda-forge", (f"python={version}",), "bin")

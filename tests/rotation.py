@@ -1,0 +1,274 @@
+"""The rotation: checks with a virtual machine, a cluster or an image that are too slow to run in every `.ci/run`.
+
+A test joins a check with `pytest.mark.exhaustive(NAME)`. Each run has one group, and the checks whose files have changed.
+
+    python -m tests.rotation select     explain the selection on stderr, and print the value for PINFOLD_ROTATION
+    python -m tests.rotation passed     record that a full run with PINFOLD_ROTATION has passed
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+import pytest
+
+from tests.systemd.cache import REPOSITORY, cache_directory
+
+VARIABLE = "PINFOLD_ROTATION"
+BASE_VARIABLE = "PINFOLD_ROTATION_BASE"
+GROUPS = ("1", "2", "3", "4")
+
+
+@dataclass(frozen=True)
+class Check:
+    """Tests that run together.
+
+    covers: prefixes of the paths whose change selects the check.
+    """
+
+    group: str
+    covers: tuple[str, ...]
+
+
+CLEANUP = ("agent/commands/cleanup.py", "charts/pinfold/templates/cleanup")
+DEVICE_PLUGIN = (
+    "agent/daemon/tokens.py",
+    "agent/kube/token_withdrawal.py",
+    "agent/policy/reconcile/cpu_tokens.py",
+    "agent/serve/device_plugin.py",
+    "tests/e2e/test_devices.py",
+)
+# A group takes about 8 minutes in the cluster and 2 in virtual machines.
+CHECKS = {
+    "device-upgrade": Check("1", DEVICE_PLUGIN),
+    "vm-kubelet": Check(
+        "1",
+        (
+            "agent/commands/handover",
+            "agent/formats/kubelet_files/",
+            "agent/node/cgroups/runtime.py",
+            "agent/node/state/kubelet_files.py",
+            "docs/guides/migration.md",
+            "tests/node_vm/inside_kubelet.py",
+            "tests/node_vm/inside_twin.py",
+            "tests/node_vm/test_kubelet.py",
+        ),
+    ),
+    "chart-rollback": Check(
+        "2",
+        (
+            "agent/formats/state.py",
+            "charts/pinfold/templates/daemonset.yaml",
+            "charts/pinfold/values.yaml",
+            "docs/guides/upgrade.md",
+            "tests/e2e/releases.py",
+            "tests/e2e/test_lifecycle.py",
+        ),
+    ),
+    "chart-partition": Check("2", (*CLEANUP, "charts/pinfold/templates/NOTES.txt", "tests/e2e/test_lifecycle.py")),
+    "vm-unit": Check(
+        "2",
+        (
+            "agent/commands/host_services.py",
+            "agent/node/host_services.py",
+            "agent/node/service_manager.py",
+            "systemd/",
+            "tests/node_vm/inside.py",
+            "tests/node_vm/test_node.py",
+        ),
+    ),
+    "chart-policies": Check(
+        "3",
+        (
+            *CLEANUP,
+            "charts/pinfold/templates/_admission.tpl",
+            "charts/pinfold/templates/admission.yaml",
+            "tests/chart/namespace_policies.py",
+            "tests/e2e/test_chart.py",
+            "tests/e2e/test_dedicated_pools.py",
+        ),
+    ),
+    "device-churn": Check("3", (*DEVICE_PLUGIN, "tests/e2e/device_twins.py")),
+    "vm-package": Check(
+        "3",
+        (
+            "agent/commands/uninstall.py",
+            "agent/installation/",
+            "debian/",
+            "docs/guides/upgrade.md",
+            "release/deb",
+            "tests/node_vm/inside_isolcpus.py",
+            "tests/node_vm/inside_package.py",
+            "tests/node_vm/test_isolcpus.py",
+        ),
+    ),
+    "pythons": Check("3", ("release/deb", "requirements.lock", "tests/systemd/test_other_systems.py")),
+    "combined-rounds": Check("4", ("tests/e2e/expected_totals.py", "tests/e2e/test_combined.py")),
+    "twin-shapes": Check("4", ("agent/policy/cgroups/", "tests/e2e/test_twin.py", "tests/twin/shapes.py")),
+    "vm-irqbalance": Check(
+        "4",
+        ("agent/node/host/irqbalance.py", "tests/node_vm/inside_isolation.py", "tests/node_vm/test_isolation.py"),
+    ),
+    "vm-services": Check(
+        "4",
+        (
+            "agent/commands/exec.py",
+            "agent/commands/pin.py",
+            "agent/commands/release.py",
+            "agent/node/exec_process.py",
+            "agent/node/services.py",
+            "tests/node_vm/inside_services.py",
+            "tests/node_vm/test_services.py",
+        ),
+    ),
+    "image": Check(
+        "4", ("examples/kubernetes/Containerfile", "hatch_build.py", "requirements.lock", "tests/release/test_image.py")
+    ),
+}
+
+
+class RotationError(Exception):
+    """PINFOLD_ROTATION names an unknown group or check."""
+
+
+def parse(value: str) -> set[str]:
+    """Return the checks that a value of PINFOLD_ROTATION selects: groups and checks separated by commas, `all` or `none`."""
+    names = set()
+    for word in value.replace(",", " ").split():
+        if word not in (*GROUPS, *CHECKS, "all", "none"):
+            choices = ", ".join((*GROUPS, "all", "none", *CHECKS))
+            raise RotationError(f"{VARIABLE}: no such group or check: {word}; choose from: {choices}")
+        for name, check in CHECKS.items():
+            if word in (name, check.group, "all"):
+                names.add(name)
+    return names
+
+
+def selected_checks(config: pytest.Config) -> set[str]:
+    """Return the checks of this pytest run."""
+    return set(CHECKS) if config.getoption("--exhaustive") else parse(os.environ.get(VARIABLE, ""))
+
+
+def is_selected(config: pytest.Config, name: str) -> bool:
+    """Return whether this pytest run has the check, for a test that does more work in it."""
+    assert name in CHECKS, f"{name} is not in tests/rotation.py"
+    return name in selected_checks(config)
+
+
+def covering_checks(changed: Sequence[str]) -> dict[str, str]:
+    """Return the checks that cover any of these paths, each with one such path."""
+    paths = {}
+    for name, check in CHECKS.items():
+        for path in changed:
+            if path.startswith(check.covers):
+                paths.setdefault(name, path)
+    return paths
+
+
+@dataclass(frozen=True)
+class Record:
+    """What the full runs on this machine have passed.
+
+    commit: that of the last run.
+    groups: all groups, beginning with the one that has waited longest.
+    """
+
+    commit: str
+    groups: list[str]
+
+
+class Rotation:
+    """The rotation of a git checkout, with its record in the file `record`."""
+
+    def __init__(self, checkout: Path, record: Path, environment: Mapping[str, str]) -> None:
+        self._checkout = checkout
+        self._record = record
+        self._environment = environment
+
+    def select(self) -> tuple[str, list[str]]:
+        """Return the value of PINFOLD_ROTATION for a run, and the lines that explain it."""
+        value = self._environment.get(VARIABLE) or self._due_group()
+        names = parse(value)
+        label = "group " if value in GROUPS else ""
+        lines = [f"rotation: {label}{value} ({', '.join(sorted(names)) or 'no check'}); {VARIABLE} selects another"]
+        requested_base = self._environment.get(BASE_VARIABLE)
+        base = self._commit(requested_base) if requested_base else self._default_base()
+        if requested_base and not base:  # as after a forced push
+            return "all", [*lines, f"rotation: also all others, because {BASE_VARIABLE}={requested_base} is no commit"]
+        if not base:
+            return value, [*lines, "rotation: no check of changed files, because there is no earlier commit"]
+        changed = self._git("diff", "--name-only", "--no-renames", base).splitlines()
+        changed += self._git("ls-files", "--others", "--exclude-standard").splitlines()
+        for name, path in covering_checks(changed).items():
+            if name not in names:
+                value += f",{name}"
+                lines.append(f"rotation: also {name}, because {path} has changed since {base[:8]}")
+        return value, lines
+
+    def record_pass(self) -> None:
+        """Record the current commit, and move the groups that ran completely to the end of the line."""
+        ran = parse(self._environment.get(VARIABLE, ""))
+        groups = sorted(self._waiting_groups(), key=lambda group: parse(group) <= ran)
+        self._record.parent.mkdir(parents=True, exist_ok=True)
+        self._record.write_text(json.dumps(asdict(Record(self._commit("HEAD") or "", groups))))
+
+    def _due_group(self) -> str:
+        if number := self._environment.get("GITHUB_RUN_NUMBER"):  # its runners keep no record
+            return GROUPS[int(number) % len(GROUPS)]
+        return self._waiting_groups()[0]
+
+    def _waiting_groups(self) -> list[str]:
+        """Return the recorded order of the groups. On a new machine, the number of commits decides which is first."""
+        if record := self._read_record():
+            return record.groups
+        commits = int(self._git("rev-list", "--count", "HEAD")) if self._commit("HEAD") else 0
+        first = commits % len(GROUPS)
+        return [*GROUPS[first:], *GROUPS[:first]]
+
+    def _default_base(self) -> str | None:
+        """Return the last commit that passed on this machine, else the parent."""
+        record = self._read_record()
+        return (record and self._commit(record.commit)) or self._commit("HEAD~1")
+
+    def _read_record(self) -> Record | None:
+        try:
+            record = Record(**json.loads(self._record.read_text()))
+        except (FileNotFoundError, ValueError, TypeError):
+            return None
+        return record if sorted(record.groups) == list(GROUPS) else None
+
+    def _commit(self, revision: str) -> str | None:
+        try:
+            return self._git("rev-parse", "--verify", "--end-of-options", f"{revision}^{{commit}}").strip()
+        except subprocess.CalledProcessError:
+            return None
+
+    def _git(self, *arguments: str) -> str:
+        return subprocess.run(
+            ["git", *arguments], cwd=self._checkout, capture_output=True, text=True, check=True
+        ).stdout
+
+
+def main(arguments: list[str]) -> None:
+    rotation = Rotation(REPOSITORY, cache_directory() / "rotation.json", os.environ)
+    if arguments == ["select"]:
+        value, lines = rotation.select()
+        print(*lines, sep="\n", file=sys.stderr)
+        print(value)
+    elif arguments == ["passed"]:
+        rotation.record_pass()
+    else:
+        sys.exit(__doc__)
+
+
+if __name__ == "__main__":
+    try:
+        main(sys.argv[1:])
+    except RotationError as error:
+        sys.exit(str(error))

@@ -1,0 +1,160 @@
+"""The rotation leaves no check out for more than three runs, and adds the checks of changed files."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.rotation import BASE_VARIABLE, CHECKS, GROUPS, VARIABLE, Rotation, RotationError, parse
+from tests.systemd.cache import REPOSITORY
+
+ROTATING = ("tests/e2e/*.py", "tests/node_vm/*.py", "tests/release/test_image.py", "tests/systemd/*.py")
+# containerd 2.2 is in neither Debian nor conda-forge.
+OUTSIDE_CI = ["tests/e2e/test_agent_down.py"]
+UNIT, CONTAINERFILE = "systemd/pinfold.service", "examples/kubernetes/Containerfile"
+
+
+class Checkout:
+    """A git repository with one commit, on a machine without a record."""
+
+    def __init__(self, directory):
+        self.root, self.record = directory / "checkout", directory / "cache/rotation.json"
+        self.root.mkdir()
+        self.git("init", "--quiet")
+        self.commit("README.md")
+
+    def git(self, *arguments):
+        settings = {"GIT_CONFIG_GLOBAL": os.devnull, "PATH": os.environ["PATH"]}
+        command = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com", *arguments]
+        return subprocess.check_output(command, cwd=self.root, env=settings, text=True).strip()
+
+    def edit(self, name):
+        (self.root / name).parent.mkdir(parents=True, exist_ok=True)
+        with (self.root / name).open("a") as file:
+            file.write("changed\n")
+
+    def commit(self, name):
+        self.edit(name)
+        self.git("add", "--all")
+        self.git("commit", "--quiet", f"--message=Change {name}")
+        return self.git("rev-parse", "HEAD")
+
+    def select(self, **environment):
+        return Rotation(self.root, self.record, environment).select()
+
+    def run(self, **environment):
+        """Return the checks of a full run that passes."""
+        value, _ = self.select(**environment)
+        Rotation(self.root, self.record, {VARIABLE: value}).record_pass()
+        return parse(value)
+
+
+@pytest.fixture
+def checkout(tmp_path):
+    if not shutil.which("git"):
+        pytest.skip("needs git")
+    return Checkout(tmp_path)
+
+
+def test_every_exhaustive_step_with_a_machine_or_cluster_names_a_check():
+    named, unnamed = set(), []
+    for pattern in ROTATING:
+        for path in REPOSITORY.glob(pattern):
+            text = path.read_text()
+            assert 'getoption("--exhaustive")' not in text, f"{path}: use rotation.is_selected"
+            named.update(re.findall(r'(?:exhaustive\(|is_selected\(pytestconfig, )"(.*?)"', text))
+            unnamed += [str(path.relative_to(REPOSITORY))] * len(re.findall(r"(?:mark\.|@)exhaustive(?!\()", text))
+    assert named == CHECKS.keys()
+    assert unnamed == OUTSIDE_CI
+    assert {check.group for check in CHECKS.values()} == set(GROUPS)
+
+
+def test_every_covered_path_exists():
+    prefixes = {prefix for check in CHECKS.values() for prefix in check.covers}
+    assert [prefix for prefix in prefixes if not any(REPOSITORY.glob(f"{prefix}*"))] == []
+
+
+@pytest.mark.parametrize("commits_per_run", [0, 4])
+def test_any_four_runs_in_a_row_have_every_check(checkout, commits_per_run):
+    runs = []
+    for _ in range(5):
+        runs.append(checkout.run())
+        for _ in range(commits_per_run):
+            checkout.git("commit", "--quiet", "--allow-empty", "--message=Empty")
+    assert set().union(*runs[:4]) == set().union(*runs[1:]) == CHECKS.keys()
+    assert sum(map(len, runs[:4])) == len(CHECKS)
+
+
+@pytest.mark.parametrize("turn", ["run number", "commit"])
+def test_machines_without_a_record_also_take_turns(checkout, turn):
+    groups = []
+    for number in range(4):
+        environment = {"GITHUB_RUN_NUMBER": str(number)} if turn == "run number" else {}
+        groups.append(checkout.select(**environment)[0])
+        if turn == "commit":
+            checkout.commit("README.md")
+    assert sorted(groups) == list(GROUPS)
+
+
+def test_group_stays_due_until_it_has_passed(checkout):
+    due, lines = checkout.select()
+    assert lines[0].startswith(f"rotation: group {due} (")
+    assert checkout.run(**{VARIABLE: "none"}) == set()
+    assert checkout.select()[0] == due
+    checkout.run(**{VARIABLE: due})
+    assert checkout.select()[0] != due
+
+
+@pytest.mark.parametrize("change", ["commit", "edit", "new file", "rename"])
+def test_change_since_the_last_pass_adds_its_check(checkout, change):
+    if change != "new file":
+        checkout.commit(UNIT)
+    checkout.run()
+    if change == "commit":
+        checkout.commit(UNIT)
+        checkout.commit("README.md")
+    elif change == "rename":
+        checkout.git("mv", UNIT, "elsewhere")
+    else:
+        checkout.edit(UNIT)
+    value, lines = checkout.select(**{VARIABLE: "none"})
+    assert parse(value) == {"vm-unit"}
+    assert lines[1].startswith(f"rotation: also vm-unit, because {UNIT} has changed since ")
+
+
+@pytest.mark.parametrize("record", [None, "", "[]", '{"commit": "0123abc", "groups": ["2", "3", "4", "1"]}'])
+def test_base_is_the_requested_commit_or_the_parent_without_a_usable_record(checkout, record):
+    base = checkout.commit("README.md")
+    checkout.commit(UNIT)
+    checkout.commit(CONTAINERFILE)
+    if record is not None:
+        checkout.record.parent.mkdir()
+        checkout.record.write_text(record)
+    assert parse(checkout.select(**{VARIABLE: "none"})[0]) == {"image"}
+    assert parse(checkout.select(**{VARIABLE: "none", BASE_VARIABLE: base})[0]) == {"image", "vm-unit"}
+
+
+def test_unknown_base_selects_every_check(checkout):
+    assert parse(checkout.select(**{BASE_VARIABLE: "0" * 40})[0]) == CHECKS.keys()
+
+
+def test_misspelled_group_is_rejected():
+    with pytest.raises(RotationError, match="no such group or check: 5; choose from: 1, 2, 3, 4, all, none, "):
+        parse("1,5")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("value", "options", "is_run"),
+    [("image", ["--long"], True), ("image", [], False), ("vm-unit", ["--long"], False), ("", ["--exhaustive"], True)],
+)
+def test_pytest_runs_a_check_only_if_it_is_selected(value, options, is_run):
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *options, "tests/release/test_image.py"]
+    environment = os.environ | {VARIABLE: value}
+    done = subprocess.run(command, cwd=REPOSITORY, env=environment, capture_output=True, text=True, check=False)
+    assert ("1 test collected" if is_run else "(1 deselected)") in done.stdout

@@ -168,6 +168,9 @@ def install_hook() -> None:
 def reset_node_for_pinfold(backend: str) -> None:
     reset_node({"cpuManagerPolicy": "none", "memoryManagerPolicy": "None", "topologyManagerPolicy": "none"})
     shutil.rmtree("/var/lib/pinfold")
+    PERIOD.with_name("kubelet.yaml").unlink(
+        missing_ok=True
+    )  # from `migrate`; its feature gates turn off pod-level allocations
     # a long period, so that no periodic repair hides a missed resize
     PERIOD.write_text(f"enforcement: {{periodSeconds: 600, backend: {backend}, runtimeEndpoint: {RUNTIME}}}")
 

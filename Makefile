@@ -54,7 +54,7 @@ test-e2e: packages ## As root: test the image and the manifests in a cluster
 	$(PYTEST) --long tests/e2e
 
 test-vm: packages ## As root: test the systemd unit in a virtual machine
-	$(PYTEST) --long tests/node_vm
+	PINFOLD_ROTATION=all $(PYTEST) --long tests/node_vm
 
 ci: ## As root: run everything, or only STAGES
 	bash .ci/run $(STAGES)

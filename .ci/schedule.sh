@@ -4,6 +4,7 @@
 
 declare -A result started ended # by stage
 declare -A running=()           # the stage of each process group
+SKIPPED=77                      # the exit status of a stage that has nothing to do in this run
 STOP_SECONDS=20                 # for the teardown of interrupted tests
 
 clock() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
@@ -11,7 +12,7 @@ clock() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
 is_ready() {
     local other
     [ "${result[$1]}" = "not run" ] || return 1
-    for other in ${follows[$1]:-}; do [ "${result[$other]:-passed}" = passed ] || return 1; done
+    for other in ${follows[$1]:-}; do [[ ${result[$other]:-passed} =~ passed|skipped ]] || return 1; done
 }
 
 start_stage() {
@@ -72,7 +73,7 @@ finish() {
 }
 
 run_stages() {
-    local stage group
+    local stage group status
     for stage in $selected; do result[$stage]="not run"; done
     trap finish EXIT
     trap 'exit 130' INT
@@ -83,8 +84,12 @@ run_stages() {
         sleep 0.5
         for group in "${!running[@]}"; do
             ! kill -0 "$group" 2> /dev/null || continue
-            wait "$group" || { end_stage "$group" failed; exit 1; }
-            end_stage "$group" passed
+            wait "$group" && status=0 || status=$?
+            case $status in
+            0) end_stage "$group" passed ;;
+            "$SKIPPED") end_stage "$group" skipped ;;
+            *) end_stage "$group" failed; exit 1 ;;
+            esac
         done
     done
 }

@@ -4,6 +4,7 @@
 # The slow tests in these directories run against the wheel, and all others against the source.
 WHEEL_TESTS=(tests/{accountant,commands,config,daemon,formats,kube,model,policy,queues,replay,serve,setup})
 WORKERS=3 # of the unprivileged tests, which share half a core for most of a full run
+NO_TESTS=5 # the exit status of pytest
 export PYTEST_ADDOPTS="--durations=15 --maxprocesses=$WORKERS"
 
 stage_packages() {
@@ -94,4 +95,12 @@ stage_wheel() {
         pytest --long -m 'long and not real' ${WHEEL_TESTS[*]}"
 }
 
-stage_vm() { rotating weighted vm .venv/bin/python -m pytest -q --long --basetemp="$work/vm" "tests/node_vm/test_$1.py"; }
+# A scenario that was asked for by name runs completely.
+stage_vm() {
+    local checks=all status=0
+    ((!is_full_run)) || checks=$(< "$work/rotation")
+    PINFOLD_ROTATION=$checks weighted vm .venv/bin/python -m pytest -q --long --basetemp="$work/vm" "tests/node_vm/test_$1.py" ||
+        status=$?
+    ((status != NO_TESTS)) || status=$SKIPPED
+    return "$status"
+}

@@ -44,22 +44,37 @@ DEVICE_PLUGIN = (
     "agent/serve/device_plugin.py",
     "tests/e2e/test_devices.py",
 )
-# A group takes about 8 minutes in the cluster and 2 in virtual machines.
+# A group takes 7 to 8 minutes in the cluster. A check `vm:NAME` is the rest of that stage of .ci/run, or all of it.
 CHECKS = {
     "device-upgrade": Check("1", DEVICE_PLUGIN),
-    "vm-kubelet": Check(
+    "vm:isolation": Check(
+        "1",
+        (
+            "agent/daemon/confined_units.py",
+            "agent/daemon/host_isolation.py",
+            "agent/node/host/",
+            "agent/node/state/host_record.py",
+            "agent/policy/confinement.py",
+            "agent/policy/host_isolation.py",
+            "tests/node_vm/inside_isolation.py",
+            "tests/node_vm/test_isolation.py",
+        ),
+    ),
+    "vm:kubelet": Check(
         "1",
         (
             "agent/commands/handover",
             "agent/formats/kubelet_files/",
             "agent/node/cgroups/runtime.py",
             "agent/node/state/kubelet_files.py",
+            "agent/policy/migration.py",
             "docs/guides/migration.md",
             "tests/node_vm/inside_kubelet.py",
             "tests/node_vm/inside_twin.py",
             "tests/node_vm/test_kubelet.py",
         ),
     ),
+    "chart-partition": Check("2", (*CLEANUP, "charts/pinfold/templates/NOTES.txt", "tests/e2e/test_lifecycle.py")),
     "chart-rollback": Check(
         "2",
         (
@@ -71,8 +86,11 @@ CHECKS = {
             "tests/e2e/test_lifecycle.py",
         ),
     ),
-    "chart-partition": Check("2", (*CLEANUP, "charts/pinfold/templates/NOTES.txt", "tests/e2e/test_lifecycle.py")),
-    "vm-unit": Check(
+    "image": Check(
+        "2", ("examples/kubernetes/Containerfile", "hatch_build.py", "requirements.lock", "tests/release/test_image.py")
+    ),
+    "overload": Check("2", ("agent/daemon/gate.py", "agent/process/own_", "tests/e2e/test_workloads.py")),
+    "vm:node": Check(
         "2",
         (
             "agent/commands/host_services.py",
@@ -95,12 +113,14 @@ CHECKS = {
         ),
     ),
     "device-churn": Check("3", (*DEVICE_PLUGIN, "tests/e2e/device_twins.py")),
-    "vm-package": Check(
+    "pythons": Check("3", ("release/deb", "requirements.lock", "tests/systemd/test_other_systems.py")),
+    "vm:isolcpus": Check(
         "3",
         (
             "agent/commands/uninstall.py",
             "agent/installation/",
             "debian/",
+            "docs/guides/install.md",
             "docs/guides/upgrade.md",
             "release/deb",
             "tests/node_vm/inside_isolcpus.py",
@@ -108,14 +128,35 @@ CHECKS = {
             "tests/node_vm/test_isolcpus.py",
         ),
     ),
-    "pythons": Check("3", ("release/deb", "requirements.lock", "tests/systemd/test_other_systems.py")),
     "combined-rounds": Check("4", ("tests/e2e/expected_totals.py", "tests/e2e/test_combined.py")),
-    "twin-shapes": Check("4", ("agent/policy/cgroups/", "tests/e2e/test_twin.py", "tests/twin/shapes.py")),
-    "vm-irqbalance": Check(
+    "ipv6": Check(
         "4",
-        ("agent/node/host/irqbalance.py", "tests/node_vm/inside_isolation.py", "tests/node_vm/test_isolation.py"),
+        (
+            "agent/kube/client.py",
+            "agent/serve/connections.py",
+            "agent/serve/http.py",
+            "charts/pinfold/templates/_accountant.tpl",
+            "charts/pinfold/templates/queues",
+            "tests/e2e/test_chart_accountant.py",
+        ),
     ),
-    "vm-services": Check(
+    "twin-shapes": Check("4", ("agent/policy/cgroups/", "tests/e2e/test_twin.py", "tests/twin/shapes.py")),
+    "vm:interference": Check(
+        "4",
+        (
+            "agent/daemon/interference.py",
+            "agent/daemon/reclaim.py",
+            "agent/node/cgroups/stopping.py",
+            "agent/node/machine/activity.py",
+            "agent/policy/interference_causes.py",
+            "agent/policy/reconcile/reclaim.py",
+            "docs/guides/teams.md",
+            "tests/node_vm/inside_interference.py",
+            "tests/node_vm/inside_teams.py",
+            "tests/node_vm/test_interference.py",
+        ),
+    ),
+    "vm:services": Check(
         "4",
         (
             "agent/commands/exec.py",
@@ -123,12 +164,10 @@ CHECKS = {
             "agent/commands/release.py",
             "agent/node/exec_process.py",
             "agent/node/services.py",
+            "docs/guides/standalone.md",
             "tests/node_vm/inside_services.py",
             "tests/node_vm/test_services.py",
         ),
-    ),
-    "image": Check(
-        "4", ("examples/kubernetes/Containerfile", "hatch_build.py", "requirements.lock", "tests/release/test_image.py")
     ),
 }
 

@@ -123,8 +123,8 @@ def test_change_since_the_last_pass_adds_its_check(checkout, change):
     else:
         checkout.edit(UNIT)
     value, lines = checkout.select(**{VARIABLE: "none"})
-    assert parse(value) == {"vm-unit"}
-    assert lines[1].startswith(f"rotation: also vm-unit, because {UNIT} has changed since ")
+    assert parse(value) == {"vm:node"}
+    assert lines[1].startswith(f"rotation: also vm:node, because {UNIT} has changed since ")
 
 
 @pytest.mark.parametrize("record", [None, "", "[]", '{"commit": "0123abc", "groups": ["2", "3", "4", "1"]}'])
@@ -136,7 +136,7 @@ def test_base_is_the_requested_commit_or_the_parent_without_a_usable_record(chec
         checkout.record.parent.mkdir()
         checkout.record.write_text(record)
     assert parse(checkout.select(**{VARIABLE: "none"})[0]) == {"image"}
-    assert parse(checkout.select(**{VARIABLE: "none", BASE_VARIABLE: base})[0]) == {"image", "vm-unit"}
+    assert parse(checkout.select(**{VARIABLE: "none", BASE_VARIABLE: base})[0]) == {"image", "vm:node"}
 
 
 def test_unknown_base_selects_every_check(checkout):
@@ -151,7 +151,7 @@ def test_misspelled_group_is_rejected():
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("value", "options", "is_run"),
-    [("image", ["--long"], True), ("image", [], False), ("vm-unit", ["--long"], False), ("", ["--exhaustive"], True)],
+    [("image", ["--long"], True), ("image", [], False), ("vm:node", ["--long"], False), ("", ["--exhaustive"], True)],
 )
 def test_pytest_runs_a_check_only_if_it_is_selected(value, options, is_run):
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *options, "tests/release/test_image.py"]

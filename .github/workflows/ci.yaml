@@ -29,18 +29,14 @@ jobs:
   # Real cgroups, systemd and a kubelet, in virtual machines with KVM.
   vm:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 75 # enough for emulation
     container:
       image: debian:12
       options: --privileged # for /dev/kvm, and for the mounts that build the guest's disk
-    env:
-      PINFOLD_ROTATION_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
     steps:
       - run: apt-get -qq update && apt-get -qq install -y --no-install-recommends ca-certificates git
       - uses: actions/checkout@v4
-        with:
-          persist-credentials: false
-          fetch-depth: 0 # the rotation compares with the base
+        with: {persist-credentials: false}
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
         with: {micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none}

@@ -109,6 +109,8 @@ class Cluster(Node):
     def upgrade(self, values, *flags, **options) -> str:
         """Install or upgrade the Helm release with these values, discarding earlier values."""
         command = ("upgrade", "--install", "pinfold", CHART, "--reset-values", "--force-conflicts", "--values=-")
+        if not values:  # validation takes half of Helm's time, and the guide's installation has validated the defaults
+            flags += ("--disable-openapi-validation",)
         quick = {"rollout": {"minReadySeconds": 0}}
         return self.helm(*command, *flags, stdin=json.dumps(quick | values), **options)
 

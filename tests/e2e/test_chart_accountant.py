@@ -66,6 +66,7 @@ def test_accountant_enforces_limits_and_keeps_its_certificate_across_upgrades(cl
         wait_for_value(lambda: query("sum(pinfold_queue_answers)"), [({}, 1)], **POLLING)
 
 
+@pytest.mark.exhaustive("ipv6")
 def test_agent_and_accountant_work_over_ipv6(cluster, worker):
     with cluster.worker("node3", 'address: "fd00:200::3"\n', ipv6=True) as node:
         try:

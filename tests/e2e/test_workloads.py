@@ -46,6 +46,7 @@ def shares_file(burstable_pod):
     return f"/sys/fs/cgroup/cpu/kubepods/burstable/pod{burstable_pod['metadata']['uid']}/cpu.shares"
 
 
+@pytest.mark.exhaustive("overload")
 def test_agent_still_pins_pods_while_the_shared_pool_is_overloaded(cluster, light_node):
     spin = "trap exit TERM; " + "(while :; do :; done) & " * 2 * len(cluster.cpus) + "wait"
     cluster.start(pod("busy", {"requests": {"cpu": "400m"}}, spin))

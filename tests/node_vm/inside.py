@@ -258,12 +258,12 @@ def restart() -> Any:
     }
 
 
-@exhaustive("vm-unit")
+@exhaustive("vm:node")
 def reload() -> Any:
     return {**sh("systemctl", "reload", "pinfold"), **show("ActiveState")}
 
 
-@exhaustive("vm-unit")
+@exhaustive("vm:node")
 def host_services() -> Any:
     """Confine the host's services to the reserved CPUs and undo that, recording the affinities at each stage."""
 
@@ -326,17 +326,17 @@ def _restarted(kill: int) -> Any:
     return {"before": before, "after": after, "pods": allocations() == held, **show("ActiveState", "NRestarts")}
 
 
-@exhaustive("vm-unit")
+@exhaustive("vm:node")
 def killed() -> Any:
     return _restarted(signal.SIGKILL)
 
 
-@exhaustive("vm-unit")
+@exhaustive("vm:node")
 def watchdog() -> Any:
     return _restarted(signal.SIGSTOP)
 
 
-@exhaustive("vm-unit")
+@exhaustive("vm:node")
 def beside() -> Any:
     """Simulate a kubelet with the systemd cgroup driver: its slices, its scopes and its /pods endpoint."""
 

@@ -10,7 +10,7 @@ import time
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from tests.node_vm.guest import CGROUP, exhaustive, install_unit, properties, run_steps, sh, status, until
+from tests.node_vm.guest import CGROUP, install_unit, properties, run_steps, sh, status, until
 from tests.node_vm.inside import manifest, pod, scope_of
 from tests.node_vm.inside_services import pinfold
 
@@ -289,7 +289,6 @@ def banned() -> str:
         return str(parse_mask(peer.recv(4096).decode().rpartition(" ")[2]))
 
 
-@exhaustive("vm-irqbalance")
 def irqbalance() -> Any:
     """Record the CPUs that irqbalance is banned from using, before and after it restarts.
 

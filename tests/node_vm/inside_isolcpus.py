@@ -83,7 +83,7 @@ def daemon_reload() -> Any:
     return {"weight": int((SLICE / "cpu.weight").read_text()), **properties(SLICE.name, "CPUWeight")}
 
 
-@exhaustive("vm-package")
+@exhaustive("vm:isolcpus")
 def uninstall() -> Any:
     """Remove pinfold from a node whose kubelet does not answer, while one of its containers has a cpuset."""
     Path("/etc/pinfold/config.yaml").write_text(CONFIG + BESIDE)

@@ -387,7 +387,7 @@ def edit_kubelet_config(settings: dict[str, Any]) -> None:
     KUBELET_CONFIG.write_text(yaml.safe_dump(yaml.safe_load(KUBELET_CONFIG.read_text()) | settings))
 
 
-@exhaustive("vm-kubelet")
+@exhaustive("vm:kubelet")
 def roll_back() -> Any:
     """Return the node to the kubelet's static policies as the migration guide describes, and start a pinned pod."""
     import yaml  # installed with pinfold
@@ -406,7 +406,7 @@ def roll_back() -> Any:
     return {"before": before, "running": now, **properties("pinfold", "ActiveState", "UnitFileState")}
 
 
-@exhaustive("vm-kubelet")
+@exhaustive("vm:kubelet")
 def migrate() -> Any:
     """Migrate the node from the kubelet's static policies as the migration guide describes, then delete a pinned pod."""
     import_state, start_services, plan_with_saved_settings = guide_blocks("migrate")

@@ -111,6 +111,7 @@ def allow_for_emulation() -> None:
     (UNITS / "pinfold.service.d/emulated.conf").write_text("[Service]\nTimeoutStartSec=600\nTimeoutStopSec=5\n")
 
 
+@exhaustive("vm:isolcpus")
 def package_before() -> Any:
     Path("/etc/apt/apt.conf.d/yes").write_text('APT::Get::Assume-Yes "true";\n')
     for name, text in SERVICES.items():
@@ -122,6 +123,7 @@ def package_before() -> Any:
     return {**describe_units(), "host": host_settings()}
 
 
+@exhaustive("vm:isolcpus")
 def package_install() -> Any:
     Path("/root/pinfold_first.deb").symlink_to(next(JOB.glob("pinfold_*.deb")))
     ran = [run_block(each, seconds=900) for each in guide_blocks("2. Install the package")]
@@ -129,6 +131,7 @@ def package_install() -> Any:
     return seen | properties("pinfold", "ActiveState", "UnitFileState")
 
 
+@exhaustive("vm:isolcpus")
 def package_pin() -> Any:
     """Make every kind of change that a removal must undo."""
     CONFIG.write_text(CONFIG.read_text().replace("#hostIsolation", "hostIsolation"))
@@ -152,7 +155,7 @@ def package_pin() -> Any:
     return {"ran": ran, **agent()}
 
 
-@exhaustive("vm-package")
+@exhaustive("vm:isolcpus")
 def package_upgrade() -> Any:
     Path("/root/pinfold_first.deb").unlink()
     Path("/root/pinfold_newer.deb").symlink_to(JOB / "newer.deb")
@@ -161,6 +164,7 @@ def package_upgrade() -> Any:
     return {"ran": ran, **agent(), "version": sh("dpkg-query", "-Wf", "${Version}", "pinfold")["said"]}
 
 
+@exhaustive("vm:isolcpus")
 def package_remove() -> Any:
     # systemd would thaw or continue a suspended agent. With this signal, the agent does not stop until it is killed.
     (UNITS / "pinfold.service.d/hung.conf").write_text("[Service]\nKillSignal=SIGCONT\n")
@@ -174,6 +178,7 @@ def package_remove() -> Any:
     return {"ran": ran, "workloads": workloads(), "host": host_settings(), "pinfold": left}
 
 
+@exhaustive("vm:isolcpus")
 def package_purge() -> Any:
     ran = [run_block(guide_blocks("Remove the Debian package")[1])]
     by_hand = affinity_of_unit_pinned_by_hand()

@@ -259,7 +259,7 @@ def twin_kubelet() -> Any:
     return run_pod_events(has_pinfold=False) | {"shape": run_shape()} | run_agent_events(has_pinfold=False)
 
 
-@exhaustive("vm-kubelet")
+@exhaustive("vm:kubelet")
 def twin_cri() -> Any:
     reset_node_for_pinfold("cri")
     start_agent()

@@ -15,7 +15,7 @@ from agent.model.cpuset import CPUSet
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.document import GUIDES, bash_blocks, sections
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.long, pytest.mark.exhaustive("vm:interference"), pytest.mark.timeout(1800)]
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ import pytest
 from agent.model.cpuset import CPUSet
 from tests.node_vm.scenario import Seen, run_scenario, step
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.long, pytest.mark.exhaustive("vm:isolation"), pytest.mark.timeout(3600)]
 
 # The timer and the cascade of the legacy interrupt controller cannot be moved.
 NOT_ISOLATED = {"pinfold.slice", "IRQ 0", "IRQ 2"}
@@ -161,7 +161,6 @@ def test_disabling_isolation_after_an_agent_crash_restores_host_settings(
     assert seen["host"] == original
 
 
-@pytest.mark.exhaustive("vm-irqbalance")
 def test_irqbalance_ban_on_exclusive_cpus_survives_an_irqbalance_restart(everything: Seen, exclusive: CPUSet) -> None:
     seen = step(everything, "irqbalance")
     assert seen["first"] == seen["second"] == str(exclusive | CPUSet.parse("7"))

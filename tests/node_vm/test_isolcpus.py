@@ -108,12 +108,14 @@ def test_ordinary_services_differ_only_as_the_manual_states(everything: Seen, ev
     assert failures(seen) == []
 
 
+@pytest.mark.exhaustive("vm:isolcpus")
 def test_apt_install_leaves_an_enabled_and_ready_agent(everything: Seen) -> None:
     seen = step(everything, "package_install")
     assert failures(seen) == []
     assert (seen["ActiveState"], seen["UnitFileState"], seen["ready"]) == ("active", "enabled", True)
 
 
+@pytest.mark.exhaustive("vm:isolcpus")
 def test_packaged_agent_pins_services_and_isolates_the_host(everything: Seen) -> None:
     seen = step(everything, "package_pin")
     assert failures(seen) == []
@@ -123,7 +125,7 @@ def test_packaged_agent_pins_services_and_isolates_the_host(everything: Seen) ->
     assert seen["host"] != step(everything, "package_before")["host"]
 
 
-@pytest.mark.exhaustive("vm-package")
+@pytest.mark.exhaustive("vm:isolcpus")
 def test_apt_upgrade_restarts_only_the_agent_and_moves_nothing(everything: Seen) -> None:
     before, seen = step(everything, "package_pin"), step(everything, "package_upgrade")
     assert failures(seen) == []
@@ -133,6 +135,7 @@ def test_apt_upgrade_restarts_only_the_agent_and_moves_nothing(everything: Seen)
         assert seen[kept] == before[kept]
 
 
+@pytest.mark.exhaustive("vm:isolcpus")
 def test_apt_remove_unpins_everything_and_stops_no_process(everything: Seen) -> None:
     """The agent hangs, its configuration is invalid, its state is damaged, and one pin has lost its manifest."""
     before, seen = step(everything, "package_pin")["workloads"], step(everything, "package_remove")
@@ -148,6 +151,7 @@ def test_apt_remove_unpins_everything_and_stops_no_process(everything: Seen) -> 
     assert "batch.service uses `pinfold exec`" in seen["ran"][0]["said"]
 
 
+@pytest.mark.exhaustive("vm:isolcpus")
 def test_apt_purge_leaves_files_and_units_as_before(everything: Seen) -> None:
     before, seen = step(everything, "package_before"), step(everything, "package_purge")
     assert failures(seen) == []
@@ -163,6 +167,7 @@ def test_apt_purge_leaves_files_and_units_as_before(everything: Seen) -> None:
     }
 
 
+@pytest.mark.exhaustive("vm:isolcpus")
 @pytest.mark.parametrize("name", ["package_install", "package_purge"])
 def test_running_unit_keeps_its_affinity_when_the_cpuset_controller_changes(everything: Seen, name: str) -> None:
     assert step(everything, name)["by hand"] == [0]
@@ -188,7 +193,7 @@ def test_slice_cpu_weight_is_proportional_to_allocatable_cpus(everything: Seen) 
     assert step(everything, "daemon_reload") == {"weight": 196, "CPUWeight": "196"}
 
 
-@pytest.mark.exhaustive("vm-package")
+@pytest.mark.exhaustive("vm:isolcpus")
 def test_uninstall_unpins_the_containers_of_the_kubelet_and_of_exec(everything: Seen) -> None:
     seen = step(everything, "uninstall")
     assert (seen["code"], seen["state"]) == (0, False), seen["said"]

@@ -188,7 +188,7 @@ def test_agent_pod_measures_interference(everything: Seen) -> None:
     assert None not in (reading["lost"], reading["others"])
 
 
-@pytest.mark.exhaustive("vm-kubelet")
+@pytest.mark.exhaustive("vm:kubelet")
 def test_kubelet_keeps_existing_allocations_after_a_rollback(everything: Seen) -> None:
     seen = step(everything, "roll_back")
     assert (seen["ActiveState"], seen["UnitFileState"]) == ("inactive", "disabled")
@@ -197,7 +197,7 @@ def test_kubelet_keeps_existing_allocations_after_a_rollback(everything: Seen) -
     assert {seen["running"][name]["cpus"] for name in SHARED} == {SHARED_POOL}
 
 
-@pytest.mark.exhaustive("vm-kubelet")
+@pytest.mark.exhaustive("vm:kubelet")
 def test_migration_from_the_kubelet_moves_no_container(everything: Seen) -> None:
     seen = step(everything, "migrate")
     assert seen["UnitFileState"] == "enabled"
@@ -247,7 +247,7 @@ def test_generated_pod_in_pod_scope_keeps_its_cpu_time_and_memory(everything: Se
     assert 1000 * (count_cpus(pinfold["shape/sandbox"]) - count_cpus(pinfold["shape/main"])) == remainder_millis(SHAPE)
 
 
-@pytest.mark.exhaustive("vm-kubelet")
+@pytest.mark.exhaustive("vm:kubelet")
 @pytest.mark.parametrize("event", ["agent start", "pinning", "daemon-reload", "resize"])
 def test_cri_backend_is_no_worse_than_the_static_kubelet(everything: Seen, event: str) -> None:
     kubelet, pinfold = (step(everything, side)[event] for side in ("twin_kubelet", "twin_cri"))

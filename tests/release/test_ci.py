@@ -34,7 +34,7 @@ def schedule(directory, selected, stages):
 
 def results(output):
     table = output.partition("\nSTAGE ")[2]
-    return dict(re.findall(r"^(\S+) +(passed|failed|stopped|not run) .*(?:\d:\d\d|-)$", table, re.M))
+    return dict(re.findall(r"^(\S+) +(passed|skipped|failed|stopped|not run) .*(?:\d:\d\d|-)$", table, re.M))
 
 
 def is_running(pid):
@@ -64,6 +64,12 @@ def test_stage_starts_after_those_that_it_follows(tmp_path):
     assert run.returncode == 0
     assert results(output) == dict.fromkeys(["first", "last", "vm:node", "total"], "passed")
     assert {"made", "node"} <= set(output.splitlines())
+
+
+def test_stage_with_nothing_to_do_is_not_called_passed_and_delays_no_other(tmp_path):
+    run = schedule(tmp_path, "first last", 'stage_first() { return "$SKIPPED"; }; stage_last() { :; }')
+    output = run.communicate(timeout=60)[0]
+    assert (run.returncode, results(output)) == (0, {"first": "skipped", "last": "passed", "total": "passed"})
 
 
 @pytest.mark.parametrize("end", ["failure", "SIGTERM"])

@@ -300,25 +300,25 @@ def _strip_message_details(outcome: Any) -> Any:
 
 def compare(have: Any, want: Any, where: str = "", key: str = "") -> str | None:
     """Return the first difference between a result and the expected value, with its path, or None if they match."""
-    difference = f"{where or 'output'}: {_format_truncated_json(have)}, expected {_format_truncated_json(want)}"
     if key in _AS_SET and (isinstance(want, list) or want is None):
-        return None if _normalize_unordered_list(have) == _normalize_unordered_list(want) else difference
+        is_same = _normalize_unordered_list(have) == _normalize_unordered_list(want)
+        return None if is_same else _describe_mismatch(have, want, where)
     match want:
         case Mapping():
             if isinstance(want.get("q"), str) and isinstance(have, Mapping):  # a quantity, not a queue named "q"
-                return None if _is_same_quantity(have, want) else difference
-            return _compare_maps(have, want, where, key, difference)
+                return None if _is_same_quantity(have, want) else _describe_mismatch(have, want, where)
+            return _compare_maps(have, want, where, key)
         case list():
-            return _compare_lists(have, want, where, difference)
+            return _compare_lists(have, want, where)
         case _:
-            return None if _is_same_scalar(have, want, key) else difference
+            return None if _is_same_scalar(have, want, key) else _describe_mismatch(have, want, where)
 
 
-def _compare_lists(actual: Any, expected: list[Any], path: str, mismatch_message: str) -> str | None:
+def _compare_lists(actual: Any, expected: list[Any], path: str) -> str | None:
     if not expected and not actual:
         return None
     if not isinstance(actual, list) or len(actual) != len(expected):
-        return mismatch_message
+        return _describe_mismatch(actual, expected, path)
     pairs = enumerate(zip(actual, expected, strict=True))
     return next((d for i, (a, b) in pairs if (d := compare(a, b, f"{path}[{i}]"))), None)
 
@@ -335,13 +335,14 @@ def _is_same_scalar(actual: Any, expected: Any, key: str) -> bool:
     return bool(abs(actual - expected) <= _FLOAT_TOLERANCE * max(1.0, abs(expected)))
 
 
-def _compare_maps(actual: Any, expected: JSONObject, path: str, key: str, mismatch_message: str) -> str | None:
+def _compare_maps(actual: Any, expected: JSONObject, path: str, key: str) -> str | None:
     if not expected and not actual:
         return None
     if not isinstance(actual, Mapping):
-        return mismatch_message
+        return _describe_mismatch(actual, expected, path)
     if key == "delta":
-        return None if _parse_nonzero_amounts(actual) == _parse_nonzero_amounts(expected) else mismatch_message
+        is_same = _parse_nonzero_amounts(actual) == _parse_nonzero_amounts(expected)
+        return None if is_same else _describe_mismatch(actual, expected, path)
     if key in _EXACT_KEY_MAPS and (extra := {k for k, v in actual.items() if v} - set(expected)):
         return f"{path}: unexpected keys {sorted(extra)}"
     for name, wanted in expected.items():
@@ -389,6 +390,10 @@ def _normalize_unordered_list(items: Any) -> list[str]:
             item = {**item, "nodes": sorted(item["nodes"])}
         rows.append(json.dumps(item, sort_keys=True))
     return sorted(rows)
+
+
+def _describe_mismatch(actual: Any, expected: Any, path: str) -> str:
+    return f"{path or 'output'}: {_format_truncated_json(actual)}, expected {_format_truncated_json(expected)}"
 
 
 def _format_truncated_json(value: Any) -> str:

@@ -126,6 +126,11 @@ class Quantity:
         """Whether the quantity is a whole number of units: true for "2000m", false for "1001m"."""
         return self.number.denominator == 1
 
+    @property
+    def is_positive(self) -> bool:
+        """Whether the quantity is above zero. This is several times faster than comparing the fraction."""
+        return self.number.numerator > 0
+
     def __bool__(self) -> bool:
         return self.number.numerator != 0
 
@@ -138,7 +143,11 @@ class Quantity:
     def __str__(self) -> str:
         # As in Go, a small amount has no binary suffix: 512 is "512", not "0.5Ki". Unlike in Go, a sum above the cap
         # has none either, because it would be parsed back as the cap.
-        if self.format is QuantityFormat.BINARY_SI and self.is_whole and 1024 <= abs(self.number) <= MAX_BINARY:
+        if (
+            self.format is QuantityFormat.BINARY_SI
+            and self.is_whole
+            and 1024 <= abs(self.number.numerator) <= MAX_BINARY
+        ):
             return _format_binary_si(self.number.numerator)
         return _format_decimal(self.number, self.format is QuantityFormat.DECIMAL_EXPONENT)
 
@@ -207,8 +216,8 @@ def _format_binary_si(number: int) -> str:
 
 
 def _format_decimal(number: Fraction, as_exponent: bool) -> str:
-    nanos = number * 10**_NANO_DIGITS
-    mantissa, exponent = _divide_rounding_away_from_zero(nanos.numerator, nanos.denominator), -_NANO_DIGITS
+    mantissa = _divide_rounding_away_from_zero(number.numerator * 10**_NANO_DIGITS, number.denominator)
+    exponent = -_NANO_DIGITS
     if not mantissa:
         return "0"
     while mantissa % 1000 == 0:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from agent.model.pod import CPU, MEMORY, Container, Pod, QOSClass, ResourceList, ResourceRequirements, add
 
 _QOS_RESOURCES = (CPU, MEMORY)  # no other resource affects the QoS class
+_QOS_CLASSES = {qos.value: qos for qos in QOSClass}
 
 
 def qos_class(pod: Pod, *, pod_level_resources: bool) -> QOSClass:
@@ -31,16 +32,17 @@ def qos_class(pod: Pod, *, pod_level_resources: bool) -> QOSClass:
 
 def _qos_class_of_resources(parts: Sequence[ResourceRequirements]) -> QOSClass:
     requests = add(*(_nonzero_cpu_and_memory(part.requests) for part in parts))
-    limits = add(*(_nonzero_cpu_and_memory(part.limits) for part in parts))
+    part_limits = [_nonzero_cpu_and_memory(part.limits) for part in parts]
+    limits = add(*part_limits)
     if not requests and not limits:
         return QOSClass.BEST_EFFORT
-    if all(len(_nonzero_cpu_and_memory(part.limits)) == len(_QOS_RESOURCES) for part in parts) and requests == limits:
+    if all(len(amounts) == len(_QOS_RESOURCES) for amounts in part_limits) and requests == limits:
         return QOSClass.GUARANTEED
     return QOSClass.BURSTABLE
 
 
 def _nonzero_cpu_and_memory(resources: ResourceList) -> ResourceList:
-    return {name: resources[name] for name in _QOS_RESOURCES if name in resources and resources[name].number > 0}
+    return {name: resources[name] for name in _QOS_RESOURCES if name in resources and resources[name].is_positive}
 
 
 def pod_qos(pod: Pod, *, pod_level_resources: bool) -> QOSClass:
@@ -49,10 +51,7 @@ def pod_qos(pod: Pod, *, pod_level_resources: bool) -> QOSClass:
     The API server sets the class at creation, so a later edit of the resources never changes it. An invalid class in the
     status is ignored.
     """
-    try:
-        return QOSClass(pod.status.qos_class)
-    except ValueError:
-        return qos_class(pod, pod_level_resources=pod_level_resources)
+    return _QOS_CLASSES.get(pod.status.qos_class) or qos_class(pod, pod_level_resources=pod_level_resources)
 
 
 def has_qos_cgroup(pod: Pod) -> bool:

@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from agent.formats.nri import MessageKind, MessageReader, MuxConnection, WireMessage
 from agent.proto import nri_v1alpha1_pb2 as nri
 from agent.proto import ttrpc_pb2 as ttrpc
+from tests.support.delays import delay
 
 
 class FakeRuntime:
@@ -42,6 +43,7 @@ class FakeRuntime:
 
     def accept(self) -> ttrpc.Request:
         """Wait for a plugin to connect, and return its first request."""
+        delay()
         self._plugin, _ = self._listener.accept()
         self._plugin.settimeout(self._listener.gettimeout())
         self._reader, self._waiting = MessageReader(), []
@@ -91,6 +93,7 @@ class FakeRuntime:
     def send_bytes(self, data: bytes) -> None:
         """Send raw bytes in writes of `cut` bytes."""
         assert self._plugin is not None
+        delay()
         size = self.cut or max(len(data), 1)
         for at in range(0, len(data), size):
             self._plugin.sendall(data[at : at + size])
@@ -98,6 +101,7 @@ class FakeRuntime:
     def hang_up(self) -> None:
         """Close the connection, as a runtime does when a plugin times out."""
         if self._plugin is not None:
+            delay()
             self._plugin.close()
         self._plugin = None
 

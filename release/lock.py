@@ -2,6 +2,7 @@
 
 `python -m release.lock [--upgrade]` rewrites it from pyproject.toml with uv. It is a pip requirements file in three
 sections, so that the image and the bundle can omit the development tools. A package is in the first section that needs it.
+The same command writes tests/requirements.txt, the part of these versions that the default suite needs.
 
 Install from it with `--no-deps`. Before 23.3, pip resolves a dependency with an extra, such as `coverage[toml]`, to its
 newest version instead of the locked one, and then rejects it for having no hash.
@@ -15,23 +16,47 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
+from typing import Any
 
 CHECKOUT = Path(__file__).resolve().parents[1]
 LOCK = CHECKOUT / "requirements.lock"
+TEST_REQUIREMENTS = CHECKOUT / "tests/requirements.txt"
 HEADER = "# Generated from pyproject.toml by `make lock`. Do not edit.\n"
 _ENTRY = re.compile(r"^([\w.-]+)==.*\n(?: +--hash.*\n)+", re.MULTILINE)
 
 
 def declared() -> dict[str, list[str]]:
     """Return the requirements in pyproject.toml by section."""
-    document = tomllib.loads((CHECKOUT / "pyproject.toml").read_text(encoding="utf-8"))
+    document = _read_pyproject()
+    extras = document["project"]["optional-dependencies"]
+    tools = [requirement for requirement in extras["dev"] if requirement != "pinfold[test]"]
     return {
         "runtime": document["project"]["dependencies"],
         "build": [*document["build-system"]["requires"], "pip"],  # the bundle brings its own pip
-        "dev": document["project"]["optional-dependencies"]["dev"],
+        "dev": [*extras["test"], *tools],
     }
+
+
+def declared_for_tests() -> list[str]:
+    """Return the requirements of the default suite in pyproject.toml."""
+    project = _read_pyproject()["project"]
+    return [*project["dependencies"], *project["optional-dependencies"]["test"]]
+
+
+def format_test_requirements(names: Iterable[str]) -> str:
+    """Return a requirements file for the checkout and the locked versions of these packages.
+
+    It has no hashes, because pip then refuses to install a directory.
+    """
+    entries = locked(*declared())
+    pins = [entries[name].partition(" \\\n")[0] for name in names]
+    return HEADER + "".join(f"{line}\n" for line in ["-e .", *pins])
+
+
+def _read_pyproject() -> dict[str, Any]:
+    return tomllib.loads((CHECKOUT / "pyproject.toml").read_text(encoding="utf-8"))
 
 
 def locked(*sections: str) -> dict[str, str]:
@@ -58,7 +83,7 @@ def _resolve(requirements: Sequence[str], preferred: str) -> dict[str, str]:
 
 
 def main() -> None:
-    """Rewrite the lock file."""
+    """Rewrite the lock file and the requirements of the default suite."""
     parser = argparse.ArgumentParser(prog="python -m release.lock", description=__doc__)
     parser.add_argument("--upgrade", action="store_true", help="move every package to its newest allowed version")
     previous = "" if parser.parse_args().upgrade else LOCK.read_text(encoding="utf-8")
@@ -68,6 +93,7 @@ def main() -> None:
     for section, requirements in sections.items():
         text += f"\n# [{section}]\n" + "".join(remaining.pop(name, "") for name in _resolve(requirements, everything))
     LOCK.write_text(text, encoding="utf-8")
+    TEST_REQUIREMENTS.write_text(format_test_requirements(_resolve(declared_for_tests(), everything)), encoding="utf-8")
 
 
 if __name__ == "__main__":

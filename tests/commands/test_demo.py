@@ -16,6 +16,7 @@ import pytest
 from agent.cli import cli
 from agent.commands.run_directory import find_writable_cgroup_hierarchy
 from agent.model.cpuset import CPUSet
+from tests.docs.pages import ROOT, fenced
 from tests.support.marks import real_as_root
 
 pytestmark = [pytest.mark.skipif(os.cpu_count() == 1, reason="needs a CPU that is not reserved")]
@@ -85,6 +86,14 @@ def test_demo_fits_80_columns_and_three_screens(output: str) -> None:
 )
 def test_demo_step_shows_what_its_introduction_promises(output: str, step: int, expected: str) -> None:
     assert expected in " ".join(output.partition(f"\n{step}. ")[2].partition("\n\n")[0].split())
+
+
+@real_as_root
+def test_excerpt_in_the_readme_matches_the_demo_output(output: str) -> None:
+    shown = fenced(ROOT / "README.md")[2].splitlines()
+    printed = iter(output[output.index("The sample machine") :].splitlines())
+    assert len(shown) > 4
+    assert [line for line in shown if line not in printed] == [], "in this order"
 
 
 @real_as_root

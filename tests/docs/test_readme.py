@@ -1,16 +1,16 @@
-"""The README starts with two one-line commands, and shows real output of the demo."""
+"""The README starts with two one-line commands. tests/commands/test_demo.py checks its excerpt of the demo."""
 
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from pathlib import Path
 
-from tests.support.marks import real_as_root
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from release.lock import TEST_REQUIREMENTS, declared_for_tests, format_test_requirements
 
 README = Path(__file__).resolve().parents[2] / "README.md"
-CAPTURED = "The sample machine"
 
 
 def blocks(text: str) -> list[str]:
@@ -23,15 +23,11 @@ def test_first_two_code_blocks_each_contain_one_command() -> None:
     assert len(run.splitlines()) == len(test.splitlines()) == 1
     assert run.endswith("pinfold demo\n")
     assert "pytest" in test
-    assert "[dev]" in test
+    assert "-r tests/requirements.txt" in test
 
 
-@real_as_root
-def test_demo_excerpt_matches_the_demo_output() -> None:
-    shown = blocks(README.read_text(encoding="utf-8"))[2].splitlines()
-    done = subprocess.run(
-        [sys.executable, "-m", "agent", "demo"], capture_output=True, text=True, timeout=280, check=True
-    )
-    printed = iter(done.stdout[done.stdout.index(CAPTURED) :].splitlines())
-    assert len(shown) > 4
-    assert [line for line in shown if line not in printed] == [], "in this order"
+def test_requirements_of_the_test_command_are_the_locked_versions() -> None:
+    text = TEST_REQUIREMENTS.read_text(encoding="utf-8")
+    names = re.findall(r"^([\w.-]+)==", text, re.MULTILINE)
+    assert text == format_test_requirements(names), "run `make lock`"
+    assert {canonicalize_name(Requirement(line).name) for line in declared_for_tests()} <= set(names), "run `make lock`"

@@ -11,10 +11,16 @@ import pytest
 from agent.cli import COMMANDS
 from agent.proto import node_v1_pb2, podresources_v1_pb2, queues_v1_pb2
 from release.reference import REFERENCE, ROOT, commands, limits
-from release.reference.__main__ import main
+from release.reference.__main__ import PAGES, main
 from release.reference.markdown import fill_regions, link_pages, table
 
 REGION = "before\n<!-- BEGIN GENERATED a -->\nold\n<!-- END GENERATED -->\nafter\n"
+
+
+@pytest.fixture(autouse=True)
+def _without_protoc(monkeypatch):
+    """The default suite does not install protoc. `make lint` checks the page that needs it."""
+    monkeypatch.delitem(PAGES, "grpc.md")
 
 
 def test_committed_reference_is_up_to_date(capsys):
@@ -23,7 +29,6 @@ def test_committed_reference_is_up_to_date(capsys):
 
 def test_generator_detects_and_regenerates_outdated_files(tmp_path, capsys):
     directory = shutil.copytree(REFERENCE, tmp_path / "reference")
-    main([], directory)
     page, schema = directory / "configuration.md", directory / "report.schema.json"
     current = page.read_text()
     page.write_text(current.replace("| `node.root` |", "| `.root` |"))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import re
+from collections.abc import Iterator
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
@@ -87,11 +89,19 @@ def modules(package: str) -> list[Path]:
     return sorted((AGENT / package).rglob("*.py"))
 
 
+def statements(parent: ast.AST) -> Iterator[ast.AST]:
+    """Yield the statements at every depth. Unlike `ast.walk`, this skips the expressions, which are most of a tree."""
+    for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for node in getattr(parent, block, ()):
+            yield node
+            yield from statements(node)
+
+
 @cache
 def imports(path: Path) -> list[str]:
     """Return the full name of everything that a module imports, also inside functions and for type checking."""
     found = []
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for node in statements(ast.parse(path.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Import):
             found += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
@@ -162,8 +172,12 @@ def test_pure_packages_import_no_io_modules(package: str) -> None:
 
 @pytest.mark.parametrize("package", PURE)
 def test_pure_packages_call_no_io_functions(package: str) -> None:
+    suspect = re.compile(rf"\b(global |({'|'.join(IMPURE_CALLS)})\()")
     for path in modules(package):
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        source = path.read_text(encoding="utf-8")
+        if not suspect.search(source):
+            continue
+        for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
                 assert node.func.id not in IMPURE_CALLS, f"{path.relative_to(ROOT)}:{node.lineno} calls {node.func.id}"
             assert not isinstance(node, ast.Global), f"{path.relative_to(ROOT)}:{node.lineno} writes a global"

@@ -52,7 +52,8 @@ def test_no_user_facing_string_cites_a_page_by_its_repository_path() -> None:
     cited = [
         f"{path.relative_to(ROOT)}: {page}"
         for path in sorted((ROOT / "agent").rglob("*.py"))
-        for text in user_facing_strings(path.read_text(encoding="utf-8"))
+        if ".md" in (source := path.read_text(encoding="utf-8"))
+        for text in user_facing_strings(source)
         for page in _REPOSITORY_PATH.findall(text)
     ]
     assert cited == []

@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -51,15 +52,20 @@ def members(cls: type) -> set[str]:
     return {name for name in names if not name.startswith("_")}
 
 
-def _assigned_attributes(method: Any) -> Iterator[str]:
-    """Yield NAME for each `self.NAME = ...` in a method."""
+@cache
+def _assigned_attributes(method: Any) -> set[str]:
+    """Return NAME for each `self.NAME = ...` in a method."""
+    names: set[str] = set()
+    if dis.opmap["STORE_ATTR"] not in method.__code__.co_code[::2]:  # disassembling is slow
+        return names
     instructions = (each for each in dis.get_instructions(method) if each.opname != "EXTENDED_ARG")
     for load, store in itertools.pairwise(instructions):
         if store.opname == "STORE_ATTR":
             # Since Python 3.13, one instruction can load two variables.
             owner = load.argval[-1] if isinstance(load.argval, tuple) else load.argval
             if owner == "self":
-                yield store.argval
+                names.add(store.argval)
+    return names
 
 
 def _parameters(function: Any) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -63,11 +64,14 @@ def command_lines(page: Path) -> Iterator[str]:
     yield from (text.replace("\n", " ") for text in marked(page))
 
 
-def literals(module: Path) -> Iterator[str]:
-    """Yield a module's string literals and docstrings, with `X` for each f-string field."""
+@cache
+def literals(module: Path) -> tuple[str, ...]:
+    """Return a module's string literals and docstrings, with `X` for each f-string field."""
+    texts = []
     for node in ast.walk(ast.parse(module.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Constant) and isinstance(node.value, str):
-            yield node.value
+            texts.append(node.value)
         elif isinstance(node, ast.JoinedStr):
             parts = (part.value if isinstance(part, ast.Constant) else "X" for part in node.values)
-            yield "".join(map(str, parts))
+            texts.append("".join(map(str, parts)))
+    return tuple(texts)

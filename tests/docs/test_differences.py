@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import json
 import re
 from pathlib import Path
@@ -41,4 +40,4 @@ def test_test_cited_for_each_difference_exists(held: str) -> None:
     if path.endswith(".jsonl"):
         assert name in {json.loads(line)["id"] for line in text.splitlines()}
     else:
-        assert name in {node.name for node in ast.walk(ast.parse(text)) if isinstance(node, ast.FunctionDef)}
+        assert f"\ndef {name}(" in text

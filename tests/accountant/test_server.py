@@ -8,7 +8,6 @@ import os
 import re
 import signal
 import socket
-import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -30,6 +29,7 @@ from tests.accountant.processes import CLUSTER, serving, write_objects
 from tests.queues.node_reports import changes
 from tests.support.agents import PATIENCE_SECONDS, pod_text, running
 from tests.support.certificates import Pair, make_ca, make_pair
+from tests.support.forked import start_process
 from tests.support.ports import reserve_port
 from tests.support.waiting import wait_until
 
@@ -251,7 +251,8 @@ def test_systemd_watchdog_is_pinged_from_webhook_event_loop(tmp_path: Path) -> N
         systemd.settimeout(PATIENCE_SECONDS)
         told = {"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "150000"}
         environment = {key: value for key, value in os.environ.items() if key != "WATCHDOG_PID"}
-        with subprocess.Popen(command, stderr=subprocess.DEVNULL, env=environment | told) as process:
+        with (tmp_path / "log").open("wb") as log:
+            process = start_process(command, log, log, environment | told)
             try:
                 assert systemd.recv(999).startswith(b"READY=1")
                 assert [systemd.recv(999) for _ in range(3)] == [b"WATCHDOG=1"] * 3

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
 
 import pytest
 
 from tests.config.kubelet.layouts import Host, kubeadm
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text
+from tests.support.forked import run_pinfold
 from tests.support.waiting import wait_until
 
 POD = {"PINFOLD_POD": "pinfold-x", "PINFOLD_NAMESPACE": "ns"}
@@ -18,11 +17,8 @@ POD = {"PINFOLD_POD": "pinfold-x", "PINFOLD_NAMESPACE": "ns"}
 UNUSABLE = ("--set=state.directory=/dev/null/state", "--set=enforcement.backend=none")
 
 
-def pinfold(*words, cwd=None):
-    command = [sys.executable, "-m", "agent", *map(str, words)]
-    done = subprocess.run(
-        command, env=os.environ | POD, cwd=cwd, capture_output=True, text=True, timeout=30, check=False
-    )
+def pinfold(*words):
+    done = run_pinfold(*words, environment=os.environ | POD)
     return done.returncode, done.stdout + done.stderr
 
 
@@ -36,13 +32,10 @@ def agent(tmp_path):
 def test_fallback_config_is_used_if_the_main_config_is_invalid(agent, tmp_path, wrong):
     fallback = agent.write_config().rename(tmp_path / "fallback.yaml")
     agent.config |= wrong
-    command = [sys.executable, "-m", "agent", "run", "--config", agent.write_config(), "--fallback-config", fallback]
-    with (tmp_path / "log").open("wb") as log, subprocess.Popen(command, stderr=log) as agent.process:
-        try:
-            assert agent.until(lambda status: True)["cpus"]["reserved"] == "0"
-            agent.until_logged("starting with the fallback configuration")
-        finally:
-            agent.kill()
+    agent.options = ["--fallback-config", str(fallback)]
+    with launched(agent):
+        assert agent.status()["cpus"]["reserved"] == "0"
+        agent.until_logged("starting with the fallback configuration")
 
 
 @pytest.mark.long

@@ -27,6 +27,7 @@ from agent.config.schema import HTTPSection
 from agent.model.cpuset import CPUSet
 from tests.node.machine.sysfs_machines import EXAMPLE_ARCHIVE
 from tests.support.agents import PATIENCE_SECONDS, pod_text, running
+from tests.support.forked import PINFOLD, start_process
 from tests.support.marks import real_as_root
 from tests.support.ports import reserve_port
 
@@ -47,9 +48,7 @@ def steps(directory: Path, tmp_path: Path) -> Iterator[list[str]]:
     (directory / "config.d" / "port.yaml").write_text(f"http: {{port: {port}}}\n")
     out = tmp_path / "out"
     with out.open("wb") as stream, (tmp_path / "log").open("wb") as log:
-        process = subprocess.Popen(
-            [sys.executable, "-m", "agent", "run", "--directory", str(directory)], stdout=stream, stderr=log
-        )
+        process = start_process([*PINFOLD, "run", "--directory", str(directory)], stream, log)
     end = time.monotonic() + PATIENCE_SECONDS
     while f"Status page: http://127.0.0.1:{port}" not in out.read_text():
         assert process.poll() is None, (tmp_path / "log").read_text()

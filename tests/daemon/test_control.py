@@ -13,6 +13,7 @@ import pytest
 from agent.formats.documents import MAX_BYTES
 from agent.serve.control_client import ExecFinished, ExecGrantError, RemoteError
 from tests.support.agents import TWO_SOCKETS, Agent, pod_text, running
+from tests.support.forked import run_pinfold
 
 
 @pytest.fixture(scope="module")
@@ -61,8 +62,7 @@ def test_explain_accepts_maximum_size_manifest_with_non_ascii_text(agent: Agent,
     path = tmp_path / "web.yaml"
     path.write_text(text + "# " + "\u00e9" * (rest // 2) + "\n")  # each an escape of six bytes in JSON
     socket = str(agent.directory / "control.sock")
-    command = [sys.executable, "-m", "agent", "explain", "--socket", socket, "-o", "json", str(path)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    done = run_pinfold("explain", "--socket", socket, "-o", "json", path)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)[0]["admitted"] is True
 

@@ -64,6 +64,7 @@ class Agent:
     environment: Mapping[str, str] = field(default_factory=dict)
     program: str = sys.executable
     options: Sequence[str] = ()
+    _starts: int = field(default=0, init=False)
 
     @property
     def manifests(self) -> Path:
@@ -103,10 +104,11 @@ class Agent:
         command = [self.program, *self.launcher, "run", "--config", str(self.write_config()), *self.options]
         env = {**os.environ, **self.environment}
         with (self.directory / "log").open("ab") as log:
-            if self.process is None and not self.environment:
-                self.process = start_process(command, log, log)
-            else:  # a restart must not share the earlier process's hash seed, and /proc must show the environment
+            if not self.environment:
+                self.process = start_process(command, log, log, restarts=self._starts)
+            else:  # /proc must show the environment
                 self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env)
+        self._starts += 1
         if wait:
             self.until(lambda status: True)
 

@@ -77,7 +77,7 @@ Process: TypeAlias = "subprocess.Popen[bytes] | ForkedProcess"
 
 
 class ForkServer:
-    """The connection to a fork server, which starts at the first request.
+    """The connection to a fork server, which starts at the first request. Restarts alternate between two servers.
 
     enabled: whether the current test may use it. `tests/conftest.py` sets this.
     """
@@ -85,7 +85,7 @@ class ForkServer:
     def __init__(self) -> None:
         self.enabled = False
         self._environment = dict(os.environ)
-        self._running: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+        self._running: dict[int, tuple[subprocess.Popen[bytes], socket.socket]] = {}
         self._lock = threading.Lock()
 
     def can_fork(self, command: Sequence[str], environment: Mapping[str, str]) -> bool:
@@ -96,9 +96,11 @@ class ForkServer:
             and _startup_variables(environment) == _startup_variables(self._environment)
         )
 
-    def fork(self, command: Sequence[str], environment: Mapping[str, str], stdout: int, stderr: int) -> ForkedProcess:
+    def fork(
+        self, command: Sequence[str], environment: Mapping[str, str], stdout: int, stderr: int, restarts: int = 0
+    ) -> ForkedProcess:
         request = {"arguments": command[len(PINFOLD) :], "environment": dict(environment)}
-        connection = self._connect()
+        connection = self._connect(restarts % 2)
         reader, writer = os.pipe()
         try:
             socket.send_fds(connection, [json.dumps(request).encode()], [writer, stdout, stderr])
@@ -107,16 +109,15 @@ class ForkServer:
         return ForkedProcess(command, os.fdopen(reader, "rb", buffering=0))
 
     def close(self) -> None:
-        if self._running is not None:
-            process, connection = self._running
-            self._running = None
+        while self._running:
+            _, (process, connection) = self._running.popitem()
             connection.close()
             with process:  # closes its pipes and waits
                 pass
 
-    def _connect(self) -> socket.socket:
+    def _connect(self, server: int) -> socket.socket:
         with self._lock:
-            if self._running is None:
+            if server not in self._running:
                 ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
                 with theirs:
                     # Pipes, because `sys.stdout` and `sys.stderr` remember whether their first file was seekable.
@@ -127,8 +128,8 @@ class ForkServer:
                         stderr=subprocess.PIPE,
                         env=self._environment,
                     )
-                self._running = (process, ours)
-            return self._running[1]
+                self._running[server] = (process, ours)
+            return self._running[server][1]
 
 
 def _startup_variables(environment: Mapping[str, str]) -> dict[str, str]:
@@ -139,11 +140,18 @@ SERVER = ForkServer()
 
 
 def start_process(
-    command: Sequence[str], stdout: IO[Any], stderr: IO[Any], environment: Mapping[str, str] = os.environ
+    command: Sequence[str],
+    stdout: IO[Any],
+    stderr: IO[Any],
+    environment: Mapping[str, str] = os.environ,
+    restarts: int = 0,
 ) -> Process:
-    """Start a command without input. It is forked if it begins with `PINFOLD` and the current test allows that."""
+    """Start a command without input. It is forked if it begins with `PINFOLD` and the current test allows that.
+
+    restarts: how often the command has run before. As in real life, a restart gets another hash seed.
+    """
     if SERVER.can_fork(command, environment):
-        return SERVER.fork(command, environment, stdout.fileno(), stderr.fileno())
+        return SERVER.fork(command, environment, stdout.fileno(), stderr.fileno(), restarts)
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, env=environment)
 
 

@@ -24,16 +24,17 @@ def test_forked_command_has_the_status_and_output_of_a_new_interpreter(arguments
     assert (forked.returncode, forked.stdout, forked.stderr) == (started.returncode, started.stdout, started.stderr)
 
 
-def test_forked_agent_reports_its_signal_and_restarts_in_a_new_interpreter(tmp_path):
+def test_forked_agent_reports_its_signal_and_restarts_from_another_interpreter(tmp_path):
     with running(tmp_path) as agent:
         assert isinstance(agent.process, ForkedProcess)
+        server = psutil.Process(agent.process.pid).parent().ppid()
         with pytest.raises(subprocess.TimeoutExpired):
             agent.process.wait(0.01)
         agent.kill()
         assert agent.process.poll() == -signal.SIGKILL
         assert not psutil.pid_exists(agent.process.pid)
         agent.start(wait=False)
-        assert isinstance(agent.process, subprocess.Popen)
+        assert psutil.Process(agent.process.pid).parent().ppid() != server
 
 
 def test_command_is_not_forked_with_other_startup_variables_or_another_directory(monkeypatch, tmp_path):

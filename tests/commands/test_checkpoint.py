@@ -22,6 +22,7 @@ from tests.daemon.test_devices import ALL, GPU
 from tests.node.host.scripted_host import ScriptedHost, goal
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.serve.kubelets import Kubelet, serving
+from tests.support.files import copy_fixture
 from tests.support.shared import SHARED
 from tests.support.states import small_state
 
@@ -152,7 +153,7 @@ def create_node_to_migrate(tmp_path: Path) -> tuple[str | Path, ...]:
     Return the command-line options that select them.
     """
     root = tmp_path / "node"
-    shutil.copytree(MACHINE, root)
+    copy_fixture(MACHINE, root)
     kubelet = root / "var/lib/kubelet"
     kubelet.mkdir(parents=True)
     state = CPUState(CPUSet.parse("0,3-31"), {"uid-a": {"app": CPUSet.parse("1-2")}})

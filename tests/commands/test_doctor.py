@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import socket
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from tests.kube.sources.pods_service import Kubelet, serving
 from tests.node.cgroups.sandbox_runtime import sandbox_runtime
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.support.agents import TWO_SOCKETS
+from tests.support.files import copy_fixture
 
 
 def config(directory: Path, **values: object) -> list[str]:
@@ -55,7 +55,7 @@ def test_failure_is_reported_with_a_hint_and_exit_status(tmp_path: Path) -> None
 @pytest.mark.parametrize("is_published", [False, True])
 def test_doctor_says_why_a_machine_with_sparse_numa_ids_gets_no_pods(tmp_path: Path, is_published: bool) -> None:
     root = tmp_path / "machine"
-    shutil.copytree(TWO_SOCKETS, root)
+    copy_fixture(TWO_SOCKETS, root)
     nodes = root / "sys/devices/system/node"
     (nodes / "node1").rename(nodes / "node8")
     for each in (*nodes.glob("has_*"), nodes / "online", nodes / "possible"):
@@ -81,7 +81,7 @@ def test_doctor_supports_json_output(tmp_path: Path) -> None:
 
 def test_doctor_probes_the_kubelet_pods_api_socket(tmp_path: Path) -> None:
     path, root = tmp_path / "pods.sock", tmp_path / "machine"
-    shutil.copytree(TWO_SOCKETS, root)
+    copy_fixture(TWO_SOCKETS, root)
     flags = config(tmp_path, sources={"pods": {"socket": str(path)}}, node={"root": str(root)})
     result = CliRunner().invoke(command, flags, standalone_mode=False)
     assert "the kubelet is not running; pinfold will wait for it" in result.output
@@ -100,7 +100,7 @@ def test_doctor_probes_the_kubelet_pods_api_socket(tmp_path: Path) -> None:
 
 def test_other_cpu_pinning_programs_are_reported(tmp_path: Path) -> None:
     root = tmp_path / "machine"
-    shutil.copytree(TWO_SOCKETS, root)
+    copy_fixture(TWO_SOCKETS, root)
     for pid, name, words in (
         (1, "systemd", ["/sbin/init"]),
         (7, "kubelet", ["/usr/bin/kubelet", "--cpu-manager-policy", "static"]),
@@ -144,7 +144,7 @@ KUBELET_SOCKET = "/var/lib/kubelet/pod-resources/kubelet.sock"
 def test_doctor_reports_an_exporter_that_overwrites_the_placement_annotations(
     tmp_path, exporter, kubelet_policy, is_reported
 ):
-    root = shutil.copytree(TWO_SOCKETS, tmp_path / "root", symlinks=True)
+    root = copy_fixture(TWO_SOCKETS, tmp_path / "root")
     for pid, line in ((7, f"/usr/bin/kubelet --cpu-manager-policy {kubelet_policy}"), (8, exporter)):
         (root / f"proc/{pid}").mkdir()
         (root / f"proc/{pid}/comm").write_text(Path(line.split()[0]).name[:15] + "\n")
@@ -168,7 +168,7 @@ def test_doctor_reports_an_exporter_that_overwrites_the_placement_annotations(
 def test_doctor_warns_when_isolcpus_conflicts_with_the_configuration(
     tmp_path: Path, isolated: str, key: str, warning: str
 ) -> None:
-    root = shutil.copytree(TWO_SOCKETS, tmp_path / "root", symlinks=True)
+    root = copy_fixture(TWO_SOCKETS, tmp_path / "root")
     (root / "sys/devices/system/cpu/isolated").write_text(f"{isolated}\n")
     node = {"root": str(root), "isolatedCPUs": key}
     flags = config(tmp_path, node=node, cpuManagerPolicy="static", reservedSystemCPUs="0,16")

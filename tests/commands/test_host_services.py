@@ -19,6 +19,7 @@ from agent.config.load import ConfigError
 from agent.model.cpuset import CPUSet
 from agent.node.host_services import FILE_NAME, HOST_UNITS, MARK, DropInError
 from tests.support.agents import TWO_SOCKETS, pod_text, running
+from tests.support.files import copy_fixture
 
 V2 = {
     f"system/{unit}.d/{FILE_NAME}": f"{MARK}\n[{part}]\nAllowedCPUs=0,16\n"
@@ -98,7 +99,7 @@ def test_apply_flag_idempotently_writes_the_planned_drop_in_files(
 
 
 def test_slice_keeps_the_cpus_of_a_unit_that_has_no_reserved_cpu(host: Host) -> None:
-    root = shutil.copytree(TWO_SOCKETS, host.directory / "root", symlinks=True)
+    root = copy_fixture(TWO_SOCKETS, host.directory / "root")
     host.values["node"]["root"] = str(root)
     (units := root / "etc/systemd/system").mkdir(parents=True)
     for name, setting in {"a": "CPUAffinity=2", "b": "AllowedCPUs=5 99", "fine": "CPUAffinity=0-3"}.items():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 
 import pytest
 import yaml
@@ -14,6 +13,7 @@ from tests.formats.test_pod_templates import workload
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.node.machine.test_devices import add_devices
 from tests.support.agents import pod_text, running
+from tests.support.files import copy_fixture
 
 # ruff: noqa: F811 - the tests take the imported fixture as an argument
 
@@ -34,7 +34,7 @@ def deployment(replicas: int, cpu: int, preferences: str = "", **spec) -> str:
 def agent(tmp_path_factory):
     """Two NUMA nodes with 16 CPUs each. The pod `near` has four CPUs of node 1, once its device has appeared."""
     directory = tmp_path_factory.mktemp("prefer")
-    root = shutil.copytree(FIXTURES / "two-socket-smt", directory / "root")
+    root = copy_fixture(FIXTURES / "two-socket-smt", directory / "root")
     with running(directory, node={"root": str(root)}, topologyManagerPolicy="single-numa-node") as agent:
         agent.manifest("typo", preferring("typo", "2", "whole-core"))
         agent.manifest("near", preferring("near", "4", "one-thread-per-core,near=eth1"))

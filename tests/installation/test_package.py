@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ from agent.model.cpuset import CPUSet
 from agent.node.doctor import Severity, check_reserved_cpus
 from tests.installation.hosts import ENABLEMENT, FakeHost
 from tests.support.agents import TWO_SOCKETS
+from tests.support.files import copy_fixture
 
 CONFIG = "/etc/pinfold/config.yaml"
 UNIT_FILE = "/etc/systemd/system/pinfold.service"
@@ -52,7 +52,7 @@ def test_first_installation_configures_enables_and_starts_the_agent(host: FakeHo
 def test_default_configuration_fits_the_machine(
     host: FakeHost, machine: str, online: str | None, reserved: str
 ) -> None:
-    shutil.copytree(TWO_SOCKETS.with_name(machine) / "sys", host.path("/sys"), symlinks=True)
+    copy_fixture(TWO_SOCKETS.with_name(machine) / "sys", host.path("/sys"))
     if online is not None:
         host.write("/sys/devices/system/cpu/online", online)
         for switch in host.path("/sys/devices/system/cpu").glob("cpu[1-9]*/online"):
@@ -64,7 +64,7 @@ def test_default_configuration_fits_the_machine(
 
 
 def test_installation_in_a_chroot_reserves_only_cpu_0(host: FakeHost) -> None:
-    shutil.copytree(TWO_SOCKETS / "sys", host.path("/sys"), symlinks=True)
+    copy_fixture(TWO_SOCKETS / "sys", host.path("/sys"))
     host.path("/proc/1/root").unlink()
     install(host)
     assert host.files()[CONFIG] == host.files()["/usr/share/pinfold/config.yaml"]
@@ -72,7 +72,7 @@ def test_installation_in_a_chroot_reserves_only_cpu_0(host: FakeHost) -> None:
 
 @pytest.mark.parametrize("is_first", [True, False])
 def test_existing_configuration_keeps_its_split_core(host: FakeHost, is_first: bool) -> None:
-    shutil.copytree(TWO_SOCKETS / "sys", host.path("/sys"), symlinks=True)
+    copy_fixture(TWO_SOCKETS / "sys", host.path("/sys"))
     text = host.path("/usr/share/pinfold/config.yaml").read_text()
     host.write(CONFIG, text)
     install(host, is_first=is_first)

@@ -10,6 +10,7 @@ import os
 from pathlib import Path, PurePosixPath
 
 from agent.model.cpuset import CPUListError, CPUSet, union
+from tests.support.files import read_file, write_file
 
 CONTROLLERS = ("cpu", "cpuset", "io", "memory", "pids")
 _FILES = {
@@ -45,16 +46,16 @@ class ScriptedV2:
         self._put(root / "cgroup.subtree_control", "cpu memory")
         for name in ("cgroup.procs", "cpuset.cpus.effective", "cpuset.mems.effective"):
             self._put(root / name, "")
-        self._partitions: dict[Path, CPUSet] = {}
+        self._partitions: dict[str, CPUSet] = {}
 
     # The system calls of agent.node.cgroups.files.CgroupFiles.
 
     def read(self, path: str | Path) -> str:
-        path = Path(path)
-        if path.name.endswith(".effective") and path.exists():
-            name = path.name.removesuffix(".effective")
-            return str(self._effective(path.parent, name))
-        return path.read_text().strip()
+        text = read_file(path)
+        directory, _, name = str(path).rpartition("/")
+        if name.endswith(".effective"):
+            return str(self._effective(directory, name.removesuffix(".effective")))
+        return text.strip()
 
     def write(self, path: str | Path, text: str) -> None:
         path = Path(path)
@@ -106,12 +107,13 @@ class ScriptedV2:
         path.rmdir()
 
     def children(self, path: str | Path) -> list[str]:
-        return sorted(entry.name for entry in Path(path).iterdir() if entry.is_dir())
+        with os.scandir(path) as entries:
+            return sorted(entry.name for entry in entries if entry.is_dir())
 
     # The simulated kernel logic.
 
     def _put(self, path: Path, text: str) -> None:
-        path.write_text(text + "\n")
+        write_file(path, text + "\n")
 
     def _populate(self, path: Path) -> None:
         enabled = self.read(path.parent / "cgroup.subtree_control").split()
@@ -121,14 +123,16 @@ class ScriptedV2:
                 if not (path / name).exists():
                     self._put(path / name, text)
 
-    def _effective(self, path: Path, name: str) -> CPUSet:
-        if path == self.root:
+    def _effective(self, path: str, name: str) -> CPUSet:
+        if path == str(self.root):
             return self.online - union(self._partitions.values()) if name == "cpuset.cpus" else self._nodes
         if name == "cpuset.cpus" and path in self._partitions:
             return self._partitions[path]
-        above = self._effective(path.parent, name)
-        own = path / name
-        return (CPUSet.parse(own.read_text()) & above if own.exists() else above) or above
+        above = self._effective(path.rpartition("/")[0], name)
+        try:
+            return CPUSet.parse(read_file(f"{path}/{name}")) & above or above
+        except FileNotFoundError:
+            return above
 
     def _check_set(self, name: str, value: str) -> None:
         try:
@@ -160,16 +164,21 @@ class ScriptedV2:
             raise _os_error(errno.ESRCH)
         if path.parent != self.root and self.read(path.parent / "cgroup.subtree_control"):
             raise _os_error(errno.EBUSY)
-        for procs in self.root.rglob("cgroup.procs"):
-            self._put(procs, "\n".join(line for line in self.read(procs).split() if line != str(pid)))
+        self._remove_process(pid)
         self._put(path, "\n".join([*self.read(path).split(), str(pid)]))
+
+    def _remove_process(self, pid: int) -> None:
+        for directory, _, names in os.walk(self.root):
+            pids = self.read(f"{directory}/cgroup.procs").split() if "cgroup.procs" in names else []
+            if str(pid) in pids:
+                self._put(Path(directory, "cgroup.procs"), "\n".join(other for other in pids if other != str(pid)))
 
     def partition(self, group: PurePosixPath, cpus: str) -> None:
         """Make the group a remote partition, as CRI-O does on Linux 6.7 and later."""
         for level in (group, *group.parents[:-1]):
             self._put(self.root / level / "cpuset.cpus.exclusive", cpus)
         self._put(self.root / group / "cpuset.cpus.partition", "isolated")
-        self._partitions[self.root / group] = CPUSet.parse(cpus)
+        self._partitions[str(self.root / group)] = CPUSet.parse(cpus)
 
     def run(self, group: PurePosixPath, pid: int) -> None:
         """Add a process to the cgroup."""
@@ -179,5 +188,4 @@ class ScriptedV2:
     def end(self, pid: int) -> None:
         """Remove a process, as if it had exited."""
         self.alive.discard(pid)
-        for procs in self.root.rglob("cgroup.procs"):
-            self._put(procs, "\n".join(line for line in self.read(procs).split() if line != str(pid)))
+        self._remove_process(pid)

@@ -20,6 +20,7 @@ from agent.node.state.host_record import HostRecordFile
 from agent.policy.host_isolation import DesiredIsolation, IsolationTarget, workload_cgroups
 from tests.support.delays import delay
 from tests.support.faults import Strike, StruckOps, nothing
+from tests.support.files import write_file
 
 NODES = {0: CPUSet.parse("0-3"), 1: CPUSet.parse("4-7")}
 
@@ -68,9 +69,10 @@ class ScriptedHost(HostFiles):
 
     def put(self, name: str, text: str) -> None:
         path = self.root / name
-        path.parent.mkdir(parents=True, exist_ok=True)
+        if not path.parent.is_dir():
+            path.parent.mkdir(parents=True, exist_ok=True)
         new = self.root / f"new-{threading.get_ident()}"  # so that the agent's thread never reads half a value
-        new.write_text(f"{text}\n")
+        write_file(new, f"{text}\n")
         new.rename(path)
 
     def cgroup(self, name: str, cpus: str = "") -> None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from agent.model.cpuset import CPUSet
+from tests.support.files import write_files
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,10 +102,7 @@ def write_tree(root: Path, machine: TreeMachine, style: Style = Style()) -> Path
     files |= {f"sys/devices/{name}/cpus": str(cpus) for name, cpus in machine.pmu_groups.items()}
     if machine.meminfo_kib is not None:
         files["proc/meminfo"] = f"MemTotal:       {machine.meminfo_kib} kB\nMemFree:        4096 kB"
-    for name, text in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(f"{text}\n", encoding="ascii")
-    return root
+    return write_files(root, {name: f"{text}\n" for name, text in files.items()})
 
 
 def regular(

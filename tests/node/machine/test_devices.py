@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from agent.model.pod import CPU_PREFERENCES, DEVICE_NUMA_NODE
 from agent.node.machine.devices import capture_device_files, list_devices, locate_device
 from agent.policy.reconcile.observation import DesiredPod
 from tests.node.machine.sysfs_machines import FIXTURES
+from tests.support.files import copy_fixture
 from tests.support.nodes import named
 from tests.support.pods import guaranteed
 
@@ -53,7 +53,7 @@ def add_devices(root: Path) -> None:
 
 @pytest.fixture(scope="module")
 def root(tmp_path_factory) -> Path:
-    add_devices(root := shutil.copytree(FIXTURES / "two-socket-smt", tmp_path_factory.mktemp("devices") / "root"))
+    add_devices(root := copy_fixture(FIXTURES / "two-socket-smt", tmp_path_factory.mktemp("devices") / "root"))
     return root
 
 
@@ -78,7 +78,7 @@ def test_device_has_the_numa_node_of_its_hardware(root: Path, name: str, expecte
 
 
 def test_every_device_is_local_on_a_machine_with_one_numa_node(tmp_path: Path) -> None:
-    add_devices(root := shutil.copytree(FIXTURES / "hybrid-p-e-cores", tmp_path / "root"))
+    add_devices(root := copy_fixture(FIXTURES / "hybrid-p-e-cores", tmp_path / "root"))
     assert node_of(root, "ens3") == "0"
 
 
@@ -94,7 +94,7 @@ def test_interfaces_gpus_and_drives_are_listed_and_captured(root: Path, tmp_path
         "nvme0n1": (1,),
         "nvme1n1": (0,),
     }
-    copy = shutil.copytree(FIXTURES / "two-socket-smt", tmp_path / "copy")
+    copy = copy_fixture(FIXTURES / "two-socket-smt", tmp_path / "copy")
     for name, content in capture_device_files(root):
         (copy / name).parent.mkdir(parents=True, exist_ok=True)
         (copy / name).write_bytes(content)

@@ -1,0 +1,43 @@
+"""File operations for the simulated kernels, at a fraction of the cost of `pathlib` and `shutil`. A run makes a million."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from functools import cache
+from pathlib import Path
+
+
+def read_file(path: str | Path) -> str:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        return os.read(descriptor, os.fstat(descriptor).st_size + 1).decode()
+    finally:
+        os.close(descriptor)
+
+
+def write_file(path: str | Path, content: str | bytes) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666)
+    try:
+        os.write(descriptor, content.encode() if isinstance(content, str) else content)
+    finally:
+        os.close(descriptor)
+
+
+def write_files(root: Path, files: Mapping[str, str | bytes]) -> Path:
+    """Write files by their paths below `root`, create their directories, and return `root`."""
+    for directory in sorted({name.rpartition("/")[0] for name in files}):
+        (root / directory).mkdir(parents=True, exist_ok=True)
+    for name, content in files.items():
+        write_file(f"{root}/{name}", content)
+    return root
+
+
+def copy_fixture(fixture: Path, target: Path) -> Path:
+    """Copy the files of a directory without symbolic links that no test changes, and return `target`."""
+    return write_files(target, _read_fixture(fixture))
+
+
+@cache
+def _read_fixture(fixture: Path) -> dict[str, bytes]:
+    return {str(path.relative_to(fixture)): path.read_bytes() for path in fixture.rglob("*") if path.is_file()}

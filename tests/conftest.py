@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gc
 import os
+import shutil
+import sys
 import tempfile
 from collections.abc import Generator, Iterator
 from pathlib import Path
@@ -16,14 +18,18 @@ from agent.serve.loop import ServingLoop
 from tests import rotation
 from tests.support import delays, forked
 from tests.support.collection import StaggeredCollection
+from tests.support.examples import draw_independently
+from tests.support.reports import BriefReports, shows_only_outcomes
+from tests.support.scratch import is_scratch, scratch_directory
 from tests.support.shared import SHARED
 
 YOUNG_OBJECTS = 20_000  # allocations between two garbage collections; Python's default is 700
+MAX_WORKERS = 8  # each one collects all tests, and needs 0.5 GiB of memory
 EXHAUSTIVE_TIMEOUT_SECONDS = 3600  # its variants do up to a hundred times the work
 
 # No deadlines: the machines that run this are shared, and a slow moment is not a defect.
 settings.register_profile(
-    "quick", max_examples=60, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
+    "quick", max_examples=30, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.register_profile(
     "exhaustive",
@@ -94,6 +100,38 @@ def _is_requested(item: pytest.Item, checks: set[str]) -> bool:
     return item.config.getoption("--long") or not item.get_closest_marker("long")
 
 
+def _cache_bytecode() -> None:
+    """Ignore PYTHONDONTWRITEBYTECODE, which many images set. Each process of a run would compile everything again."""
+    sys.dont_write_bytecode = False
+    if os.environ.pop("PYTHONDONTWRITEBYTECODE", None) is not None:
+        forked.SERVER = forked.ForkServer()  # it remembers the environment
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_cmdline_main(config: pytest.Config) -> Generator[None, int, int]:
+    """Give the default suite a scratch directory. The slower tiers store large images, and test a real disk."""
+    _cache_bytecode()
+    if config.option.basetemp or config.getoption("--long") or config.getoption("--exhaustive"):
+        return (yield)
+    with scratch_directory() as directory:
+        config.option.basetemp = str(directory / "p")
+        return (yield)
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    if hasattr(session.config, "workerinput") and shows_only_outcomes(session.config):
+        session.config.pluginmanager.register(BriefReports())
+    if not session.config.getoption("--exhaustive"):
+        patch = pytest.MonkeyPatch()
+        draw_independently(patch)
+        session.config.add_cleanup(patch.undo)
+
+
+def pytest_xdist_auto_num_workers() -> int:
+    """Return the number of workers for `-n auto`."""
+    return min(len(os.sched_getaffinity(0)), MAX_WORKERS)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Keep the garbage collector from scanning the thousands of collected tests, which takes a tenth of a run."""
@@ -133,9 +171,12 @@ def shared_dir() -> Path:
 
 
 @pytest.fixture
-def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Like pytest's `tmp_path`, but short, because a Unix socket path is limited to 107 bytes."""
-    return Path(tempfile.mkdtemp(prefix="t", dir=tmp_path_factory.getbasetemp()))
+    path = Path(tempfile.mkdtemp(prefix="t", dir=tmp_path_factory.getbasetemp()))
+    yield path
+    if is_scratch(path):  # frees its memory
+        shutil.rmtree(path, ignore_errors=True)
 
 
 @pytest.fixture

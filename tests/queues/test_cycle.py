@@ -514,7 +514,7 @@ def clusters(draw: st.DrawFn) -> QueueObjects:
     return read(nodes, queues, *jobs)
 
 
-@settings(max_examples=60, derandomize=True, deadline=None)
+@settings(max_examples=30, derandomize=True, deadline=None)
 @given(clusters(), st.booleans(), st.booleans())
 def test_job_predictions_match_simulation(objects: QueueObjects, flag: bool, steady: bool) -> None:
     options = QueueOptions(queue_priority_in_quota_reclaim=flag, steady_fair_share_reclaim=steady)

@@ -20,11 +20,14 @@ from tests.policy.admission.strategies import (
     play,
 )
 from tests.policy.cpu_machines import regular
+from tests.support.examples import given_shared
 from tests.support.nodes import named, node, renamed
 from tests.support.pods import app
 
+given_history = given_shared(histories())
 
-@given(histories())
+
+@given_history
 def test_exclusive_shared_and_reserved_cpus_stay_consistent(
     history: tuple[Managers, list[tuple[str, Any]]],
 ) -> None:
@@ -40,7 +43,7 @@ def test_exclusive_shared_and_reserved_cpus_stay_consistent(
         assert seen == managers.cpu.managed
 
 
-@given(histories())
+@given_history
 def test_memory_tables_always_match_allocated_memory(history: tuple[Managers, list[tuple[str, Any]]]) -> None:
     managers, ops = history
     for grants, _ in play(managers, ops):
@@ -56,7 +59,7 @@ def test_memory_tables_always_match_allocated_memory(history: tuple[Managers, li
         assert charged == sum(table.reserved for table in tables)
 
 
-@given(histories())
+@given_history
 def test_allocations_of_running_pods_never_change(
     history: tuple[Managers, list[tuple[str, Any]]],
 ) -> None:
@@ -71,7 +74,7 @@ def test_allocations_of_running_pods_never_change(
         before = {uid: own(grants, uid) for uid in running}
 
 
-@given(histories())
+@given_history
 def test_removing_every_pod_restores_initial_state(history: tuple[Managers, list[tuple[str, Any]]]) -> None:
     managers, ops = history
     *_, (grants, running) = play(managers, ops)
@@ -80,7 +83,7 @@ def test_removing_every_pod_restores_initial_state(history: tuple[Managers, list
     assert grants == fresh(managers)
 
 
-@given(histories())
+@given_history
 def test_agent_restart_never_changes_allocations(history: tuple[Managers, list[tuple[str, Any]]]) -> None:
     managers, ops = history
     for grants, running in play(managers, ops):
@@ -90,7 +93,7 @@ def test_agent_restart_never_changes_allocations(history: tuple[Managers, list[t
                 assert admit(managers, grants, pod).grants is grants
 
 
-@given(histories())
+@given_history
 def test_pod_level_cpus_equal_exclusive_cpus_plus_pod_shared_pool(
     history: tuple[Managers, list[tuple[str, Any]]],
 ) -> None:
@@ -110,7 +113,7 @@ def test_pod_level_cpus_equal_exclusive_cpus_plus_pod_shared_pool(
                 assert text
 
 
-@given(histories())
+@given_history
 def test_allocations_satisfy_topology_policy(history: tuple[Managers, list[tuple[str, Any]]]) -> None:
     managers, ops = history
     if managers.topology.name is not TopologyPolicyName.SINGLE_NUMA_NODE:

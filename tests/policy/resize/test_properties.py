@@ -20,6 +20,7 @@ from agent.policy.managers import Managers
 from agent.policy.resize.pinned import PinnedResizeRefusal, resize_pinned
 from agent.policy.topologymanager.options import TopologyPolicyName
 from tests.policy.admission.strategies import nodes, own, pods
+from tests.support.examples import given_shared
 
 GIB = 2**30
 
@@ -107,7 +108,10 @@ def histories(draw: st.DrawFn) -> tuple[Managers, list[tuple[Grants, dict[str, R
     return managers, states
 
 
-@given(histories())
+given_history = given_shared(histories())
+
+
+@given_history
 def test_resize_never_double_allocates_or_takes_cpus_of_other_pods(history: Any) -> None:
     managers, states = history
     for before, (grants, _, uid) in itertools.pairwise(states):
@@ -124,7 +128,7 @@ def test_resize_never_double_allocates_or_takes_cpus_of_other_pods(history: Any)
         assert others == {name: entries for name, entries in before[0].memory.entries.items() if name != uid}
 
 
-@given(histories())
+@given_history
 def test_initial_allocation_is_never_taken_away(history: Any) -> None:
     managers, states = history
     for grants, running, _ in states:
@@ -146,7 +150,7 @@ def test_initial_allocation_is_never_taken_away(history: Any) -> None:
                     assert not block.nodes & ~now.nodes
 
 
-@given(histories())
+@given_history
 def test_resize_only_adds_or_only_removes_cpus_to_match_request(history: Any) -> None:
     managers, states = history
     for (before, _, _), (after, running, uid) in itertools.pairwise(states):
@@ -162,7 +166,7 @@ def test_resize_only_adds_or_only_removes_cpus_to_match_request(history: Any) ->
             assert old <= new or new <= old
 
 
-@given(histories())
+@given_history
 def test_memory_tables_stay_consistent_across_resizes_and_restarts(history: Any) -> None:
     managers, states = history
     for grants, _, _ in states:
@@ -179,7 +183,7 @@ def test_memory_tables_stay_consistent_across_resizes_and_restarts(history: Any)
         assert refit(managers, grants) == grants
 
 
-@given(histories())
+@given_history
 def test_returning_to_initial_size_restores_initial_allocation(history: Any) -> None:
     managers, states = history
     first_pods = {uid: one.pod for uid, one in states[0][1].items()}
@@ -197,7 +201,7 @@ def test_returning_to_initial_size_restores_initial_allocation(history: Any) -> 
             assert sizes == {block.type: block.size for block in blocks}
 
 
-@given(histories())
+@given_history
 def test_terminating_every_pod_releases_everything(history: Any) -> None:
     managers, states = history
     grants, running, _ = states[-1]
@@ -206,7 +210,7 @@ def test_terminating_every_pod_releases_everything(history: Any) -> None:
     assert grants == fresh(managers)
 
 
-@given(histories())
+@given_history
 def test_grown_cpusets_keep_required_alignment(history: Any) -> None:
     managers, states = history
     topology = managers.machine.topology
@@ -225,7 +229,7 @@ def test_grown_cpusets_keep_required_alignment(history: Any) -> None:
                     assert sum(bool(mask & held.mask) for mask in topology.numa_masks.values()) == 1
 
 
-@given(histories())
+@given_history
 def test_pod_level_cpus_equal_exclusive_cpus_plus_pod_shared_pool(history: Any) -> None:
     managers, states = history
     for grants, running, _ in states:

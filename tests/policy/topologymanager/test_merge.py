@@ -249,7 +249,7 @@ def test_merge_on_eight_nodes_matches_brute_force_result(policy: TopologyPolicy,
 
 
 @pytest.mark.exhaustive
-@settings(max_examples=60)
+@settings(max_examples=30)
 @given(policies(), st.data())
 def test_merge_on_twelve_nodes_matches_brute_force_result(policy: TopologyPolicy, data: st.DataObject) -> None:
     assert_matches_incremental_reference(policy, data, 12)

@@ -41,6 +41,7 @@ def test_unsupported_environment_syntax_is_an_error(tmp_path: Path, line: str) -
         environment(unit)
 
 
+@pytest.mark.long
 def test_agent_is_started_with_the_given_environment(tmp_path: Path) -> None:
     given = Agent(tmp_path, {"node": {"root": str(TWO_SOCKETS)}}, environment={"PINFOLD_TEST": "here"})
     with launched(given) as agent:

@@ -241,6 +241,7 @@ def test_failures_appear_in_text_and_json(parts: Mapping[str, Any], said: str) -
     assert part.encode()["wrong"] == [said]
 
 
+@pytest.mark.long
 def test_agent_can_start_during_the_fault_of_a_read_only_disk(tmp_path: Path) -> None:
     environment = {BLOCKS_FILE: str(tmp_path / "blocks"), TROUBLES: str(tmp_path / "troubles")}
     config = {"node": {"root": str(TWO_SOCKETS), "kubeletRoot": str(tmp_path / "kubelet")}}

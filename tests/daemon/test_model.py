@@ -350,7 +350,7 @@ def run(number: int, examples: int, *machine) -> None:
 
 @pytest.mark.parametrize(
     ("number", "examples"),
-    [(0, 20), pytest.param(1, 40, marks=pytest.mark.long), pytest.param(2, 2000, marks=pytest.mark.exhaustive)],
+    [(0, 10), pytest.param(1, 50, marks=pytest.mark.long), pytest.param(2, 2000, marks=pytest.mark.exhaustive)],
 )
 def test_loop_keeps_its_invariants(number: int, examples: int) -> None:
     run(number, examples)

@@ -224,8 +224,8 @@ def run(folder: Path, captured: Path | None, seeds: range) -> int:
 @pytest.mark.parametrize(
     "seeds",
     [
-        range(6),
-        pytest.param(range(6, 30), marks=pytest.mark.long),
+        range(4),
+        pytest.param(range(4, 30), marks=pytest.mark.long),
         pytest.param(range(30, 600), marks=pytest.mark.exhaustive),
     ],
     ids=str,

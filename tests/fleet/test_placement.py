@@ -455,11 +455,15 @@ WITH_PREFERENCES = [  # for the seeds from 1000 on
     for machine in [discover(RawCPU(cpu, cpu % 12, cpu % 12 // 6, cpu % 12 // 6, cpu % 12 // 3) for cpu in range(24))]
     for policy, scope in (("none", "container"), ("best-effort", "pod"), ("single-numa-node", "container"))
 ]
+QUICK_SEEDS = (0, 3, 4, 7, 8, 11, 113, 1000, 1001, 1002)  # each topology policy with each scope and memory policy
 
 
 @pytest.mark.parametrize(
     "seed",
-    [*range(12), 113, *range(1000, 1006), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(12, 60))],
+    [
+        pytest.param(seed, marks=() if seed in QUICK_SEEDS else pytest.mark.long)
+        for seed in (*range(60), 113, *range(1000, 1006))
+    ],
 )
 def test_no_pod_is_rejected_or_overlooked_although_the_agent_and_its_reports_lag(seed):
     choices = WITH_PREFERENCES if seed >= 1000 else CONFIGURATIONS

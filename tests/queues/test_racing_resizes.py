@@ -143,7 +143,7 @@ class Cluster:
 
 
 @pytest.mark.parametrize("reports", [False, True], ids=["API server alone", "with node reports"])
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(5, 12))])
 def test_concurrent_resizes_never_exceed_limit_and_leave_no_reservations(seed: int, reports: bool) -> None:
     cluster = Cluster(seed, reports=reports)
     most = 0

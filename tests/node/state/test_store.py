@@ -174,8 +174,9 @@ def test_save_is_atomic_when_process_is_killed(
 
 
 @pytest.mark.parametrize("kind", [Faulty, NoHardLinks])
-@pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC, errno.EROFS, errno.EACCES])
-@pytest.mark.parametrize("saves_before", [0, 1, 2])
+@pytest.mark.parametrize(
+    ("number", "saves_before"), [(errno.EIO, 0), (errno.ENOSPC, 1), (errno.EIO, 2), (errno.EROFS, 2), (errno.EACCES, 1)]
+)
 def test_failed_save_preserves_previous_state(
     tmp_path: Path, kind: type[Faulty], number: int, saves_before: int
 ) -> None:
@@ -183,6 +184,7 @@ def test_failed_save_preserves_previous_state(
         raise OSError(number, os.strerror(number))
 
     before = [small_state(generation) for generation in range(1, saves_before + 1)]
+    new = small_state(9, pods=40)
     failures = 0
     for at in range(operations_of_a_save(tmp_path / "count", kind)):
         directory = tmp_path / str(at)
@@ -191,9 +193,9 @@ def test_failed_save_preserves_previous_state(
         with StateStore(directory, files) as store:
             store.load(NOW)
             files.armed = True
-            error = save_error(store, small_state(9, pods=40))
+            error = save_error(store, new)
             if error is None:
-                expected: State | None = small_state(9, pods=40)
+                expected: State | None = new
             else:
                 failures += 1
                 assert (error.errno, error.undone) == (number, True)

@@ -76,7 +76,9 @@ def with_amount(pod: Pod, resource: str, amount: int) -> Pod:
     return replace(pod, containers=(replace(container, resources=resources),))
 
 
-@pytest.mark.parametrize("seed", range(0, 80, 8))
+@pytest.mark.parametrize(
+    "seed", [0, 8, 16, 24, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(32, 80, 8))]
+)
 def test_rejected_pod_is_admitted_after_applying_suggested_fix(seed: int) -> None:
     followed = 0
     for case in map(Case, range(seed, seed + 8)):

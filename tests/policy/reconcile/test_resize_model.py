@@ -294,13 +294,14 @@ def seeds(quick: int, long: int):
             pytest.param(range(quick, long), (), id="long", marks=pytest.mark.long),
             pytest.param(range(long, 50 * long), (), id="exhaustive", marks=pytest.mark.exhaustive),
             pytest.param(range(quick), UNUSUAL, id="unusual"),
-            pytest.param(range(quick), UNUSUAL_SHARED, id="unusual-shared", marks=pytest.mark.shared),
+            pytest.param(range(quick, long // 3), UNUSUAL, id="unusual-long", marks=pytest.mark.long),
+            pytest.param(range(long // 4), UNUSUAL_SHARED, id="unusual-shared", marks=pytest.mark.shared),
             pytest.param(range(5 * long), EVERY, id="every-machine", marks=pytest.mark.exhaustive),
         ],
     )
 
 
-@seeds(25, 100)
+@seeds(12, 100)
 def test_resizes_keep_their_invariants(numbers, captured) -> None:
     for seed in numbers:
         model = Model(seed, captured)
@@ -324,7 +325,7 @@ def test_resizes_keep_their_invariants(numbers, captured) -> None:
         model.check_nothing_is_left_to_do()
 
 
-@seeds(120, 400)
+@seeds(60, 400)
 def test_resize_that_fits_once_its_neighbors_have_left_completes_whatever_arrives(numbers, captured) -> None:
     tried = 0
     for seed in numbers:

@@ -1,8 +1,7 @@
 PYTHON ?= python3
 BUILDER ?= buildah
-# One for each CPU, up to the limit in tests/conftest.py. The slow tests mostly wait, so they have a fixed number.
+# tests/conftest.py chooses the number for `auto`.
 WORKERS ?= auto
-LONG_WORKERS ?= 4
 BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest -q
 # The default is the pinned Helm version, which is installed with micromamba.
@@ -38,7 +37,7 @@ test: venv ## Run the default suite
 	$(PYTEST) -n $(WORKERS)
 
 test-long: venv ## Run the slow tests that need no root
-	$(PYTEST) -n $(LONG_WORKERS) --long -m 'long and not real' --ignore tests/node_vm
+	$(PYTEST) -n $(WORKERS) --long -m 'long and not real' --ignore tests/node_vm
 
 packages: venv ## As root: install the packages for the test targets that need root
 	dpkg -s $(DEBIAN) > /dev/null 2>&1 || { apt-get -qq update && \

@@ -128,8 +128,8 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 
 def pytest_xdist_auto_num_workers() -> int:
-    """Return the number of workers for `-n auto`."""
-    return min(len(os.sched_getaffinity(0)), MAX_WORKERS)
+    """Return the number of workers for `-n auto`: two for each CPU, because many tests wait for another process."""
+    return min(2 * len(os.sched_getaffinity(0)), MAX_WORKERS)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -109,6 +109,7 @@ def test_stalled_log_reader_does_not_block_the_process() -> None:
     assert 0 < int(dropped["lines"]) < 20_000
 
 
+@pytest.mark.long
 def test_process_exits_although_its_log_is_not_read() -> None:
     program = subprocess.Popen(
         [sys.executable, "-c", UNREAD], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True

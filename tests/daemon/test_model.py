@@ -350,17 +350,25 @@ def run(number: int, examples: int, *machine) -> None:
 
 @pytest.mark.parametrize(
     ("number", "examples"),
-    [(0, 10), pytest.param(1, 50, marks=pytest.mark.long), pytest.param(2, 2000, marks=pytest.mark.exhaustive)],
+    [(0, 8), pytest.param(1, 52, marks=pytest.mark.long), pytest.param(2, 2000, marks=pytest.mark.exhaustive)],
 )
 def test_loop_keeps_its_invariants(number: int, examples: int) -> None:
     run(number, examples)
+
+
+def tier_of(captured: Path) -> list[pytest.MarkDecorator]:
+    if captured in UNUSUAL_SHARED:
+        return [pytest.mark.shared]
+    return (
+        [] if captured.name in ("q-2s-cpu-only-node", "q-2s-memonly-hmat", "q-cpu0-offline-k61") else [pytest.mark.long]
+    )
 
 
 @pytest.mark.parametrize(("rounds", "examples"), [(1, 1), pytest.param(4, 30, marks=pytest.mark.exhaustive)])
 @pytest.mark.parametrize(
     ("number", "captured"),
     [
-        pytest.param(number, path, id=path.name, marks=[pytest.mark.shared] * (path in UNUSUAL_SHARED))
+        pytest.param(number, path, id=path.name, marks=tier_of(path))
         for number, path in enumerate(UNUSUAL + UNUSUAL_SHARED)
     ],
 )

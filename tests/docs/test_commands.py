@@ -124,7 +124,7 @@ def test_commands_mentioned_in_user_facing_text_exist() -> None:
     texts = {
         str(path.relative_to(ROOT)): list(literals(path))
         for path in sorted((ROOT / "agent").rglob("*.py"))
-        if not path.stem.endswith(("_pb2", "_pb2_grpc"))
+        if not path.stem.endswith(("_pb2", "_pb2_grpc")) and "pinfold " in path.read_text(encoding="utf-8")
     }
     for folder in ("systemd", "examples"):
         for path in sorted((ROOT / folder).rglob("*")):

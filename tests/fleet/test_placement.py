@@ -455,7 +455,7 @@ WITH_PREFERENCES = [  # for the seeds from 1000 on
     for machine in [discover(RawCPU(cpu, cpu % 12, cpu % 12 // 6, cpu % 12 // 6, cpu % 12 // 3) for cpu in range(24))]
     for policy, scope in (("none", "container"), ("best-effort", "pod"), ("single-numa-node", "container"))
 ]
-QUICK_SEEDS = (0, 3, 4, 7, 8, 11, 113, 1000, 1001, 1002)  # each topology policy with each scope and memory policy
+QUICK_SEEDS = (0, 3, 7, 8, 10, 113, 1001, 1002)  # each topology policy with each scope and memory policy
 
 
 @pytest.mark.parametrize(

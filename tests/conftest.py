@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -25,6 +26,7 @@ from tests.support.shared import SHARED
 
 YOUNG_OBJECTS = 20_000  # allocations between two garbage collections; Python's default is 700
 MAX_WORKERS = 8  # each one collects all tests, and needs 0.5 GiB of memory
+SLOW_MODULE = re.compile(r"^pytestmark = \[?pytest\.mark\.(long|real|shared)\b", re.MULTILINE)
 EXHAUSTIVE_TIMEOUT_SECONDS = 3600  # its variants do up to a hundred times the work
 
 # No deadlines: the machines that run this are shared, and a slow moment is not a defect.
@@ -71,6 +73,13 @@ def _delay_workers(config: pytest.Config) -> None:
     patch = pytest.MonkeyPatch()
     patch.setattr(Worker, "run", run_late)
     config.add_cleanup(patch.undo)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import a module for the default suite if all its tests are in a slower tier."""
+    if config.getoption("--long") or config.getoption("--exhaustive") or not collection_path.match("test_*.py"):
+        return None
+    return True if SLOW_MODULE.search(collection_path.read_text()) else None
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m is evaluated

@@ -89,6 +89,7 @@ log_event(logging.getLogger(), logging.INFO, "last")
 """
 
 
+@pytest.mark.long
 def test_stalled_log_reader_does_not_block_the_process() -> None:
     program = subprocess.Popen(
         [sys.executable, "-c", UNREAD], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True

@@ -112,7 +112,9 @@ def test_json_list_items_are_streamed(indent: int | None) -> None:
 
 @given(
     st.recursive(
-        st.none() | st.integers() | st.text(), lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner)
+        st.none() | st.integers() | st.text(),
+        lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(), inner, max_size=3),
+        max_leaves=20,
     )
 )
 def test_json_object_is_parsed_unchanged(value: object) -> None:

@@ -27,6 +27,7 @@ def test_steady_clock_is_monotonic_unix_time() -> None:
     assert seen == sorted(seen)
 
 
+@pytest.mark.long
 def test_boot_clock_works_on_a_python_that_lacks_its_name() -> None:
     program = (
         "import time; boot = vars(time).pop('CLOCK_BOOTTIME', 7); before = time.clock_gettime(boot)\n"

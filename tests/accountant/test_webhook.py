@@ -309,6 +309,7 @@ def test_a_dry_run_reserves_nothing(start: Start) -> None:
     assert not hook.allows(upsize("p2", "4", "5", dryRun=True))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("durable", [False, True])
 def test_concurrent_upsizes_are_admitted_only_up_to_the_limit(start: Start, tmp_path: Path, *, durable: bool) -> None:
     pods = {f"p{number}": 1.0 for number in range(300)}

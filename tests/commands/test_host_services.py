@@ -206,6 +206,7 @@ def test_shared_flag_lets_host_services_use_the_shared_pool(host: Host, tmp_path
     assert {text.splitlines()[-1] for text in host.files().values()} == {f"AllowedCPUs={everything - exclusive}"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("version", [1, 2])
 def test_systemd_accepts_the_generated_files(host: Host, version: int) -> None:
     tool = shutil.which("systemd-analyze")

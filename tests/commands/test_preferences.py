@@ -73,6 +73,7 @@ def test_replicas_are_counted_beside_the_running_pods_and_on_an_empty_node(agent
     assert "  all replicas need 3 such nodes without other pods, which fit 4 each\n" in out
 
 
+@pytest.mark.long
 def test_support_bundle_has_the_configuration_the_devices_and_replayable_decisions(agent, run, tmp_path):
     bundle = tmp_path / "node.tar.gz"
     assert run("gather", "--config", agent.directory / "config.yaml", "-o", bundle)[0] == 0

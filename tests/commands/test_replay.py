@@ -73,6 +73,7 @@ def test_check_flag_reports_malformed_expected_results_as_differences(tmp_path: 
     assert "\x1b" not in out
 
 
+@pytest.mark.long
 def test_damaged_archive_is_reported_as_an_error(tmp_path: Path) -> None:
     whole = gzip.compress(lines(MACHINE, *[PICK] * 2000))
     middle = len(whole) // 2

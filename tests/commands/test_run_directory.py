@@ -59,6 +59,7 @@ def steps(directory: Path, tmp_path: Path) -> Iterator[list[str]]:
     assert process.wait(PATIENCE_SECONDS) == 0
 
 
+@pytest.mark.long
 @real_as_root
 def test_suggested_commands_work_as_printed(directory: Path, steps: list[str], tmp_path: Path) -> None:
     assert [step.split()[0] for step in steps][-3:] == ["pinfold", "pinfold", "cp"]

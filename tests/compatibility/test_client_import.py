@@ -51,6 +51,7 @@ def run_script(path: Path, source: str, *arguments: Path, **environment: str) ->
     return result.stdout.splitlines()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("own_file", ["agent.py", "agent/__init__.py"])
 @pytest.mark.parametrize("first_import", ["", "import agent\n"], ids=["pinfold first", "agent first"])
 def test_client_import_does_not_disturb_user_module_named_agent(
@@ -62,6 +63,7 @@ def test_client_import_does_not_disturb_user_module_named_agent(
     assert run_script(tmp_path / "main.py", source, socket) == ["own agent imported", "own", "db"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("protobuf", ["upb", "python"])
 def test_client_works_in_a_script_named_agent(protobuf: str, socket: Path, tmp_path: Path) -> None:
     source = IMPORT_CLIENT + CALL_AGENT
@@ -76,6 +78,7 @@ def test_user_package_named_agent_does_not_resolve_to_pinfold_submodules(socket:
     assert run_script(tmp_path / "main.py", source + CALL_AGENT, socket) == ["own own", "db"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("order", ["pinfold.client, agent.client", "agent.client, pinfold.client"])
 def test_pinfold_and_agent_packages_export_the_same_client_objects(order: str, tmp_path: Path) -> None:
     source = f"""\

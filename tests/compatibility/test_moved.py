@@ -117,6 +117,7 @@ def test_list_has_the_names_of_every_release() -> None:
     assert {commit: release for release, commit in listed} == RELEASES
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("reason", "location"), [("why", "place"), ("reason", "location")], ids=["0.1.0", "0.2.0"])
 def test_exceptions_accept_the_keywords_of_each_release(reason: str, location: str) -> None:
     """Runs in a new process, because a program that uses these names has not imported `agent.moved`."""

@@ -37,6 +37,7 @@ def workload(count: int) -> list[Pod]:
     return [kinds[number % len(kinds)](f"uid-{number}") for number in range(count)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "restarts", [pytest.param(8, id="short"), pytest.param(1000, id="long", marks=pytest.mark.exhaustive)]
 )

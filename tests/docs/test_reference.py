@@ -27,6 +27,7 @@ def test_committed_reference_is_up_to_date(capsys):
     assert (main(["--check"]), capsys.readouterr().out) == (0, "")
 
 
+@pytest.mark.long
 def test_generator_detects_and_regenerates_outdated_files(tmp_path, capsys):
     directory = shutil.copytree(REFERENCE, tmp_path / "reference")
     page, schema = directory / "configuration.md", directory / "report.schema.json"

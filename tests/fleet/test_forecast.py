@@ -183,6 +183,7 @@ def leaves(value, path=()):
         yield from leaves(value[key], (*path, key))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key", [ALLOCATION_DETAILS, ALLOCATIONS])
 def test_damaged_annotation_affects_only_its_node(key):
     node, errors = busy_node(), 0
@@ -307,7 +308,12 @@ def simulate(seed):
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(4), *(pytest.param(range(first, first + 12), marks=pytest.mark.long) for first in (48, 80, 1000))]
+    "seeds",
+    [
+        range(2),
+        pytest.param(range(2, 4), marks=pytest.mark.long),
+        *(pytest.param(range(first, first + 12), marks=pytest.mark.long) for first in (48, 80, 1000)),
+    ],
 )
 def test_forecast_agrees_with_the_agent_although_the_agent_and_its_reports_lag(seeds):
     seen = sum(map(simulate, seeds), Counter())

@@ -81,6 +81,7 @@ def test_only_whole_known_names_are_redacted_in_messages() -> None:
     assert container.startswith("c-")
 
 
+@pytest.mark.long
 @given(states)
 def test_redaction_preserves_numbers_in_state(state: State) -> None:
     hidden = decode(encode(redaction().state(state)))

@@ -41,6 +41,7 @@ def test_every_online_cpu_has_one_square(machine: str) -> None:
     assert drawn == list(topology.lists.online)
 
 
+@pytest.mark.long
 def test_diagram_of_512_cpus_fits_page_width(large_topology: Topology) -> None:
     picture = ElementTree.fromstring(render_svg(large_topology))
     assert len(cpu_squares(render_svg(large_topology))) == 512

@@ -1,8 +1,11 @@
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import gc
+import pytest
 from agent.process.gc_freeze import GarbageCollectionPolicy
 
 collector, most = GarbageCollectionPolicy(), 0
@@ -16,6 +19,7 @@ print(most)
 """
 
 
+@pytest.mark.long
 def test_frozen_reference_cycles_are_eventually_garbage_collected():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True, timeout=120)
     assert 50_000 < int(done.stdout) < 700_000

@@ -377,6 +377,7 @@ def test_invalid_manifest_error_names_the_field(manifest: Document, message: str
     assert message in result.stdout
 
 
+@pytest.mark.long
 def test_workload_with_too_many_pods_is_reported_as_incomplete_input() -> None:
     objects = decode_objects([workload("Job", parallelism=10_001)])
     assert (len(objects.pods), objects.gaps) == (10_000, ("Job w: only its first 10000 pods are counted",))

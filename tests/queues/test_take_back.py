@@ -211,6 +211,7 @@ def test_forbidding_take_back_allows_only_irreversible_reclaims(found: ReclaimCa
         assert not list(take_backs(found.shares, found.reclaimer, found.victims, decision.scenario, options))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("scenes", [4_000, pytest.param(60_000, marks=pytest.mark.exhaustive)])
 def test_reversible_reclaims_are_rare(scenes: int, record_property: Callable[[str, object], None]) -> None:
     random, counts = Random(7), Counter[str]()

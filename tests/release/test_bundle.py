@@ -38,6 +38,7 @@ def test_archive_has_normalized_file_modes_and_owners(tmp_path: Path) -> None:
     assert {(each.uid, each.gid) for each in members} == {(0, 0)}
 
 
+@pytest.mark.long
 def test_build_error_contains_the_command_output(tmp_path: Path) -> None:
     with pytest.raises(BuildError, match="no-such-wheel"):
         download(["./no-such-wheel.whl"], tmp_path, "3.11", "x86_64")

@@ -42,6 +42,7 @@ def test_committed_completion_script_is_up_to_date(shell: str) -> None:
     assert path.read_text(encoding="utf-8") == completion(shell), REMEDY
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("words", "expected"),
     [

@@ -8,11 +8,14 @@ import sys
 import zipfile
 from pathlib import Path
 
+import pytest
+
 from agent import __version__
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
+@pytest.mark.long
 def test_wheel_is_pure_python_even_with_pinfold_compiled_env_var(tmp_path: Path) -> None:
     """Builds that set PINFOLD_COMPILED=1 keep working: the variable changes nothing."""
     command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]

@@ -68,6 +68,7 @@ def test_connection_limits_fit_within_file_descriptor_budget(listeners: list[int
     assert all(1 <= limit <= usual for limit, usual in zip(allowed, listeners, strict=True))
 
 
+@pytest.mark.long
 def test_agent_saves_state_during_connection_flood(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
     port, group, queues = reserve_port(), tmp_path / "group.sock", tmp_path / "q.sock"
     agent = Agent(tmp_path, launcher=launcher_with_fd_limits(LIMIT, LIMIT))
@@ -114,6 +115,7 @@ def test_agent_raises_soft_file_descriptor_limit_to_fit_all_connections(tmp_path
         assert "connection limits reduced" not in agent.log()
 
 
+@pytest.mark.long
 def test_agent_rejects_file_descriptor_limit_below_minimum(tmp_path: Path) -> None:
     config = Agent(tmp_path, {"node": {"root": str(TWO_SOCKETS)}}).write_config()
     command = [sys.executable, *launcher_with_fd_limits(64, 64), "run", "--config", str(config)]

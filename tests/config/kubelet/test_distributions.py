@@ -60,6 +60,7 @@ def test_directory_and_settings_of_a_running_kubelet_are_discovered(host, layout
     assert loaded.find_key_origin("node.maxPods") != "default"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("layout", WITH_UNIT)
 def test_import_applies_the_settings_shown_in_its_dry_run(host, layout):
     layout(host)

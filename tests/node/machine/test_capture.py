@@ -47,6 +47,7 @@ def archive(tmp_path: Path, content: bytes) -> Path:
     return path
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress])
 @pytest.mark.parametrize("prefix", ["", "./", "machine/"])
 def test_unpacked_archive_has_same_topology_as_source_directory(

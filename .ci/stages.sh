@@ -22,9 +22,9 @@ stage_lint() {
 }
 
 # Runs a command in a cgroup with a CPU weight. A nice value would not protect a stage from the cluster's nodes, which have
-# cgroups of their own. When all three are busy, the cluster and a virtual machine have 0.85 cores each, and the tests 0.3.
+# cgroups of their own. When all three are busy, the cluster has 0.95 cores, a virtual machine 0.8, and the tests 0.25.
 # A starved virtual machine needs more CPU time in total, because its timers fire at the same rate.
-declare -A WEIGHTS=([cluster]=4096 [vm]=4096 [tests]=1536)
+declare -A WEIGHTS=([cluster]=6144 [vm]=5120 [tests]=1536)
 weighted() { # a key of WEIGHTS, the command
     local group
     group=/sys/fs/cgroup/cpu$(awk -F: '$2 ~ /(^|,)cpu(,|$)/ { print $3 }' /proc/self/cgroup)
@@ -75,7 +75,7 @@ stage_slow() {
 
 stage_root() { make test-root; }
 
-stage_tools() { rotating weighted cluster make test-tools; }
+stage_tools() { rotating weighted vm make test-tools; }
 
 # Its many short commands must not queue behind the cluster's nodes.
 stage_cluster() { TMPDIR=$work rotating weighted cluster nice -n -10 make test-e2e; }

@@ -455,9 +455,13 @@ class Daemon:
                 self._outputs.publisher.record_reverted_drift(line)
             self._mispinned = len(done.faults) + len(done.starved)
             self._recorder.record_enforcement(done, narrow, self._enforcement.problems())
-            self._recorder.log_decisions(self._state_manager.save_resize_results(done.actuation))
-            for uid in find_newly_running_pods(target.state, self._enforcement):
-                self._state_manager.record_container_start(uid, CONTAINER)
+            try:
+                self._recorder.log_decisions(self._state_manager.save_resize_results(done.actuation))
+                for uid in find_newly_running_pods(target.state, self._enforcement):
+                    self._state_manager.record_container_start(uid, CONTAINER)
+            except StateWriteError:
+                self._enforcement.invalidate_cache()  # only another pass finds these results again
+                raise
 
     def _update_container_statuses(self, *, resync: bool) -> None:
         with self._catch_and_report_errors():

@@ -146,6 +146,18 @@ def test_resize_completes_on_a_persistently_slow_disk(node):
     assert node.state.pods["db"].resize.state is ResizeState.NONE
 
 
+def test_completion_of_a_resize_is_saved_as_soon_as_the_disk_works_again(node):
+    node.disk.fault = "slow"
+    node.apply("db", "2")
+    node.complete_writes()  # the resize
+    node.run()
+    node.complete_writes(fail=True)  # its completion
+    node.run()
+    assert node.state.pods["db"].resize.state is ResizeState.IN_PROGRESS
+    node.heal()
+    assert node.state.pods["db"].resize.state is ResizeState.NONE
+
+
 def test_state_is_unchanged_when_slow_write_fails(node):
     node.disk.fault = "slow"
     node.apply("web")

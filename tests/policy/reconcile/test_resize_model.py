@@ -295,7 +295,7 @@ def seeds(quick: int, long: int):
             pytest.param(range(long, 50 * long), (), id="exhaustive", marks=pytest.mark.exhaustive),
             pytest.param(range(quick), UNUSUAL, id="unusual"),
             pytest.param(range(quick, long // 3), UNUSUAL, id="unusual-long", marks=pytest.mark.long),
-            pytest.param(range(long // 4), UNUSUAL_SHARED, id="unusual-shared", marks=pytest.mark.shared),
+            pytest.param(range(3 * long // 10), UNUSUAL_SHARED, id="unusual-shared", marks=pytest.mark.shared),
             pytest.param(range(5 * long), EVERY, id="every-machine", marks=pytest.mark.exhaustive),
         ],
     )

@@ -175,8 +175,14 @@ def test_save_is_atomic_when_process_is_killed(
 
 @pytest.mark.parametrize("kind", [Faulty, NoHardLinks])
 @pytest.mark.parametrize(
-    ("number", "saves_before"), [(errno.EIO, 0), (errno.ENOSPC, 1), (errno.EIO, 2), (errno.EROFS, 2), (errno.EACCES, 1)]
+    "number",
+    [
+        errno.EIO,
+        errno.ENOSPC,
+        *(pytest.param(number, marks=pytest.mark.long) for number in (errno.EROFS, errno.EACCES)),
+    ],
 )
+@pytest.mark.parametrize("saves_before", [0, 1, 2])
 def test_failed_save_preserves_previous_state(
     tmp_path: Path, kind: type[Faulty], number: int, saves_before: int
 ) -> None:

@@ -44,7 +44,7 @@ DEVICE_PLUGIN = (
     "agent/serve/device_plugin.py",
     "tests/e2e/test_devices.py",
 )
-# A group takes 7 to 8 minutes in the cluster. A check `vm:NAME` is the rest of that stage of .ci/run, or all of it.
+# Each group has about a quarter of the cluster's time. A check `vm:NAME` is the rest of that stage of .ci/run, or all of it.
 CHECKS = {
     "device-upgrade": Check("1", DEVICE_PLUGIN),
     "vm:isolation": Check(

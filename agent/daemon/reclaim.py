@@ -21,9 +21,10 @@ from agent.node.state.evictions import EvictionsFile, EvictionsFileError
 from agent.node.state.mode import Mode
 from agent.policy.occupancy import find_waiting_pods
 from agent.policy.pods.host_workloads import is_host_workload
+from agent.policy.reconcile.eviction_phases import follow_evictions
 from agent.policy.reconcile.observation import Observation
 from agent.policy.reconcile.queue_gate import ReclaimingGate
-from agent.policy.reconcile.reclaim import decide_evictions, follow_evictions
+from agent.policy.reconcile.reclaim import decide_evictions
 from agent.process.bounded_calls import BoundedCalls
 from agent.serve.series import Counters
 

@@ -18,6 +18,15 @@ class EvictionPhase(StrEnum):
     FINISHED = "finished"  # the victim was admitted again, or deleted
 
 
+@dataclass(frozen=True, slots=True)
+class StopEffect:
+    """What else stops when a pinned workload is evicted, because systemd propagates the stop of its units."""
+
+    units: tuple[str, ...] = ()  # the other active units that stop with it, or that trigger it
+    pins: frozenset[str] = frozenset()  # "namespace/name" of the other pins, admitted or waiting, that the stop reaches
+    obstacle: str = ""  # why it cannot be stopped at all, such as a unit that refuses a stop; "" if it can
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Eviction:
     """One victim of a reclaim. Pods are named "namespace/name", and times are Unix seconds."""

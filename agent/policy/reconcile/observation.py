@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from agent.model.eviction import DEFAULT_GRACE_SECONDS, Eviction
+from agent.model.eviction import DEFAULT_GRACE_SECONDS, Eviction, StopEffect
 from agent.model.occupancy import BoundPod
 from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices, PodDevices
@@ -168,6 +168,8 @@ class Observation:
     deleted: tuple[str, ...] = ()
     queues: QueueGate | None = None  # None if no accountant limits the manifest pods
     evictions: Sequence[Eviction] = ()  # the saved reclaim decisions, oldest first
+    # by the UID of an admitted pin; read only for a search for victims. The stop of any other pod reaches nothing.
+    stop_effects: Mapping[str, StopEffect] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,26 +10,23 @@ a manifest or a queue changes. Without new input, each pod reclaims at most once
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import partial
 
 from agent.model.cpuset import union_of
-from agent.model.eviction import DEFAULT_GRACE_SECONDS, Eviction, EvictionPhase
+from agent.model.eviction import DEFAULT_GRACE_SECONDS, Eviction
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, State, nodes_of
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.pods.host_workloads import is_host_workload
-from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+from agent.policy.reconcile.eviction_phases import hash_inputs
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.reconcile.queue_gate import ReclaimingGate, Victim
 from agent.policy.reconcile.steps import Reconciliation, try_admit
-
-KEPT_SECONDS, MAX_KEPT = 3600.0, 100  # how long, and how many, finished evictions are shown
 
 
 def decide_evictions(
@@ -43,7 +40,7 @@ def decide_evictions(
     """Return the victims for the first waiting pod, in queue order, for which a reclaim is allowed and makes room."""
     if not waiting or seen.paused or any(each.is_in_progress(state) for each in seen.evictions):
         return ()
-    inputs = _hash_inputs(seen, queues)
+    inputs = hash_inputs(seen, queues)
     protected = {each.reclaimer for each in seen.evictions if each.inputs == inputs}
     grace = {each.pod.namespaced_name: each.grace_seconds for each in seen.wanted}
     tried: list[Pod] = []
@@ -129,37 +126,3 @@ def finish_reclaim(run: Reconciliation, wanted: Sequence[DesiredPod]) -> Sequenc
     if reclaimer is not None and reclaimer.pod.uid not in run.state.pods:
         try_admit(run, reclaimer)
     return [each for each in wanted if each is not reclaimer]
-
-
-def follow_evictions(state: State, seen: Observation, queues: ReclaimingGate | None) -> tuple[Eviction, ...]:
-    """Return the evictions with their current phases, and without old ones.
-
-    An eviction whose service must still be started stays WAITING; the caller finishes it.
-    """
-    admitted = {record.pod.namespaced_name for record in state.pods.values()}
-    wanted = {each.pod.namespaced_name for each in seen.wanted}
-
-    def find_phase(each: Eviction) -> EvictionPhase:
-        if each.phase is EvictionPhase.FINISHED or each.is_in_progress(state):
-            return each.phase
-        is_deleted = each.pod not in wanted and not seen.silent_sources
-        has_returned = each.pod in admitted and not each.service
-        return EvictionPhase.FINISHED if is_deleted or has_returned else EvictionPhase.WAITING
-
-    found = [replace(each, phase=find_phase(each)) for each in seen.evictions]
-    finished = [each for each in found if each.phase is EvictionPhase.FINISHED]
-    recent = [each for each in finished[-MAX_KEPT:] if seen.now_seconds < each.decided_seconds + KEPT_SECONDS]
-    if len(recent) == len(finished):
-        return tuple(found)
-    inputs = _hash_inputs(seen, queues) if queues is not None else ""  # such a record still protects its reclaimer
-    return tuple(
-        each for each in found if each.phase is not EvictionPhase.FINISHED or each in recent or each.inputs == inputs
-    )
-
-
-def _hash_inputs(seen: Observation, queues: ReclaimingGate) -> str:
-    pods = sorted(
-        (each.pod.namespaced_name, each.fingerprint, str(sorted(pod_requests(each.pod, SizingOptions()).items())))
-        for each in seen.wanted
-    )
-    return hashlib.sha256(repr((pods, queues.rules)).encode()).hexdigest()[:16]

@@ -1,0 +1,49 @@
+"""How far each saved eviction has come, and how long its record is kept. reclaim.py decides on new evictions."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import replace
+
+from agent.model.eviction import Eviction, EvictionPhase
+from agent.model.state import State
+from agent.policy.pods.requests import SizingOptions, pod_requests
+from agent.policy.reconcile.observation import Observation
+from agent.policy.reconcile.queue_gate import ReclaimingGate
+
+KEPT_SECONDS, MAX_KEPT = 3600.0, 100  # how long, and how many, finished evictions are shown
+
+
+def follow_evictions(state: State, seen: Observation, queues: ReclaimingGate | None) -> tuple[Eviction, ...]:
+    """Return the evictions with their current phases, and without old ones.
+
+    An eviction whose service must still be started stays WAITING; the caller finishes it.
+    """
+    admitted = {record.pod.namespaced_name for record in state.pods.values()}
+    wanted = {each.pod.namespaced_name for each in seen.wanted}
+
+    def find_phase(each: Eviction) -> EvictionPhase:
+        if each.phase is EvictionPhase.FINISHED or each.is_in_progress(state):
+            return each.phase
+        is_deleted = each.pod not in wanted and not seen.silent_sources
+        has_returned = each.pod in admitted and not each.service
+        return EvictionPhase.FINISHED if is_deleted or has_returned else EvictionPhase.WAITING
+
+    found = [replace(each, phase=find_phase(each)) for each in seen.evictions]
+    finished = [each for each in found if each.phase is EvictionPhase.FINISHED]
+    recent = [each for each in finished[-MAX_KEPT:] if seen.now_seconds < each.decided_seconds + KEPT_SECONDS]
+    if len(recent) == len(finished):
+        return tuple(found)
+    inputs = hash_inputs(seen, queues) if queues is not None else ""  # such a record still protects its reclaimer
+    return tuple(
+        each for each in found if each.phase is not EvictionPhase.FINISHED or each in recent or each.inputs == inputs
+    )
+
+
+def hash_inputs(seen: Observation, queues: ReclaimingGate) -> str:
+    """Return a hash of the manifests and queues; see `Eviction.inputs`."""
+    pods = sorted(
+        (each.pod.namespaced_name, each.fingerprint, str(sorted(pod_requests(each.pod, SizingOptions()).items())))
+        for each in seen.wanted
+    )
+    return hashlib.sha256(repr((pods, queues.rules)).encode()).hexdigest()[:16]

@@ -45,7 +45,7 @@ packages: venv ## As root: install the packages for the test targets that need r
 	$(BIN)/python -m tests.e2e.packages
 
 test-root: packages ## As root: test with real cgroups and containerd
-	$(PYTEST) --long -m real $(addprefix --ignore=,tests/e2e tests/node_vm $(TOOLS))
+	$(PYTEST) -n 3 --dist=loadfile --long -m real $(addprefix --ignore=,tests/e2e tests/node_vm $(TOOLS))
 
 test-tools: packages ## As root: test with systemd, Helm, kubectl, Prometheus, buildah and a browser
 	$(PYTEST) --long -m real $(TOOLS)

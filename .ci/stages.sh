@@ -22,9 +22,9 @@ stage_lint() {
 }
 
 # Runs a command in a cgroup with a CPU weight. A nice value would not protect a stage from the cluster's nodes, which have
-# cgroups of their own. When all three are busy, the cluster has 0.95 cores, a virtual machine 0.8, and the tests 0.25.
+# cgroups of their own. The cluster's stage is the longest, but needs less than one core, in bursts. It therefore goes first.
 # A starved virtual machine needs more CPU time in total, because its timers fire at the same rate.
-declare -A WEIGHTS=([cluster]=6144 [vm]=5120 [tests]=1536)
+declare -A WEIGHTS=([cluster]=20480 [vm]=5120 [tests]=1536)
 weighted() { # a key of WEIGHTS, the command
     local group
     group=/sys/fs/cgroup/cpu$(awk -F: '$2 ~ /(^|,)cpu(,|$)/ { print $3 }' /proc/self/cgroup)

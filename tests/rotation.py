@@ -47,6 +47,9 @@ DEVICE_PLUGIN = (
 # Each group has about a quarter of the cluster's time. A check `vm:NAME` is the rest of that stage of .ci/run, or all of it.
 CHECKS = {
     "device-upgrade": Check("1", DEVICE_PLUGIN),
+    "unpinned-restart": Check(
+        "1", ("agent/daemon/late_starts.py", "agent/policy/reconcile/late_starts.py", "tests/e2e/test_agent_down.py")
+    ),
     "vm:isolation": Check(
         "1",
         (
@@ -89,6 +92,15 @@ CHECKS = {
     "image": Check(
         "2", ("examples/kubernetes/Containerfile", "hatch_build.py", "requirements.lock", "tests/release/test_image.py")
     ),
+    "manifests": Check(
+        "2",
+        (
+            *CLEANUP,
+            "examples/kubernetes/daemonset.yaml",
+            "examples/kubernetes/kustomization.yaml",
+            "examples/kubernetes/rbac.yaml",
+        ),
+    ),
     "overload": Check("2", ("agent/daemon/gate.py", "agent/process/own_", "tests/e2e/test_workloads.py")),
     "vm:node": Check(
         "2",
@@ -114,6 +126,9 @@ CHECKS = {
     ),
     "device-churn": Check("3", (*DEVICE_PLUGIN, "tests/e2e/device_twins.py")),
     "pythons": Check("3", ("release/deb", "requirements.lock", "tests/systemd/test_other_systems.py")),
+    "stalled-watch": Check(
+        "3", ("agent/accountant/kind_watch.py", "agent/kube/list_watch.py", "tests/e2e/inside_queues.py")
+    ),
     "vm:isolcpus": Check(
         "3",
         (
@@ -138,6 +153,16 @@ CHECKS = {
             "charts/pinfold/templates/_accountant.tpl",
             "charts/pinfold/templates/queues",
             "tests/e2e/test_chart_accountant.py",
+        ),
+    ),
+    "queue-handover": Check(
+        "4",
+        (
+            "agent/accountant/forwarding.py",
+            "agent/accountant/lease.py",
+            "agent/accountant/replica.py",
+            "agent/queues/accounting/election.py",
+            "examples/kubernetes/queues.yaml",
         ),
     ),
     "twin-shapes": Check("4", ("agent/policy/cgroups/", "tests/e2e/test_twin.py", "tests/twin/shapes.py")),

@@ -44,6 +44,7 @@ def test_pod_is_pinned_to_the_same_cpu_after_a_reboot(cluster):
     cluster.wait_for_affinity(cluster.pid("pinned"), cpus)
 
 
+@pytest.mark.exhaustive("unpinned-restart")
 def test_unpinned_container_is_restarted_only_if_restart_policy_is_always(cluster):
     script = "trap 'sleep 1; echo stopped >> /data/runs; exit 0' TERM; sleep 3600 & wait"
     main = container("main", ONE_CPU, script, volumeMounts=[{"name": "data", "mountPath": "/data"}])

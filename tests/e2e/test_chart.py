@@ -294,6 +294,7 @@ def test_helm_adopts_a_manifest_installation_without_moving_containers(cluster, 
     assert policy(cluster) == "restricted"
 
 
+@pytest.mark.exhaustive("manifests")
 def test_manifests_support_upgrade_reconfiguration_removal_and_reinstallation(cluster, guide, neighbour, old_db):
     guide.follow("Deploy without Helm")
     assert_upgraded(cluster, neighbour, old_db)

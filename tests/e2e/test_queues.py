@@ -180,7 +180,9 @@ def racers(installed):
     installed.kubectl("delete", "node/simulated", "namespace/race", "--wait=false")
 
 
-@pytest.mark.parametrize("scenario", ["unusual", "stalled"])
+@pytest.mark.parametrize(
+    "scenario", ["unusual", pytest.param("stalled", marks=pytest.mark.exhaustive("stalled-watch"))]
+)
 def test_no_pod_escapes_its_queue(racers, scenario):
     """Run a scenario of inside_queues.py: unusual valid pods, or watches that a proxy stalls."""
     cluster, seed = racers, os.environ.get("SEED", "1")
@@ -223,7 +225,10 @@ def kill(cluster):
     )
 
 
-@pytest.mark.parametrize("event", [drain, upgrade, kill], ids=lambda event: event.__name__)
+HANDOVERS = [pytest.param(event, marks=pytest.mark.exhaustive("queue-handover")) for event in (drain, upgrade)]
+
+
+@pytest.mark.parametrize("event", [*HANDOVERS, kill], ids=lambda event: event.__name__)
 def test_concurrent_resizes_never_exceed_the_queue_limit(racers, event):
     cluster, stop = racers, racers.directory / event.__name__
 

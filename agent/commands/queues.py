@@ -41,6 +41,7 @@ from agent.queues.accounting.known_objects import KnownObjects, compare
 from agent.queues.accounting.queue_status import larger_charge, share_charge
 from agent.queues.accounting.unchecked import find_unknown_input
 from agent.queues.accounting.what_if import resized
+from agent.queues.output.amounts import replace_cores_with_cpus
 from agent.queues.output.encode import (
     encode_answer,
     encode_order,
@@ -168,6 +169,8 @@ def parse_server_options(parameters: Mapping[str, Any]) -> tuple[ServerAddress |
     """Return the `--server` address (None if the option is absent) and the command's remaining parameters."""
     left = dict(parameters)
     server, *files = (left.pop(name) for name in ("server", "server_ca", "client_cert", "client_key", "token_file"))
+    if server is None and any(files):
+        print_line("warning: the certificate and token options have no effect without --server", err=True)
     return None if server is None else ServerAddress(server, *files), left
 
 
@@ -292,7 +295,7 @@ def print_snapshot_warnings(snapshot: Snapshot) -> None:
     for problem in snapshot.problems:
         print_line(f"rejected: {problem}", err=True)
     for remark in snapshot.remarks:
-        print_line(f"note: {remark}", err=True)
+        print_line(f"note: {replace_cores_with_cpus(str(remark))}", err=True)
 
 
 def add_common_queue_options(
@@ -513,6 +516,8 @@ def status(context: QueueCommandContext, name: str | None, order: bool) -> int:
         return 0
     reading = context.read_queue_snapshot()
     snapshot = reading.snapshot
+    if name is not None and order:
+        print_line("warning: --order has no effect with --queue; use one of them", err=True)
     if name is not None or order:
         print_snapshot_warnings(snapshot)
     if name is not None:

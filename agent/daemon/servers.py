@@ -33,7 +33,7 @@ from agent.serve.podresources import PodResourcesServer
 from agent.serve.series import Counters
 from agent.serve.sockets import SocketRecreator
 from agent.setup.kubelet.devices import upstream_socket
-from agent.setup.servers import build_http_tls, node_service_socket_access, podresources_endpoints
+from agent.setup.servers import build_http_tls, node_service_socket_access, podresources_endpoints, queue_page_url
 from agent.setup.sources import node_name
 
 if TYPE_CHECKING:
@@ -196,7 +196,8 @@ class AgentServers:
         from agent.serve.status_page import StatusPage
 
         machine = _cached_topology_reader(self._config, self._snapshot)
-        return StatusPage(self.views, node_name(self._config), machine, daemon.interference).routes()
+        queue_page = queue_page_url(self._config)
+        return StatusPage(self.views, node_name(self._config), machine, daemon.interference, queue_page).routes()
 
     def _collect_metrics_input(self, daemon: Daemon, service: NodeService | None) -> NodeMetricsInput:
         """Return the current node data from which the Prometheus gauges are computed."""

@@ -1,4 +1,4 @@
-"""Maps each CPU to its owner for the topology diagram: reserved, shared pool, a container, or a pod shared pool."""
+"""Maps each CPU to its owner for the topology diagram: reserved, shared pool, a container, a pod shared pool, or a resize."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from agent.model.pod import ContainerKind
 from agent.model.state import State
 from agent.policy.admission.placements import placements
 from agent.policy.managers import Managers
+from agent.policy.preferences import find_idle_cpus
+from agent.policy.room import reservations_in_force
 
 RESERVED = CPUOwner("reserved for the system", "reserved")
 SHARED = CPUOwner("shared pool", "shared")
@@ -54,5 +56,12 @@ def cpu_owners(state: State, managers: Managers) -> Mapping[int, CPUOwner]:
         for each in sorted(placed, key=lambda each: each.container not in init):
             if each.isolation is Isolation.CONTAINER:
                 own |= dict.fromkeys(each.cpus, CPUOwner(f"{name}: exclusive, container {each.container}", colour))
+                idle = CPUOwner(f"{name}: idle SMT sibling, container {each.container}", colour, use="idle")
+                own |= dict.fromkeys(find_idle_cpus(managers.machine, state.grants, pod, each.container), idle)
         owners |= own
+    colours_by_name = {state.pods[uid].pod.namespaced_name: colour for uid, colour in colours.items()}
+    for reservation in reservations_in_force(managers, state.grants, state.pods.values()):
+        colour = colours_by_name.get(reservation.pod, SHARED.css_class)
+        awaited = CPUOwner(f"{reservation.pod}: reserved for its resize", colour, use="awaited")
+        owners |= dict.fromkeys(reservation.cpus, awaited)
     return {cpu: owners[cpu] for cpu in sorted(owners)}

@@ -79,17 +79,18 @@ _SEARCH_BOX = (
 )
 
 
-def render_page(node: str, body: str, tag: str) -> str:
+def render_page(node: str, body: str, tag: str, queue_page: str = "") -> str:
     """Render the complete status page.
 
     body: the output of `render_body`.
     tag: a version identifier for the content, which the page's script uses to poll for changes.
+    queue_page: the URL of the queue page, if any.
     """
     refresh = '<noscript><meta http-equiv="refresh" content="10"></noscript>'
     main = f'<main id="content" data-tag="{safe(tag)}">{body}</main>'
-    return _render_document(
-        node, refresh, _SEARCH_BOX + '<span id="link" role="status">snapshot</span>', main, f"<script>{SCRIPT}</script>"
-    )
+    queues = f'<a href="{safe(queue_page)}">Queues</a>' if queue_page else ""
+    header = f'{queues}{_SEARCH_BOX}<span id="link" role="status">snapshot</span>'
+    return _render_document(node, refresh, header, main, f"<script>{SCRIPT}</script>")
 
 
 def render_explanation(node: str, pod: str, text: str) -> str:
@@ -221,6 +222,7 @@ def _render_repaired_drift(messages: Sequence[str]) -> str:
 _LEGEND_PODS = 12  # with more pods, the pod table is their legend
 _EXPANDED_NUMA_ITEMS = 16  # with more NUMA nodes and allocations than this in all, their lists are collapsed
 _LEVEL_MARKS: Mapping[str, Literal["alarm", "doubt"]] = {"disturbed": "alarm", "unknown": "doubt"}
+_USE_LEGEND = {"awaited": "amber outline: reserved for a resize", "idle": "faded and struck out: idle SMT sibling"}
 _MARK_LEGEND = {"alarm": "red corner: interference detected", "doubt": "grey corner: interference not measured"}
 
 
@@ -274,6 +276,10 @@ def _render_legend(content: PageContent, owners_with_interference: Mapping[int, 
         items.append(f'<li class="soft">other colors: the pinned pods below{repeat}</li>')
     if any(owner.pooled for owner in cpus):
         items.append(f"<li>{render_colour_swatch('owner-0 pooled')}pale with a dashed border: pod shared pool</li>")
+    uses = {owner.use for owner in cpus}
+    items += [
+        f"<li>{render_colour_swatch(f'owner-0 {use}')}{text}</li>" for use, text in _USE_LEGEND.items() if use in uses
+    ]
     marks = {owner.mark for owner in owners_with_interference.values()}
     items += [f"<li>{render_colour_swatch(mark)}{text}</li>" for mark, text in _MARK_LEGEND.items() if mark in marks]
     return f'<ul class="legend" aria-label="Colours">{"".join(items)}</ul>'
@@ -289,21 +295,31 @@ def _render_numa_cards(content: PageContent) -> str:
     colours = {format_pod_name(pod): content.colours.get(pod["uid"], "") for pod in content.status["pods"]}
     nodes = content.status["numa"]
     items = len(nodes) + sum(len(each["held"]) for node in nodes for each in (node, *node["memory"]))
-    cards = "".join(_render_numa_card(node, colours, is_open=items <= _EXPANDED_NUMA_ITEMS) for node in nodes)
+    awaited = CPUSet.of(cpu for cpu, owner in content.owners.items() if owner.use == "awaited")
+    cards = "".join(_render_numa_card(node, colours, awaited, is_open=items <= _EXPANDED_NUMA_ITEMS) for node in nodes)
     return f'<section><h2>Allocations by NUMA node</h2><div class="nodes">{cards}</div></section>'
 
 
-def _render_numa_card(numa_node: Mapping[str, Any], colours: Mapping[str, str], *, is_open: bool) -> str:
-    """Render a bar for each resource of a NUMA node. A bar expands to the list of its owners."""
+def _render_numa_card(
+    numa_node: Mapping[str, Any], colours: Mapping[str, str], awaited: CPUSet, *, is_open: bool
+) -> str:
+    """Render a bar for each resource of a NUMA node. A bar expands to the list of its owners.
+
+    awaited: the CPUs that are reserved for resizes.
+    """
     every, reserved, shared = (CPUSet.parse(numa_node[key]) for key in ("cpus", "reserved", "shared"))
     number = numa_node["node"]
     owners = [(each["pod"], colours.get(each["pod"], ""), CPUSet.parse(each["cpus"])) for each in numa_node["held"]]
-    owners += [("shared pool (free)", "shared", shared), *([("reserved", "reserved", reserved)] if reserved else [])]
+    owners += [("reserved for a resize", "shared awaited", awaited & every)] if awaited & every else []
+    owners += [
+        ("shared pool (free)", "shared", shared - awaited),
+        *([("reserved", "reserved", reserved)] if reserved else []),
+    ]
     cpu_items = "".join(
         _render_cpu_item(f"node {number} {name}", f"{render_colour_swatch(colour)} {safe(name)}", cpus)
         for name, colour, cpus in owners
     )
-    free = get_free_amount(numa_node, "cpu")
+    free = get_free_amount(numa_node, "cpu") - len(awaited & every)
     bar = _render_stacked_bar([(colour, len(cpus)) for _, colour, cpus in owners])
     resources = {"cpu": (f"CPUs: {free} of {len(every)} free{bar}", cpu_items)} if every else {}
     for table in sorted(numa_node["memory"], key=lambda table: table["type"] != "memory"):

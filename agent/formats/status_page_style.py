@@ -63,6 +63,9 @@ text-decoration:inherit}.pods td.state-column{white-space:normal}
 .pod-column{width:var(--name-width)}.cpus-column{width:13%}.numa-column{width:6%}.memory-column{width:10%}.state-column{width:14%}
 .qos-column{width:10%}td.cpus-column{font-family:ui-monospace,Menlo,'DejaVu Sans Mono',monospace;font-size:13px}
 [data-cpus]{transition:background .1s}[data-cpus].on{background:color-mix(in srgb,var(--lit) 16%,transparent)}
+rect.idle{fill-opacity:.3}rect.idle+text{text-decoration:line-through}
+.map rect.awaited:not(.lit),svg.swatch rect.awaited{fill-opacity:.3;stroke:#e08a00;stroke-width:4;stroke-dasharray:none}
+.bar rect.shared.awaited{fill:#e08a00}
 .map rect.cpu{transition:opacity .12s}
 .focused .map rect.cpu:not(.lit){opacity:.22}
 .map rect.lit{stroke:var(--lit);stroke-width:3;stroke-dasharray:none}
@@ -72,7 +75,9 @@ footer{padding-bottom:26px;font-size:13px;color:var(--soft)}
 header{position:static}#find{order:1;width:100%}#find input{width:100%}.help{display:none}
 .nodes:has(>:nth-child(3)){grid-template-columns:none;grid-auto-flow:column;grid-auto-columns:80%;overflow-x:auto}
 .numa-column,.containers-column,.memory-column,.reason-column{display:none}
-.namespace{display:block;font-size:10px;line-height:12px;color:var(--soft);overflow:hidden;text-overflow:ellipsis}
+.pods th:has(.namespace){position:relative;padding-top:14px}
+.namespace{position:absolute;top:2px;max-width:calc(100% - 22px);
+font-size:10px;line-height:12px;color:var(--soft);overflow:hidden;text-overflow:ellipsis}
 .pod-column{width:50%}.cpus-column,.qos-column{width:24%}.state-column{width:26%}
 .pods,td.cpus-column{font-size:12px}.pods th,.pods td{padding-right:4px}.pods .pill{padding:0 5px;font-size:11px}}
 @media (prefers-reduced-motion:reduce){*{transition:none!important}}

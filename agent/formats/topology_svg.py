@@ -72,6 +72,7 @@ class CPUOwner:
     pooled: bool = False  # in a pod shared pool; drawn paler, with a dashed border
     mark: Literal["", "alarm", "doubt"] = ""  # the class of a triangle in the square's corner
     note: str = ""  # a line for the tooltip
+    use: Literal["", "idle", "awaited"] = ""  # allocated but left idle, or free but reserved for the owner's resize
 
     def __post_init__(self) -> None:
         if not _CLASS.fullmatch(self.css_class):
@@ -80,7 +81,7 @@ class CPUOwner:
     @property
     def classes(self) -> str:
         """The CSS classes for this owner's CPU squares and legend swatch."""
-        return f"{self.css_class} pooled" if self.pooled else self.css_class
+        return " ".join(filter(None, (self.css_class, "pooled" if self.pooled else "", self.use)))
 
 
 def render_svg(topology: Topology, owners: Mapping[int, CPUOwner] | None = None, *, legend: bool = True) -> str:

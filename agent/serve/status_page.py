@@ -25,6 +25,7 @@ class StatusPage:
 
     name: the node's display name.
     machine, interference: called each time the page is rendered.
+    queue_page: the URL of the queue page, if any.
     """
 
     def __init__(
@@ -33,7 +34,9 @@ class StatusPage:
         name: str,
         machine: Callable[[], Topology],
         interference: Callable[[], NodeInterference] = NodeInterference,
+        queue_page: str = "",
     ) -> None:
+        self._queue_page = queue_page
         self._snapshots = snapshots
         self._name = name
         self._machine = machine
@@ -52,7 +55,8 @@ class StatusPage:
 
     def _serve_page(self, request: Request) -> Response:
         number, body = self._get_cached_body()
-        return Response(render_page(self._name, body, self._format_version_tag(number)), HTML, headers=HEADERS)
+        page = render_page(self._name, body, self._format_version_tag(number), self._queue_page)
+        return Response(page, HTML, headers=HEADERS)
 
     def _serve_live_update(self, request: Request) -> Response:
         number, body = self._get_cached_body()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from agent.config.schema import ClientGroup, Config, PodResourcesSection
+from agent.config.schema import ClientGroup, Config, HTTPSection, PodResourcesSection, QueuesAPISection
 from agent.serve.podresources import Endpoint, RateLimit
 from agent.serve.sockets import SocketAccess
 from agent.serve.tls import ServerTLS
@@ -41,7 +41,15 @@ def node_service_socket_access(config: Config) -> SocketAccess:
 
 def status_page_url(config: Config) -> str:
     """Return the URL of the status page; empty if HTTP is disabled."""
-    section = config.http
+    return _format_page_url(config.http)
+
+
+def queue_page_url(config: Config) -> str:
+    """Return the URL of the queue page of the accountant inside the agent; empty if there is none."""
+    return _format_page_url(config.queues.api) if config.queues.enabled else ""
+
+
+def _format_page_url(section: HTTPSection | QueuesAPISection) -> str:
     address = section.address
     if address in ("", "0.0.0.0", "::"):
         address = "127.0.0.1" if address != "::" else "::1"

@@ -209,7 +209,7 @@ def test_page_shows_queue_tree_and_escapes_object_names(loop: ServingLoop, tmp_p
     assert "<script" not in page
     assert "&lt;script&gt;" in page
     for part in (
-        "over: queue leaf: cpu allocated 2 cores, limit 1 core",
+        "over: queue leaf: cpu allocated 2 CPUs, limit 1 CPU",
         "2 · quota",
         "every node accounted for",
         "Pending jobs (0)",

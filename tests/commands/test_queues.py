@@ -86,7 +86,7 @@ def test_resize_check_fails_if_the_queue_is_invalid() -> None:
 def test_rejected_resize_has_a_hint() -> None:
     result = run("check-resize", str(EXAMPLE), "--pod", "vision/serve", "--set", "main.cpu=12")
     assert "pod vision/serve (PodGroup serve), queue vision, cpu" in result.output
-    assert "2 cores more would fit" in result.output
+    assert "2 CPUs more would fit" in result.output
 
 
 def test_reclaim_command_reports_candidate_queues_and_victims() -> None:
@@ -120,7 +120,7 @@ def test_status_command_accepts_json_on_stdin() -> None:
         "items": [{"apiVersion": "scheduling.run.ai/v2", "kind": "Queue", "metadata": {"name": "a"}}],
     }
     result = run("status", "-", "--total", "cpu=64,memory=512Gi,gpu=8", text=json.dumps(queues))
-    assert "cpu 64 cores, memory 512 GiB, gpu 8 GPUs" in result.output
+    assert "cpu 64 CPUs, memory 512 GiB, gpu 8 GPUs" in result.output
 
 
 @pytest.mark.parametrize(

@@ -55,7 +55,7 @@ def test_healthy_page_shows_no_problems() -> None:
     page = page_outline(report_all_nodes(accountant()))
     assert [a["class"] for tag, a in page.elements if "pill" in a.get("class", "")] == ["pill good"]
     assert "every node accounted for" in page.text
-    assert "Total capacity: cpu 192 cores , memory 768 GiB , gpu 0 GPUs" in page.text
+    assert "Total capacity: cpu 192 CPUs , memory 768 GiB , gpu 0 GPUs" in page.text
     assert "Queues: 3 Nodes: 3 Reservations: 0" in page.text
     assert "Problems" not in page.text
     assert "Pending resize reservations" not in page.text
@@ -107,13 +107,14 @@ def test_problems_are_listed_and_escaped() -> None:
 
 def test_pods_without_queue_and_pods_in_unknown_queue_are_counted_separately() -> None:
     found = report_all_nodes(accountant(taken=replace(objects(), pod_groups=())))
-    assert "uncharged: 3 pods in no queue" in page_outline(found).text
+    assert "Pods in no queue: 3" in page_outline(found).text
+    assert "Problems" not in page_outline(found).text
 
 
 def test_page_highlights_exceeded_limit() -> None:
     page = page_outline(report_all_nodes(accountant(), cores=5))
     assert "1 limit or quota exceeded" in page.text
-    assert "over: queue leaf: cpu allocated 15 cores, limit 10 cores" in page.text
+    assert "over: queue leaf: cpu allocated 15 CPUs, limit 10 CPUs" in page.text
     assert bars(page, "held over") == [("width", 100.0)]
 
 
@@ -259,13 +260,13 @@ def test_pending_jobs_are_listed_with_their_queue_and_request() -> None:
     found.take_objects(objects(), 1, {"r": running, "w": waiting})
     text = activity_text(found)
     assert "Pending jobs (1)" in text
-    assert "prod/pg leaf 1 of 2 3 cores" in text
+    assert "prod/pg leaf 1 of 2 3 CPUs" in text
 
 
 @pytest.mark.parametrize(
     ("actual", "change"),
     [
-        ({"cpu": "2"}, "2 cores → 5 cores "),
+        ({"cpu": "2"}, "2 CPUs → 5 CPUs "),
         ({"cpu": "5", "memory": "6100Mi"}, "6.0 GiB → 0 B "),
         ({"cpu": "5"}, "same totals "),
         ({"cpu": "-1"}, ""),
@@ -276,7 +277,7 @@ def test_reported_resize_shows_its_old_and_new_size(actual: dict[str, str], chan
     document = json.loads(encode_report(delta("n0", 1, 2, u0=reported(5, "db")._replace(resize=ResizeState.DEFERRED))))
     document["pods"]["u0"] |= {"actual": actual, "requested": {"cpu": "5"}}
     found.take_report(decode_report(json.dumps(document).encode()), 1)
-    assert f"prod/db leaf n0 deferred {change}5 cores" in activity_text(found)
+    assert f"prod/db leaf n0 deferred {change}5 CPUs" in activity_text(found)
 
 
 def test_resize_on_node_without_agent_shows_the_size_in_its_status() -> None:
@@ -285,14 +286,14 @@ def test_resize_on_node_without_agent_shows_the_size_in_its_status() -> None:
     conditions = (PodCondition("PodResizePending", "True", "Deferred"),)
     status = PodStatus(phase="Running", conditions=conditions, container_statuses=(running,))
     found.take_objects(objects(), 1, {"r": replace(wanted, uid="r", name="r", node_name="n0", status=status)})
-    assert "prod/r leaf n0 deferred 2 cores → 6 cores 6 cores" in activity_text(found)
+    assert "prod/r leaf n0 deferred 2 CPUs → 6 CPUs 6 CPUs" in activity_text(found)
 
 
 def test_resize_that_a_node_reports_is_listed_until_it_completes() -> None:
     found = report_all_nodes(accountant())
     deferred = delta("n0", 1, 2, u0=reported(5, "<b>db")._replace(resize=ResizeState.DEFERRED))
     found.take_report(decode_report(encode_report(deferred)), 1)
-    assert "prod/<b>db leaf n0 deferred 5 cores" in activity_text(found)
+    assert "prod/<b>db leaf n0 deferred 5 CPUs" in activity_text(found)
     found.take_report(delta("n0", 2, 3, u0=reported(5, "<b>db")), 1)
     assert "Resizes in progress (0)" in activity_text(found)
 
@@ -323,7 +324,7 @@ def test_reservations_are_listed_with_remaining_amount_and_expiry() -> None:
     resize(found, "u0", 2, 4)
     text = page_outline(found).text
     assert "Pending resize reservations (1)" in text
-    assert re.search(r"prod/u0 leaf 2 cores 0 B \d\d:\d\d:\d\d UTC", text)
+    assert re.search(r"prod/u0 leaf 2 CPUs 0 B \d\d:\d\d:\d\d UTC", text)
     assert "Reservations: 1" in text
 
 

@@ -95,7 +95,7 @@ def test_status_output_lists_problems() -> None:
     ]
     snapshot = take_snapshot(decode_objects(documents), QueueOptions(), amounts(cpu=8000))
     text = "\n".join(status_lines(snapshot, violations(snapshot.shares, Profile.V0_18)))
-    assert "over: queue a: cpu allocated 3 cores, limit 2 cores" in text
+    assert "over: queue a: cpu allocated 3 CPUs, limit 2 CPUs" in text
     assert "uncharged: 1 pod in no queue" in text
     assert "rejected: queue lost: parent nowhere does not exist" in text
     assert "####" in text

@@ -59,7 +59,7 @@ def test_usage_bar_shows_allocation_and_fair_share_marker() -> None:
     [full] = [line for line in lines if "full" in line]
     assert "|" in full
     assert full.count("#") > 0
-    assert "2 cores" in full
+    assert "2 CPUs" in full
     [none] = [line for line in lines if "none" in line]
     assert "#" not in none
 
@@ -80,7 +80,7 @@ def test_reserved_column_appears_only_with_reservations() -> None:
     tree, shares = build(queues)[0], by_name([share(queues[0], allocated=amounts(cpu=1000, gpu=1))])
     head, cpu, gpu = (" ".join(line.split()) for line in tree_lines(tree, shares, {"leaf": CPUMemory(500, 0)}))
     assert head == "QUEUE PRIORITY RESOURCE ALLOCATED NON-PREEMPTIBLE RESERVED REQUESTED QUOTA FAIR SHARE LIMIT"
-    assert cpu.endswith(" 1 core 0 cores 0.5 cores 0 cores 1 core 0 cores 2 cores")
+    assert cpu.endswith(" 1 CPU 0 CPUs 0.5 CPUs 0 CPUs 1 CPU 0 CPUs 2 CPUs")
     assert gpu.endswith(" 1 GPU 0 GPUs 0 GPUs 1 GPU 0 GPUs 1 GPU"), (
         "the RESERVED cell is blank for GPUs, which cannot be resized"
     )

@@ -28,7 +28,7 @@ def test_exceeded_bounds_and_pods_without_queue_are_listed() -> None:
     found = report_all_nodes(accountant(), cores=5)
     found.take_report(delta("n0", 1, 2, u9=reported(1, "p9", group="")), 1)
     lines = list(accountant_lines(view(found)))
-    assert "over: queue leaf: cpu allocated 15 cores, limit 10 cores" in lines
+    assert "over: queue leaf: cpu allocated 15 CPUs, limit 10 CPUs" in lines
     assert "uncharged: 1 pod in no queue" in lines
 
 
@@ -38,4 +38,4 @@ def test_reserved_growth_is_shown_for_queue_and_its_ancestors() -> None:
     lines = [" ".join(line.split()) for line in accountant_lines(view(found))]
     for name in ("dept", "leaf"):
         [row] = [line for line in lines if line.startswith(f"{name} ")]
-        assert " 6 cores 6 cores 2 cores 6 cores " in row, "allocated, not preemptible, reserved, requested"
+        assert " 6 CPUs 6 CPUs 2 CPUs 6 CPUs " in row, "allocated, not preemptible, reserved, requested"

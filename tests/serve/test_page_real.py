@@ -214,3 +214,16 @@ def test_large_node_fits_three_screens_with_legible_map(tmp_path: Path, numa_nod
         )
         assert len(labels) == 256
         assert all(spare >= 2 and height >= 12 for spare, height in labels)
+
+
+def test_pod_name_has_no_gap_on_a_phone(agent: Agent, browser: Browser) -> None:
+    agent.manifest("db", pod_text("orders-db-0", "2"))
+    agent.until_pod("orders-db-0")
+    browser.call("POST", "/window/rect", {"width": 500, "height": 800})
+    browser.open(address(agent))
+    gap, is_above = browser.run(
+        "const start = document.querySelector('.name-start'), box = node => { const range = new Range(); "
+        "range.selectNode(node); return range.getBoundingClientRect(); }, text = box(start.lastChild); "
+        "return [box(start.nextSibling).left - text.right, start.firstChild.getBoundingClientRect().bottom <= text.top + 3]"
+    )
+    assert (abs(gap) < 1, is_above) == (True, True)

@@ -1,17 +1,26 @@
-"""How the queue table and the queue page show amounts: rounded memory, and the scale of a bar."""
+"""How the queue table and the queue page show amounts: rounded memory, CPUs, and the scale of a bar."""
 
 from __future__ import annotations
+
+import re
 
 from agent.model.byte_sizes import format_bytes
 from agent.model.queue import UNLIMITED, QueueShare, ResourceName, ResourceQuantities
 from agent.queues.rules.quantities import format_amount
 
+_CORES = re.compile(r"(?<=[0-9] )core(s?)\b")
+
+
+def replace_cores_with_cpus(text: str) -> str:
+    """Write "4 CPUs" for "4 cores". Messages in JSON keep KAI-Scheduler's word, which elsewhere means a physical core."""
+    return _CORES.sub(r"CPU\1", text) if " core" in text else text
+
 
 def format_rounded(resource: ResourceName, amount: float) -> str:
-    """Format an amount like `format_amount`, but with memory rounded: "23.4 GiB"."""
+    """Format an amount like `format_amount`, but with memory rounded, and in CPUs: "23.4 GiB", "4 CPUs"."""
     if resource is ResourceName.MEMORY and amount != UNLIMITED:
         return format_bytes(round(amount))
-    return format_amount(resource, amount)
+    return replace_cores_with_cpus(format_amount(resource, amount))
 
 
 def find_bar_scale(share: QueueShare, resource_index: int, total: ResourceQuantities, reserved: float = 0.0) -> float:

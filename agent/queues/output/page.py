@@ -20,7 +20,7 @@ from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, ResourceName, Re
 from agent.model.state import ResizeState
 from agent.queues.accounting.activity import ActiveResize, Activity
 from agent.queues.accounting.view import AccountantView
-from agent.queues.output.amounts import find_bar_scale, format_rounded
+from agent.queues.output.amounts import find_bar_scale, format_rounded, replace_cores_with_cpus
 from agent.queues.output.text import remark_lines, time_of_day
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory
 
@@ -88,18 +88,23 @@ HEADERS: Mapping[str, str] = {
 REFRESH_SECONDS = 15
 _OPEN_DEPTH = 2  # levels that are expanded initially
 _MAX_LISTED = 50
-_UNITS = (", cores", "", ", devices")  # shown in the column header instead of in every cell
+_UNITS = (", CPUs", "", ", devices")  # shown in the column header instead of in every cell
 _RESIZE_NOTE = (
     "A pod is charged at the larger of its old and new size until its resize completes. "
     "An infeasible resize is charged at the old size."
 )
 _FAILED_RESIZES = (ResizeState.INFEASIBLE, ResizeState.ERROR)
 _NO_ACTIVITY = Activity()
-_UNIT_WORDS = re.compile(r" (cores?|GPUs?)$")
+_NO_QUEUE = re.compile(r"uncharged: [0-9,]+ pods? in no queue")  # not a problem, so the summary counts them
+_UNIT_WORDS = re.compile(r" (CPUs?|GPUs?)$")
 
 
-def render_page(view: AccountantView, activity: Activity = _NO_ACTIVITY) -> str:
-    """Render the complete HTML document."""
+def render_page(view: AccountantView, activity: Activity = _NO_ACTIVITY, node_page: str = "") -> str:
+    """Render the complete HTML document.
+
+    node_page: the URL of the status page of the agent that hosts the accountant, if any.
+    """
+    link = f'<a href="{safe(node_page)}">Node status</a>' if node_page else ""
     shard = f"?shard={safe(view.part.name)}" if view.part.others else ""
     if view.part.others:
         activity = replace(activity, resizes=tuple(each for each in activity.resizes if each.queue in view.shares))
@@ -117,7 +122,7 @@ def render_page(view: AccountantView, activity: Activity = _NO_ACTIVITY) -> str:
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width,initial-scale=1">'
         f'<meta http-equiv="refresh" content="{REFRESH_SECONDS}"><title>Queues · pinfold</title><style>{STYLE}</style></head>'
-        f'<body><header><h1>Queues <span>pinfold</span></h1><span class="soft">as of {moment}</span></header>'
+        f'<body><header><h1>Queues <span>pinfold</span></h1><span class="soft">as of {moment}</span>{link}</header>'
         f"<main>{''.join(parts)}</main>"
         f'<footer>See also: <a href="v1/queues{shard}">JSON</a> · <a href="metrics">metrics</a> · '
         '<a href="readyz?verbose">health</a>. This page is read-only.</footer></body></html>\n'
@@ -158,6 +163,8 @@ def _render_summary(view: AccountantView, activity: Activity) -> str:
         f'<a href="#pending">Pending jobs</a>: <b>{len(activity.pending_jobs)}</b>',
         f'<a href="#resizes">Resizes in progress</a>: <b>{len(activity.resizes)}</b>',
     ]
+    if (unqueued := view.snapshot.unknown.get("")) is not None:
+        facts.append(f"Pods in no queue: <b>{unqueued.pods}</b>")
     if view.part.shard is not None:
         others = ", ".join(f'<a href="?shard={safe(name)}">{safe(name)}</a>' for name in view.part.others)
         facts.insert(0, f"Shard: <b>{safe(view.part.name)}</b>" + (f" (others: {others})" if others else ""))
@@ -166,7 +173,7 @@ def _render_summary(view: AccountantView, activity: Activity) -> str:
 
 
 def _render_problems(view: AccountantView) -> str:
-    lines = list(remark_lines(view))
+    lines = [line for line in remark_lines(view) if not _NO_QUEUE.fullmatch(line)]
     if not lines:
         return ""
     more = len(lines) - _MAX_LISTED
@@ -296,7 +303,7 @@ def _render_pending_jobs(activity: Activity) -> str:
             f"{len(job.pods) - len(job.held)} of {len(job.pods)}",
             _format_amounts(job.pending),
             f"{job.priority}, {'preemptible' if job.preemptible else 'non-preemptible'}",
-            safe(job.hindrance),
+            safe(replace_cores_with_cpus(job.hindrance)),
         )
         for job in jobs[:_MAX_LISTED]
     ]
@@ -344,7 +351,7 @@ def _render_evictions(activity: Activity) -> str:
             f'{safe(each.reclaimer)} <span class="soft">{safe(each.reclaimer_queue)}</span>',
             time_of_day(each.decided_seconds),
             f'<span class="pill{"" if each.phase is EvictionPhase.FINISHED else " warn"}">{each.phase}</span>',
-            f'<b>{safe(each.rule)}</b> <span class="soft">{safe(each.message)}</span>',
+            f'<b>{safe(each.rule)}</b> <span class="soft">{safe(replace_cores_with_cpus(each.message))}</span>',
         )
         for each in evictions[::-1][:_MAX_LISTED]
     ]

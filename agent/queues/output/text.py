@@ -5,8 +5,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
+from functools import wraps
+from typing import ParamSpec
 
 from agent.formats.table import Cell, FittedTable, TableLayout, Tone, fit_table
 from agent.model.plurals import format_count
@@ -20,7 +22,7 @@ from agent.model.queue import (
     UncheckedConstraint,
 )
 from agent.queues.accounting.view import AccountantView
-from agent.queues.output.amounts import find_bar_scale, format_rounded
+from agent.queues.output.amounts import find_bar_scale, format_rounded, replace_cores_with_cpus
 from agent.queues.rules.capacity import BoundViolation
 from agent.queues.rules.derivation import QueueRule, QueueStep
 from agent.queues.rules.fair_share import FairShares
@@ -36,6 +38,7 @@ from agent.queues.scheduler.simulation import SimulationOutcome
 from agent.queues.scheduler.snapshot import Snapshot
 from agent.queues.scheduler.turns import Work
 
+_P = ParamSpec("_P")
 _BAR, _BRIEF_BAR = 20, 10  # the width of a bar, in characters
 _MAX_CANDIDATES = 10  # candidate queues shown in a reclaim result
 _HEAD = ("QUEUE", "PRIORITY", "RESOURCE", "")
@@ -51,6 +54,16 @@ _LEGEND = {
     "NON-PREEMPTIBLE": "NON-PREEMPTIBLE: the part of ALLOCATED that cannot be preempted",
     "RESERVED": "RESERVED: admitted resizes that no node has reported yet",
 }
+
+
+def _in_cpus(format_lines: Callable[_P, Iterator[str]]) -> Callable[_P, Iterator[str]]:
+    """Decorate a function whose lines quote the messages of the queue rules, so that they count CPUs as the tables do."""
+
+    @wraps(format_lines)
+    def format_lines_in_cpus(*args: _P.args, **kwargs: _P.kwargs) -> Iterator[str]:
+        return map(replace_cores_with_cpus, format_lines(*args, **kwargs))
+
+    return format_lines_in_cpus
 
 
 def part_lines(part: Part) -> Iterator[str]:
@@ -87,6 +100,7 @@ def overview_lines(
     yield from table.lines
 
 
+@_in_cpus
 def trouble_lines(snapshot: Snapshot, found: Iterable[BoundViolation]) -> Iterator[str]:
     """Yield lines for exceeded limits and quotas, pods that count against no queue, rejected objects and notes."""
     for violation in found:
@@ -229,6 +243,7 @@ def _draw_allocation_bar(share: QueueShare, resource_index: int, total: Resource
     return "".join(drawn)
 
 
+@_in_cpus
 def resize_lines(answer: ResizeAnswer) -> Iterator[str]:
     """Yield the result of a resize check, and every limit and quota that was compared."""
     yield ("admitted: " if answer.allowed else "") + answer.message
@@ -248,6 +263,7 @@ _DECISIONS = {
 }
 
 
+@_in_cpus
 def answer_lines(answer: JobAnswer) -> Iterator[str]:
     """Yield the scheduler's decision for a job in the next cycle, with the reasons."""
     job, event = answer.job, answer.event
@@ -321,6 +337,7 @@ def _is_reclaimable(proposal: ReclaimProposal, queue: str) -> bool:
     return proposal.candidates[queue].allowed and (queue not in proposal.refusals or taken)
 
 
+@_in_cpus
 def simulation_lines(
     tree: QueueTree,
     outcome: SimulationOutcome,

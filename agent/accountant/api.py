@@ -61,6 +61,7 @@ class QueueAPI:
 
     forward: forwards a request from a standby replica to the leader; None if forwarding is disabled.
     get_evictions: returns the evictions of the agent that hosts the accountant.
+    node_page: the URL of that agent's status page.
     """
 
     def __init__(
@@ -70,7 +71,9 @@ class QueueAPI:
         counters: Counters,
         forward: Forward | None = None,
         get_evictions: Callable[[], tuple[Eviction, ...]] = tuple,
+        node_page: str = "",
     ) -> None:
+        self._node_page = node_page
         self._queries = queries
         self._service = service
         self._counters = counters
@@ -152,7 +155,7 @@ class QueueAPI:
         self._queries.require_leader()
         view = self._service.get_shard_view(_requested_shard(request))
         activity = replace(self._service.get_activity(view.part), evictions=self._get_evictions())
-        return Response(render_page(view, activity), HTML, headers=HEADERS)
+        return Response(render_page(view, activity, self._node_page), HTML, headers=HEADERS)
 
     async def _handle_report(self, request: Request) -> Response:
         """Handle a node report, and respond with the result in the `taken` field.

@@ -142,7 +142,9 @@ class QueueServer:
         find_local_pod: FindLocalPod = lambda name: None,
         local_node: str = "",
         get_evictions: Callable[[], tuple[Eviction, ...]] = tuple,
+        node_page: str = "",
     ) -> None:
+        self._node_page = node_page
         self.health_checks = HealthChecks()
         self.counters = Counters(QUEUE_SERIES)
         self.webhook: HTTPServer | None = None
@@ -234,7 +236,7 @@ class QueueServer:
     def _start_servers(self, forward: Forward | None) -> None:
         section, standby = self._section, self._replica.standby_reason
         queries = QueueQueries(self.service, standby, self._find_local_pod)
-        api = QueueAPI(queries, self.service, self.counters, forward, self._get_evictions)
+        api = QueueAPI(queries, self.service, self.counters, forward, self._get_evictions, self._node_page)
         self._stack.callback(api.close)
         health = health_routes(self.health_checks)
         self._serve_webhook(section.webhook, health, forward)

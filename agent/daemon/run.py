@@ -275,6 +275,7 @@ def _start_queue_server(
             loop,
             find_local_pod=lambda name: find_local_pod(get_snapshot().state, name),
             local_node=node_name(config),
+            node_page=status_page_url(config),
             get_evictions=lambda: reclaim.evictions if reclaim is not None else (),
         )
     )

@@ -36,6 +36,7 @@ from agent.formats.kubelet_files.show import (
     verdict_line,
     view,
 )
+from agent.formats.state import NewerStateError
 from agent.formats.status import encode_steps, render_steps
 from agent.node.state.direct_access import read_state, read_state_file
 from agent.node.state.store import NAME, StateStore
@@ -222,7 +223,11 @@ def _repair_offline(config: Path | None, flags: tuple[str, ...], root: Path | No
         state = read_state(directory / NAME)
         return encode_steps(plan_repair(managers, state.grants, state.pods, rules.policy_change_since(state)))
     with StateStore(directory) as store:
-        loaded = store.load(datetime.now(UTC)).state
+        _require_readable_state(store)
+        result = store.load(datetime.now(UTC))
+        for damaged in result.set_aside:
+            print_line(f"warning: {damaged.path}: {damaged.why}; moved to {damaged.kept_as}", err=True)
+        loaded = result.state
         if loaded is None:
             raise BadInputError(f"{store.path}: no state to repair", hint="start the agent, which creates the state")
         plan = plan_repair(managers, loaded.grants, loaded.pods, rules.policy_change_since(loaded))
@@ -230,6 +235,19 @@ def _repair_offline(config: Path | None, flags: tuple[str, ...], root: Path | No
         if after is not loaded:
             store.save(after)
         return encode_steps(plan.applied())
+
+
+def _require_readable_state(store: StateStore) -> None:
+    """Raise BadInputError if both state files are damaged, before `StateStore.load` would move them aside."""
+    try:
+        read_state(store.path)
+    except BadInputError as error:
+        if isinstance(error.__cause__, NewerStateError):
+            return  # `load` reports it
+        try:
+            read_state(store.previous_path)
+        except BadInputError:
+            raise error from None
 
 
 command.add_command(import_command)

@@ -8,9 +8,11 @@ from pathlib import Path
 
 import click
 
+from agent.commands.group import CommandGroup
 from agent.commands.options import add_config_options, parse_config_overrides, require_finite
 from agent.commands.output import print_line
 from agent.commands.release import format_release_changes
+from agent.commands.undo import explain_failure
 from agent.config.load import load
 from agent.errors import AgentError, BadInputError
 from agent.kube.access import AccessError
@@ -73,7 +75,7 @@ class CleanupRejectedError(CleanupTimeoutError):
     hint = "change the policy or quota that rejects the pods, and repeat the command"
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def command() -> None:
     """Unpin the containers on all nodes of a cluster after uninstalling pinfold.
 
@@ -119,11 +121,15 @@ def clean_node(timeout: float, config: Path | None, flags: tuple[str, ...]) -> i
         for line in format_release_changes(result):
             print_line(line)
         if result["failed"]:
+            print_line("the cleanup is incomplete, and the state is kept: correct the failures, and repeat the command")
             return 1
-        for name in _STATE_FILES:
-            (directory / name).unlink(missing_ok=True)
-        for report in remove_node_reports(server, node_name(values), _warn_of_kept_annotations):
-            print_line(f"removed: {report}")
+        with explain_failure("the containers are unpinned, but the cleanup is incomplete: repeat the command"):
+            for name in _STATE_FILES:
+                with suppress(FileNotFoundError):
+                    (directory / name).unlink()
+                    print_line(f"removed: {directory / name}")
+            for report in remove_node_reports(server, node_name(values), _warn_of_kept_annotations):
+                print_line(f"removed: {report}")
     _warn_of_pods_with_tokens(server, node_name(values))
     print_line(f"node {node_name(values)} is released: {format_count(len(result['changes']), 'cgroup')} changed")
     return 0
@@ -223,6 +229,7 @@ def _delete_agents(server: HTTPClient, cleanups: list[Object], namespace: str) -
         cleanups = _list_in_namespace(server, CLEANUP, namespace)
     for each in _list_in_namespace(server, AGENTS, namespace):
         delete_daemonset(server, each)
+        print_line(f"deleted: DaemonSet {namespace}/{each['metadata']['name']}")
 
 
 def _require_pods_admitted(server: HTTPClient, cleanups: list[Object]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -13,6 +13,7 @@ import click
 
 from agent.commands.options import add_config_options, parse_config_overrides
 from agent.commands.output import print_line
+from agent.commands.undo import undo_on_failure
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.kubelet.merged import read_kubelet_config
 from agent.config.load import DEFAULT_PATH, load
@@ -50,6 +51,7 @@ from agent.migration.settings import (
 )
 from agent.model.plurals import format_count
 from agent.model.pod import Pod
+from agent.node.state import file_names
 from agent.node.state.direct_access import read_state, read_state_file
 from agent.node.state.store import StateStore
 from agent.policy.reconcile.adoption import select_complete_records
@@ -167,20 +169,27 @@ def import_command(
     plan = plan_repair(rules.managers, imported.grants, records, rules.policy_change_from(None))
     for line in render_steps(encode_steps(plan)):
         print_line(line)
+    state_directory = Path(values.state.directory)
     if apply_:
-        with StateStore(Path(values.state.directory)) as store:
-            known = save_imported_state(
+        paths = _list_imported_files(state_directory, drop_in if whole else None, directory)
+        with StateStore(state_directory) as store, undo_on_failure(paths):
+            is_new = save_imported_state(
                 store, rules, KubeletCheckpointState(files, imported, records, uids), full_migration=whole
             )
+            if whole:
+                _save_settings(drop_in, settings)
+                replace_kubelet_checkpoints(state_directory, directory, files)
         named = format_count(len(records), "pod")
-        print_line(f"{'written' if known else 'unchanged'}: {values.state.directory}, {named} identified by name")
+        print_line(f"{'written' if is_new else 'unchanged'}: {values.state.directory}, {named} identified by name")
     if whole:
-        _migrate_settings_and_checkpoints(values, drop_in, settings, directory, files, apply_=apply_)
+        _print_migration(values, drop_in, settings, directory, files, apply_=apply_)
     elif apply_:
         print_line(
             "next: set the kubelet's cpuManagerPolicy: none and memoryManagerPolicy: None, and move or delete these files:"
         )
         print_line(unwrapped(" ".join(str(directory / name) for name in MANAGER_FILES if (directory / name).exists())))
+    if not apply_:
+        print_line("nothing was changed (add --apply to import)")
     return 1 if plan.waiting else 0
 
 
@@ -237,7 +246,26 @@ def _report_nothing_to_import(directory: Path, state_directory: Path) -> int:
     )
 
 
-def _migrate_settings_and_checkpoints(
+def _list_imported_files(state_directory: Path, drop_in: Path | None, kubelet_directory: Path) -> Iterator[Path]:
+    """Yield the files that an import writes, in that order.
+
+    drop_in: the file for the kubelet's settings; None if only the state is written.
+    """
+    yield from (state_directory / name for name in (file_names.PREVIOUS_STATE, file_names.STATE, file_names.MODE))
+    if drop_in is not None:
+        yield drop_in
+        yield from (state_directory / BACKUP_DIRECTORY / name for name in MANAGER_FILES)
+        yield from (kubelet_directory / name for name in MANAGER_FILES)
+
+
+def _save_settings(drop_in: Path, settings: Mapping[str, Any]) -> None:
+    if settings:
+        drop_in.parent.mkdir(parents=True, exist_ok=True)
+        earlier = read_yaml(drop_in)[0] if drop_in.exists() else {}
+        write_file_atomically(drop_in, format_settings_yaml({**earlier, **settings}).encode(), 0o644)
+
+
+def _print_migration(
     config: Config,
     drop_in: Path,
     settings: Mapping[str, Any],
@@ -246,21 +274,12 @@ def _migrate_settings_and_checkpoints(
     *,
     apply_: bool,
 ) -> None:
-    """Save the kubelet's settings in pinfold's configuration, and replace its checkpoints.
-
-    apply_: if false, print the steps without performing them.
-    """
+    """Print the settings and the checkpoints that the migration has written, or without `apply_`, would write."""
     if settings:
-        if apply_:
-            drop_in.parent.mkdir(parents=True, exist_ok=True)
-            earlier = read_yaml(drop_in)[0] if drop_in.exists() else {}
-            write_file_atomically(drop_in, format_settings_yaml({**earlier, **settings}).encode(), 0o644)
         print_line(
             f"{'written' if apply_ else 'would write'}: {drop_in}, with these kubelet settings: {', '.join(settings)}"
         )
     kept = Path(config.state.directory) / BACKUP_DIRECTORY
-    if apply_:
-        replace_kubelet_checkpoints(Path(config.state.directory), directory, files)
     for name in switched_off(files):
         print_line(
             f"{'replaced' if apply_ else 'would replace'}: {directory / name} (new policy: none; backup directory: {kept})"

@@ -9,7 +9,8 @@ from typing import Any
 import click
 
 from agent.commands.options import add_config_options, parse_config_overrides
-from agent.commands.output import print_line
+from agent.commands.output import print_line, print_lines
+from agent.commands.undo import explain_failure, undo_on_failure
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.load import load
 from agent.config.schema import Config
@@ -98,7 +99,7 @@ def export_command(
       pinfold checkpoint export --kubelet-version 1.36 --apply
       pinfold checkpoint export --kubelet-version 1.37 --to /tmp/files
     """
-    values = load(config, parse_config_overrides(flags)).config if mode is not None else Config()
+    values = load(config, parse_config_overrides(flags)).config if mode or config or flags else Config()
     state = read_state(state_path or Path(values.state.directory))
     minor = parse_minor_version(kubelet_version) or 0
     kubelet, theirs = Kubelet(Path()), dict[str, Any]()
@@ -133,16 +134,24 @@ def export_command(
                 f"no kubelet was found that uses {target}: {kubelet.problem}",
                 hint="set node.kubeletRoot to the kubelet's --root-dir, or add --force",
             )
-        write_checkpoints(target, files, print_line, force=force, is_rollback=True)
-        reset_cgroups_for_kubelet(values, state, kubelet, print_line, apply_=True)
-        if state_path is None:
-            write_file_atomically(Path(values.state.directory) / HANDED_BACK, encode_export_marker(state))
+        _write_all_or_none(target, files, force=force, is_rollback=True)
+        with explain_failure("the checkpoints are written, but the export is incomplete: repeat the command"):
+            reset_cgroups_for_kubelet(values, state, kubelet, print_line, apply_=True)
+            if state_path is None:
+                write_file_atomically(Path(values.state.directory) / HANDED_BACK, encode_export_marker(state))
         _print_kubelet_settings(
             "next: set the kubelet's cpuManagerPolicy and the other keys below, then start the kubelet:", settings
         )
     else:
-        write_checkpoints(target, files, print_line, force=force, is_rollback=False)
+        _write_all_or_none(target, files, force=force, is_rollback=False)
     return 1 if made.refused else 0
+
+
+def _write_all_or_none(target: Path, files: Mapping[str, bytes], *, force: bool, is_rollback: bool) -> None:
+    lines: list[str] = []
+    with undo_on_failure(target / name for name in files):
+        write_checkpoints(target, files, lines.append, force=force, is_rollback=is_rollback)
+    print_lines(lines)
 
 
 def _print_file_sizes(prefix: str, files: Mapping[str, bytes]) -> None:

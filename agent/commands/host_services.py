@@ -11,6 +11,7 @@ import click
 
 from agent.commands.options import add_config_options, parse_config_overrides
 from agent.commands.output import print_document, print_line, print_lines
+from agent.commands.undo import undo_on_failure
 from agent.config.load import ConfigError, load
 from agent.config.schema import Config
 from agent.daemon.backends import parse_parent_cgroup_path
@@ -92,9 +93,13 @@ def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool
         wanted, notes = drop_ins(cpus, version, needed), notes + conflicts
     changes = drop_in_files.plan_drop_in_changes(directory, wanted, every_path(), MARK)
     done = mode != "plan"
+    if output == "text" and not directory.is_dir():
+        print_line(f"warning: {directory} is a new directory; check that systemd reads this --directory", err=True)
+    after: list[str] = []
     if done:
-        drop_in_files.apply_drop_in_changes(changes)
-    after = list_systemd_reload_commands(changes, loaded) if done else []
+        with undo_on_failure(change.path for change in changes):
+            drop_in_files.apply_drop_in_changes(changes)
+            after = list_systemd_reload_commands(changes, loaded)
     if output == "json":
         files = [{"path": str(each.path), "change": str(each.verb), "content": each.content} for each in changes]
         print_document(json.dumps({"applied": done, "files": files, "next": after, "warnings": notes}, indent=2))

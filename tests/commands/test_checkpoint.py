@@ -6,6 +6,7 @@ import json
 import shutil
 from contextlib import nullcontext
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -22,7 +23,7 @@ from tests.daemon.test_devices import ALL, GPU
 from tests.node.host.scripted_host import ScriptedHost, goal
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.serve.kubelets import Kubelet, serving
-from tests.support.files import copy_fixture
+from tests.support.files import copy_fixture, fail_rename
 from tests.support.shared import SHARED
 from tests.support.states import small_state
 
@@ -438,3 +439,34 @@ def test_plan_says_what_pods_with_devices_would_lose(tmp_path, capsys, flags, de
         code, out, _ = run(capsys, "import", "--plan", *options, *settings)
     assert (code, "pinfold docs devices" in out or "remove that key" in out) == (0, bool(warning))
     assert warning in out
+
+
+def list_files(directory):
+    paths = (path for name in ("etc", "state", "node/var") for path in (directory / name).rglob("*"))
+    return {path: path.read_bytes() for path in paths if path.is_file() and path.suffix != ".pid"}
+
+
+@pytest.mark.parametrize("command", ["import", "export"])
+def test_migration_whose_write_fails_changes_no_file(tmp_path, capsys, monkeypatch, command):
+    options = create_node_to_migrate(tmp_path)
+    if command == "export":
+        assert run(capsys, "import", "--apply", *options)[0] == 0
+        options = (*options, "--kubelet-version=1.36", "--to", tmp_path / "etc")
+    else:
+        options = (*options, "--apply")
+    before = list_files(tmp_path)
+    for failing in count():
+        with monkeypatch.context() as patch:
+            fail_rename(patch, failing)
+            status, out, err = run(capsys, command, *options)
+        if status == 0:
+            break
+        assert (list_files(tmp_path), "written" in out, "nothing was changed" in err) == (before, False, True)
+    assert failing >= 2
+
+
+def test_repair_of_a_damaged_state_leaves_it_in_place(tmp_path, capsys):
+    (tmp_path / "pinfold_state").write_text("damaged")
+    status, _, err = run(capsys, "repair", "--apply", *SETTINGS, "--set", f"state.directory={tmp_path}")
+    assert (status, f"{tmp_path}/pinfold_state: " in err) == (2, True)
+    assert (tmp_path / "pinfold_state").read_text() == "damaged"

@@ -19,7 +19,7 @@ from agent.config.load import ConfigError
 from agent.model.cpuset import CPUSet
 from agent.node.host_services import FILE_NAME, HOST_UNITS, MARK, DropInError
 from tests.support.agents import TWO_SOCKETS, pod_text, running
-from tests.support.files import copy_fixture
+from tests.support.files import copy_fixture, fail_rename
 
 V2 = {
     f"system/{unit}.d/{FILE_NAME}": f"{MARK}\n[{part}]\nAllowedCPUs=0,16\n"
@@ -229,3 +229,14 @@ def test_systemd_accepts_the_generated_files(host: Host, version: int) -> None:
     broken = place / f"{units[0]}.d" / FILE_NAME
     broken.write_text(broken.read_text().replace("CPUs=", "Wrong=").replace("CPUAffinity=", "Wrong="))
     assert "Unknown key" in verify()  # proves that systemd read the files
+
+
+@pytest.mark.parametrize("is_update", [False, True])
+def test_write_that_fails_midway_changes_no_file(host: Host, monkeypatch, is_update: bool) -> None:
+    if is_update:
+        host.run("--apply")
+        host.values["reservedSystemCPUs"] = "1"
+    before = host.files()
+    fail_rename(monkeypatch, 2)
+    assert host.run("--apply").exception.hint.endswith("nothing was changed")
+    assert (host.files(), host.systemd.exists()) == (before, is_update)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import itertools
 import os
 from collections.abc import Mapping
 from functools import cache
@@ -41,3 +43,15 @@ def copy_fixture(fixture: Path, target: Path) -> Path:
 @cache
 def _read_fixture(fixture: Path) -> dict[str, bytes]:
     return {str(path.relative_to(fixture)): path.read_bytes() for path in fixture.rglob("*") if path.is_file()}
+
+
+def fail_rename(monkeypatch, number: int) -> None:
+    """Make one atomic replacement of a file fail, as on a full disk. The first one has the number 0."""
+    rename, calls = os.rename, itertools.count()
+
+    def rename_or_fail(source, target):
+        if next(calls) == number:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(target))
+        rename(source, target)
+
+    monkeypatch.setattr(os, "rename", rename_or_fail)

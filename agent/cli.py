@@ -8,9 +8,11 @@ import os
 import signal
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 
 import click
 
+from agent.commands.environment import SOCKET_VARIABLE, find_ignored_variables
 from agent.commands.group import CommandGroup
 from agent.commands.output import format_hint, print_line, print_lines
 from agent.errors import AgentError
@@ -118,6 +120,7 @@ def cli() -> None:
       pinfold occupancy --watch
       pinfold explain --help
     """
+    print_lines((f"warning: {warning}" for warning in find_ignored_variables(os.environ)), err=True)
 
 
 def main(args: list[str] | None = None) -> None:
@@ -178,6 +181,8 @@ def _print_error(error: AgentError) -> None:
 
     prefix = ERROR_PREFIX if is_journal_stream(sys.stderr) else ""
     first, *others = error.lines
+    if (socket := os.environ.get(SOCKET_VARIABLE)) and first.startswith(f"{Path(socket)}: "):
+        error.hint = f"{error.hint}; this path is from {SOCKET_VARIABLE}".removeprefix("; ")
     lines = [labelled("pinfold: ", f"error: {first}"), *others, *([format_hint(error.hint)] if error.hint else [])]
     print_lines((prefix + line for line in lines), err=True)
 

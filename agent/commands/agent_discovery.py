@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import os
+import socket
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from agent.commands.environment import SOCKET_VARIABLE
+from agent.commands.output import print_line
 from agent.errors import AgentError
 from agent.serve.control_client import CONTROL_SOCKET
 
-SOCKET_VARIABLE = "PINFOLD_SOCKET"
 PODRESOURCES_SOCKET = Path("/run/pinfold/pod-resources/kubelet.sock")
 CONTROL_NAME = "control.sock"  # relative to the directory of `pinfold run --directory`
 PODRESOURCES_NAME = "pod-resources/kubelet.sock"
 NODE_NAME = "node.sock"
 CONFIG_NAME = "config.yaml"
+SETTINGS_NAME = "config.d/directory.yaml"
+_LINK_PATTERN = "directory*"  # up to 0.4.0, the only link was `directory`
 
 
 def find_control_socket() -> Path:
@@ -29,7 +34,7 @@ def find_control_socket() -> Path:
 
 def find_podresources_socket() -> Path:
     """Return the PodResources socket of the running agent."""
-    directory = None if _socket_may_exist(PODRESOURCES_SOCKET) else find_agent_directory()
+    directory = _select_agent_directory(PODRESOURCES_SOCKET)
     return PODRESOURCES_SOCKET if directory is None else directory / PODRESOURCES_NAME
 
 
@@ -75,13 +80,13 @@ def find_accountant() -> str | None:
     return None
 
 
-def _socket_may_exist(socket: Path) -> bool:
+def _socket_may_exist(path: Path) -> bool:
     """Return whether a socket exists.
 
     If access is denied, return True, so that the connection attempt fails with a hint about permissions.
     """
     try:
-        return socket.exists()
+        return path.exists()
     except PermissionError:
         return True
 
@@ -91,8 +96,24 @@ def find_config(explicit_path: Path | None) -> Path | None:
 
     explicit_path: the value of --config. If None, use the configuration of an agent started by `pinfold run --directory`, if any.
     """
-    directory = None if explicit_path is not None or _socket_may_exist(CONTROL_SOCKET) else find_agent_directory()
-    return explicit_path if directory is None else directory / CONFIG_NAME
+    if explicit_path is not None:
+        return explicit_path
+    directory = _select_agent_directory(CONTROL_SOCKET)
+    return None if directory is None else directory / CONFIG_NAME
+
+
+def _select_agent_directory(installed_socket: Path) -> Path | None:
+    """Return the directory of the trial agent that the commands connect to, or None if they connect to another agent."""
+    chosen = os.environ.get(SOCKET_VARIABLE)
+    if not chosen:
+        return None if _socket_may_exist(installed_socket) else find_agent_directory()
+    directory = Path(chosen).parent
+    if os.path.isfile(directory / SETTINGS_NAME):  # noqa: PTH113 - never raises
+        return directory
+    if not _socket_may_exist(Path(chosen)):
+        advice = "correct or unset it; the default paths are used"
+        print_line(f"warning: {SOCKET_VARIABLE} is {chosen}, which does not exist: {advice}", err=True)
+    return None
 
 
 def _read_configured_socket_path() -> Path:
@@ -108,36 +129,57 @@ def _read_configured_socket_path() -> Path:
     return CONTROL_SOCKET
 
 
-def _get_agent_symlink_path() -> Path:
-    """Return the path of the per-user symlink to the directory of `pinfold run --directory`."""
+def _get_link_directory() -> Path:
+    """Return the per-user directory with a symlink for each `pinfold run --directory`."""
     caches = Path(os.environ.get("XDG_CACHE_HOME", ""))
-    return (caches if caches.is_absolute() else Path.home() / ".cache") / "pinfold" / "directory"
+    return (caches if caches.is_absolute() else Path.home() / ".cache") / "pinfold"
+
+
+def _read_links() -> dict[Path, Path]:
+    """Return the directory of each link, newest first."""
+    directories = {}
+    with contextlib.suppress(OSError, RuntimeError):  # no home directory
+        for link in sorted(_get_link_directory().glob(_LINK_PATTERN), reverse=True):
+            with contextlib.suppress(OSError):  # its agent has just stopped
+                directories[link] = link.readlink()
+    return directories
 
 
 def find_agent_directory() -> Path | None:
-    """Return the directory of the running `pinfold run --directory`, or None if there is none."""
-    with contextlib.suppress(OSError, RuntimeError):  # no home directory
-        directory = _get_agent_symlink_path().readlink()
-        return directory if (directory / CONTROL_NAME).exists() else None
-    return None
+    """Return the directory of the running `pinfold run --directory` that started last, or None if there is none."""
+    candidates = [path for path in _read_links().values() if os.path.lexists(path / CONTROL_NAME)]
+    if len(candidates) > 1:  # an agent that was killed leaves its link and its socket
+        candidates = [path for path in candidates if _is_listening(path / CONTROL_NAME)] or candidates
+    return candidates[0] if candidates else None
+
+
+def _is_listening(path: Path) -> bool:
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.setblocking(False)  # the backlog of a hung agent can be full
+        try:
+            probe.connect(os.fspath(path))
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+    return True
 
 
 @contextmanager
 def register_agent_directory(directory: Path) -> Iterator[None]:
     """Create a per-user symlink to an agent's directory, so that other commands find the agent. Remove the symlink on exit.
 
-    If several agents are running, commands connect to the one that started last.
+    The caller must be the only agent in that directory.
     """
+    link = None
     with contextlib.suppress(OSError, RuntimeError):
-        link = _get_agent_symlink_path()
+        for old_link, old_directory in _read_links().items():
+            if old_directory == directory or not os.path.lexists(old_directory):
+                old_link.unlink(missing_ok=True)
+        link = _get_link_directory() / f"directory.{time.time_ns():020}.{os.getpid()}"
         link.parent.mkdir(parents=True, exist_ok=True)
-        new = link.with_name(f"{link.name}.{os.getpid()}")
-        new.unlink(missing_ok=True)
-        new.symlink_to(directory)
-        new.replace(link)
+        link.symlink_to(directory)
     try:
         yield
     finally:
-        with contextlib.suppress(OSError, RuntimeError):
-            if _get_agent_symlink_path().readlink() == directory:
-                _get_agent_symlink_path().unlink()
+        if link is not None:
+            with contextlib.suppress(OSError):
+                link.unlink()

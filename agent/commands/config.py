@@ -11,8 +11,9 @@ import click
 import yaml
 
 from agent.commands.agent_discovery import find_config
+from agent.commands.config_reload import reload
 from agent.commands.group import CommandGroup
-from agent.commands.options import add_config_options, add_socket_option, parse_config_overrides
+from agent.commands.options import add_config_options, add_sample_option, parse_config_overrides
 from agent.commands.output import add_output_option, print_document, print_line, print_lines, print_result
 from agent.config.kubelet.locate import SETTINGS_HINT
 from agent.config.load import LoadedConfig, load
@@ -25,13 +26,13 @@ from agent.model.byte_sizes import format_bytes
 from agent.model.machine import CPUTopology
 from agent.model.pod import MEMORY, is_hugepages
 from agent.model.quantity import ZERO
-from agent.node.machine.capture import open_sysroot
+from agent.node.machine.capture import open_sample_machine, open_sysroot
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
 from agent.policy.managers import Managers, isolcpus_warning, start, why_nothing_is_pinned
 from agent.policy.topologymanager.options import TopologyScope
-from agent.serve.control_client import ControlClient
 from agent.setup.ignored import find_ignored_settings
+from agent.setup.ineffective import find_path_mistakes
 from agent.setup.kubelet.settings import discover_kubelet, load_with_kubelet_defaults
 from agent.setup.managers import POD_LEVEL_MANAGERS, compute_reserved_resources, manager_config, node_capacity
 
@@ -86,27 +87,31 @@ def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, outp
     type=click.Path(path_type=Path),
     help="Read the machine topology from a sysfs capture (directory or archive).",
 )
-def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int:
+@add_sample_option
+def check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample: bool = False) -> int:
     """Check whether the agent would start with this configuration, on this machine or on a sysfs capture.
 
     The check also fails if the agent would ignore a setting or a file, for example because its name is misspelt.
 
-    Without --sysroot, the configured sockets, groups, certificates, cgroups and directories are also checked. Nothing is
-    changed.
+    Without --sysroot and --sample, the configured sockets, groups, certificates, cgroups and directories are also checked.
+    Nothing is changed.
 
     \b
     Example:
       pinfold config check --config ./config.yaml
     """
+    if sample and root is not None:
+        raise click.UsageError("--sample and --sysroot cannot be used together")
+    is_local = root is None and not sample
     loaded = load_with_kubelet_defaults(find_config(config), parse_config_overrides(flags))
-    found = list(config_errors(loaded.config)) if root is None else []
+    found = list(config_errors(loaded.config)) if is_local else []
     for warning in config_warnings(loaded):
         print_line(f"warning: {warning}", err=True)
-    if root is None and (problem := check_nri_support(loaded.config)) is not None:
+    if is_local and (problem := check_nri_support(loaded.config)) is not None:
         print_lines([f"warning: enforcement.nri: {problem}", f" hint: {problem.hint}"], err=True)
     lines: list[str] = []
     warnings: list[str] = []
-    with open_sysroot(root if root is not None else Path(loaded.config.node.root)) as directory:
+    with open_sample_machine() if sample else open_sysroot(root or Path(loaded.config.node.root)) as directory:
         try:
             lines += describe_config_effects(loaded, directory, warnings.append)
         except AgentError as error:
@@ -118,10 +123,20 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
         print_lines([f"error: {first}", *others, *([f" hint: {fault.hint}"] if fault.hint else [])], err=True)
     if found:
         raise found[0]
-    print_lines(lines)
+    print_lines((*lines, *_describe_sources(loaded, is_local=is_local)))
     for warning in warnings:
         print_line(f"warning: {warning}", err=True)
     return 0
+
+
+def _describe_sources(loaded: LoadedConfig, *, is_local: bool) -> Iterator[str]:
+    """Yield what was checked, which may not be what the user has in mind."""
+    yield f"files: {', '.join(map(str, loaded.files)) or f'none, because {loaded.path} does not exist'}"
+    if is_local and loaded.config.node.root != "/":
+        yield f"machine: {loaded.config.node.root} (node.root)"
+    yield from (f"note: {note}" for note in loaded.overridden)
+    if is_local:  # a path may still be created before the agent starts
+        yield from (f"note: {note}" for note in find_path_mistakes(loaded))
 
 
 @command.command("kubelet")
@@ -145,24 +160,7 @@ def show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
     return 0
 
 
-@command.command()
-@add_socket_option
-def reload(socket: Path) -> int:
-    """Make the running agent reload its configuration files.
-
-    If the files are invalid, the command prints the error and the previous configuration stays in effect. The agent logs any
-    changes that require a restart.
-
-    \b
-    Example:
-      pinfold config reload
-    """
-    client = ControlClient(socket)
-    client.call("reload", {})
-    for pod in client.call("status", {})["pods"]:
-        if why := pod.get("notPinned"):
-            print_line(f"pod {pod['namespace']}/{pod['name']} is not pinned: {why}")
-    return 0
+command.add_command(reload)
 
 
 def describe_config_effects(

@@ -79,7 +79,8 @@ def command(
     now = datetime.now(UTC)
     path = output or Path(f"pinfold-gather-{now:%Y%m%d-%H%M%S}.tar.gz")
     loaded = load(find_config(config), parse_config_overrides(flags))
-    if click.get_current_context().get_parameter_source("socket") is not ParameterSource.COMMANDLINE:
+    origin = click.get_current_context().get_parameter_source("socket")
+    if origin is ParameterSource.DEFAULT or (origin is ParameterSource.ENVIRONMENT and (config or flags)):
         socket = Path(loaded.config.control.socket)
     archive = SupportArchive(max_bytes)
     collector = _BundleCollector(archive, loaded.config, None if no_redact else Redaction(secrets.token_bytes(32)))

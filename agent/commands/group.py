@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import click
 
+from agent.commands.output import print_line
+
 
 class CommandGroup(click.Group):
     """A command group that suggests similar names for an unknown command.
@@ -21,4 +23,18 @@ class CommandGroup(click.Group):
             typed = args[0].lower()
             similar = [name for name in names if typed and name.startswith(typed)] or get_close_matches(typed, names, 1)
             ctx.fail(f"no such command: {args[0]}" + (f"; did you mean {' or '.join(similar)}?" if similar else ""))
-        return super().resolve_command(ctx, args)
+        name, command, rest = super().resolve_command(ctx, args)
+        if command is not None and not ctx.resilient_parsing:
+            _warn_of_single_dashes(command, rest)
+        return name, command, rest
+
+
+def _warn_of_single_dashes(command: click.Command, arguments: list[str]) -> None:
+    """Warn of a long option with one dash. click reads `-namespace=a` as `-n amespace=a`, and reports `-apply` as `-a`."""
+    options = {option for parameter in command.params for option in (*parameter.opts, *parameter.secondary_opts)}
+    for argument in arguments:
+        if argument == "--":
+            return
+        written = argument.partition("=")[0]
+        if written.startswith("-") and f"-{written}" in options:
+            print_line(f"warning: {written} is read as {written[:2]}; did you mean -{written}?", err=True)

@@ -18,7 +18,7 @@ from agent.client import connect, get_occupancy, watch_occupancy
 from agent.commands.agent_discovery import find_node_socket
 from agent.commands.options import add_namespace_option
 from agent.commands.output import add_output_option, print_document, print_line, print_result, terminal_width
-from agent.commands.pods import add_filename_option, read_pod_names, resolve_pod_name
+from agent.commands.pods import add_filename_option, read_pod_names, resolve_pod_name, warn_of_unused_name
 from agent.errors import AgentError
 from agent.formats.occupancy_text import format_occupancy, format_report_pods
 from agent.process.own_pod import SEE_AGENT_LOG, hint_for_deployment
@@ -38,6 +38,14 @@ class _PodFilter:
 
     def __bool__(self) -> bool:
         return bool(self.names) or self.namespace is not None or self.queue is not None
+
+    def warn_of_unused_names(self, report: Mapping[str, Any]) -> None:
+        """Say if no pod has the queue or the namespace, which may be misspelt."""
+        pods = (*report["pods"].values(), *report.get("pending", ()))
+        if self.queue:
+            warn_of_unused_name("queue", self.queue, pods)
+        if self.namespace and not self.names:
+            warn_of_unused_name("namespace", self.namespace, pods)
 
     def apply(self, report: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the report with only the matching pods. Raises NoSuchPodError if a named pod is not in it."""
@@ -96,6 +104,7 @@ def command(
     with connect(socket) as node:
         try:
             report = get_occupancy(node)  # unlike a watch, this call fails if the agent is not running
+            selected.warn_of_unused_names(report)
             if not watch:
                 _print_report(selected.apply(report), output, is_filtered=bool(selected))
                 return

@@ -9,7 +9,8 @@ from typing import Any, TypeVar
 
 import click
 
-from agent.commands.agent_discovery import SOCKET_VARIABLE, find_control_socket
+from agent.commands.agent_discovery import find_control_socket
+from agent.commands.environment import SOCKET_VARIABLE
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
@@ -41,6 +42,12 @@ def add_socket_option(function: _F) -> _F:
 def add_namespace_option(function: _F) -> _F:
     """Add the option `-n NAMESPACE` to a command, as the parameter `namespace`."""
     return click.option("-n", "--namespace", metavar="NAMESPACE", help="The namespace of the pods.")(function)
+
+
+def add_sample_option(function: _F) -> _F:
+    """Add the option `--sample` to a command, as the parameter `sample`."""
+    text = "Use a sample machine with 32 CPUs in two NUMA nodes, as `pinfold run --sample` does."
+    return click.option("--sample", is_flag=True, help=text)(function)
 
 
 def require_finite(context: click.Context, option: click.Parameter, number: float) -> float:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 
+from agent.commands.output import print_line
 from agent.errors import BadInputError
 from agent.file_sizes import FileTooLargeError, check_file_size
 from agent.formats.pod_names import KINDS, full_names, similar_pod
@@ -33,6 +34,13 @@ def resolve_pod_name(name: str, namespace: str | None, known_names: set[str], wh
     raise NoSuchPodError(
         f"pod {candidates[-1]} not found {where}", hint=similar_pod(candidates[-1], known_names) or None
     )
+
+
+def warn_of_unused_name(field: str, name: str, pods: Iterable[Mapping[str, Any]]) -> None:
+    """Say if a filter selects no pod because none has this name in its `field`, which is "namespace" or "queue"."""
+    used = sorted({pod[field] for pod in pods} - {""})
+    if used and name not in used:
+        print_line(f"note: no pod on this node is in {field} {name}; use one of {', '.join(used)}", err=True)
 
 
 def add_filename_option(function: _F) -> _F:

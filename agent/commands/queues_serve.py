@@ -30,6 +30,7 @@ from agent.queues.accounting.election import ElectionOptions, address_from_ident
 from agent.serve.loop import SWITCH_SECONDS, ServingLoop
 from agent.setup.descriptors import accountant_connection_limits, reserve_descriptors
 from agent.setup.ignored import find_ignored_settings
+from agent.setup.ineffective import find_ineffective_settings
 from agent.setup.sources import build_connection_settings, read_pod_namespace, resolve_apiserver_connection
 
 _log = logging.getLogger("pinfold")
@@ -52,7 +53,7 @@ def command(config: Path | None, flags: tuple[str, ...], verbose: bool) -> int:
     """
     configure_logging(verbose=verbose)
     loaded = load(config, parse_config_overrides(flags))
-    for problem in find_ignored_settings(loaded):
+    for problem in (*find_ignored_settings(loaded), *find_ineffective_settings(loaded)):
         log_event(_log, logging.WARNING, "configuration", problem=problem)
     serve(loaded.config)
     gc.freeze()  # skip the interpreter's final garbage collection at exit

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import fcntl
 import os
 import shlex
 import shutil
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import Any
 from zlib import crc32
@@ -20,13 +21,17 @@ from agent.commands.agent_discovery import (
     CONTROL_NAME,
     NODE_NAME,
     PODRESOURCES_NAME,
-    SOCKET_VARIABLE,
+    SETTINGS_NAME,
     find_control_socket,
     register_agent_directory,
 )
+from agent.commands.environment import SOCKET_VARIABLE
 from agent.commands.output import print_lines
+from agent.commands.undo import SavedFile
+from agent.config.files import find_config_files
 from agent.config.load import load
 from agent.config.schema import HTTPSection
+from agent.config.yaml_file import ConfigError, read_yaml
 from agent.daemon.run import run
 from agent.errors import AgentError, BadInputError
 from agent.formats.terminal_text import unwrapped
@@ -34,10 +39,12 @@ from agent.model.cpuset import CPUSet
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.machine.capture import open_sample_machine
 from agent.node.machine.topology import read_topology
+from agent.node.state.store import StateLockedError, lock_holder_pid
 from agent.setup.servers import status_page_url
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 SAMPLE_NAME = "sample-machine"  # the subdirectory that contains the sample machine's sys/ and proc/
+_CREATED_NAMES = (CONFIG_NAME, "example.yaml", "state", "pod-resources", SAMPLE_NAME)
 _MAX_SOCKET_PATH_BYTES = 107  # the size of sun_path in unix(7), without the terminating NUL
 CONFIG = """\
 # Configuration of the agent in this directory. After editing it, run `pinfold config reload`.
@@ -161,14 +168,15 @@ def format_startup_message(directory: Path, status_page: str, *, is_enforcing: b
 def write_settings(directory: Path, settings: Mapping[str, Any], overrides: Mapping[str, Any] | None = None) -> None:
     """Write settings to config.d/directory.yaml, so that every command can read them.
 
-    settings: values by dotted key. Keys that config.yaml sets are skipped.
+    settings: values by dotted key. Keys that config.yaml or another drop-in sets are skipped.
     overrides: the values of `--set`, which also override config.yaml.
     """
-    own: object = None
-    with contextlib.suppress(yaml.YAMLError, ValueError):  # the agent reports the error when it loads the file
-        own = yaml.safe_load((directory / CONFIG_NAME).read_bytes())
+    own = []
+    with contextlib.suppress(ConfigError):  # the agent reports the error when it loads the files
+        paths = find_config_files(None, directory / CONFIG_NAME).read
+        own = [read_yaml(path)[0] for path in paths if path != directory / SETTINGS_NAME]
     nested: dict[str, Any] = {}
-    defaults = [(key, value) for key, value in settings.items() if not _has_dotted_key(own, key)]
+    defaults = [(key, value) for key, value in settings.items() if not any(_has_dotted_key(file, key) for file in own)]
     for key, value in (*defaults, *copy.deepcopy(dict(overrides or {})).items()):
         *sections, name = key.split(".")
         place = nested
@@ -180,7 +188,7 @@ def write_settings(directory: Path, settings: Mapping[str, Any], overrides: Mapp
     try:
         (directory / "config.d").mkdir(exist_ok=True)
         text = SETTINGS + yaml.safe_dump(nested, sort_keys=False)
-        (directory / "config.d" / "directory.yaml").write_text(text, encoding="utf-8")
+        (directory / SETTINGS_NAME).write_text(text, encoding="utf-8")
     except OSError as error:
         raise BadInputError(f"{error.filename}: {error.strerror}", hint="choose a writable directory") from error
 
@@ -201,8 +209,68 @@ def run_agent_in_directory(
 
     sample: simulate the sample machine. A directory that has done so once keeps doing so, because its state requires it.
 
-    Raises BadInputError if `sample` is set and the directory has the state of another machine.
+    Raises BadInputError if `sample` is set and the directory has the state of another machine, and StateLockedError if
+    another agent is running there. A start that fails leaves the directory as it was.
     """
+    with _claim_directory(directory) as keep_changes:
+        _start_agent(directory, config, overrides, keep_changes, sample=sample)
+
+
+@contextlib.contextmanager
+def _claim_directory(directory: Path) -> Iterator[Callable[[], None]]:
+    """Lock the directory. On exit, undo what a start has written there, unless the yielded function has been called."""
+    with contextlib.ExitStack() as lock, contextlib.ExitStack() as undo:
+        manifests = directory / "manifests"
+        missing = [path for path in (manifests, *manifests.parents) if not os.path.lexists(path)]
+        try:
+            manifests.mkdir(parents=True, exist_ok=True)
+            lock.enter_context(_lock_directory(manifests, directory))  # the agent itself locks state.directory
+            if (directory / "state").is_dir():  # an agent that was started in another way has only this lock
+                with _lock_directory(directory / "state", directory):
+                    pass
+            settings = SavedFile.read(directory / SETTINGS_NAME)
+        except OSError as error:
+            raise BadInputError(f"{error.filename}: {error.strerror}", hint="choose a writable directory") from error
+        created = [directory / name for name in _CREATED_NAMES if not os.path.lexists(directory / name)]
+        undo.callback(_undo_start, settings, created, missing)
+
+        def keep_changes() -> None:
+            undo.pop_all()
+
+        yield keep_changes
+
+
+@contextlib.contextmanager
+def _lock_directory(path: Path, agent_directory: Path) -> Iterator[None]:
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as cause:
+            error = StateLockedError(agent_directory, lock_holder_pid(agent_directory / "state"))
+            error.hint = "use the agent that is running there, stop it, or choose another --directory"
+            raise error from cause
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _undo_start(settings: SavedFile, created: list[Path], created_directories: list[Path]) -> None:
+    with contextlib.suppress(OSError):
+        settings.restore()
+    for path in (*created, *created_directories):
+        with contextlib.suppress(OSError):
+            if path in created and path.name in (SAMPLE_NAME, "state"):
+                shutil.rmtree(path)
+            elif path.is_dir():
+                path.rmdir()  # keeps what the user has put there meanwhile
+            else:
+                path.unlink()
+
+
+def _start_agent(
+    directory: Path, config: Path | None, overrides: dict[str, Any], on_started: Callable[[], None], *, sample: bool
+) -> None:
     has_sample = (directory / SAMPLE_NAME).is_dir()
     if sample and not has_sample and (directory / "state").exists():
         raise BadInputError(
@@ -230,6 +298,7 @@ def run_agent_in_directory(
     enforces = loaded.config.enforcement.backend_traits.enforces_allocations
 
     def show_next_steps() -> None:
+        on_started()
         print_lines(format_startup_message(directory, status_page_url(loaded.config), is_enforcing=enforces))
 
     try:

@@ -7,11 +7,13 @@ from pathlib import Path
 
 import click
 
-from agent.commands.output import print_document, print_lines, serialize_json_or_yaml, terminal_width
+from agent.commands.agent_discovery import find_config
+from agent.commands.options import add_sample_option
+from agent.commands.output import print_document, print_line, print_lines, serialize_json_or_yaml, terminal_width
 from agent.formats.topology_json import render_json
 from agent.formats.topology_svg import render_svg
 from agent.formats.topology_text import render_lines
-from agent.node.machine.capture import open_sysroot
+from agent.node.machine.capture import open_sample_machine, open_sysroot
 from agent.node.machine.devices import list_devices
 from agent.node.machine.topology import read_topology
 
@@ -27,10 +29,11 @@ Examples:
 @click.option(
     "--sysroot",
     type=click.Path(exists=True, path_type=Path),
-    default=Path("/"),
     metavar="DIR|ARCHIVE",
-    help="Read the topology from a capture: a directory or tar archive that contains sys/ and proc/.  [default: this machine]",
+    help="Read the topology from a capture: a directory or tar archive that contains sys/ and proc/.  "
+    "[default: this machine, or the one that a trial agent simulates]",
 )
+@add_sample_option
 @click.option(
     "-o",
     "--output",
@@ -39,13 +42,15 @@ Examples:
     show_default=True,
     help="Output format: a text tree, JSON or YAML with all details, or an SVG diagram.",
 )
-def command(sysroot: Path, output: str) -> None:
+def command(sysroot: Path | None, output: str, sample: bool = False) -> None:
     """Show the sockets, NUMA nodes, caches and CPUs of the machine, as read from sysfs.
 
     The output includes the memory and hugepages of each NUMA node, NUMA distances, the NUMA node of each network interface,
     GPU and NVMe drive, and notes about unusual topologies.
     """
-    with open_sysroot(sysroot) as root:
+    if sample and sysroot is not None:
+        raise click.UsageError("--sample and --sysroot cannot be used together")
+    with open_sample_machine() if sample else open_sysroot(sysroot or _find_machine()) as root:
         topology, devices = read_topology(root), list_devices(root)
     if output == "text":
         print_lines(render_lines(topology, terminal_width(), devices))
@@ -54,3 +59,16 @@ def command(sysroot: Path, output: str) -> None:
     else:
         text = render_json(topology, devices)
         print_document(text if output == "json" else serialize_json_or_yaml("yaml", json.loads(text)) + "\n")
+
+
+def _find_machine() -> Path:
+    """Return the root directory of the machine that the other commands show."""
+    if (config := find_config(None)) is None:
+        return Path("/")
+    from agent.config.single_keys import read_keys
+
+    root = Path(str(read_keys(config, ["node.root"]).get("node.root", "/")))
+    if root != Path("/"):
+        note = f"the agent in {config.parent} simulates this machine; to see the real one, add --sysroot /"
+        print_line(f"note: {note}", err=True)
+    return root

@@ -9,6 +9,8 @@ from pathlib import Path
 
 from agent.config.yaml_file import ConfigError
 
+DROP_IN_DIRECTORY = "config.d"
+TRIAL_SETTINGS = f"{DROP_IN_DIRECTORY}/directory.yaml"  # written by `pinfold run --directory`
 _CONFIG_LIKE = re.compile(r"[^.]+|.*\.(ya?ml(\.txt)?|ymal|yam|yal|json|toml|conf|config|cfg|ini)", re.I | re.DOTALL)
 _NOT_CONFIG = re.compile(r"[.#].*|.*~|(readme|license|notes)(\..*)?", re.I | re.DOTALL)
 
@@ -28,7 +30,7 @@ def find_config_files(path: Path | None, default: Path, substitute: Path | None 
     substitute: a file to read instead of the main file.
     """
     main = path if path is not None else default
-    directory = main.parent / "config.d"
+    directory = main.parent / DROP_IN_DIRECTORY
     try:
         first = [substitute or main] if substitute is not None or path is not None or main.exists() else []
         # not glob(), which treats an unreadable directory as empty

@@ -38,6 +38,9 @@ class LoadedConfig:
     inherited: the dotted keys, down to map entries, whose values come from the kubelet config.
     unread_files: files that look like configuration, but are not read because of their names.
     blank_sections: the optional sections that are off because their key has no value, as in `nri:`.
+    path: the main file, which may not exist.
+    files: the files that were read, in order of increasing precedence.
+    overridden: one sentence for each value that a later file replaces with another one, or removes.
     """
 
     config: Config
@@ -47,6 +50,9 @@ class LoadedConfig:
     inherited: frozenset[str] = frozenset()
     unread_files: tuple[Path, ...] = ()
     blank_sections: tuple[str, ...] = ()
+    path: Path = DEFAULT_PATH
+    files: tuple[Path, ...] = ()
+    overridden: tuple[str, ...] = ()
 
     def find_key_origin(self, key: str) -> str:
         """Return where a key was set: "FILE:LINE", "flag" or "default".
@@ -77,6 +83,7 @@ def load(
     warnings: list[str] = []
     blanks: dict[str, str] = {}
     inherited: set[str] = set()
+    overridden: list[str] = []
     files = find_config_files(path, DEFAULT_PATH, substitute)
     for file in files.read:
         document, lines = read_yaml_lines(file)
@@ -85,10 +92,16 @@ def load(
         if document.get("kind") == "KubeletConfiguration":
             hint = f"set kubeletConfig: {file} in pinfold's configuration"
             raise ConfigError(f"{file}: this is a kubelet config, not a pinfold configuration", hint=hint)
+        merged = _merge_sections(values, document)
+        overridden += (
+            f"{origins[key]}: {key} has no effect, because {file} overrides it"
+            for key in _find_replaced_keys(values, merged)
+            if key in origins
+        )
         origins = {key: where for key, where in origins.items() if not _is_overridden(key, document)}
         origins |= {key: f"{file}:{each.line}" for key, each in lines.items()}
         blanks |= {key: origins[key] for key, each in lines.items() if each.is_blank}
-        values = _merge_sections(values, document)
+        values = merged
     given = {**values, **(flags or {})}
     own = frozenset(key.split(".")[0] for key in given)
     kubelet_file, kubelet_directory = (
@@ -112,7 +125,27 @@ def load(
     except ValidationError as error:
         raise ConfigError(*_format_errors(error, origins), hint=_suggest_key_spelling(error)) from error
     blank_sections = tuple(_find_blank_sections(config, origins, blanks))
-    return LoadedConfig(config, origins, tuple(warnings), own, frozenset(inherited), files.unread, blank_sections)
+    return LoadedConfig(
+        config,
+        origins,
+        tuple(warnings),
+        own,
+        frozenset(inherited),
+        files.unread,
+        blank_sections,
+        path or DEFAULT_PATH,
+        files.read,
+        tuple(overridden),
+    )
+
+
+def _find_replaced_keys(before: Mapping[str, Any], after: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+    """Yield the dotted key of each value in `before` that is missing or different in `after`."""
+    for key, value in before.items():
+        if isinstance(value, Mapping) and isinstance(after.get(key), Mapping):
+            yield from _find_replaced_keys(value, after[key], f"{prefix}{key}.")
+        elif key not in after or after[key] != value:
+            yield f"{prefix}{key}"
 
 
 def _filter_origins_to_present_keys(origins: Mapping[str, str], values: Mapping[str, Any]) -> dict[str, str]:
@@ -205,6 +238,9 @@ def _suggest_key_spelling(error: ValidationError) -> str | None:
     if dotted := next((key for key in unknown if "." in key and _find_most_similar_key(key) == key), ""):
         section, _, name = dotted.rpartition(".")
         return f"use nested YAML keys: write `{section}:`, then `{name}:` indented on the next line"
+    for key in unknown:
+        if (places := _find_keys_named(key.rpartition(".")[2])) and not _find_most_similar_key(key, cutoff=0.9):
+            return f"check the indentation: did you mean {' or '.join(places)}?"
     meant = [found for key in unknown if (found := _find_most_similar_key(key))]
     return f"did you mean {', '.join(meant)}? see `pinfold docs configuration` for all keys" if meant else None
 
@@ -279,7 +315,18 @@ def _find_enclosing_collection_path(key: str) -> tuple[str, ...]:
     return tuple(steps)
 
 
-def _find_most_similar_key(key: str) -> str:
+def _find_keys_named(name: str, schema: Any = Config, prefix: str = "") -> list[str]:
+    """Return the dotted keys of all sections that end in this name."""
+    keys = []
+    for key, field_info in schema.model_fields.items():
+        if key == name:
+            keys.append(prefix + key)
+        if _is_section(inner := _unwrap_type_annotation(field_info.annotation)):
+            keys += _find_keys_named(name, inner, f"{prefix}{key}.")
+    return keys
+
+
+def _find_most_similar_key(key: str, cutoff: float = 0.75) -> str:
     """Return the valid key of the same section that is most similar to this key, or "" if none is similar."""
     *sections, name = key.split(".")
     schema: Any = Config
@@ -289,7 +336,7 @@ def _find_most_similar_key(key: str) -> str:
         if not _is_section(schema):
             return ""
     known = {each.lower(): each for each in schema.model_fields}
-    found = difflib.get_close_matches(name.lower(), known, n=1, cutoff=0.75)
+    found = difflib.get_close_matches(name.lower(), known, n=1, cutoff=cutoff)
     return ".".join([*sections, known[found[0]]]) if found else ""
 
 

@@ -7,29 +7,29 @@ from __future__ import annotations
 
 import logging
 import stat
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from agent.config.compare import find_differing_keys
 from agent.config.files import find_config_files
 from agent.config.kubelet.keys import KUBELET_KEYS
 from agent.config.load import DEFAULT_PATH, LoadedConfig, load
-from agent.config.schema import Config, Section
+from agent.config.schema import Config
+from agent.daemon.preflight import config_warnings
 from agent.daemon.rules import ConfiguredRules, is_reloadable
 from agent.errors import AgentError
 from agent.formats.safe_text import visible
 from agent.log import log_event
-from agent.model.cpuset import CPUSet
 from agent.model.problems import Problem, ProblemKind
-from agent.model.quantity import Quantity
 from agent.process.bounded_calls import BoundedCalls
 from agent.process.own_pod import hint_for_deployment
 from agent.setup.ignored import find_ignored_settings
 
 _log = logging.getLogger("pinfold")
-_DIFFERS = "the configuration files differ from the running configuration"
+DIFFERS = "the configuration files differ from the running configuration"
 _MAX_KEYS = 10
 _IN_POD = "wait for the rollout, or apply the change with Helm or `kubectl apply -k`"
 
@@ -58,7 +58,7 @@ class ConfigWatch:
         flags: Mapping[str, Any],
         apply_defaults: Callable[[Config], Config] = lambda config: config,
     ) -> None:
-        self.rules = ConfiguredRules(loaded.config, self._load_for_reload, apply_defaults)
+        self.rules = ConfiguredRules(loaded.config, self._load_for_reload, apply_defaults, self._list_remarks)
         self._path, self._flags, self._apply_defaults = path, flags, apply_defaults
         self._applied = self._offered = loaded  # a reload can still reject what it has read
         self._reading = _Reading(loaded)
@@ -89,6 +89,12 @@ class ConfigWatch:
         self._reading = _Reading(self._offered)
         return self._offered.config
 
+    def _list_remarks(self) -> list[str]:
+        """Return what the user should know about the files that were last reloaded."""
+        return [f"warning: {warning}" for warning in config_warnings(self._offered)] + [
+            f"note: {note}" for note in self._offered.overridden
+        ]
+
     def _read_if_changed(self) -> _Reading:
         """Runs in another thread, and changes nothing."""
         last = self._reading
@@ -104,7 +110,7 @@ class ConfigWatch:
             advice = hint_for_deployment(
                 on_host="correct the files, and verify them with `pinfold config check`", in_pod=_IN_POD
             )
-            return visible(f"{_DIFFERS}: they are invalid: {error} ({advice})")
+            return visible(f"{DIFFERS}: they are invalid: {error} ({advice})")
         wanted = self._reading.loaded
         inherited = set(KUBELET_KEYS) - wanted.own - self._applied.own
         keys = find_differing_keys(self.rules.running_config(), self._apply_defaults(wanted.config))
@@ -120,31 +126,6 @@ def _stamp_files(path: Path | None) -> tuple[object, ...] | None:
     return files, *((each.st_ino, each.st_size, each.st_mtime_ns, each.st_ctime_ns) for each in stats)
 
 
-def find_differing_keys(running: Config, wanted: Config) -> list[str]:
-    """Return the dotted keys whose values differ in meaning. A map, a list, or a section that is added or removed is one key."""
-    return list(_compare_sections(_normalize(running), _normalize(wanted), ""))
-
-
-def _normalize(config: Config) -> Config:
-    """Return the configuration with one spelling for equal CPU lists and reservations, and with implied sections."""
-    amounts = {
-        key: {name: str(Quantity.parse(text).number) for name, text in getattr(config, key).items()}
-        for key in ("systemReserved", "kubeReserved")
-    }
-    resources = config.podResources.model_copy(update={"upstream": config.upstream})
-    cpus = str(CPUSet.parse(config.reservedSystemCPUs))
-    return config.model_copy(update={**amounts, "reservedSystemCPUs": cpus, "podResources": resources})
-
-
-def _compare_sections(running: Section, wanted: Section, prefix: str) -> Iterator[str]:
-    for key in type(running).model_fields:
-        old, new = getattr(running, key), getattr(wanted, key)
-        if isinstance(old, Section) and isinstance(new, Section):
-            yield from _compare_sections(old, new, f"{prefix}{key}.")
-        elif old != new:
-            yield prefix + key
-
-
 def _format_difference(keys: Sequence[str]) -> str:
     if not keys:
         return ""
@@ -154,4 +135,4 @@ def _format_difference(keys: Sequence[str]) -> str:
         if all(map(is_reloadable, keys))
         else "restart the agent, for example with `systemctl restart pinfold`"
     )
-    return f"{_DIFFERS}: {names} ({hint_for_deployment(on_host=on_host, in_pod=_IN_POD)})"
+    return f"{DIFFERS}: {names} ({hint_for_deployment(on_host=on_host, in_pod=_IN_POD)})"

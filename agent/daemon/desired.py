@@ -6,7 +6,7 @@ every iteration until they are in effect. While a change is pending, the agent i
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Protocol
 
@@ -23,6 +23,9 @@ class RulesSource(Protocol):
 
     def reload(self) -> NodeRules:
         """Re-read the configuration and the topology. On error, raise AgentError and keep the previous configuration."""
+
+    def describe_reload(self) -> Mapping[str, Sequence[str]]:
+        """Return the keys that the last reload changed (`applied`) or could not change (`needsRestart`), and `remarks`."""
 
     def rediscover(self) -> NodeRules:
         """Re-read the topology and the kubelet's settings.
@@ -68,6 +71,10 @@ class DesiredSettings:
         except AgentError as error:
             self._problems.report("configuration", error)
             raise
+
+    def describe_reload(self) -> Mapping[str, Sequence[str]]:
+        """Return the response to a successful reload; see `RulesSource`."""
+        return {} if self._source is None else self._source.describe_reload()
 
     def invalidate_machine(self) -> None:
         """Mark the machine topology as stale, so that `apply` reads it again."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from agent.config.compare import find_differing_keys
 from agent.config.schema import Config
 from agent.daemon.state import LoopOptions, NodeRules
 from agent.log import log_event
@@ -53,6 +54,7 @@ class ConfiguredRules:
     config: the configuration at startup.
     load_config: re-reads the configuration.
     apply_defaults: adds the defaults inherited from the kubelet; called again by `rediscover` in case they have changed.
+    list_remarks: returns the warnings and notes about the configuration that `load_config` returned last.
     Raises AgentError if the configuration is invalid for this machine.
     """
 
@@ -61,7 +63,10 @@ class ConfiguredRules:
         config: Config,
         load_config: Callable[[], Config],
         apply_defaults: Callable[[Config], Config] = lambda config: config,
+        list_remarks: Callable[[], Sequence[str]] = tuple,
     ) -> None:
+        self._list_remarks = list_remarks
+        self._applied_keys: Sequence[str] = ()
         self.loaded, self._config = config, apply_defaults(config)
         self._load = load_config
         self._apply_defaults = apply_defaults
@@ -74,11 +79,19 @@ class ConfiguredRules:
         config = _merge_reloadable_settings(self._config, wanted)
         fingerprint = _read_machine_fingerprint(config)
         self.rules = build_rules(read_machine(config), config)
+        self._applied_keys = find_differing_keys(self._config, config)
         self.loaded, self._config, self._fingerprint = loaded, config, fingerprint
         for section in RELOADABLE_KEYS:
             if config.model_dump(include={section}) != wanted.model_dump(include={section}):
                 log_event(_log, logging.WARNING, "needs a restart", section=section)
         return self.rules
+
+    def describe_reload(self) -> Mapping[str, Sequence[str]]:
+        return {
+            "applied": self._applied_keys,
+            "needsRestart": find_differing_keys(self._config, self._apply_defaults(self.loaded)),
+            "remarks": self._list_remarks(),
+        }
 
     def running_config(self) -> Config:
         """Return the configuration in effect, with the kubelet's current defaults."""

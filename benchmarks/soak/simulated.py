@@ -160,6 +160,10 @@ class World:
 
     reload = rediscover = rules
 
+    def describe_reload(self) -> dict[str, list[str]]:
+        """Return no keys, because the simulation has no configuration files."""
+        return {}
+
     def has_machine_changed(self) -> bool:
         """Return False, because the simulation never misses a hotplug event."""
         return False

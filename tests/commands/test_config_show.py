@@ -61,8 +61,9 @@ def test_policy_name_with_wrong_case_gets_a_suggestion(capsys: pytest.CaptureFix
     ids=["no policy", "all reserved", "some assignable"],
 )
 def test_config_check_reports_when_no_pod_can_be_pinned(
-    capsys: pytest.CaptureFixture[str], settings: tuple[str, ...], why: str
+    capsys: pytest.CaptureFixture[str], settings: tuple[str, ...], why: str, tmp_path, monkeypatch
 ) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))  # hides the user's trial agents
     flags = [word for setting in settings for word in ("--set", setting)]
     status, out, _ = run(capsys, "check", "--sysroot", str(FIXTURES / "two-socket-smt"), *flags)
     assert status == 0

@@ -60,7 +60,8 @@ def test_pod_argument_selects_pods_in_text_and_json(agent: Agent, capsys) -> Non
     assert ([pod["name"] for pod in report["pods"].values()], report["totals"]["cpu"]) == (["db"], "32")
     status, text = occupancy(capsys, *socket, "db", "-n", "other")
     assert (status, "did you mean default/db?" in text) == (2, True)
-    assert occupancy(capsys, *socket, "-n", "other") == (0, "no pods\n")
+    note = "note: no pod on this node is in namespace other; use one of default"
+    assert occupancy(capsys, *socket, "-n", "other") == (0, f"no pods\n{note}\n")
 
 
 def test_json_output_is_a_valid_report(agent: Agent, capsys) -> None:

@@ -8,6 +8,7 @@ import sys
 import tarfile
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -17,19 +18,27 @@ from agent.commands.agent_discovery import (
     CONTROL_SOCKET,
     PODRESOURCES_SOCKET,
     find_agent_directory,
+    find_config,
     find_control_socket,
     find_podresources_socket,
     register_agent_directory,
 )
-from agent.commands.run_directory import find_free_port, prepare_directory, write_settings
+from agent.commands.run_directory import (
+    build_directory_settings,
+    find_free_port,
+    prepare_directory,
+    unpack_sample_machine,
+    write_settings,
+)
 from agent.config.load import load
 from agent.config.schema import HTTPSection
 from agent.model.cpuset import CPUSet
 from tests.node.machine.sysfs_machines import EXAMPLE_ARCHIVE
-from tests.support.agents import PATIENCE_SECONDS, pod_text, running
-from tests.support.forked import PINFOLD, start_process
+from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, pod_text, running
+from tests.support.forked import PINFOLD, run_pinfold, start_process
 from tests.support.marks import real_as_root
 from tests.support.ports import reserve_port
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -102,6 +111,85 @@ def test_most_recently_started_agent_is_found(directory: Path) -> None:
     with register_agent_directory(others[0]), register_agent_directory(others[1]):
         assert find_agent_directory() == others[1]
     assert find_agent_directory() is None
+
+
+@contextmanager
+def sample_agent(directory: Path):
+    log = directory.with_suffix(".log")
+    with log.open("wb") as stream:
+        command = [*PINFOLD, "run", f"--directory={directory}", "--sample", "--set=http.port=0"]
+        process = start_process(command, stream, stream)
+    try:
+        wait_until(lambda: "The agent is running" in log.read_text(), log.read_text)
+        yield process
+    finally:
+        process.kill()
+        process.wait()
+
+
+def list_contents(directory: Path):
+    """Return what a start may write. The running agent writes its state, and its sockets have no content."""
+    paths = (path for path in directory.rglob("*") if "state" not in path.relative_to(directory).parts)
+    return {path: (path.stat().st_mtime_ns, path.is_file() and path.read_bytes()) for path in paths}
+
+
+@pytest.mark.long
+def test_running_agent_is_still_found_after_other_starts_and_stops(
+    directory: Path, tmp_path: Path, monkeypatch
+) -> None:
+    with sample_agent(directory):
+        before = list_contents(directory)
+        second = run_pinfold("run", "--directory", directory, "--sample")
+        assert (second.returncode, "locked by another pinfold" in second.stderr) == (3, True)
+        assert (list_contents(directory), find_agent_directory()) == (before, directory)
+        for stop in ("terminate", "kill"):
+            with sample_agent(tmp_path / stop) as other:
+                assert find_agent_directory() == tmp_path / stop
+                with monkeypatch.context() as patch:
+                    patch.setenv("PINFOLD_SOCKET", str(directory / "control.sock"))
+                    assert find_config(None) == directory / "config.yaml"
+                getattr(other, stop)()
+                other.wait(PATIENCE_SECONDS)
+            assert find_agent_directory() == directory
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_start_that_fails_leaves_the_directory_as_it_was(directory: Path, tmp_path: Path, has_run: bool) -> None:
+    if has_run:
+        prepare_directory(directory, CPUSet.parse("0"))
+        write_settings(directory, {"http.port": 1})
+    before = {path: content for path, (_, content) in list_contents(directory).items()}
+    failed = run_pinfold("run", "--directory", directory, "--sample", "--set", "reservedSystemCPUs=77")
+    assert (failed.returncode, "77" in failed.stderr) == (2, True)
+    assert {path: content for path, (_, content) in list_contents(directory).items()} == before
+    assert directory.exists() is has_run
+
+
+def test_topology_and_config_check_show_the_sample_machine(directory: Path, capsys) -> None:
+    def output(*arguments):
+        with pytest.raises(SystemExit) as ended:
+            main(list(arguments))
+        assert ended.value.code == 0
+        return capsys.readouterr()
+
+    config = prepare_directory(directory, CPUSet.parse("0"))
+    sample = output("topology", "--sample").out
+    assert sample == (TWO_SOCKETS / "topology.golden").read_text()
+    assert "online 0-31" in output("config", "check", "--sample", f"--config={config}").out
+    write_settings(directory, {**build_directory_settings(directory), **unpack_sample_machine(directory)})
+    with register_agent_directory(directory), socket.socket(socket.AF_UNIX) as control:
+        control.bind(str(directory / "control.sock"))
+        beside = output("topology")
+        assert (beside.out, "--sysroot /" in beside.err) == (sample, True)
+        assert f"machine: {directory}/sample-machine" in output("config", "check").out
+
+
+def test_drop_in_overrides_generated_settings_whatever_its_name(directory: Path) -> None:
+    config = prepare_directory(directory, CPUSet.parse("0"))
+    (directory / "config.d").mkdir()
+    (directory / "config.d/10-port.yaml").write_text("http: {port: 9}\n")
+    write_settings(directory, {"http.port": 1})
+    assert load(config).config.http.port == 9
 
 
 def test_socket_in_an_inaccessible_directory_is_assumed_to_exist(monkeypatch: pytest.MonkeyPatch) -> None:

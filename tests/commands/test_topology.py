@@ -21,7 +21,8 @@ def run(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, str, str]:
     return exit_info.value.code, output.out, output.err
 
 
-def test_prints_local_topology_as_text_by_default(capsys: pytest.CaptureFixture[str]) -> None:
+def test_prints_local_topology_as_text_by_default(capsys: pytest.CaptureFixture[str], tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))  # hides the user's trial agents
     status, out, _ = run(capsys)
     assert status == 0
     assert "CPUs 0" in out

@@ -1,0 +1,85 @@
+"""`pinfold config reload`: makes the agent reload its configuration, and says what that changed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import click
+
+from agent.commands.options import add_socket_option
+from agent.commands.output import print_lines
+from agent.daemon.config_watch import DIFFERS
+from agent.model.problems import ProblemKind
+from agent.process.own_pod import hint_for_deployment
+from agent.serve.control_client import ControlClient, RemoteError
+
+Status = Mapping[str, Any]
+
+
+@click.command()
+@add_socket_option
+def reload(socket: Path) -> int:
+    """Make the running agent reload its configuration files.
+
+    The command lists the keys that were applied, those that need a restart, and any new problems. If the files are invalid,
+    it prints the error. The previous configuration then stays in effect, and the agent is not ready until a reload succeeds.
+
+    \b
+    Example:
+      pinfold config reload
+    """
+    client = ControlClient(socket)
+    before: Status = {}
+    with suppress(RemoteError):  # a reload may be what the agent needs
+        before = client.call("status", {})
+    try:
+        result = client.call("reload", {})
+    except RemoteError as error:
+        if error.kind != "ChangePendingError":  # which explains itself
+            outcome = "the agent keeps its previous configuration, and is not ready until a reload succeeds"
+            error.hint = f"{error.hint}; {outcome}".removeprefix("; ")
+        raise
+    print_lines(_format_changes(result))
+    print_lines(_format_consequences(before, client.call("status", {}), has_keys="needsRestart" in result))
+    return 0
+
+
+def _format_changes(result: Mapping[str, Any]) -> Iterator[str]:
+    if "applied" not in result:  # an agent up to 0.4.0
+        yield "reloaded"
+        return
+    if result["applied"]:
+        yield f"applied: {', '.join(result['applied'])}"
+    if result["needsRestart"]:
+        restart = hint_for_deployment(
+            on_host="restart the agent, for example with `systemctl restart pinfold`", in_pod="wait for the rollout"
+        )
+        yield f"needs a restart: {', '.join(result['needsRestart'])} ({restart})"
+    if not result["applied"] and not result["needsRestart"]:
+        yield "nothing changed: the agent already has the configuration in its files"
+    yield from result["remarks"]
+
+
+def _format_consequences(before: Status, after: Status, *, has_keys: bool) -> Iterator[str]:
+    """Yield the problems that the reload has caused or has not solved.
+
+    has_keys: whether the keys that need a restart have already been listed.
+    """
+    if not after["ready"]:
+        yield "the agent is not ready"
+    kinds = [details["kind"] for details in after.get("problemDetails", ())]
+    for index, problem in enumerate(after["problems"]):
+        is_about_files = kinds[index : index + 1] == [ProblemKind.CONFIGURATION]
+        is_relevant = is_about_files or not after["ready"] or problem not in before.get("problems", ())
+        if is_relevant and not (has_keys and problem.startswith(DIFFERS)):
+            yield f"problem: {problem}"
+    degraded_before = {pod["uid"]: pod["degraded"] for pod in before.get("pods", ())}
+    for pod in after["pods"]:
+        name = f"{pod['namespace']}/{pod['name']}"
+        if why := pod.get("notPinned"):
+            yield f"pod {name} is not pinned: {why}"
+        if pod["degraded"] and pod["degraded"] != degraded_before.get(pod["uid"]):
+            yield f"pod {name} is degraded: {pod['degraded']}"

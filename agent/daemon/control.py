@@ -86,7 +86,7 @@ class ControlMethods:
                 return {}
             case "reload":
                 self._reload_config()
-                return {}
+                return self.desired.describe_reload()
             case "repair":
                 return self._repair_state(
                     str(params.get("directory", "")), apply=_parse_bool_param(method, params, "apply", default=False)

@@ -51,6 +51,7 @@ from agent.policy.pod_sources import source_traits
 from agent.process.own_pod import MIGRATE, hint_for_deployment
 from agent.serve.control_client import ControlClient
 from agent.setup.ignored import find_ignored_settings
+from agent.setup.ineffective import find_ineffective_settings
 from agent.setup.kubelet.devices import check_device_alignment, read_allocatable_devices
 from agent.setup.kubelet.policy import KubeletConflictError, detect_kubelet_policy
 from agent.setup.kubelet.reservation import check_kubelet_reservation
@@ -81,7 +82,7 @@ def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
       pinfold doctor --config ./config.yaml -o json
     """
     loaded = load(find_config(config), parse_config_overrides(flags))
-    findings = list(run_checks(loaded.config, find_ignored_settings(loaded)))
+    findings = list(run_checks(loaded.config, (*find_ignored_settings(loaded), *find_ineffective_settings(loaded))))
     shown = [{"check": each.check, "level": str(each.level), "text": each.text, "hint": each.hint} for each in findings]
     print_result(output, {"ok": has_no_failures(findings), "findings": shown}, format_check_results(findings))
     return 0 if has_no_failures(findings) else 1

@@ -25,6 +25,7 @@ from agent.policy.cpumanager.options import ALIGN_BY_SOCKET
 from agent.policy.feature_gates import known_gates, similar_gates_pattern
 from agent.serve.loop import ServingLoop
 from agent.serve.sockets import SocketFile
+from agent.setup.ineffective import find_ineffective_settings
 from agent.setup.servers import build_http_tls, configured_sockets
 from agent.setup.sources import build_pod_sources as pod_sources
 from agent.setup.sources import resolve_accountant_connection, resolve_apiserver_connection
@@ -89,6 +90,7 @@ def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
     `find_ignored_settings` reports misspelt gates. Feature gates in the kubelet's config file are not checked.
     """
     yield from loaded.warnings
+    yield from find_ineffective_settings(loaded)
     yield from _version_warnings(loaded)
     yield from _host_isolation_warnings(loaded)
     for name in sorted(loaded.config.featureGates.keys() - known_gates()):

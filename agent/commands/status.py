@@ -11,7 +11,7 @@ import click
 
 from agent.commands.options import add_namespace_option, add_socket_option
 from agent.commands.output import add_output_option, print_line, print_result, terminal_width
-from agent.commands.pods import add_filename_option, read_pod_names, resolve_pod_name
+from agent.commands.pods import add_filename_option, read_pod_names, resolve_pod_name, warn_of_unused_name
 from agent.formats.interference import (
     MEASURES,
     attach_measurements_to_pods,
@@ -111,6 +111,8 @@ def command(
             chosen = filter_status(status, names, namespace, exclusive=exclusive, refused=refused)
             if shown is not None:
                 print_line()
+            elif namespace and not names:
+                warn_of_unused_name("namespace", namespace, (*status["pods"], *status["refused"]))
             whole = not (names or namespace or exclusive or refused)
             print_result(output, chosen, _format_status_lines(chosen, output, include_node_summary=whole))
             shown = current

@@ -449,7 +449,9 @@ def _collect_pod_warnings(managers: Managers, pod: Pod, template: PodTemplate | 
     linted = lint_pod(pod, managers.gates, managers.effective_scope, removes_pod_quota=False)
     findings = [finding for finding in linted if finding.rule != NEEDS_POD_SCOPE]
     notes: list[str] = [
-        _LintNote(each) for each in (findings if template is None else template.prefix_finding_paths(findings))
+        # the other findings are followed by a rejection's hint, or by the fix for a missing exclusive CPU
+        _LintNote(f"{each}: {each.advice}" if each.rule in ("too-few-bytes", "too-many-cpus") else each)
+        for each in (findings if template is None else template.prefix_finding_paths(findings))
     ]
     notes += describe_ignored_annotations(pod)
     if asked.pod_level and managers.config.topology_scope == TopologyScope.POD and not managers.aligned:

@@ -60,9 +60,11 @@ def unknown_fields(manifest: Mapping[str, Any]) -> tuple[LintFinding, ...]:
         for index, container in enumerate(containers if isinstance(containers, list) else ()):
             found += _find_unknown_fields(container, f"spec.{listed}[{index}]", _CONTAINER)
             found += _find_unknown_resource_fields(container, f"spec.{listed}[{index}]")
+            found += _check_restart_policy(container, f"spec.{listed}[{index}]")
     return (
         *found,
         *_find_unknown_resource_fields(spec, "spec"),
+        *_check_restart_policy(spec, "spec"),
         *_check_pod_level_resources(spec),
         *_check_resource_claims(spec),
     )
@@ -77,6 +79,15 @@ def is_invalid_resources_key(key: str) -> bool:
 def _find_unknown_resource_fields(container_or_pod_spec: object, path: str) -> Iterator[LintFinding]:
     resources = container_or_pod_spec.get("resources") if isinstance(container_or_pod_spec, Mapping) else None
     return _find_unknown_fields(resources, f"{path}.resources", frozenset(_RESOURCES_FIELDS))
+
+
+def _check_restart_policy(container_or_pod_spec: object, path: str) -> Iterator[LintFinding]:
+    """Yield a warning for an unknown policy. A misspelt `Always` turns a sidecar into an ordinary init container."""
+    policy = container_or_pod_spec.get("restartPolicy") if isinstance(container_or_pod_spec, Mapping) else None
+    if policy and policy not in ("Always", "OnFailure", "Never"):
+        message = f"unknown policy {visible(str(policy)[:80])}, which Kubernetes rejects"
+        advice = "use Always, OnFailure or Never"
+        yield LintFinding("restart-policy", LintSeverity.WARNING, f"{path}.restartPolicy", message, advice)
 
 
 def _check_resource_claims(spec: object) -> Iterator[LintFinding]:

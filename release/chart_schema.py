@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from agent.config.schema import POLICIES, Config
+from agent.config.schema import POLICIES, SOCKET_MODE_PATTERN, Config
 from agent.model.versions import NEWER_OPTIONS, NEWEST_MINOR, OLDEST_MINOR
 from agent.policy.feature_gates import known_gates, similar_gates_pattern
+from agent.policy.topologymanager.options import TopologyScope
 from agent.setup.ignored import HUGEPAGES_PATTERN, MEMORY_TYPES, POLICY_OPTIONS, RESERVATIONS, MapKeys
 
 Schema = dict[str, Any]
@@ -19,6 +20,7 @@ _OBJECTS: Schema = {"type": "array", "items": _OBJECT}
 _LABELS: Schema = {"type": "object", "additionalProperties": _TEXT}
 _POSITIVE: Schema = {"type": "integer", "minimum": 1}
 _PATH: Schema = {"type": "string", "pattern": "^(/.+)?$"}
+_QUANTITY: Schema = {"pattern": r"^\s*[+-]?[0-9]*(\.[0-9]*)?([eE][+-]?[0-9]+|[numkMGTPE]|[KMGTPE]i)?\s*$"}
 _POOL_NAME = "^[a-z0-9]([-a-z0-9]{0,30}[a-z0-9])?$"
 # A node pool overrides only some keys of a section, so no key is required.
 _OMITTED = ("title", "description", "default", "required")
@@ -116,9 +118,19 @@ def _config() -> tuple[Schema, dict[str, Schema]]:
     config = _without_annotations(whole)
     keys = config["properties"]
     keys |= {key: {"enum": list(policies)} for key, policies in POLICIES.items()}
+    # The values with which no agent starts.
+    keys["topologyManagerScope"] = {"enum": [*TopologyScope, ""]}
+    keys["kubeletVersion"] |= {"pattern": r"^\s*v?1\.[0-9]+(\.[0-9]+)?([-+].*)?\s*$"}
+    sections["MemoryReservation"]["properties"]["limits"]["additionalProperties"] |= _QUANTITY
+    sections["StateSection"]["properties"]["memoryTolerance"] |= _QUANTITY
+    for name in ("KubeletSourceSection", "APIServerSourceSection"):
+        sections[name]["properties"]["url"] |= {"pattern": r"^(\s*[hH][tT][tT][pP][sS]?://.+)?$"}
+    for section in sections.values():
+        for name in section["properties"].keys() & {"mode", "socketMode"}:
+            section["properties"][name] |= {"pattern": f"^{SOCKET_MODE_PATTERN}$"}
     # The templates turn these numbers into strings.
-    keys["reservedSystemCPUs"] = {"type": ["string", "integer"]}
-    amounts = {"type": ["object", "null"], "additionalProperties": {"type": ["string", "number", "null"]}}
+    keys["reservedSystemCPUs"] = {"type": ["string", "integer"], "pattern": r"^\s*([0-9]+([-,][0-9]+)*)?\s*$"}
+    amounts = {"type": ["object", "null"], "additionalProperties": {"type": ["string", "number", "null"], **_QUANTITY}}
     keys |= {"kubeReserved": amounts, "systemReserved": amounts}
     # The settings that `pinfold config check` rejects because the agent would ignore them.
     keys |= {key: keys[key] | names(valid) for key, valid in RESERVATIONS.items()}

@@ -30,11 +30,11 @@ A lookup that only rollout.checkAdmission needs, given an object with its `kind`
 
 {{/*
 A JSON object about the nodes. `unready` has the labels of the selected nodes that are not ready at an upgrade, by node name.
-`noExecute` has the keys of all NoExecute taints.
+`noExecute` has the keys of all NoExecute taints. The keys of `poolLabelValues` are the nodes' values of poolLabel, or "".
 */}}
 {{- define "pinfold.nodes" -}}
 {{- if not (hasKey .Values.rollout "nodes") }}
-  {{- $found := dict "unready" dict "noExecute" dict }}
+  {{- $found := dict "unready" dict "noExecute" dict "poolLabelValues" dict }}
   {{- $nodes := dict "kind" "Node" }}
   {{- if .Release.IsUpgrade }}
     {{- $_ := set $nodes "found" (lookup "v1" "Node" "" "") }}
@@ -44,6 +44,7 @@ A JSON object about the nodes. `unready` has the labels of the selected nodes th
   {{- $selector := merge (dict) (.Values.nodeSelector | default dict) (dict "kubernetes.io/os" "linux") }}
   {{- range $node := ($nodes.found).items }}
     {{- $labels := $node.metadata.labels | default dict }}
+    {{- $_ := set $found.poolLabelValues (get $labels ($.Values.poolLabel | default "")) true }}
     {{- $isWanted := $.Release.IsUpgrade }}
     {{- range $key, $value := $selector }}
       {{- if not (and (hasKey $labels $key) (eq (get $labels $key) $value)) }}{{ $isWanted = false }}{{ end }}

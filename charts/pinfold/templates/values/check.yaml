@@ -1,6 +1,6 @@
 {{- /* Helm renders this directory first, so these messages come before any error in another template. */}}
 {{- if and .Chart.IsRoot (eq (toJson .Values.enabled) "false") }}
-  {{- fail "enabled is only a condition for an umbrella chart, and has no effect here; see `pinfold docs upgrade` to remove pinfold" }}
+  {{- fail "enabled is only a condition for an umbrella chart, and has no effect here; set it in a section, as in accountant.enabled, or see `pinfold docs upgrade` to remove pinfold" }}
 {{- end }}
 {{- $tag := (.Values.image).tag | default "" }}
 {{- if has ($tag | splitList "@" | first | trimPrefix "v") (list "0.1.0" "0.2.0" "0.3.0" "0.4.0") }}

@@ -11,6 +11,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from http import HTTPStatus
+from urllib.parse import quote
 
 from agent.accountant.forwarding import WAIT_SECONDS, Forward
 from agent.accountant.metrics import REFUSED, REPORTS
@@ -26,6 +27,7 @@ from agent.accountant.service import AccountantService
 from agent.errors import AgentError, BadInputError
 from agent.formats.fields import Field, FieldError
 from agent.formats.occupancy import encode_queue_answers
+from agent.formats.queue_warnings import find_similar
 from agent.formats.safe_text import visible
 from agent.formats.terminal_text import MIN_WIDTH
 from agent.model.eviction import Eviction
@@ -50,6 +52,9 @@ QUERY_SECONDS = 120.0  # timeout of a forwarded query; a simulation can take a l
 _MAX_HEARTBEAT_BYTES = 8192
 _REPORT_SECONDS = 5.0
 _FORWARDING_THREADS = 16
+_TRUE = ("true", "t", "1", "all")  # as in Go, and Kubernetes' dryRun=All
+_FALSE = ("false", "f", "0")
+_OUTPUTS = ("json", "text", "both")
 _UNAVAILABLE = (StandbyError, NotInSyncError, BusyError)
 
 
@@ -92,7 +97,7 @@ class QueueAPI:
         """Return the GET routes."""
         queries = self._queries
         routes = {
-            "/": self._handle_queue_page,
+            "/": _warn_about_ignored_parameters(self._handle_queue_page, "shard"),
             "/v1/queues": _build_query_route(lambda request: queries.list_queues(_requested_shard(request))),
             "/v1/queue": _build_query_route(
                 lambda request: queries.get_queue(request.query.get("name", ""), _requested_shard(request))
@@ -107,7 +112,7 @@ class QueueAPI:
         """Return the read-only POST routes, which take a query in the request body."""
 
         def build_post_route(run_query: Callable[[object], QueryResult], executor: Executor | None = None) -> PostRoute:
-            route = _build_query_route(lambda request: run_query(parse_question(request.body)))
+            route = _build_query_route(lambda request: run_query(_parse_question_with_shard(request)))
             if executor is None:
                 return PostRoute(self._wrap_with_leader_forwarding(route), MAX_QUESTION_BYTES)
             route, threads = self._serve_or_forward(route, executor)
@@ -179,6 +184,7 @@ class QueueAPI:
         A standby forwards the report to the leader. If forwarding is disabled, the standby rejects the report, so that
         the node reconnects and may reach the leader directly.
         """
+        dry_run = _is_dry_run(request)
         if self._forward is None:
             self._queries.require_leader()
         try:
@@ -193,7 +199,6 @@ class QueueAPI:
         if (forwarded := self._forward_to_leader(request, 0, _REPORT_SECONDS)) is not None:
             return forwarded
         self._queries.require_leader()
-        dry_run = request.query.get("dryRun") == "true"
         return self._acknowledge_report(report, *self._service.answer_node_report(report, dry_run=dry_run))
 
     def _acknowledge_report(self, report: NodeReport, result: Taken, verdicts: Mapping[str, QueueVerdict]) -> Response:
@@ -209,6 +214,7 @@ class QueueAPI:
 
     def _handle_node_removal(self, request: Request) -> Response:
         self._queries.require_leader()
+        _reject_unsupported_dry_run(request, "this request has no dry run")
         try:
             field = Field(json.loads(request.body)).get("node")
             name = field.text(253)
@@ -219,8 +225,46 @@ class QueueAPI:
         return _json_response({"released": name})
 
 
+def _is_dry_run(request: Request) -> bool:
+    """Return the value of `dryRun`. Raises BadInputError if it is in doubt, because the report would then be applied."""
+    _reject_unsupported_dry_run(request, "did you mean dryRun?", supported="dryRun")
+    value = request.query.get("dryRun", "false")
+    if value.lower() not in (*_TRUE, *_FALSE):
+        raise BadInputError(f"dryRun: {value[:40]!r} is not a boolean", hint="write dryRun=true, or omit it")
+    return value.lower() in _TRUE
+
+
+def _reject_unsupported_dry_run(request: Request, hint: str, supported: str = "") -> None:
+    """Raise BadInputError if another parameter than `supported` looks like a request for a dry run."""
+    for name in request.query:
+        if name != supported and find_similar(name, ("dryRun",), 0.65):
+            raise BadInputError(f"{name[:40]!r} is not a parameter of {request.path}", hint=hint)
+
+
+def _warn_about_ignored_parameters(route: Route, *known_names: str) -> Route:
+    """Wrap a query's route to name the parameters that it ignores in a Warning header, as Kubernetes does."""
+
+    def handle(request: Request) -> Response:
+        ignored = [quote(name[:40], safe="") for name in request.query if name not in known_names]
+        if "output" in known_names and request.query.get("output", "json") not in _OUTPUTS:
+            ignored.append(f"output, which must be one of {' '.join(_OUTPUTS)}")
+        response = route(request)
+        if not ignored:
+            return response
+        text = f"ignored: {'; '.join(ignored)}. The parameters are {', '.join(known_names)}"
+        return replace(response, headers={**response.headers, "Warning": f'299 - "{text}"'})
+
+    return handle
+
+
 def _requested_shard(request: Request) -> str:
     return request.query.get("shard", "")
+
+
+def _parse_question_with_shard(request: Request) -> object:
+    """Parse the body of a query. The parameter `shard` applies unless the body names a shard."""
+    question, shard = parse_question(request.body), _requested_shard(request)
+    return {"shard": shard, **question} if shard and isinstance(question, dict) else question
 
 
 def _can_report_for_node(client_name: str, node: str) -> bool:
@@ -275,7 +319,7 @@ def _build_query_route(run_query: Callable[[Request], QueryResult]) -> Route:
         text = "".join(f"{visible(line)}\n" for line in answer.lines(int(width) if width else None))
         return Response(text) if output == "text" else _json_response({"answer": answer.encoded(), "text": text})
 
-    return route
+    return _warn_about_ignored_parameters(route, "name", "shard", "output", "width")
 
 
 def _json_response(document: object, status: int = 200) -> Response:

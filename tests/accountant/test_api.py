@@ -27,6 +27,7 @@ from agent.queues.accounting.ledger import LedgerOptions
 from agent.queues.accounting.node_report import encode_report
 from agent.serve.http import HTTPServer
 from agent.serve.loop import ServingLoop
+from agent.serve.routes import Request
 from agent.serve.series import Counters
 from agent.serve.sockets import SocketAccess
 from agent.serve.tls import ServerTLS
@@ -69,6 +70,32 @@ def site(loop: ServingLoop, tmp_path: Path) -> Iterator[AccountantUnderTest]:
 def queue_share(site: AccountantUnderTest, name: str) -> dict[str, Any]:
     found: dict[str, Any] = next(each for each in site.get("/v1/queues")["queues"] if each["name"] == name)
     return found
+
+
+@pytest.mark.parametrize("value", ["true", "True", "1", "All"])
+def test_dry_run_applies_no_report(site: AccountantUnderTest, value: str) -> None:
+    site.client.post("/v1/reports", json.loads(encode_report(report(1, {"p1": 2.0}))), dryRun=value)
+    assert site.service.get_shard_view().capture.nodes == {}
+
+
+@pytest.mark.parametrize("query", [{"dryRun": "yes"}, {"dryRun": ""}, {"dryrun": "true"}, {"dry-run": "1"}])
+def test_doubtful_dry_run_is_rejected(site: AccountantUnderTest, query: dict[str, str]) -> None:
+    sent = report(1, {"p1": 2.0})
+    with pytest.raises(QueueRequestError, match=next(iter(query))):
+        site.client.post("/v1/reports", json.loads(encode_report(sent)), **query)
+    assert site.send(encode_report(sent)) == "applied"
+    with pytest.raises(QueueRequestError, match="not a parameter of /v1/release"):
+        site.client.post("/v1/release", {"node": sent.node}, **query)
+    assert list(site.service.get_shard_view().capture.nodes) == [sent.node]
+
+
+def test_query_names_the_parameters_that_it_ignores(site: AccountantUnderTest) -> None:
+    route = site.api.read_routes()["/v1/queues"]
+    assert "Warning" not in route(Request("/v1/queues", {"output": "text"})).headers
+    warning = route(Request("/v1/queues", {"Shard\r\n": "a", "output": "Text"})).headers["Warning"]
+    assert warning.startswith('299 - "ignored: Shard%0D%0A; output, which must be one of')
+    with pytest.raises(QueueRequestError, match="nowhere"):
+        site.client.post("/v1/simulate", {}, shard="nowhere")
 
 
 def test_report_is_acknowledged_and_charged_immediately(site: AccountantUnderTest) -> None:

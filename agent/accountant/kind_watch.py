@@ -24,6 +24,7 @@ from agent.formats.queue_objects import (
     joined,
     with_usable_parts,
 )
+from agent.formats.queue_warnings import BoundsEffect
 from agent.kube.access import AccessError, ConnectionSettings
 from agent.kube.client import StatusError
 from agent.kube.list_watch import ListLimits
@@ -246,6 +247,9 @@ class KindWatch:
             except AgentError:
                 return decode_objects([document])
         decoded = decode_objects([document])
+        if decoded.unknown_keys:  # the API server has validated them, so they belong to a newer version
+            keys = (replace(key, is_problem=False, effect=BoundsEffect.NONE) for key in decoded.unknown_keys)
+            decoded = replace(decoded, unknown_keys=tuple(keys))
         if decoded.pod_groups:
             (group,) = decoded.pod_groups
             group = replace(group, labels={key: value for key, value in group.labels.items() if key in self._labels})

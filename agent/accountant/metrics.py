@@ -334,8 +334,13 @@ def _format_status_gauges(view: AccountantView) -> Iterator[str]:
     )
     yield _format_unlabeled_gauge(
         "refused_objects",
-        "Invalid objects, rejected queues, and optional kinds that cannot be listed.",
+        "Invalid objects, rejected queues, an unreadable file, and optional kinds that cannot be listed.",
         len(taken.problems),
+    )
+    yield _format_unlabeled_gauge(
+        "object_warnings",
+        "Likely mistakes in valid objects, such as an ignored key or a number in the wrong unit.",
+        sum(warning.is_problem for warning in (*taken.objects.unknown_keys, *taken.objects.warnings)),
     )
     unknown = sum(totals.pods for totals in view.unknown.values())
     yield _format_unlabeled_gauge("uncharged_pods", "Pods whose queue is not specified or does not exist.", unknown)

@@ -36,18 +36,21 @@ _Result = TypeVar("_Result")
 class ObjectFileError(BadInputError):
     """A file is unreadable, or is neither YAML nor JSON. The message names the file and line."""
 
+    hint = "correct the file; separate YAML objects with a line of ---"
+
 
 def read_objects(text: str, file_name: str) -> Iterator[object]:
     """Yield the objects in a JSON or YAML text.
 
-    Text that starts with a brace or bracket is parsed as a sequence of JSON values, with YAML as the fallback. The
-    items of a List are yielded one at a time, so only the text and one object are held in memory.
+    Text that starts with a brace or bracket is parsed as a sequence of JSON values, with YAML as the fallback, unless
+    it has YAML's document separator. The items of a List are yielded one at a time, so only the text and one object
+    are held in memory.
 
     Raises ObjectFileError, possibly after some objects were yielded.
     """
     text = _LOGS.sub(lambda found: "\n" * found[0].count("\n"), text) if _LOG_BEGINS in text else text
     broken, known = "", False
-    if text.lstrip()[:1] in ("{", "["):
+    if text.lstrip()[:1] in ("{", "[") and "\n---" not in text:
         try:
             check_json_keys(text)
             for value in _parse_json_values(text):

@@ -4,28 +4,23 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
+from dataclasses import replace
 from math import inf
 from pathlib import Path
 
 from agent.accountant.kind_watch import KINDS, LABELS, POD, KindWatch, WatchedKind
 from agent.accountant.object_files import ObjectFiles
+from agent.accountant.object_input import find_unused_input, read_object_files
 from agent.accountant.service import AccountantService
-from agent.errors import AgentError
-from agent.formats.queue_objects import (
-    QueueObjects,
-    add_file_name_to_errors,
-    decode_objects,
-    joined,
-    with_usable_parts,
-)
+from agent.errors import AgentError, BadInputError
+from agent.formats.queue_objects import QueueObjects, joined
+from agent.formats.queue_warnings import ObjectWarning
 from agent.kube.access import ConnectionSettings
 from agent.log import log_event
 from agent.model.queue import QUEUE_LABEL
 from agent.queues.accounting.known_objects import PodChanges
-from agent.queues.scheduler.completion import completed
-from agent.queues.scheduler.shards import part_of
+from agent.queues.accounting.mistakes import Mistakes, find_mistakes
 from agent.serve.health import HealthCheckResult, HealthChecks
 
 _log = logging.getLogger("pinfold")
@@ -169,6 +164,7 @@ class QueueObjectPoller:
 
     files: the files and directories that contain objects.
     cluster: the API server watches, if any; the caller starts and stops them.
+    on_change: called when the files' objects or `problems` have changed.
     """
 
     def __init__(
@@ -177,13 +173,17 @@ class QueueObjectPoller:
         cluster: ClusterObjectCache | None,
         service: AccountantService,
         health_checks: HealthChecks,
+        on_change: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_change = on_change
         self._files = ObjectFiles(files)
         self._cluster = cluster
         self._service = service
         self._health_checks = health_checks
         # None means that there are files, but they have not been read successfully yet.
         self._from_files = None if self._files.has_changed() else QueueObjects()
+        self._unused: tuple[ObjectWarning, ...] = ()  # the warnings that depend on no file's content
+        self._mistakes = Mistakes()  # of `_from_files`
         self._file_error = ""
         self._logged_problems: frozenset[str] = frozenset()  # the rejections already logged
         # the time on the monotonic clock up to which the API server's changes are proven to be applied
@@ -194,6 +194,11 @@ class QueueObjectPoller:
         health_checks.set("objects", HealthCheckResult(False, "not read yet"))
         if cluster is not None:
             health_checks.register_probe("apiserver", lambda: _check_api_server(cluster, service))
+
+    def problems(self) -> list[str]:
+        """Return the mistakes in the files, each with its remedy. Any thread may call this."""
+        errors = filter(None, [self._service.file_error])
+        return Mistakes((*errors, *self._mistakes.errors), (*self._mistakes.warnings, *self._unused)).problems()
 
     def poll(self) -> None:
         """Apply object changes from the files and the cluster.
@@ -235,9 +240,23 @@ class QueueObjectPoller:
         return 0 if self._cluster is None else self._cluster.last_pod_event_version()
 
     def _apply_changes(self) -> None:
+        error_before = self._file_error
         changed = self._read_files()
-        if (objects := self._from_files) is None:
-            return
+        if self._from_files is not None:
+            changed |= self._check_unused_input(self._from_files)
+            self._apply_objects(self._from_files, changed=changed)
+        if changed or self._file_error != error_before:
+            self._on_change()
+
+    def _check_unused_input(self, objects: QueueObjects) -> bool:
+        """Look for files that are not read, and return whether the result has changed."""
+        before = self._unused
+        self._unused = find_unused_input(self._files.paths, objects, is_partial=self._cluster is not None)
+        if self._unused != before:
+            self._applied = None
+        return self._unused != before
+
+    def _apply_objects(self, objects: QueueObjects, *, changed: bool) -> None:
         if self._cluster is not None:
             changed = changed or self._cluster.has_changed()
             if (of_cluster := self._cluster.read() if changed else None) is None:
@@ -246,10 +265,10 @@ class QueueObjectPoller:
                 self._apply_objects_and_pods(None)
                 return
             parts = objects, of_cluster
-            self._apply_objects_and_pods(objects := joined(parts))
+            self._apply_objects_and_pods(objects := joined([*parts, QueueObjects(warnings=self._unused)]))
             self._applied = parts
         elif changed:
-            self._apply_objects_and_pods(objects)
+            self._apply_objects_and_pods(objects := replace(objects, warnings=(*objects.warnings, *self._unused)))
         else:
             return
         problems = "; ".join([*filter(None, [self._file_error]), *map(str, objects.problems[:5])])
@@ -257,7 +276,7 @@ class QueueObjectPoller:
         level = logging.INFO if self._cluster is None else logging.DEBUG
         log_event(_log, level, "queue objects read", queues=len(objects.queues), pod_groups=len(objects.pod_groups))
         rejected = frozenset(map(str, (*objects.problems, *self._service.rejected_queues)))
-        remarks = frozenset(map(str, objects.unknown_keys))
+        remarks = frozenset(map(str, (*objects.unknown_keys, *objects.warnings)))
         for remark in sorted(remarks - self._logged_problems):
             log_event(_log, logging.WARNING, "queue object has an ignored value", problem=remark)
         new_problems = rejected - self._logged_problems  # all objects are reread on every change
@@ -272,28 +291,22 @@ class QueueObjectPoller:
         """
         if not self._files.has_changed():
             return False
+        is_partial = self._cluster is not None
         try:
-            objects = joined(
-                [
-                    add_file_name_to_errors(each, str(path))
-                    for path, each in self._files.decode_each_file(decode_objects)
-                ]
-            )
-            objects = with_usable_parts(objects)
-            self._from_files = (
-                objects
-                if self._cluster is not None
-                else completed(objects, part_of(objects), self._service.options.queues.profile, time.time())
-            )
+            objects = read_object_files(self._files, self._service.options.queues.profile, is_partial=is_partial)
         except AgentError as error:
             read_before = self._from_files is not None
             message = f"{error}; the previously read objects stay in effect" if read_before else str(error)
             self._health_checks.set("objects", HealthCheckResult(read_before, message))
             if message != self._file_error:
                 log_event(_log, logging.ERROR, "queue objects not read", error=error, hint=error.hint)
+                self._service.record_file_error(BadInputError(message, hint=error.hint))
             self._file_error = message
             return False
+        self._from_files = objects
+        self._mistakes = find_mistakes(objects, is_partial=is_partial)
         self._file_error = ""
+        self._service.record_file_error(None)
         return True
 
     def _apply_objects_and_pods(self, objects: QueueObjects | None) -> None:

@@ -129,6 +129,8 @@ class QueueQueries:
         self.require_leader()
         view = self._service.get_shard_view(shard)
         if not view.capture.has_objects:
+            if (error := self._service.file_error) is not None:
+                raise NotInSyncError(f"{Unready.NO_OBJECTS.value}: {error}", hint=error.hint)
             raise NotInSyncError(Unready.NO_OBJECTS.value)
         return view
 

@@ -124,6 +124,7 @@ class QueueServer:
     review_client: the access review client for `auth.kubernetes`.
     forwarder: the forwarding client for `lease.forward`.
     local_node, find_local_pod, get_evictions: the node, pods and evictions of the agent that hosts the accountant.
+    on_objects_changed: called when the object files or `object_problems` have changed.
 
     Entering the context raises AgentError if a component cannot be started.
     """
@@ -143,6 +144,7 @@ class QueueServer:
         local_node: str = "",
         get_evictions: Callable[[], tuple[Eviction, ...]] = tuple,
         node_page: str = "",
+        on_objects_changed: Callable[[], None] = lambda: None,
     ) -> None:
         self._node_page = node_page
         self.health_checks = HealthChecks()
@@ -164,6 +166,7 @@ class QueueServer:
         self._servers: list[HTTPServer | QueueGRPCServer] = []
         self._local_node = local_node
         self._get_evictions = get_evictions
+        self._on_objects_changed = on_objects_changed
 
     def __enter__(self) -> Self:
         try:
@@ -187,9 +190,9 @@ class QueueServer:
             options_from_config(section), self._clock, store, configured_total_capacity(section), self._local_node
         )
         self._stack.callback(self.service.close)
-        poller = QueueObjectPoller(
-            [Path(each) for each in section.objects], self._cluster, self.service, self.health_checks
-        )
+        paths = [Path(each) for each in section.objects]
+        poller = QueueObjectPoller(paths, self._cluster, self.service, self.health_checks, self._on_objects_changed)
+        self.object_problems = poller.problems
         if self._cluster is not None:
             self._cluster.start()
             self._stack.callback(self._cluster.stop)

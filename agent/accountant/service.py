@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from agent.accountant.lease import seconds_since_boot
 from agent.accountant.store import SLOW_SECONDS, AccountantStore, JournalStatus, LedgerJournal, StoreError
+from agent.errors import AgentError
 from agent.formats.queue_objects import QueueObjects
 from agent.log import log_event
 from agent.model.pod import Pod
@@ -118,6 +119,11 @@ class AccountantService:
         return self._accountant.known.refused
 
     @property
+    def file_error(self) -> AgentError | None:
+        """Why the object files cannot be read at present."""
+        return self._accountant.file_error
+
+    @property
     def has_loaded_objects(self) -> bool:
         """Whether queues and pod groups have been loaded at least once."""
         return self._accountant.has_objects
@@ -195,6 +201,12 @@ class AccountantService:
                 for node in gone:
                     self._save_node_report(node)
                 time.sleep(_YIELD_SECONDS)
+
+    def record_file_error(self, error: AgentError | None) -> None:
+        """Record why the object files cannot be read; None once they can."""
+        with self._lock:
+            self._accountant.file_error = error
+            self._mark_changed()
 
     def record_objects_synced(self, seconds_since_sync: float, *, is_stalled: bool = False) -> None:
         """Record when the cached objects were last in sync with the API server."""

@@ -18,7 +18,7 @@ from agent.config.load import load
 from agent.config.schema import Config, EnforcementSection
 from agent.daemon.backends import parse_parent_cgroup_path, probe_systemd
 from agent.daemon.confined_units import read_confined_units
-from agent.daemon.preflight import check_nri_support, is_start_gate_enabled
+from agent.daemon.preflight import check_nri_support, check_queue_input, is_start_gate_enabled
 from agent.daemon.rules import read_machine
 from agent.daemon.sandboxes import list_sandboxed_containers
 from agent.errors import AgentError
@@ -134,7 +134,9 @@ def run_checks(config: Config, ignored_settings: Sequence[str] = ()) -> Iterator
     )
     yield from _check_placement_exporter(config, root, kubelet)
     yield from doctor_checks.check_unit_enabled(root)
-    yield from _check_running_agent(config, ignored_settings)
+    queue_findings = list(_check_queue_objects(config))
+    yield from queue_findings
+    yield from _check_running_agent(config, [*ignored_settings, *map(_format_as_problem, queue_findings)])
     if section.backend_traits.enforces_allocations:
         yield from _check_host_units(config)
     state = Path(config.state.directory)
@@ -292,6 +294,21 @@ def _check_machine_topology(config: Config, root: Path, kubelet: Kubelet) -> Ite
         yield CheckResult("reserved", Severity.WARNING, str(problem), problem.hint)
 
 
+def _check_queue_objects(config: Config) -> Iterator[CheckResult]:
+    """Check the files of the agent's own accountant. The agent runs despite their errors, so those are warnings too."""
+    if not config.queues.enabled:
+        return
+    errors, warnings = check_queue_input(config)
+    yield from (CheckResult("queues", Severity.WARNING, str(error), error.hint) for error in errors)
+    yield from (CheckResult("queues", Severity.WARNING, warning) for warning in warnings)
+    if not errors and not warnings:
+        yield CheckResult("queues", Severity.OK, f"{', '.join(config.queues.objects)}: the queues are valid")
+
+
+def _format_as_problem(finding: CheckResult) -> str:
+    return f"{finding.text} ({finding.hint})" if finding.hint else finding.text
+
+
 def _check_running_agent(config: Config, reported: Sequence[str]) -> Iterator[CheckResult]:
     """Check that the running agent enforces its allocations, and that no host process can run on exclusive CPUs.
 
@@ -310,6 +327,9 @@ def _check_running_agent(config: Config, reported: Sequence[str]) -> Iterator[Ch
     for problem in select_problems(status, ProblemKind.CONFIGURATION):
         if problem not in reported:
             yield CheckResult("config", Severity.WARNING, problem)
+    for problem in select_problems(status, ProblemKind.QUEUES):
+        if problem not in reported:
+            yield CheckResult("queues", Severity.WARNING, problem)
     yield from doctor_checks.check_container_enforcement(status)
     yield from doctor_checks.check_pod_devices(status)
     undelivered = select_problems(status, ProblemKind.REPORTS)

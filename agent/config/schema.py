@@ -215,7 +215,7 @@ class QueuesSection(Section):
     enabled: bool = False
     """Run a queue accountant inside the agent. It tracks this node only, and limits its manifest pods and pins."""
     objects: list[str] = []
-    """Files and directories that contain KAI-Scheduler objects."""
+    """Files and directories that contain KAI-Scheduler objects. Use absolute paths. `pinfold config check` reads them."""
     objectsPeriodSeconds: Annotated[float, Field(gt=0, le=3600)] = 2.0
     """How often `queues.objects` is checked for changes."""
     apiserver: bool = False
@@ -253,7 +253,8 @@ class QueuesSection(Section):
     quotaByPriority: bool = False
     """Satisfy queue quotas in priority order if their sum exceeds the cluster capacity."""
     validateQuota: bool = True
-    """Check resizes against queue limits and quotas, as in KAI-Scheduler's `spec.admission.inPlacePodResize`."""
+    """Check resizes against queue limits and quotas, as in KAI-Scheduler's `spec.admission.inPlacePodResize`. New manifest
+    pods are always checked."""
     blockUpsizeOnBoundedQueues: bool = False
     """Reject every upsize in a queue with a finite limit or quota, as in KAI-Scheduler's
     `spec.admission.inPlacePodResize`."""

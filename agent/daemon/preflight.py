@@ -18,11 +18,13 @@ from agent.config.load import ConfigError, LoadedConfig
 from agent.config.schema import Config
 from agent.daemon.backends import Backend, build_backend
 from agent.errors import AgentError
+from agent.kube.sources.manifests import ManifestDirectory
 from agent.model.versions import NEWEST_MINOR, find_newer_policy_options, is_version_at_least
 from agent.node.host.settings import check_service_isolation_support
 from agent.node.state.store import check_directory
 from agent.policy.cpumanager.options import ALIGN_BY_SOCKET
 from agent.policy.feature_gates import known_gates, similar_gates_pattern
+from agent.policy.reconcile.queue_review import find_unknown_preemptibility
 from agent.serve.loop import ServingLoop
 from agent.serve.sockets import SocketFile
 from agent.setup.ineffective import find_ineffective_settings
@@ -55,7 +57,10 @@ def build_sources_and_backend(
 
 
 def config_errors(config: Config) -> Iterator[AgentError]:
-    """Yield every configuration error that would prevent the agent from starting, at most one per check."""
+    """Yield every configuration error that would prevent the agent from starting, at most one per check.
+
+    The errors of the agent's queue objects follow, although it starts despite them.
+    """
     with ServingLoop() as loop, ExitStack() as stack:
         for check in (
             lambda: pod_sources(config, loop),
@@ -66,6 +71,8 @@ def config_errors(config: Config) -> Iterator[AgentError]:
                 check()
             except AgentError as error:
                 yield error
+    if config.queues.enabled:
+        yield from check_queue_input(config)[0]
 
 
 def _startup_checks(config: Config) -> Iterator[Callable[[], object]]:
@@ -83,7 +90,38 @@ def _startup_checks(config: Config) -> Iterator[Callable[[], object]]:
         yield SocketFile(socket).check_path
 
 
+def check_queue_input(config: Config) -> tuple[Sequence[AgentError], Sequence[str]]:
+    """Read `queues.objects` and the manifests, and return the errors and the warnings that concern queues."""
+    section, label = config.queues, config.reports.queueLabel
+    if not (section.enabled or section.objects):
+        return (), ()
+    # imported lazily: the accountant's rules are slow to load, and most agents run no accountant
+    from agent.accountant.object_input import check_object_files
+
+    pods = []
+    if section.enabled and config.sources.manifests is not None:
+        pods = [manifest.pod for manifest in ManifestDirectory(Path(config.sources.manifests.path)).list_pods().pods]
+    names = {
+        f"the label {label} of pod {pod.namespaced_name}": pod.labels[label] for pod in pods if pod.labels.get(label)
+    }
+    mistakes = check_object_files(section, names)
+    return mistakes.errors, [*map(str, mistakes.warnings), *find_unknown_preemptibility(pods)]
+
+
 def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
+    """Yield the warnings of `pinfold config check`: those about the settings, and those about the queue objects."""
+    yield from setting_warnings(loaded)
+    errors, warnings = check_queue_input(loaded.config)
+    if not loaded.config.queues.enabled:  # the files may be on the machine of a separate accountant
+        yield from (f"{error} ({error.hint})" for error in errors)
+    yield from warnings
+    for path in loaded.config.queues.objects:
+        if not Path(path).is_absolute():
+            advice = "depends on the working directory; write an absolute path"
+            yield f"{loaded.find_key_origin('queues.objects')}: queues.objects: {path} {advice}"
+
+
+def setting_warnings(loaded: LoadedConfig) -> Iterator[str]:
     """Yield warnings about settings that are probably mistakes but do not prevent startup.
 
     A feature gate that pinfold does not use is only a warning, because gate names differ between Kubernetes releases.

@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from agent.config.schema import Config
+from agent.daemon.queue_review import QueueReview
+from agent.daemon.state import StateManager
 from agent.formats.occupancy import encode_occupancy
+from agent.formats.safe_text import visible
+from agent.model.occupancy import PendingPod
 from agent.model.pod import Pod
+from agent.model.problems import Problem, ProblemKind
 from agent.model.queue import QUEUE_LABEL
 from agent.model.state import State
-from agent.model.versions import ResizeRule
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import find_waiting_pods
 from agent.policy.reconcile.observation import Observation
 from agent.policy.reconcile.preview import QueuePreview
 from agent.policy.reconcile.queue_gate import (
+    OVER_QUEUE,
     QueueGate,
     QueueVerdict,
     ReclaimingGate,
@@ -33,6 +38,8 @@ if TYPE_CHECKING:
     from agent.accountant.server import QueueServer
     from agent.daemon.report import RemoteSink, Reporter
 
+_MAX_PROBLEMS = 50  # of the objects, and of the pods
+
 
 @dataclass(frozen=True, slots=True)
 class QueueAccess:
@@ -43,6 +50,30 @@ class QueueAccess:
     read_for_preview: Callable[[], QueueGate | None] = lambda: None  # its `check` may wait for a separate accountant
     read_for_reclaim: Callable[[], ReclaimingGate | None] = lambda: None
     is_remote: bool = False  # the node's reports ask a separate accountant
+    reports_pending: bool = True  # whether they list the waiting pods, which needs their schema 2
+    review: QueueReview | None = None
+    get_object_problems: Callable[[], Sequence[str]] = tuple  # the mistakes in `queues.objects`
+
+    def problems(self) -> list[Problem]:
+        """Return the problems of the queue objects, and of the pods in queues."""
+        of_objects = [Problem(visible(text), ProblemKind.QUEUES) for text in self.get_object_problems()]
+        of_pods = self.review.problems if self.review is not None else ()
+        return [*_truncate(of_objects), *_truncate(of_pods)]
+
+    def select_pending(self, waiting: Mapping[str, PendingPod]) -> Mapping[str, PendingPod]:
+        """Return what the node's report says about the waiting pods of queues: nothing, unless there is an accountant.
+
+        A separate accountant learns from a pod's reason that its rejection stands, also after the agent has restarted.
+        """
+        if not self.reports_pending:
+            return {}
+        if self.review is None:
+            return waiting
+        pending = dict(waiting)
+        for uid, pod in waiting.items():
+            if pod.awaits_queue and f"{pod.namespace}/{pod.name}" in self.review.rejected:
+                pending[uid] = replace(pod, reason=OVER_QUEUE)
+        return pending
 
     def preview(self, view: NodeView) -> QueuePreview | None:
         """Return what `explain` needs to know about the queues."""
@@ -59,31 +90,61 @@ class QueueAccess:
         return QueuePreview(gate, find)
 
 
+def _truncate(problems: Sequence[Problem]) -> Sequence[Problem]:
+    omitted = problems[_MAX_PROBLEMS:]
+    if not omitted:
+        return problems
+    pods = [pod for problem in omitted for pod in problem.pods]
+    rest = Problem(f"{len(omitted)} more problems with queues are not shown", ProblemKind.QUEUES, pods)
+    return [*problems[:_MAX_PROBLEMS], rest]
+
+
 def build_queue_access(
     config: Config,
     embedded: QueueServer | None,
     sinks: Sequence[RemoteSink],
     reporter: Reporter,
-    get_resize_rule: Callable[[], ResizeRule],
+    state_manager: StateManager,
+    *,
+    is_read_only: bool = False,
 ) -> QueueAccess:
     """Return the access to the configured accountant.
 
-    get_resize_rule: returns the current rule, which a reload can change. Any thread may call it.
+    is_read_only: whether the state directory must not be written.
     """
     label = config.reports.queueLabel
     if embedded is not None:
+        review = QueueReview(
+            state_manager, ", ".join(config.queues.objects) or "queues.objects", is_read_only=is_read_only
+        )
 
-        def read() -> ReclaimingGate:
-            return embedded.service.host_queues(label, get_resize_rule())
+        def read_unchanged() -> ReclaimingGate:
+            return embedded.service.host_queues(label, state_manager.managers.resize_rule)
 
-        return QueueAccess(label, read, read, read if config.queues.reclaim else lambda: None)
+        def read() -> QueueGate:
+            return review.apply_to(read_unchanged())
+
+        for_reclaim = read_unchanged if config.queues.reclaim else lambda: None
+        return QueueAccess(label, read, read, for_reclaim, review=review, get_object_problems=embedded.object_problems)
     if config.reports.accountant is None:
-        return QueueAccess(label)
+        return QueueAccess(label, reports_pending=False)
     from agent.kube.accountant_client import AccountantClient
 
     client = next(each.sender for each in sinks if isinstance(each.sender, AccountantClient))
+
+    def ask_again(pods: Sequence[Pod]) -> QueueGate:
+        client.set_rechecks({pod.uid: describe_claim(pod, None, label) for pod in pods})
+        return RemoteAnswers(label, client.rechecked)
+
+    review = QueueReview(state_manager, config.reports.accountant.url, ask_again, is_read_only=is_read_only)
     preview = _RemotePreview(label, config, reporter)
-    return QueueAccess(label, lambda: RemoteAnswers(label, client.answers), lambda: preview, is_remote=True)
+    return QueueAccess(
+        label,
+        lambda: review.apply_to(RemoteAnswers(label, client.answers)),
+        lambda: review.apply_to(preview),
+        is_remote=True,
+        review=review,
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,7 @@ from agent.daemon.interference import InterferenceMeter
 from agent.daemon.late_starts import start_restart_worker
 from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
 from agent.daemon.observe import PodSources
-from agent.daemon.preflight import build_sources_and_backend, config_warnings, is_start_gate_enabled
+from agent.daemon.preflight import build_sources_and_backend, is_start_gate_enabled, setting_warnings
 from agent.daemon.publish import Publisher
 from agent.daemon.queue_access import build_queue_access
 from agent.daemon.reclaim import HostReclaim
@@ -142,7 +142,7 @@ def run(
             config, loop, get_snapshot, counters, health_checks, inbox, gate, lambda: watch.kubelet, taint.is_present
         )
         reclaim = HostReclaim(state_manager, enforcement, counters) if enforces else None
-        queues = _start_queue_server(config, loop, get_snapshot, reclaim, stack)
+        queues = _start_queue_server(config, loop, get_snapshot, reclaim, inbox, stack)
         announce = start_event_writer(config, stack)
         evictions = None
         if enforces and config.enforcement.eviction is not None:
@@ -156,7 +156,7 @@ def run(
         senders = build_remote_sinks(config, counters, health_checks, inbox.notify)
         reporter = build_reporter(config, counters, senders, queues, inbox.notify)
         queue_access = build_queue_access(
-            config, queues, senders, reporter, lambda: get_snapshot().rules.managers.resize_rule
+            config, queues, senders, reporter, state_manager, is_read_only=bool(backend.conflicts)
         )
         host, units = _build_host_isolation(config, enforcement, watch, stack)
         inputs = LoopInputs(
@@ -192,7 +192,13 @@ def run(
             host=host if state_manager.frozen is None else None,
             restart=start_restart_worker(config.enforcement.runtimeEndpoint, stack) if restarts else None,
             recreate_sockets=serving.recreate_sockets,
-            server_problems=lambda: (*taint.problems(), *serving.problems(), *reporter.problems(), *files.problems()),
+            server_problems=lambda: (
+                *taint.problems(),
+                *serving.problems(),
+                *reporter.problems(),
+                *files.problems(),
+                *queue_access.problems(),
+            ),
             page=status_page_url(config),
         )
         daemon = Daemon(inbox, state_manager, enforcement, inputs, outputs)
@@ -215,7 +221,7 @@ def run(
 
 
 def _log_warnings(loaded: LoadedConfig, backend: Backend, rules: NodeRules, kubelet: Kubelet) -> None:
-    for warning in config_warnings(loaded):
+    for warning in setting_warnings(loaded):
         log_event(_log, logging.WARNING, "configuration", oddity=warning)
     if backend.enforcement.hierarchy is not None:
         for other in find_conflicting_programs(Path(loaded.config.node.root) / "proc", agent_pids=(os.getpid(),)):
@@ -261,6 +267,7 @@ def _start_queue_server(
     loop: ServingLoop,
     get_snapshot: Callable[[], Snapshot],
     reclaim: HostReclaim | None,
+    inbox: Inbox,
     stack: ExitStack,
 ) -> QueueServer | None:
     """Start the accountant inside the agent's process, if `queues.enabled` is set."""
@@ -277,6 +284,7 @@ def _start_queue_server(
             local_node=node_name(config),
             node_page=status_page_url(config),
             get_evictions=lambda: reclaim.evictions if reclaim is not None else (),
+            on_objects_changed=inbox.notify,
         )
     )
 

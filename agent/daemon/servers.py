@@ -221,6 +221,7 @@ class AgentServers:
             paused=view.paused,
             released=view.released,
             interference=daemon.interference(),
+            problems=view.problems,
         )
 
     def _source_health(self, daemon: Daemon) -> Mapping[str, SourceHealth]:

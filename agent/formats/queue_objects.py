@@ -12,7 +12,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from difflib import get_close_matches
-from functools import lru_cache
 from unicodedata import normalize
 
 from agent.errors import AgentError, BadInputError
@@ -23,6 +22,14 @@ from agent.formats.kai_settings import KAI_API, SINGLETON, Shard, decode_config,
 from agent.formats.other_schedulers import scheduler_of
 from agent.formats.queue_pods import QueuePods
 from agent.formats.queue_usage import USAGE_API, USAGE_KIND, decode_usage
+from agent.formats.queue_warnings import (
+    UNITS,
+    ObjectWarning,
+    find_doubtful_values,
+    find_ignored_keys,
+    find_negative_weights,
+    find_skipped_object,
+)
 from agent.formats.resource_lists import decode_reported
 from agent.formats.safe_text import visible
 from agent.formats.workload_manifests import (
@@ -82,17 +89,7 @@ class QueueObjectError(BadInputError):
         self.key = re.split(r"[.\[\]]+", error.path.rstrip("]"))[-1]  # the name of the invalid field
 
 
-@dataclass(frozen=True, slots=True)
-class UnknownKey:
-    """An unknown key in an object, probably a typo."""
-
-    kind: str
-    name: str  # the object's name
-    key: str
-    text: str  # the warning to show
-
-    def __str__(self) -> str:
-        return self.text
+UnknownKey = ObjectWarning  # the released name
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +102,7 @@ class QueueObjects:
     pods: tuple[Pod, ...] = ()
     nodes: tuple[ClusterNode, ...] = ()
     problems: tuple[AgentError, ...] = ()  # one error per invalid object
-    unknown_keys: tuple[UnknownKey, ...] = ()  # ignored keys of otherwise valid objects
+    unknown_keys: tuple[ObjectWarning, ...] = ()  # ignored keys and values in the `spec` of otherwise valid objects
     others: tuple[str, ...] = ()  # notes about ignored objects, such as other schedulers' queues
     settings: Mapping[str, object] = field(default_factory=dict)  # from KAI's Config, by KAI's names
     shards: tuple[Shard, ...] = ()  # KAI's SchedulingShards
@@ -115,6 +112,9 @@ class QueueObjects:
     workloads: tuple[Workload, ...] = ()  # manifests; their pods are in `pods` too
     kind_defaults: Mapping[str, str] = field(default_factory=dict)  # `data.types` of ConfigMaps, by "namespace/name"
     invalid: tuple[InvalidObject, ...] = ()  # those of `problems` that a resize check may depend on
+    warnings: tuple[ObjectWarning, ...] = ()  # other likely mistakes; unlike `unknown_keys`, they change no exit status
+    # the files that define each Queue and PodGroup, by kind and name
+    files: Mapping[tuple[str, str], tuple[str, ...]] = field(default_factory=dict)
 
 
 def decode_objects(documents: Iterable[object]) -> QueueObjects:
@@ -181,7 +181,8 @@ class _ObjectCollector:
         self.problems: list[AgentError] = []
         self.invalid: list[InvalidObject] = []
         self._found: list[object] = []
-        self._unknown_keys: list[UnknownKey] = []
+        self._unknown_keys: list[ObjectWarning] = []
+        self._warnings: list[ObjectWarning] = []
         self._others: dict[tuple[str, str], list[str]] = {}  # names by kind and scheduler
         self._configs: dict[str, Mapping[str, object]] = {}
         self._gaps: list[str] = []
@@ -203,7 +204,7 @@ class _ObjectCollector:
             self._kind_defaults |= _extract_workload_defaults(item)
         elif (value := _decode_by_kind(item, self._reader)) is not None:
             self._found.append(value)
-            self._unknown_keys.extend(_find_ignored_keys(item, value))
+            self._check_valid_object(item, value)
         elif scheduler := scheduler_of(item):
             self._others.setdefault((str(item.get("kind")), scheduler), []).append(_get_display_name(item))
         elif item.get("apiVersion") == "v1" and item.get("kind") in ("LimitRange", "ResourceQuota"):
@@ -217,6 +218,19 @@ class _ObjectCollector:
             )
         else:
             _reject_misspelt_kind(item)
+            self._warnings += find_skipped_object(item, _get_display_name(item), _CHECKED_APIS)
+
+    def _check_valid_object(self, document: Mapping[str, object], decoded: object) -> None:
+        if isinstance(decoded, Shard):
+            self._unknown_keys += (ObjectWarning("SchedulingShard", decoded.name, *each) for each in decoded.remarks)
+        if isinstance(decoded, Queue | PodGroup | PriorityClass):
+            for path, warning in find_ignored_keys(document, str(document["kind"]), decoded.name):
+                (self._unknown_keys if path[0] == "spec" else self._warnings).append(warning)
+        if isinstance(decoded, Queue):
+            self._unknown_keys += find_negative_weights(document, decoded.name)
+            self._warnings += find_doubtful_values(document, decoded.name)
+        if isinstance(decoded, PodGroup):
+            self._unknown_keys += _find_unknown_preemptibility(document, decoded)
 
     def result(self) -> QueueObjects:
         listed = self._filter_by_kind(Pod)
@@ -246,24 +260,19 @@ class _ObjectCollector:
             workloads=workloads,
             kind_defaults=self._kind_defaults,
             invalid=tuple(self.invalid),
+            warnings=tuple(self._warnings),
         )
 
     def _filter_by_kind(self, kind: type[T]) -> tuple[T, ...]:
         return tuple(each for each in self._found if isinstance(each, kind))
 
 
-def _find_ignored_keys(document: Mapping[str, object], decoded_object: object) -> Iterable[UnknownKey]:
-    if isinstance(decoded_object, Queue):
-        return _find_unknown_queue_keys(document, decoded_object.name)
-    if isinstance(decoded_object, PodGroup):
-        return _find_pod_group_warnings(document, decoded_object)
-    if isinstance(decoded_object, Shard):
-        return (UnknownKey("SchedulingShard", decoded_object.name, *each) for each in decoded_object.remarks)
-    return ()
-
-
 def joined(parts: Sequence[QueueObjects]) -> QueueObjects:
     """Merge several QueueObjects collections into one."""
+    files: dict[tuple[str, str], tuple[str, ...]] = {}
+    for part in parts:
+        for key, names in part.files.items():
+            files[key] = (*files.get(key, ()), *names)
     return QueueObjects(
         tuple(each for part in parts for each in part.queues),
         tuple(each for part in parts for each in part.pod_groups),
@@ -281,16 +290,29 @@ def joined(parts: Sequence[QueueObjects]) -> QueueObjects:
         tuple(each for part in parts for each in part.workloads),
         {name: each for part in parts for name, each in part.kind_defaults.items()},
         tuple(each for part in parts for each in part.invalid),
+        tuple(each for part in parts for each in part.warnings),
+        files,
     )
 
 
 def add_file_name_to_errors(objects: QueueObjects, file_name: str) -> QueueObjects:
-    """Return the objects with the file name added to the message of each error."""
+    """Return the objects with the file name added to the message of each error and warning, and to `files`."""
     problems = (
-        QueueObjectError(each.kind, each.name, each.error, file_name) if isinstance(each, QueueObjectError) else each
+        QueueObjectError(each.kind, each.name, each.error, file_name)
+        if isinstance(each, QueueObjectError)
+        else BadInputError(f"{file_name}: {each}", hint=each.hint)
         for each in objects.problems
     )
-    return replace(objects, problems=tuple(problems))
+    names = [("Queue", queue.name) for queue in objects.queues]
+    names += [("PodGroup", group.name) for group in objects.pod_groups]
+    names += [(invalid.kind, invalid.name) for invalid in objects.invalid]
+    return replace(
+        objects,
+        problems=tuple(problems),
+        unknown_keys=tuple(replace(key, text=f"{file_name}: {key}") for key in objects.unknown_keys),
+        warnings=tuple(replace(warning, text=f"{file_name}: {warning}") for warning in objects.warnings),
+        files=dict.fromkeys(names, (file_name,)),
+    )
 
 
 def _decode_workload_with_pods(document: Mapping[str, object], pod_decoder: QueuePods) -> Workload:
@@ -339,6 +361,7 @@ _KINDS = {
     "SchedulingShard": KAI_API,
     USAGE_KIND: USAGE_API,
 }
+_CHECKED_APIS = {kind: _KINDS[kind] for kind in ("Queue", "PodGroup", "PriorityClass")}
 
 
 def _reject_misspelt_kind(document: Mapping[str, object]) -> None:
@@ -393,70 +416,11 @@ def _decode_shard_object(document: Mapping[str, object]) -> Shard:
         raise QueueObjectError("SchedulingShard", _get_display_name(document), error) from error
 
 
-_QUEUE_KEYS = frozenset(
-    {"displayName", "parentQueue", "priority", "resources", "preemptMinRuntime", "reclaimMinRuntime"}
-)
-_RESOURCE_KEYS = frozenset({"quota", "limit", "overQuotaWeight"})
-
-
-def _find_unknown_queue_keys(document: Mapping[str, object], name: str) -> Iterator[UnknownKey]:
-    """Yield the unknown keys of a Queue, which are probably typos."""
-    spec = document.get("spec")
-    if not isinstance(spec, Mapping):
-        return
-    resources = spec.get("resources")
-    parts: list[tuple[str, object, frozenset[str]]] = [("spec", spec, _QUEUE_KEYS)]
-    if isinstance(resources, Mapping):
-        parts.append(("spec.resources", resources, frozenset(RESOURCES)))
-        parts += [(f"spec.resources.{each}", part, _RESOURCE_KEYS) for each, part in resources.items()]
-    for path, part, keys in parts:
-        for key in part if isinstance(part, Mapping) else ():
-            if key not in keys:
-                similar = get_close_matches(str(key), keys, 1)
-                meant = f"; did you mean {similar[0]}?" if similar else ""
-                text = f"Queue {name}: {path}.{visible(str(key))[:80]} is not a Queue field{meant}"
-                yield UnknownKey("Queue", name, str(key), text)
-            elif key == "overQuotaWeight" and isinstance(weight := part[key], int | float) and weight < 0:  # type: ignore[index]
-                yield UnknownKey(
-                    "Queue", name, key, f"Queue {name}: {path}.{key}: {weight} is negative, and counts as 0"
-                )
-
-
-_GROUP_KEYS = (
-    "markUnschedulable",
-    "minMember",
-    "minNonPreemptible",
-    "minSubGroup",
-    "preemptibility",
-    "preemptionDelay",
-    "priorityClassName",
-    "queue",
-    "schedulingBackoff",
-    "stalenessGracePeriod",
-    "subGroups",
-    "topologyConstraint",
-)
-
-
-@lru_cache(maxsize=1000)  # thousands of groups may have the same keys
-def _suggest_pod_group_key(key: str) -> str:
-    return next(iter(get_close_matches(key, _GROUP_KEYS, 1, 0.8)), "")
-
-
-def _find_pod_group_warnings(document: Mapping[str, object], group: PodGroup) -> Iterator[UnknownKey]:
-    """Yield a warning for each misspelt key of a PodGroup, and for an unknown `preemptibility` value.
-
-    Other unknown keys are accepted, because they may be fields of a newer version.
-    """
-    spec = document.get("spec")
-    for key in spec if isinstance(spec, Mapping) else ():
-        if key not in _GROUP_KEYS and (similar := _suggest_pod_group_key(str(key))):
-            text = f"PodGroup {group.name}: spec.{visible(str(key))} is not a PodGroup field; did you mean {similar}?"
-            yield UnknownKey("PodGroup", group.name, str(key), text)
-    said = Field(spec).get("preemptibility").text()
+def _find_unknown_preemptibility(document: Mapping[str, object], group: PodGroup) -> Iterator[ObjectWarning]:
+    said = Field(document.get("spec")).get("preemptibility").text()
     if said and group.preemptibility is Preemptibility.UNSET:
         text = f"PodGroup {group.name}: preemptibility {visible(said)[:40]!r} is unknown; falling back to the priority class"
-        yield UnknownKey("PodGroup", group.name, "preemptibility", text)
+        yield ObjectWarning("PodGroup", group.name, "preemptibility", f"{text}; write preemptible or non-preemptible")
 
 
 def _flatten_lists(documents: Iterable[object]) -> Iterator[object]:
@@ -715,7 +679,9 @@ def _get_display_name(document: object) -> str:
 
 def _decode_quota_or_limit(resources: Field, field_name: str) -> ResourceQuantities:
     """Decode a Queue's quotas or limits for CPU, memory and GPU, and convert them to KAI-Scheduler's units."""
-    cpu, memory, gpu = (_decode_number(resources.get(resource).get(field_name)) for resource in RESOURCES)
+    cpu, memory, gpu = (
+        _decode_number(resources.get(resource).get(field_name), f" of {UNITS[resource]}") for resource in RESOURCES
+    )
     return ResourceQuantities(cpu, min(max(UNLIMITED, memory * MEGABYTE), _LARGEST), gpu)
 
 
@@ -725,12 +691,12 @@ def _decode_weights(resources: Field) -> ResourceQuantities:
     return ResourceQuantities(*(max(each, 0.0) for each in weights))
 
 
-def _decode_number(field: Field) -> float:
+def _decode_number(field: Field, unit: str = "") -> float:
     value = field.value
     if value is None:
         return 0.0
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise field.error(f"must be a number, not {value!r:.60}", hint="write a plain number, -1 for unlimited")
+        raise field.error(f"must be a number, not {value!r:.60}", hint=f"write a plain number{unit}, -1 for unlimited")
     if isinstance(value, float) and not math.isfinite(value):
         raise field.error(f"{value!r:.60} is out of range", hint="write a finite number, -1 for unlimited")
     return float(min(max(value, -_LARGEST), _LARGEST))

@@ -9,6 +9,8 @@ an unreachable one. In a large cluster, the accountant requests a longer interva
 
 A report also asks about the manifest pods that await their queue, and is repeated more often while one of them is not allowed.
 An answer is valid only as long as every later report asks the same, because the accountant keeps no more than the last report.
+
+After each report, a dry run asks whether the queues would still admit some of the running pods (`set_rechecks`).
 """
 
 from __future__ import annotations
@@ -71,6 +73,8 @@ class AccountantClient:
         self._lock = threading.Lock()  # of the next two
         self._questions: Mapping[str, PendingPod] = {}  # those of the newest report, by UID
         self.answers: Mapping[str, tuple[PendingPod, QueueVerdict]] = {}  # see `RemoteAnswers`
+        self._rechecks: Mapping[str, PendingPod] = {}
+        self.rechecked: Mapping[str, tuple[PendingPod, QueueVerdict]] = {}  # like `answers`, for `set_rechecks`
         self._server = server
         self._on_failure = on_failure
         self._on_delivered = on_delivered
@@ -89,6 +93,41 @@ class AccountantClient:
             self._keep_answers(self.answers)
             self._reports.submit(report, is_urgent=is_new)
 
+    def set_rechecks(self, pods: Mapping[str, PendingPod]) -> None:
+        """Set the running pods to ask about as if they were new, by UID. Never blocks."""
+        self._rechecks = {uid: question_of(pod) for uid, pod in pods.items()}
+
+    def _recheck(self, report: Occupancy, why_missing: str = "") -> None:
+        """Ask about the pods of `set_rechecks`. Without an answer, the last verdict stays, or the pod is unchecked.
+
+        why_missing: why the accountant is not asked at all.
+        """
+        # other UIDs, because the accountant's earlier answer about a UID stands
+        uids = {f"recheck-{number}": pair for number, pair in enumerate(self._rechecks.items())}
+        pending = {alias: replace(question, awaits_queue=True) for alias, (_, question) in uids.items()}
+        asked = {uid for uid, _ in uids.values()}
+        verdicts: Mapping[str, QueueVerdict] = {}
+        if pending and not why_missing:
+            others = {uid: pod for uid, pod in report.pods.items() if uid not in asked}
+            text = encode_occupancy(replace(report, pods=others, pending=pending))
+            try:
+                verdicts = post_report(self._server, text, {"dryRun": "true"})[2]
+            except AccessError as error:
+                why_missing = str(error)
+        answers = complete_answers(
+            replace(report, pending=pending), verdicts, why_missing or _NO_ANSWER, fail_open=True
+        )
+        rechecked = {}
+        for alias, (uid, question) in uids.items():
+            before = self.rechecked.get(uid)
+            if alias not in verdicts and before is not None and before[0] == question:
+                rechecked[uid] = before
+            else:
+                rechecked[uid] = answers[alias]
+        if rechecked != self.rechecked:
+            self.rechecked = rechecked
+            self._on_answers()
+
     def _keep_answers(self, answers: Mapping[str, tuple[PendingPod, QueueVerdict]]) -> bool:
         """Store the answers to the current questions, and return whether that is a change."""
         current = {uid: each for uid, each in answers.items() if self._questions.get(uid) == each[0]}
@@ -102,7 +141,8 @@ class AccountantClient:
         with self._lock:
             # A rejection stands until the accountant says otherwise, or stopping the accountant would admit the pod.
             for uid, (question, verdict) in self.answers.items():
-                if uid in answers and uid not in verdicts and answers[uid][0] == question and not verdict.is_unchecked:
+                stands = not (verdict.allowed and verdict.is_unchecked)
+                if uid in answers and uid not in verdicts and answers[uid][0] == question and stands:
                     answers[uid] = question, verdict
             is_changed = self._keep_answers(answers)
         if is_changed:
@@ -135,6 +175,7 @@ class AccountantClient:
                 wait = backoff_seconds(failures, None, retry_after, _LONGEST_WAIT, _FIRST_WAIT)
                 if self._record_answers(report, {}, str(error)) and retry_after is None:
                     wait = min(wait, _ASK_AGAIN_SECONDS)
+                self._recheck(report, str(error))
                 failures += 1
                 continue
             if self._acknowledged is not report or failures:
@@ -143,6 +184,7 @@ class AccountantClient:
             wait, failures, quiet = 0.0, 0, max(self._heartbeat_seconds, self._requested_beat_seconds)
             if self._record_answers(report, verdicts or {}, _NO_ANSWER):
                 quiet = min(quiet, _ASK_AGAIN_SECONDS)
+            self._recheck(report)
 
     def _push_report(self, report: Occupancy) -> Mapping[str, QueueVerdict] | None:
         """Send a report, and return the verdicts on its questions; None if the accountant lacks its base. Raises AccessError."""

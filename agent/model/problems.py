@@ -14,6 +14,7 @@ class ProblemKind(StrEnum):
     REPORTS = "reports"  # reports are not delivered
     CPU_TOKENS = "cpuTokens"  # the device plugin does not advertise them
     CPU_CONFLICT = "cpuConflict"  # a host unit shares exclusive CPUs
+    QUEUES = "queues"  # a mistake in the queue objects, or a pod that is unchecked or beyond its queue's bounds
     OTHER = "other"
 
 

@@ -10,7 +10,7 @@ increments and decrements its gauges, which can drift (k/k#141261); pinfold comp
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from prometheus_client.core import GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -21,6 +21,7 @@ from agent import __version__
 from agent.model.cpuset import CPUSet, union
 from agent.model.machine import Machine
 from agent.model.pod import ContainerKind
+from agent.model.problems import Problem, ProblemKind
 from agent.model.state import PodPhase, ResizeState, State
 from agent.policy.cgroups.interference import (
     WHOLE_POD,
@@ -60,6 +61,7 @@ class NodeMetricsInput:
     released: bool = False
     interference: NodeInterference = field(default_factory=NodeInterference)
     has_startup_taint: bool = False
+    problems: Sequence[str] = ()  # those of `pinfold status`
 
 
 def _kubelet_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
@@ -136,6 +138,14 @@ def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
         marked,
     )
     yield build_gauge_family("pinfold_refused_pods", "Pods that are currently rejected.", [({}, snapshot.rejected)])
+    kinds = Counter(
+        problem.kind if isinstance(problem, Problem) else ProblemKind.OTHER for problem in snapshot.problems
+    )
+    yield build_gauge_family(
+        "pinfold_problems",
+        "Problems that `pinfold status` lists, by kind.",
+        [({"kind": str(kind)}, kinds[kind]) for kind in ProblemKind],
+    )
     resizes = Counter(record.resize.state for record in records)
     yield build_gauge_family(
         "pinfold_resizes",

@@ -122,10 +122,11 @@ def test_delta_with_pending_pods_is_rejected() -> None:
 
 
 @contextmanager
-def accountant(directory: Path) -> Iterator[subprocess.Popen[bytes]]:
+def accountant(directory: Path, queues: Path | None = None) -> Iterator[subprocess.Popen[bytes]]:
     """Run `pinfold queues serve` with the example's queues, in which `prod` has a limit of 12 CPUs."""
-    objects = [str(files("agent.examples") / "queues.yaml")]
+    objects = [str(queues or files("agent.examples") / "queues.yaml")]
     settings = {"objects": objects, "socket": str(directory / "q.sock"), "api": {"port": 0}, "settleSeconds": 0}
+    settings["objectsPeriodSeconds"] = 0.1
     (directory / "accountant.yaml").write_text(yaml.safe_dump({"queues": settings}))
     command = [sys.executable, "-m", "agent", "queues", "serve", "--config", str(directory / "accountant.yaml")]
     with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
@@ -136,10 +137,10 @@ def accountant(directory: Path) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
-def host(directory: Path, name: str, *, fail_open: bool = True, timeout_seconds: float = PATIENCE_SECONDS):
+def host(directory: Path, name: str, *, fail_open: bool = True, timeout_seconds: float = PATIENCE_SECONDS, **settings):
     (directory / name).mkdir()
     node = {"root": str(TWO_SOCKETS), "kubeletRoot": str(directory / "kubelet"), "name": name}
-    reports = {"accountant": {"url": f"unix://{directory}/q.sock", "timeoutSeconds": timeout_seconds}}
+    reports = {"accountant": {"url": f"unix://{directory}/q.sock", "timeoutSeconds": timeout_seconds, **settings}}
     return running(
         directory / name, node=node, reports=reports, queues={"failOpen": fail_open}, resize={"exclusive": True}
     )
@@ -207,3 +208,48 @@ def test_rejection_stands_when_the_accountant_dies(tmp_path: Path) -> None:
         server.kill()
         agent.manifest("later", queued_pod_text("later", "1", "prod"))
         assert [each["name"] for each in agent.until_pod("later")["pods"]] == ["later"]
+
+
+def test_rejected_pod_is_not_charged_while_it_cannot_be_checked() -> None:
+    service, rejected = build_service(), entry("a", 13) | {"reason": "OverQueue"}
+    service.apply_object_changes(QueueObjects())
+    for _ in range(2):
+        assert service.answer_node_report(report("one", 1, rejected))[1]["a"].is_unchecked
+    service.apply_object_changes(QUEUES)
+    assert ask(service, "one", 1, rejected) == {"a": False}
+
+
+def test_agent_without_an_accountant_reports_no_waiting_pods(tmp_path: Path) -> None:
+    with running(tmp_path, reports={"spool": {"directory": str(tmp_path / "spool")}}) as agent:
+        agent.manifest("big", queued_pod_text("big", "400", "prod"))
+        agent.until(lambda status: status["refused"])
+    assert {json.loads(path.read_text())["schema"] for path in (tmp_path / "spool").glob("*.json")} == {1}
+
+
+@pytest.mark.long
+def test_mistake_in_a_separate_accountants_file_ends_no_rejection_and_hides_no_pod(tmp_path: Path) -> None:
+    valid, path = (files("agent.examples") / "queues.yaml").read_text(), tmp_path / "queues.yaml"
+
+    def write(text: str) -> None:
+        (tmp_path / "draft").write_text(text)
+        (tmp_path / "draft").rename(path)
+
+    def until_problem(text: str) -> dict:
+        return agent.until(lambda status: text in str(status["problems"]))
+
+    write(valid)
+    with accountant(tmp_path, path), host(tmp_path, "one", beatSeconds=1) as agent:
+        agent.manifest("waits", queued_pod_text("waits", "13", "prod"))
+        assert "exceeds limit" in until_decided(agent)
+        write(valid.replace("kind: Queue", "kind: queue"))
+        until_problem("waiting unchecked: pod default/waits")
+        agent.manifest("runs", queued_pod_text("runs", "14", "prod"))
+        agent.until_pod("runs")
+        agent.kill()
+        agent.start()
+        until_problem("running unchecked: pod default/runs")
+        write(valid)
+        status = until_problem("running beyond a queue's limit or quota: pod default/runs")
+        assert [pod["name"] for pod in status["pods"]] == ["runs"]
+        agent.remove("runs")
+        assert agent.until(lambda status: not status["problems"] and not status["pods"])["refused"]

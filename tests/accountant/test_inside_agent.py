@@ -11,6 +11,7 @@ import pytest
 from agent.accountant.client import QueueClient, QueueRequestError, ServerAddress
 from agent.cli import main
 from tests.support.agents import Agent, queued_pod_text, running
+from tests.support.ports import reserve_port
 from tests.support.waiting import wait_until
 
 
@@ -60,3 +61,28 @@ def test_changing_a_deferred_resize_does_not_count_it_twice(agent: Agent) -> Non
         agent.manifest("db", queued_pod_text("db", str(cpus), "prod"))
         wait_for_charge(agent, "prod", cpus)
     assert "exceeds limit" not in agent.log()
+
+
+def test_broken_queue_file_is_a_problem_everywhere(tmp_path, capsys) -> None:
+    def run(*arguments: str) -> tuple[int, str]:
+        with pytest.raises(SystemExit) as ended:
+            main(list(arguments))
+        return ended.value.code, " ".join("".join(capsys.readouterr()).split())
+
+    def fetch(path: str) -> str:
+        return QueueClient(ServerAddress(f"http://127.0.0.1:{port}")).get(path)
+
+    path, port = tmp_path / "teams.yaml", reserve_port()
+    queues = {"enabled": True, "socket": str(tmp_path / "q.sock"), "api": {"port": 0}, "objects": [str(path)]}
+    with running(tmp_path, queues=queues | {"objectsPeriodSeconds": 0.05}, http={"port": port}) as agent:
+        agent.manifest("big", queued_pod_text("big", "20", "prod"))
+        assert agent.until_pod("big")["ready"]
+        error, config = f"{path}: No such file", ("--config", str(tmp_path / "config.yaml"))
+        status, output = run("config", "check", *config)
+        assert (status, error in output) == (2, True)
+        assert error in run("queues", "status", "--server", queues["socket"])[1]
+        for output in (run("doctor", *config)[1], fetch("/")):
+            assert (output.count(error), "running unchecked: pod default/big" in output) == (2, True)
+        assert 'pinfold_problems{kind="queues"} 2' in fetch("/metrics")
+        path.write_text((files("agent.examples") / "queues.yaml").read_text())
+        wait_until(lambda: "exceeds limit 12" in fetch("/"))

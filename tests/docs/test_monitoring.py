@@ -251,6 +251,17 @@ ZERO, ONE, RISING = "0x40", "1x40", "0+1x40"
         ("PinfoldInterference", [("pinfold_interference_disturbed", OWNER, ZERO)], None),
         ("PinfoldInterference", [("pinfold_interference_disturbed", OWNER, "0x27 1x3")], None),
         ("PinfoldInterference", [("pinfold_interference_disturbed", OWNER, "1x28 stale")], None),
+        ("PinfoldQueueProblems", [("pinfold_problems", AGENT | {"kind": "queues"}, ONE)], AGENT | {"kind": "queues"}),
+        ("PinfoldQueueProblems", [("pinfold_problems", AGENT | {"kind": "reports"}, ONE)], None),
+        ("PinfoldQueueProblems", [("pinfold_problems", AGENT | {"kind": "queues"}, "0x27 1x3")], None),
+        *(
+            (
+                "PinfoldQueueObjectsInvalid",
+                [("pinfold_queue_refused_objects", FIRST, refused), ("pinfold_queue_object_warnings", FIRST, warnings)],
+                firing,
+            )
+            for refused, warnings, firing in ((ONE, ZERO, QUEUES), (ZERO, ONE, QUEUES), (ZERO, ZERO, None))
+        ),
         ("PinfoldAccountantDown", [("up", AGENT, ZERO), ("up", FIRST, ZERO), ("up", SECOND, ONE)], FIRST),
         ("PinfoldAccountantNoLeader", [("pinfold_queue_answers", each, ZERO) for each in (FIRST, SECOND)], QUEUES),
         (

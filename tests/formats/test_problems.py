@@ -37,6 +37,7 @@ def test_problems_of_a_0_3_0_agent_are_selected_too() -> None:
         ProblemKind.REPORTS: ["reports are not delivered to reports.http: timed out (check the receiver)"],
         ProblemKind.CPU_TOKENS: ["pinfold.dev/exclusive-cpus is not advertised"],
         ProblemKind.CPU_CONFLICT: [conflict],
+        ProblemKind.QUEUES: [],
         ProblemKind.OTHER: ["NRI: not connected yet"],
     }
     status = {"problems": [each for messages in problems.values() for each in messages]}

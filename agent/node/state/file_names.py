@@ -8,6 +8,7 @@ LATE_STARTS = "late_starts"
 REPORT_EPOCH = "report_epoch"
 EVICTIONS = "evictions"
 DAMAGED_EVICTIONS = f"{EVICTIONS}.damaged"
+QUEUE_REJECTIONS = "queue_rejections"
 DECISIONS = "decisions.jsonl"
 PREVIOUS_DECISIONS = "decisions.previous.jsonl"
 HANDED_BACK = "handed-back"
@@ -16,5 +17,5 @@ KUBELET_BACKUPS = "kubelet-files"  # a directory
 # Glob patterns for all of them. The store adds a PID file, temporary files and damaged copies to the state.
 PATTERNS = (
     *(f"{STATE}*", f".{STATE}.new", MODE, HOST_ISOLATION, LATE_STARTS, REPORT_EPOCH, HANDED_BACK),
-    *(DECISIONS, PREVIOUS_DECISIONS, EVICTIONS, DAMAGED_EVICTIONS, KUBELET_BACKUPS),
+    *(DECISIONS, PREVIOUS_DECISIONS, EVICTIONS, DAMAGED_EVICTIONS, QUEUE_REJECTIONS, KUBELET_BACKUPS),
 )

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
+from agent.errors import AgentError
 from agent.formats.queue_objects import QueueObjects
 from agent.model.queue import (
     QUEUE_LABEL,
@@ -89,6 +90,7 @@ class Accountant:
         self._configured = options
         self.known = KnownObjects.none()
         self.has_objects = False
+        self.file_error: AgentError | None = None  # why the object files cannot be read at present
         self.accounting = Accounting(
             self.known.tree, patience_seconds=options.patience_seconds, untrusted_reports=options.untrusted_reports
         )

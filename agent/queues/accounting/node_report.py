@@ -40,6 +40,7 @@ from agent.model.pod import ResourceList
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, EpochError, PodPhase, ResizeState
 from agent.policy.pods.kai import resource_gpus, whole
+from agent.policy.reconcile.queue_gate import OVER_QUEUE
 from agent.queues.accounting.sources import Stamp
 from agent.queues.rules.charge import GPU_HUNDREDTH, NANO, NO_AMOUNTS, PodCharge, QueueAmounts
 from agent.queues.rules.workloads import Directory, is_preemptible, kept_once
@@ -88,6 +89,7 @@ class NodeReport:
     boot_id: str = ""
     # by UID: the pods that ask their queue to grow from `allocated` to `requested`
     claims: Mapping[str, ReportedPod] = field(default_factory=dict)
+    rejected: frozenset[str] = frozenset()  # the UIDs of the pending pods that their queue has rejected before
 
 
 def charge_of_reported(pod: ReportedPod, directory: Directory, device_memory_mib: int | None = None) -> PodCharge:
@@ -198,6 +200,7 @@ def _decode_report_fields(report: Field) -> NodeReport:
         decode_resources(report.get("allocatable")),
         report.get("bootId").text(_MAX_NAME),
         {uid: pod for uid, pod in waiting.items() if pending[uid].get("awaitsQueue").boolean()},
+        frozenset(uid for uid, pod in pending.items() if pod.get("reason").value == OVER_QUEUE),
     )
 
 

@@ -69,6 +69,7 @@ class CheckBasis:
     has_objects: bool
     is_complete: bool  # every node is accounted for
     obstacle: Unready | None  # a reason that applies to all queues
+    file_error: str = ""  # why the object files cannot be read at present
 
     @classmethod
     def of(cls, accountant: Accountant, now: float, *, is_local: bool = False) -> CheckBasis:
@@ -92,6 +93,7 @@ class CheckBasis:
             accountant.has_objects,
             accountant.is_complete(now) or (is_local and accountant.has_other_nodes_reported()),
             next((reason for reason, applies in obstacles.items() if applies), None),
+            str(accountant.file_error or ""),
         )
 
     def with_totals(self, totals: Totals) -> CheckBasis:
@@ -214,7 +216,7 @@ def check_claim(
 
     basis: its totals must not include the pod.
     delta: the growth, if it is not the difference of the two sizes.
-    is_new: whether the pod asks to be admitted. Strict mode does not apply then, and GPUs are checked too.
+    is_new: whether the pod asks to be admitted. Strict mode and `validateQuota` do not apply then, and GPUs are checked too.
 
     Returns the decision, and why the pod cannot be checked or "".
     """
@@ -232,17 +234,17 @@ def check_claim(
     basis = basis.with_totals(totals)
     charges = basis.ledger.reserved(basis.directory).added_to(basis.charges(charge.queue))
     directory = replace(basis.directory, pod_groups={(group.namespace, group.name): group})
-    options = replace(options, block_upsize_on_bounded_queues=options.block_upsize_on_bounded_queues and not is_new)
+    if is_new:
+        options = replace(options, block_upsize_on_bounded_queues=False, validate_quota=True)
     answer = decide_resize(pod, pod, directory, options, charges, delta, subject="admission" if is_new else "resize")
-    if is_new and answer.allowed and options.validate_quota and (why := _describe_gpu_excess(basis, charge)):
+    if is_new and answer.allowed and (why := _describe_gpu_excess(basis, charge)):
         return replace(
             answer, allowed=False, reason=ResizeReason.REJECTED, message=f"admission rejected: pod {charge.pod}, {why}"
         ), ""
     if charge.queue not in directory.queues and answer.reason is ResizeReason.FITS:
         missing = f"the pod's queue {charge.queue} does not exist" if charge.queue else "the pod is not in a queue"
-        why = basis.unknown.affecting(pod, answer) if basis.has_objects else Unready.NO_OBJECTS
-        # As in the webhook, nothing limits such a resize. A new pod is different: a scheduler would never start it.
-        why = why or (missing if is_new and charge.queue else "")
+        why = basis.unknown.affecting(pod, answer) if basis.has_objects else basis.file_error or Unready.NO_OBJECTS
+        why = why or (missing if charge.queue else "")
         return replace(answer, reason=ResizeReason.NO_POD_GROUP, message=missing), why
     unready = basis.find_unready(pod, answer, charge.queue)
     return answer, basis.unknown.affecting(pod, answer) if unready is Unready.INVALID_INPUT else unready or ""

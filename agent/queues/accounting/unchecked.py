@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from agent.formats.invalid_objects import InvalidObject
+from agent.formats.queue_warnings import BoundsEffect
 from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION
 from agent.queues.accounting.known_objects import KnownObjects
@@ -32,6 +33,8 @@ class UnknownInput:
     queues: Mapping[str, str] = field(default_factory=dict)  # queues whose own bounds, or those above them, are unknown
     usage: Mapping[str, str] = field(default_factory=dict)  # queues whose usage may be too low
     groups: Mapping[GroupKey, str] = field(default_factory=dict)  # pod groups whose queue or priority is unknown
+    # queues that are checked as they are written, but that may have lost a bound through a mistake
+    doubtful: Mapping[str, str] = field(default_factory=dict)
 
     def affecting(self, pod: Pod, answer: ResizeAnswer) -> str:
         """Return why this result of a resize check cannot be relied on; "" if it can. A rejection always stands."""
@@ -46,16 +49,24 @@ class UnknownInput:
 
 
 def find_unknown_input(known: KnownObjects, queue_label: str, scheduler_name: str) -> UnknownInput:
-    """Return the effects of the invalid objects and the rejected queues."""
+    """Return the effects of the invalid objects, the rejected queues, and the mistakes that can remove a bound."""
     invalid = [each for each in known.objects.invalid if each.usable is None]
-    if not invalid and not known.refused:
+    warnings = (*known.objects.unknown_keys, *known.objects.warnings)
+    doubtful = {warning.name: warning.text for warning in warnings if warning.effect is BoundsEffect.DOUBTFUL}
+    unbounded = {warning.name: warning.text for warning in warnings if warning.effect is BoundsEffect.UNKNOWN}
+    if not (invalid or known.refused or doubtful or unbounded):
         return UnknownInput()
     parents: dict[str, str | None] = {queue.name: queue.parent for queue in reversed(known.objects.queues)}
     queues = {each.queue: f"queue {each.queue} is rejected: {each.message}" for each in known.refused}
     for each in known.refused:
         if each.refusal is QueueRefusal.DUPLICATE and each.queue in known.tree.queues:
             queues.pop(each.queue, None)
+    for given in known.objects.queues:
+        used = known.tree.queues.get(given.name, given)
+        if (used.parent, used.deserved, used.limit) != (given.parent, given.deserved, given.limit):
+            doubtful[given.name] = f"queue {given.name} is defined more than once, with different bounds"
     lacking: list[tuple[str | None, str]] = [(parents[name], why) for name, why in queues.items()]
+    queues |= unbounded
     settings, groups = "", dict[GroupKey, str]()
     for found in invalid:
         if found.kind == "Config":
@@ -76,7 +87,8 @@ def find_unknown_input(known: KnownObjects, queue_label: str, scheduler_name: st
         if valid.parent in queues:
             queues.setdefault(name, queues[valid.parent])
     usage = {each: why for name, why in lacking if name for each in _path(parents, name)}
-    return UnknownInput(settings, next((why for name, why in lacking if name is None), ""), queues, usage, groups)
+    all_usage = next((why for name, why in lacking if name is None), "")
+    return UnknownInput(settings, all_usage, queues, usage, groups, doubtful)
 
 
 def _queue_of_pod(pod: InvalidObject, known: KnownObjects, queue_label: str, scheduler_name: str) -> str | None:

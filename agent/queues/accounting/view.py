@@ -138,7 +138,7 @@ class AccountantView:
             problems,
             self.from_status,
             remarks=(
-                *map(str, taken.objects.unknown_keys),
+                *map(str, (*taken.objects.unknown_keys, *taken.objects.warnings)),
                 *taken.objects.others,
                 *tree_remarks(self.tree),
                 *self.part.remarks(taken.options.profile),
@@ -166,7 +166,7 @@ def capture(accountant: Accountant, now: float) -> Capture:
         accountant.allocatable(),
         accounting.disagreements(),
         accountant.status_watch.differing(),
-        (*known.objects.problems, *known.refused),
+        (*filter(None, [accountant.file_error]), *known.objects.problems, *known.refused),
         accountant.options.queues,
         accountant.objects_seen if accountant.is_outdated(now) else None,
         accountant.node_labels,

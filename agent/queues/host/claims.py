@@ -14,6 +14,7 @@ from agent.model.occupancy import PendingPod
 from agent.model.queue import ResourceQuantities
 from agent.policy.reconcile.queue_gate import QueueVerdict as QueueVerdict
 from agent.queues.accounting.accountant import Accountant
+from agent.queues.accounting.mistakes import advise_on_unknown_queue, describe_wrong_queue
 from agent.queues.accounting.node_report import NodeReport, ReportedPod, charge_of_reported
 from agent.queues.accounting.resize_check import CheckBasis, check_claim
 from agent.queues.rules.capacity import UNSET_LIMIT
@@ -21,7 +22,7 @@ from agent.queues.rules.charge import NO_AMOUNTS, QueueAmounts, Totals
 from agent.queues.rules.fair_share import with_fair_shares
 from agent.queues.rules.order import jobs_in_order
 from agent.queues.rules.quantities import summed
-from agent.queues.rules.resize_admission import BoundKind, ResizeAnswer
+from agent.queues.rules.resize_admission import BoundKind, ResizeAnswer, ResizeReason
 
 _NOT_CHARGED = "the accountant watches an API server, and charges only the pods that it has"
 
@@ -62,10 +63,12 @@ def answer_claims(
         answer, why = check_claim(basis.with_totals(totals), claim._replace(allocated=held), is_new=held == NO_AMOUNTS)
         if accountant.pods_followed and answer.allowed and answer.steps:
             why = _NOT_CHARGED
-        verdicts[uid] = to_verdict(basis, claim, answer, why)
-        pods[uid] = _granted(pod, claim) if verdicts[uid].allowed else pod
+        verdicts[uid] = verdict = to_verdict(basis, claim, answer, why)
+        # The node keeps an earlier rejection if the pod cannot be checked. A charge would count as a checked answer later.
+        stays_rejected = verdict.is_unchecked and uid in report.rejected
+        pods[uid] = _granted(pod, claim) if verdict.allowed and not stays_rejected else pod
         totals.add(charge_of_reported(pods[uid], directory))
-    return replace(report, pods=pods, claims={}), verdicts
+    return replace(report, pods=pods, claims={}, rejected=frozenset()), verdicts
 
 
 def _is_same_queue(one: ReportedPod, other: ReportedPod) -> bool:
@@ -79,20 +82,48 @@ def _granted(pod: ReportedPod, claim: ReportedPod) -> ReportedPod:
 def to_verdict(
     basis: CheckBasis, pod: PendingPod | ReportedPod, answer: ResizeAnswer, why_unchecked: str
 ) -> QueueVerdict:
-    """Convert the result of `check_claim`. A pod that could not be checked follows `queues.failOpen`."""
+    """Convert the result of `check_claim`. A pod that could not be checked follows `queues.failOpen`.
+
+    A queue that may have lost a bound applies as it is written, but its verdict is marked as unchecked, so that it ends no
+    earlier rejection. The hint of an allowed pod says why it should be in another queue.
+    """
+    name, tree = f"{pod.namespace}/{pod.name}", basis.totals.tree
     queue = answer.group.queue if answer.group is not None else ""
     if why_unchecked:
-        return QueueVerdict.unchecked(
-            f"{pod.namespace}/{pod.name}", queue, why_unchecked, fail_open=basis.options.fail_open
+        verdict = QueueVerdict.unchecked(name, queue, why_unchecked, fail_open=basis.options.fail_open)
+        if why_unchecked != answer.message or not queue:
+            return verdict
+        return replace(verdict, hint=advise_on_unknown_queue(queue, tree))
+    doubt = _describe_doubt(basis, pod, answer, queue)
+    if answer.allowed and doubt:
+        return QueueVerdict.unchecked(name, queue, doubt, fail_open=True)
+    if answer.allowed:
+        return QueueVerdict(
+            True, queue, answer.message, describe_wrong_queue(queue, tree) if queue in tree.queues else ""
         )
+    message = f"{answer.message}; also, {doubt}" if doubt else answer.message
+    return QueueVerdict(False, queue, message, _advise_on_rejection(basis, answer), is_unchecked=bool(doubt))
+
+
+def _describe_doubt(basis: CheckBasis, pod: PendingPod | ReportedPod, answer: ResizeAnswer, queue: str) -> str:
+    """Return why the check may have missed a bound; "" if there is no such reason."""
+    if answer.reason in (ResizeReason.NO_GROWTH, ResizeReason.VALIDATION_OFF):
+        return ""
+    if pod.pod_group and not queue:
+        return f"PodGroup {pod.pod_group} does not exist, or has no spec.queue"
+    doubts = (basis.unknown.doubtful.get(ancestor.name) for ancestor in basis.totals.tree.path(queue))
+    return next(filter(None, doubts), "")
+
+
+def _advise_on_rejection(basis: CheckBasis, answer: ResizeAnswer) -> str:
     if (rejection := answer.rejection) is None:
-        return QueueVerdict(answer.allowed, queue, answer.message)
+        return ""
     hint = f"request less, wait for other pods of queue {rejection.queue} to end, or raise its {rejection.bound_kind}"
     if rejection.bound_kind is BoundKind.QUOTA:
         hint += "; a preemptible pod may exceed the quota"
     elif rejection.resource in basis.directory.queues[rejection.queue].unset_limits:
         hint = UNSET_LIMIT
-    return QueueVerdict(False, queue, answer.message, hint)
+    return hint
 
 
 def totals_without(accountant: Accountant, node: str, kept: Collection[str]) -> Totals:

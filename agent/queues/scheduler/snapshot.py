@@ -150,7 +150,7 @@ def divisible(nodes: Mapping[str, ResourceQuantities], jobs: Iterable[Job]) -> R
 
 def _collect_input_notes(objects: QueueObjects, tree: QueueTree) -> Iterator[str]:
     """Yield notes about missing input and about contradictory limits and quotas."""
-    yield from map(str, objects.unknown_keys)
+    yield from map(str, (*objects.unknown_keys, *objects.warnings))
     yield from objects.others
     yield from objects.gaps
     claiming = (pod for pod in objects.pods if UncheckedConstraint.RESOURCE_CLAIMS in pod.unchecked_constraints)

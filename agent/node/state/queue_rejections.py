@@ -1,0 +1,49 @@
+"""The file `queue_rejections`: the waiting manifest pods that a valid queue has rejected.
+
+Their rejections stand if the agent restarts while the queues cannot be read. The file is not a part of the state file, so
+that earlier releases can still read that.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from agent.errors import AgentError
+from agent.formats.fields import Field, FieldError
+from agent.node.state import file_names
+from agent.node.state.files import FileOps, read_first_bytes, replace_file, sync_directory
+
+_SCHEMA = 1
+_MAX_BYTES = 4 << 20
+
+
+class QueueRejectionsError(AgentError):
+    """The `queue_rejections` file is unreadable, damaged or too new."""
+
+    hint = "earlier rejections are forgotten, so queues.failOpen applies to pods that cannot be checked"
+
+
+class QueueRejectionsFile:
+    """The `queue_rejections` file in the state directory."""
+
+    def __init__(self, directory: Path, files: FileOps) -> None:
+        self.path = directory / file_names.QUEUE_REJECTIONS
+        self._files = files
+
+    def load(self) -> frozenset[str]:
+        """Return the "namespace/name" of each rejected pod. Raises QueueRejectionsError."""
+        try:
+            root = Field(json.loads(read_first_bytes(self._files, self.path, _MAX_BYTES)))
+            if (schema := root["schema"].integer()) != _SCHEMA:
+                raise root["schema"].error(f"is {schema}, but this version supports only {_SCHEMA}")
+            return frozenset(pod.text() for pod in root["pods"].elements())
+        except FileNotFoundError:
+            return frozenset()
+        except (OSError, ValueError, RecursionError, FieldError) as error:
+            raise QueueRejectionsError(f"{self.path} cannot be used: {error}") from error
+
+    def save(self, pods: frozenset[str]) -> None:
+        """Replace the file durably. Raises OSError."""
+        replace_file(self._files, self.path, json.dumps({"schema": _SCHEMA, "pods": sorted(pods)}).encode())
+        sync_directory(self._files, self.path.parent)

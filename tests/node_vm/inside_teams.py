@@ -38,7 +38,7 @@ def teams() -> Any:
     sh("systemctl", "kill", "--signal=KILL", "pinfold.slice")
     for path in Path("/etc/pinfold/manifests").iterdir():
         path.unlink()
-    run_block(guide_blocks("queues")[0].replace("try/", "/etc/pinfold/"))
+    run_block(guide_blocks("queues")[0].replace("$PWD/", "").replace("try/", "/etc/pinfold/"))
     LOG.parent.mkdir()
     LOG.parent.chmod(0o777)
     Path("/etc/systemd/system/indexer.service").write_text(INDEXER)

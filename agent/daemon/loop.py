@@ -396,6 +396,8 @@ class Daemon:
             self._problems.clear("state")
             self._recorder.record_state_repairs()
             self._recorder.record_decisions(before, decisions, time.perf_counter() - started)
+            if self._queues.review is not None:
+                self._queues.review.update(seen.queues, listing)
             self._devices.follow_pods(seen.wanted)
             self._devices.report_misaligned(self._outputs.announce)
             if self._outputs.evictions is not None:
@@ -491,12 +493,14 @@ class Daemon:
                 late_starts=self._late.containers_by_pod(),
                 verification=self._verifier.verification,
                 hugepages=manager.rules.options.reported_hugepages(),
-                pending=find_pending_pods(
-                    manager.state,
-                    manager.rejected,
-                    self._queues.label,
-                    manager.managers.resize_rule,
-                    asks_accountant=self._queues.is_remote,
+                pending=self._queues.select_pending(
+                    find_pending_pods(
+                        manager.state,
+                        manager.rejected,
+                        self._queues.label,
+                        manager.managers.resize_rule,
+                        asks_accountant=self._queues.is_remote,
+                    )
                 ),
                 evictions=self._get_evictions(),
                 preview_queues=self._queues.preview,

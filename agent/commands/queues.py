@@ -19,6 +19,7 @@ from click.core import ParameterSource
 
 from agent.accountant.client import QueueClient, QueueServerError, ServerAddress
 from agent.accountant.object_files import LineIndex, ObjectFileError, ObjectFiles, read_objects, read_text
+from agent.accountant.object_input import describe_unread_entries
 from agent.commands.agent_discovery import find_accountant
 from agent.commands.group import CommandGroup
 from agent.commands.options import require_finite
@@ -400,6 +401,7 @@ def _read_queue_objects(file_name: str) -> Iterator[QueueObjects]:
         return
     for path, objects in ObjectFiles([Path(file_name)], deep=True).decode_each_file(_decode_documents):
         yield _add_error_locations(objects, str(path), partial(_read_file_text, path))
+    yield QueueObjects(others=tuple(describe_unread_entries(Path(file_name), reads_subdirectories=True)))
 
 
 def _decode_documents(documents: Iterable[object]) -> QueueObjects | None:
@@ -438,7 +440,7 @@ def _add_error_locations(objects: QueueObjects | None, file_name: str, read_file
     """
     if objects is None:
         return replace(decode_objects([]), others=(f"{file_name} is empty; check the command that wrote it",))
-    if not objects.problems and not objects.unknown_keys:
+    if not (objects.problems or objects.unknown_keys or objects.warnings):
         return objects
     names = {each.name for each in objects.problems if isinstance(each, QueueObjectError)}
     places = LineIndex(read_file(), names | {each.name for each in objects.unknown_keys})
@@ -457,7 +459,8 @@ def _add_error_locations(objects: QueueObjects | None, file_name: str, read_file
         replace(each, text=f"{format_source_location(each.kind, each.name, each.key)}: {each}")
         for each in objects.unknown_keys
     ]
-    return replace(objects, problems=tuple(problems), unknown_keys=tuple(keys))
+    warnings = [replace(warning, text=f"{file_name}: {warning}") for warning in objects.warnings]
+    return replace(objects, problems=tuple(problems), unknown_keys=tuple(keys), warnings=tuple(warnings))
 
 
 class _LazyCommandGroup(CommandGroup):

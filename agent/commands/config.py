@@ -19,7 +19,7 @@ from agent.config.kubelet.locate import SETTINGS_HINT
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Section
 from agent.config.yaml_file import ConfigError
-from agent.daemon.preflight import check_nri_support, config_errors, config_warnings
+from agent.daemon.preflight import check_nri_support, check_queue_input, config_errors, config_warnings
 from agent.errors import AgentError
 from agent.formats.terminal_text import unwrapped
 from agent.model.byte_sizes import format_bytes
@@ -118,6 +118,8 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample
             found.insert(0, error)
     if ignored := find_ignored_settings(loaded):
         found.append(ConfigError(*ignored))
+    if root is not None and loaded.config.queues.enabled:  # the files may be on the other machine
+        warnings += (f"{error} ({error.hint})" for error in check_queue_input(loaded.config)[0])
     for fault in found[1:]:
         first, *others = fault.lines
         print_lines([f"error: {first}", *others, *([f" hint: {fault.hint}"] if fault.hint else [])], err=True)

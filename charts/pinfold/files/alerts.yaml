@@ -101,6 +101,13 @@ groups:
         annotations:
           summary: "{{ $value }} pods are rejected on {{ or $labels.node $labels.instance }}"
           description: "The status page and `pinfold explain POD` show the reason, the pods that occupy each NUMA node, and what would fit."
+      - alert: PinfoldQueueProblems
+        expr: pinfold_problems{kind="queues"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "pinfold on {{ or $labels.node $labels.instance }} has {{ $value }} problems with queues"
+          description: "A queue object has a mistake, or pods are unchecked or exceed a limit or quota. `pinfold status` names each problem and its remedy."
       - alert: PinfoldPodsBelowGrant
         expr: pinfold_marked_pods{mark!="misaligned"} > 0
         for: 15m
@@ -188,6 +195,13 @@ groups:
         annotations:
           summary: "the queue accountant cannot check resizes: {{ $labels.reason }}"
           description: "queues.failOpen decides whether they are admitted. The accountant's log has the cause."
+      - alert: PinfoldQueueObjectsInvalid
+        expr: max by (job) (pinfold_queue_refused_objects + pinfold_queue_object_warnings) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the queue accountant has {{ $value }} problems with its objects"
+          description: "Limits and quotas may not apply as intended. `pinfold queues status` names each problem."
       - alert: PinfoldQueueOverBound
         expr: max by (job, queue, resource, bound) (pinfold_queue_over_bound) > 0
         for: 15m

@@ -116,7 +116,8 @@ def group_running_pods(state: State, label: str, rule: ResizeRule) -> list[list[
         claim = describe_claim(pod, None, label)
         pod_group = (claim.namespace, claim.pod_group) if claim.pod_group else None
         resources = frozenset(name for name, amount in claim.requested.items() if amount)
-        key = (claim.queue, pod_group, claim.preemptible, resources, bool(claim.gpu_hundredths))
+        preemptibility = (claim.preemptible, pod.labels.get(PREEMPTIBILITY_LABEL))
+        key = (claim.queue, pod_group, preemptibility, resources, bool(claim.gpu_hundredths))
         groups.setdefault(key, []).append(pod)
     return list(groups.values())
 

@@ -10,9 +10,11 @@ from agent.fleet.shapes import Shape, decode_shape
 from agent.formats.fields import Field
 from agent.formats.json_text import compact
 from agent.formats.pods import JSONObject
-from agent.model.pod import most_at_once
+from agent.model.pod import Pod, most_at_once
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.feature_gates import FeatureGates
+from agent.policy.pods.cpu_preferences import InvalidPreferenceError, requested_preferences
+from agent.policy.preferences import UnavailablePreferenceError, check_kubelet_preferences
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.holding import ANNOTATION, SHARE
 
@@ -35,6 +37,7 @@ class PendingPod:
     selects_agents: bool = False  # it requires NODE_LABEL
     claims: tuple[str, ...] = ()  # the names of its PersistentVolumeClaims
     pool: str = ""  # equal for pods that select the same nodes
+    invalid_preference: str = ""  # why no node can give it exclusive CPUs, as a reason for the scheduler
 
     @property
     def exclusive_cpus(self) -> int:
@@ -94,7 +97,18 @@ def decode_pending_pod(document: JSONObject) -> PendingPod | None:
         pool=compact(
             [root["spec"].get("nodeSelector").value, [each.value for each in _list_required_terms(root["spec"])]]
         ),
+        invalid_preference=_describe_invalid_preference(shape.pod),
     )
+
+
+def _describe_invalid_preference(pod: Pod) -> str:
+    try:
+        check_kubelet_preferences(requested_preferences(pod))
+    except InvalidPreferenceError as error:
+        return f"pinfold: {error.reason}: {error.hint}"
+    except UnavailablePreferenceError as error:
+        return f"pinfold: {error.reason}: {error}; {error.hint}"
+    return ""
 
 
 def _list_required_terms(spec: Field) -> list[Field]:

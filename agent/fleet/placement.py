@@ -394,9 +394,11 @@ class Placement:
         if node is None or node.report is None:
             # A node gets its label before it gets its agent.
             reason = (node.unavailable if node is not None else "") or (NO_REPORT if pod.selects_agents else "")
-            return Verdict(reason) if reason and pod.exclusive_cpus else _PASSED
+            return Verdict(pod.invalid_preference or reason) if reason and pod.exclusive_cpus else _PASSED
         if (needed := node.report.needs_of(pod.shape)) is None:
             return _PASSED
+        if pod.invalid_preference and needed.total.cpus:  # waiting for room would not help
+            return Verdict(pod.invalid_preference)
         return (
             Verdict(node.unavailable) if node.unavailable else (node.forecast or self._forecast(node)).estimate(needed)
         )

@@ -70,16 +70,22 @@ def check_source(managers: Managers, pod: Pod, *, is_standalone: bool) -> None:
     if CPU_PREFERENCES not in pod.annotations or not (is_standalone or count_exclusive_cpus(managers, pod)):
         return
     wanted = requested_preferences(pod)
-    if wanted.names_numa_node and not is_standalone:
-        raise UnavailablePreferenceError(
-            f"a pod of a kubelet cannot choose its NUMA node with {NUMA_NODE}= or {NEAR}=",
-            hint=f"remove it from {CPU_PREFERENCES}; a pod that requests a device is aligned with that device",
-        )
+    if not is_standalone:
+        check_kubelet_preferences(wanted)
     if wanted and not count_exclusive_cpus(managers, pod):
         raise UnavailablePreferenceError(
             "the pod has CPU preferences, but gets no exclusive CPUs",
             hint="request a whole number of CPUs with the Guaranteed QoS class and cpuManagerPolicy: static, "
             "or remove the preferences",
+        )
+
+
+def check_kubelet_preferences(wanted: CPUPreferences) -> None:
+    """Raise UnavailablePreferenceError if no pod of a kubelet may have these preferences."""
+    if wanted.names_numa_node:
+        raise UnavailablePreferenceError(
+            f"a pod of a kubelet cannot choose its NUMA node with {NUMA_NODE}= or {NEAR}=",
+            hint=f"remove it from {CPU_PREFERENCES}; a pod that requests a device is aligned with that device",
         )
 
 

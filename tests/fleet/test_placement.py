@@ -76,6 +76,22 @@ def test_node_is_rejected_with_a_reason_that_is_the_same_for_all_nodes():
     assert cluster.reason(1, memory="65Gi") == NO_NUMA_NODE
 
 
+@pytest.mark.parametrize(
+    ("annotations", "reason", "hint"),
+    [
+        ({CPU_PREFERENCES[:-1]: "whole-cores"}, "InvalidCPUPreference", f"use {CPU_PREFERENCES}"),
+        ({CPU_PREFERENCES: "whole-core"}, "InvalidCPUPreference", "'whole-core' is not a CPU preference; use whole-"),
+        ({CPU_PREFERENCES: "numa-node=0"}, "CPUPreferenceUnavailable", f"remove it from {CPU_PREFERENCES}"),
+    ],
+)
+def test_invalid_preference_is_the_reason_whatever_room_the_node_has(annotations, reason, hint):
+    empty, full = Cluster(), Cluster(pinned("a", 3), pinned("b", 4))
+    (found,) = {cluster.reason(2, annotations=annotations) for cluster in (empty, full)}
+    assert found.startswith(f"pinfold: {reason}: ")
+    assert hint in found
+    assert full.reason("500m", annotations=annotations) == ""  # the agent does not delay a pod without exclusive CPUs
+
+
 def test_bindings_count_until_and_after_the_report_shows_them():
     cluster, pod = Cluster(), pinned("a", 4)
     cluster.placement.assume_binding(pending(pod), "n1", NOW)

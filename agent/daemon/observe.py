@@ -12,15 +12,18 @@ from agent.daemon.devices import DeviceWatch
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.host_workloads import PinWatch
 from agent.daemon.state import StateManager
+from agent.formats.ignored_keys import describe_ignored_keys
 from agent.kube.sources.manifests import ManifestDirectory, ManifestListing
 from agent.kube.sources.source import PodSourceRunner, SourceView
 from agent.log import log_event
 from agent.model.derived import find_changed_slices
 from agent.model.eviction import Eviction
+from agent.model.queue import QUEUE_LABEL
 from agent.model.state import State
 from agent.node.cgroups.kubepods import Instances
 from agent.node.machine.devices import locate_device
 from agent.node.state.mode import Mode
+from agent.policy.admission.lint import LintFinding
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.grants import holds
 from agent.policy.memorymanager.hugepages import asks_for_hugepages
@@ -154,8 +157,12 @@ class PodSources:
         return next((each for source in self._sources for each in source.view().wanted if each.pod.uid == uid), None)
 
     def problems(self) -> tuple[str, ...]:
-        """Return one problem message for each invalid object in the sources."""
-        return tuple(problem for source in self._sources for problem in source.view().problems)
+        """Return one problem message for each invalid object in the sources, and for each key of pods that has no effect."""
+        views = [source.view() for source in self._sources]
+        ignored_keys: dict[str, Sequence[LintFinding]] = {}
+        for view in reversed(views):
+            ignored_keys.update(view.ignored_keys)
+        return (*(problem for view in views for problem in view.problems), *describe_ignored_keys(ignored_keys))
 
     def health(self) -> Mapping[str, SourceHealth]:
         """Return the health of each source by name."""
@@ -224,8 +231,10 @@ class InputCollector:
         *,
         get_runtime_containers: Callable[[], Instances] = dict,
         get_queues: Callable[[], QueueGate | None] = lambda: None,
+        queue_label: str = QUEUE_LABEL,
     ) -> None:
         self._state_manager = state_manager
+        self.queue_label = queue_label
         self._enforcement = enforcement
         self.manifests: ManifestDirectory | None = None
         self.unreachable: frozenset[str] = frozenset()  # unreachable pod sources in the last observation
@@ -261,7 +270,7 @@ class InputCollector:
             self.manifests = None
             return _NO_MANIFESTS
         if self.manifests is None or self.manifests.path != rules.options.manifests:
-            self.manifests = ManifestDirectory(rules.options.manifests)
+            self.manifests = ManifestDirectory(rules.options.manifests, queue_label=self.queue_label)
         self.manifests.gates = rules.managers.gates
         self.manifests.locate_device = lambda pod: locate_device(pod, rules.options.root)
         if self.manifests.on_device:  # local disk: read in this thread, because a worker would add a wakeup per poll

@@ -23,6 +23,7 @@ from agent.model.cpuset import CPUSet, node_mask, union
 from agent.model.derived import IncrementalCache
 from agent.model.occupancy import STATUS_ANNOTATION, StatusAnnotations
 from agent.model.pod import Pod, QOSClass, ResourceList
+from agent.model.problems import ProblemKind
 from agent.model.state import Grants, PodPhase, PodRecord, State, nodes_of
 from agent.policy.admission.placements import placements
 from agent.policy.admission.sharing import find_sharing_reasons, main_sharing_reason
@@ -89,12 +90,16 @@ class StatusBuilder:
         known = {uid: each for uid, each in pinnings.items() if each is not None}
         static = {uid: each for uid, each in known.items() if is_static_pod(state.pods[uid].pod)}
         texts = self._texts.update(lambda uid: None if uid in static else encode_pod_status(uid, known[uid]), known)
+        # a mistake in one pod does not make the node Degraded
+        problems = [
+            each for each in agent_status.problems if getattr(each, "kind", None) is not ProblemKind.POD_METADATA
+        ]
         status = AgentStatus(
             version=__version__,
             ready=agent_status.ready,
             mode=_find_mode(agent_status),
             not_enforced=agent_status.not_enforced_reason[:_MAX_TEXT],
-            problems=tuple(each[:_MAX_TEXT] for each in agent_status.problems[:_MAX_PROBLEMS]),
+            problems=tuple(each[:_MAX_TEXT] for each in problems[:_MAX_PROBLEMS]),
             in_pod=self._in_pod,
             pod_counts=dict(sorted(Counter(each.state for each in known.values()).items())),
             static_pods=static,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
 
 from agent.errors import BadInputError
@@ -39,8 +39,11 @@ from agent.model.pod import (
     is_pod_level_resource,
 )
 from agent.model.quantity import Quantity
+from agent.model.queue import QUEUE_LABEL
 from agent.policy.admission.lint import LintFinding, LintSeverity
+from agent.policy.admission.metadata_lint import lint_manifest_metadata
 from agent.policy.feature_gates import FeatureGates
+from agent.policy.pods.known_keys import Place
 from agent.policy.reconcile.observation import DesiredPod
 
 MAX_PODS = 1000  # per file; a node runs a few hundred at most
@@ -84,13 +87,16 @@ def decode_manifests(
     pod_level_resources: bool = True,
     max_bytes: int = MAX_BYTES,
     gates: FeatureGates | None = None,
+    queue_label: str = QUEUE_LABEL,
 ) -> Manifests:
     """Decode the pods in a manifest file. Errors are not raised, but collected in the result's `problems` field.
 
     source: the file name to use in error messages.
     pod_level_resources: whether the PodLevelResources feature gate is enabled; used only if `gates` is None.
     gates: the feature gates that determine the pods' defaults (see `apply_defaults`).
+    queue_label: the label that names a pod's queue, to recognize its misspellings.
     """
+    gates = gates or FeatureGates(pod_level_resources=pod_level_resources)
     pods: list[DesiredPod] = []
     problems: list[ManifestError] = []
     names: dict[str, int] = {}
@@ -100,7 +106,7 @@ def decode_manifests(
             (others if isinstance(found, OtherKindError) else problems).append(found)
             continue
         try:
-            each = decode_manifest_pod(found, source, gates or FeatureGates(pod_level_resources=pod_level_resources))
+            each = decode_manifest_pod(found, source, gates, queue_label)
             name = each.pod.namespaced_name
             if name in names:
                 raise ManifestError(
@@ -124,11 +130,29 @@ class PodManifest:
     lines: Lines
     kind: str = "pod"  # the kind of the owning object, for messages
     prefix: str = ""  # the path of a template in its owner, such as "spec.template."
+    # the fields that are not below `prefix`: their path in the pod -> their path in the owner
+    origins: Mapping[str, str] = field(default_factory=dict)
+
+    def locate(self, path: str) -> str:
+        """Return the path in the owner for the path of a field in the pod."""
+        for start in sorted(self.origins, key=len, reverse=True):
+            if path == start or path.startswith((f"{start}.", f"{start}[")):
+                return self.origins[start] + path.removeprefix(start)
+        return self.prefix + path
+
+    @property
+    def places(self) -> dict[Place, str]:
+        """Where the owner has the pod's labels, annotations and so on."""
+        places = {place: self.locate(place) for place in Place}
+        if "spec" in self.origins and "metadata" not in self.origins:  # there is no template
+            for place, name in ((Place.LABEL, "labels"), (Place.ANNOTATION, "annotations")):
+                places[place] = self.origins.get(place, f"the {name} that the controller gives its pods")
+        return places
 
     def error(self, source: str, path: str, message: str, hint: str) -> ManifestError:
         """Return a ManifestError for one field of the pod, including the field's path and line number."""
-        prefix = "" if path in ("metadata.name", "metadata.namespace") else self.prefix
-        text = f"{self.kind} {describe(self.value)}: {visible(prefix + path)}: {message}"
+        located = path if path in ("metadata.name", "metadata.namespace") else self.locate(path)
+        text = f"{self.kind} {describe(self.value)}: {visible(located)}: {message}"
         return ManifestError(source, self.lines.find(path), text, hint=hint)
 
 
@@ -211,7 +235,9 @@ def describe_wrong_kind(document: Mapping[str, Value], kinds: tuple[str, ...]) -
     return ""
 
 
-def decode_manifest_pod(manifest: PodManifest, source: str, gates: FeatureGates) -> DesiredPod:
+def decode_manifest_pod(
+    manifest: PodManifest, source: str, gates: FeatureGates, queue_label: str = QUEUE_LABEL
+) -> DesiredPod:
     """Decode a pod manifest and apply defaults. The result includes the manifest's fingerprint and unknown fields.
 
     Raises ManifestError if the manifest is invalid.
@@ -223,12 +249,20 @@ def decode_manifest_pod(manifest: PodManifest, source: str, gates: FeatureGates)
         raise manifest.error(source, error.path, error.why, error.hint) from error
     defaulted = apply_defaults(pod, gates=gates)
     grace_seconds, invalid_grace = _decode_grace_period(manifest.value.get("spec"))
+    ignored_keys = lint_manifest_metadata(manifest.value, manifest.places, queue_label)
     return DesiredPod(
         defaulted,
         fingerprint=fingerprint(manifest.value),
         line=manifest.lines.line,
-        findings=(*unknown_fields(manifest.value), *invalid_grace),
+        findings=(*unknown_fields(manifest.value), *invalid_grace, *map(escape_finding, ignored_keys)),
         grace_seconds=grace_seconds,
+    )
+
+
+def escape_finding(finding: LintFinding) -> LintFinding:
+    """Return a finding that is safe to print, although it quotes the manifest."""
+    return replace(
+        finding, path=visible(finding.path), message=visible(finding.message), advice=visible(finding.advice)
     )
 
 

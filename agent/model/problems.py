@@ -15,6 +15,7 @@ class ProblemKind(StrEnum):
     CPU_TOKENS = "cpuTokens"  # the device plugin does not advertise them
     CPU_CONFLICT = "cpuConflict"  # a host unit shares exclusive CPUs
     QUEUES = "queues"  # a mistake in the queue objects, or a pod that is unchecked or beyond its queue's bounds
+    POD_METADATA = "podMetadata"  # a label or an annotation of a pod has no effect
     OTHER = "other"
 
 

@@ -9,6 +9,7 @@ import pytest
 from agent.fleet.output import build_node_output
 from agent.formats.heartbeat import HEARTBEAT, Heartbeat
 from agent.model.occupancy import STATUS_ANNOTATION, Pinning
+from agent.model.problems import Problem, ProblemKind
 from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
 from tests.fleet.agents import NOW, Worker, agent_pod, node_view, small
 from tests.support.nodes import named
@@ -128,6 +129,12 @@ def test_reason_for_observing_is_shown_once() -> None:
     worker, why = Worker(), "the kubelet runs with cpuManagerPolicy static"
     worker.show(verification=NodeVerification(disabled=why), problems=(f"observe-only mode, no pod is pinned: {why}",))
     assert cells(worker, "STATUS", "REASON") == ["Degraded,Observing", f"observe-only mode, no pod is pinned: {why}"]
+
+
+def test_misspelt_label_of_a_pod_does_not_degrade_the_node() -> None:
+    worker = Worker()
+    worker.show(problems=(Problem("pod shop/web: ...", ProblemKind.POD_METADATA, ["shop/web"]),))
+    assert cells(worker, "STATUS") == ["Ready"]
 
 
 def test_unrelated_problem_does_not_hide_the_reason_for_observing() -> None:

@@ -9,7 +9,7 @@ import hashlib
 import marshal
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Any
 
@@ -20,6 +20,8 @@ from agent.kube.access import AccessError
 from agent.kube.objects import uid_of
 from agent.kube.sources.source import SourceView
 from agent.model.queue import QUEUE_LABEL
+from agent.policy.admission.lint import LintFinding, LintSeverity
+from agent.policy.admission.metadata_lint import lint_metadata
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.pods.metadata import used_annotations, used_labels
 from agent.policy.reconcile.observation import DesiredPod
@@ -29,6 +31,7 @@ MAX_PODS = 4096  # pods that have not finished; more than any real node runs
 MAX_LISTED_PODS = 50_000
 MAX_CONTAINERS = 100_000  # each takes about 3 KiB; the largest pod that the API server accepts has about half as many
 MAX_PROBLEMS = 20
+MAX_IGNORED_KEYS = 3  # per pod
 MAX_DELETED = 32  # the loop reads each view within a second; older deletions count as merely missing from the list
 
 
@@ -50,6 +53,7 @@ class DeletedPod:
 class _PodEntry:
     pod: NodePod | None = None
     problem: str = ""
+    ignored_keys: tuple[LintFinding, ...] = ()
 
     @property
     def is_active(self) -> bool:
@@ -115,6 +119,9 @@ class PodCache:
     _entries: dict[str, _PodEntry] = field(default_factory=dict)
     _deleted: tuple[str, ...] = ()  # UIDs, the newest last
     _problems: dict[str, str] = field(default_factory=dict, init=False)
+    # by UID, with the pod's name; `_ignored_by_name` is derived from it, and None after a change
+    _ignored_keys: dict[str, tuple[str, tuple[LintFinding, ...]]] = field(default_factory=dict, init=False)
+    _ignored_by_name: Mapping[str, tuple[LintFinding, ...]] | None = field(default=None, init=False)
     _digests: dict[str, bytes] = field(default_factory=dict, init=False)  # hashes of the objects in the last list
     _active: int = field(default=0, init=False)  # the number of pods that have not finished
     _containers: int = field(default=0, init=False)
@@ -124,7 +131,7 @@ class PodCache:
         """Add or update a pod. Raises AccessError if there are too many pods."""
         uid = uid_of(obj)
         before = self._entries.get(uid)
-        entry = _decode_pod_entry(self._without_unused_metadata(obj), before, self.node)
+        entry = self._with_ignored_keys(_decode_pod_entry(self._without_unused_metadata(obj), before, self.node), obj)
         if before is None:
             self._check_count(
                 self._active + entry.is_active, len(self._entries) + 1, self._containers + entry.containers
@@ -195,12 +202,19 @@ class PodCache:
         """Return the UID, hash and entry of a listed pod."""
         if isinstance(obj, UnchangedPod):
             return obj.uid, b"", self._entries[obj.uid]
-        obj = self._without_unused_metadata(obj)
-        uid, digest = uid_of(obj), _hash_json(obj)
+        kept = self._without_unused_metadata(obj)
+        uid, digest = uid_of(obj), _hash_json([kept, _list_metadata_keys(obj)])
         entry = self._entries.get(uid)
         if entry is None or not digest or digest != self._digests.get(uid):
-            entry = _decode_pod_entry(obj, entry, self.node)
+            entry = self._with_ignored_keys(_decode_pod_entry(kept, entry, self.node), obj)
         return uid, digest, entry
+
+    def _with_ignored_keys(self, entry: _PodEntry, obj: object) -> _PodEntry:
+        """Add the warnings about the pod's labels and annotations, most of which the entry does not keep."""
+        if entry.pod is None or entry.pod.terminal or not isinstance(obj, dict):
+            return entry
+        warnings = [each for each in lint_metadata(obj, self.queue_label) if each.severity is LintSeverity.WARNING]
+        return replace(entry, ignored_keys=tuple(warnings[:MAX_IGNORED_KEYS])) if warnings else entry
 
     def _without_unused_metadata(self, obj: object) -> object:
         """Return a pod without its node selector, and with only the labels and annotations that the agent reads."""
@@ -218,10 +232,13 @@ class PodCache:
     def build_source_view(self, last_contact: float) -> SourceView:
         """Return a snapshot of the pods in the kubelet's admission order: by arrival, and within one list by creation time."""
         instances, running = self._index.containers_and_running_pods()
+        if self._ignored_by_name is None:
+            self._ignored_by_name = dict(self._ignored_keys.values())
         return SourceView(
             wanted=tuple(self._index.wanted),
             synced=True,
             problems=tuple(self._problems.values())[:MAX_PROBLEMS],
+            ignored_keys=self._ignored_by_name,
             instances=instances,
             running=running,
             deleted=frozenset(self._deleted),
@@ -240,10 +257,21 @@ class PodCache:
             self._index.update(uid, before.pod, now.pod, self.source)
         if entry is not None:
             self._entries[uid] = before if before == entry else entry
+        if before.ignored_keys != now.ignored_keys:
+            self._ignored_by_name = None
+            self._ignored_keys.pop(uid, None)
+            if now.pod is not None and now.ignored_keys:
+                self._ignored_keys[uid] = now.pod.pod.namespaced_name, now.ignored_keys
         if now.problem:
             self._problems[uid] = now.problem
         else:
             self._problems.pop(uid, None)
+
+
+def _list_metadata_keys(obj: object) -> list[list[str]]:
+    metadata = obj.get("metadata") if isinstance(obj, dict) else None
+    maps = [metadata.get("labels"), metadata.get("annotations")] if isinstance(metadata, dict) else []
+    return [list(entries) if isinstance(entries, dict) else [] for entries in maps]
 
 
 def _hash_json(obj: Any) -> bytes:

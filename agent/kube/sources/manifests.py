@@ -17,6 +17,10 @@ from pathlib import Path
 from agent.file_sizes import FileTooLargeError, check_file_size
 from agent.formats.documents import MAX_BYTES
 from agent.formats.manifests import decode_manifests
+from agent.model.problems import Problem, ProblemKind
+from agent.model.queue import QUEUE_LABEL
+from agent.policy.admission.lint import LintSeverity
+from agent.policy.admission.metadata_lint import METADATA_RULES
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.pods.cpu_preferences import valid_preferences
 from agent.policy.reconcile.observation import DesiredPod
@@ -56,6 +60,7 @@ class ManifestDirectory:
 
     path: Path
     gates: FeatureGates = field(default_factory=FeatureGates)  # for defaulting
+    queue_label: str = QUEUE_LABEL
     locate_device: Callable[[DesiredPod], DesiredPod] = lambda pod: pod  # resolves a `near=` preference
     on_device: bool = False  # whether it was last seen on a local block device, not on a network file system
     _files: dict[str, _CachedManifestFile] = field(default_factory=dict)
@@ -169,7 +174,7 @@ class ManifestDirectory:
             kept = before.pods if before is not None else ()
             advice = "; split it into several files" if isinstance(error, FileTooLargeError) else ""
             return _CachedManifestFile(_UNREADABLE, kept, (f"{_display_path(path)}: {error.strerror}{advice}",))
-        found = decode_manifests(data, _display_path(path), gates=self.gates)
+        found = decode_manifests(data, _display_path(path), gates=self.gates, queue_label=self.queue_label)
         problems = tuple(f"{problem} ({problem.hint})" for problem in found.problems)
         if not found.pods and not problems:
             passed_over = "; ".join(f"{each} ({each.hint})" for each in found.passed_over)
@@ -191,7 +196,11 @@ class ManifestDirectory:
             for pod in file.pods:
                 for each in pod.findings:
                     where = f"{_display_path(self.path / name)}: pod {pod.pod.namespaced_name}"
-                    yield f"{where}: {each.path}: {each.message} ({each.advice})"
+                    text = f"{where}: {each.path}: {each.message} ({each.advice})"
+                    if each.rule not in METADATA_RULES:
+                        yield text
+                    elif each.severity is LintSeverity.WARNING:
+                        yield Problem(text, ProblemKind.POD_METADATA, [pod.pod.namespaced_name])
 
     def _duplicate_pod_errors(self) -> Iterable[str]:
         first: dict[str, str] = {}

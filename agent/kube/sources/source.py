@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from agent.errors import AgentError
 from agent.model.derived import find_changed_keys, find_changed_slices
 from agent.model.pod import Pod
+from agent.policy.admission.lint import LintFinding
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.pods.metadata import with_decision_metadata
 from agent.policy.reconcile.desired import is_plain_shared_pod
@@ -34,6 +35,8 @@ class SourceView:
     synced: bool = False  # the source has been read at least once
     fault: str = ""  # the current read error; empty while the source is reachable
     problems: tuple[str, ...] = ()  # one message for each invalid object
+    # the labels and annotations without an effect, by "namespace/name"; other pods are omitted
+    ignored_keys: Mapping[str, tuple[LintFinding, ...]] = field(default_factory=dict)
     instances: Mapping[str, ContainerCgroup] = field(default_factory=dict)  # by container id
     running: frozenset[str] = frozenset()  # UIDs of pods whose status has a running container
     deleted: frozenset[str] = frozenset()  # UIDs of the pods whose deletion the source has reported

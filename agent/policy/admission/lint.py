@@ -12,6 +12,7 @@ from enum import StrEnum
 from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Container, ContainerKind, Pod, QOSClass, ResourceRequirements
 from agent.model.podresources import CPU_TOKENS
 from agent.model.quantity import ZERO
+from agent.model.queue import Preemptibility
 from agent.policy.allocation.pod_level import check_shared_pool
 from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
@@ -20,6 +21,8 @@ from agent.policy.node_fit import in_words
 from agent.policy.pods.cpu_limits import LimitExcess, find_limit_excess
 from agent.policy.pods.cpu_preferences import InvalidPreferenceError, requested_preferences
 from agent.policy.pods.host_workloads import is_host_workload
+from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
+from agent.policy.pods.known_keys import is_similar
 from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
 from agent.policy.pods.requests import pod_level_resources_set
 from agent.policy.pods.validation import validate_pod
@@ -77,7 +80,7 @@ def lint_pod(
     removes_pod_quota: whether the node removes the CFS quota of a pod with exclusive CPUs.
     """
     findings = [*_lint_invalid_fields(pod, gates), *_lint_implausible_amounts(pod), *_lint_cpu_tokens(pod)]
-    findings += _lint_cpu_preferences(pod, gates)
+    findings += [*_lint_cpu_preferences(pod, gates), *lint_preemptibility(pod.labels)]
     if gates.pod_level_resources and pod.resources is not None:
         findings += _lint_pod_level_resources(pod, gates, scope)
         if removes_pod_quota and gates.disable_cpu_quota_with_exclusive_cpus and scope is not TopologyScope.POD:
@@ -115,6 +118,18 @@ def _lint_cpu_preferences(pod: Pod, gates: FeatureGates) -> Iterator[LintFinding
     if wanted and not has_cpus:
         message = "CPU preferences apply only to exclusive CPUs, and the pod gets none"
         yield LintFinding(rule, LintSeverity.WARNING, path, message, "request exclusive CPUs, or remove the annotation")
+
+
+def lint_preemptibility(labels: Mapping[str, str], path: str = "metadata.labels") -> Iterator[LintFinding]:
+    """Yield a finding if the preemptibility label has a value that KAI-Scheduler and the queues ignore."""
+    value = labels.get(PREEMPTIBILITY_LABEL)
+    if value is None or (value and value in tuple(Preemptibility)):
+        return
+    meant = [each for each in Preemptibility if each and is_similar(value, each)]
+    choices = " or ".join(meant[:1] or (Preemptibility.PREEMPTIBLE, Preemptibility.NON_PREEMPTIBLE))
+    message = f"the value {value[:80]!r} has no effect; write {choices}"
+    advice = "until then, the pod counts as one without this label"
+    yield LintFinding("preemptibility", LintSeverity.WARNING, f"{path}[{PREEMPTIBILITY_LABEL}]", message, advice)
 
 
 def _lint_cpu_tokens(pod: Pod) -> Iterator[LintFinding]:

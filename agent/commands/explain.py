@@ -18,6 +18,7 @@ from agent.commands.pods import MAX_FILE_BYTES, add_filename_option, is_file_arg
 from agent.config.load import load
 from agent.config.schema import Config
 from agent.errors import AgentError, BadInputError
+from agent.formats.manifests import ManifestError
 from agent.formats.pod_names import full_names
 from agent.formats.pod_templates import (
     DecodedTemplateFile,
@@ -29,6 +30,7 @@ from agent.formats.pod_templates import (
 from agent.formats.table import Tone, toned
 from agent.model.plurals import format_count
 from agent.model.pod import Pod
+from agent.model.queue import QUEUE_LABEL
 from agent.node.machine.devices import locate_device
 from agent.policy.admission.lint import LintFinding, LintSeverity, lint_pod
 from agent.policy.feature_gates import FeatureGates
@@ -93,13 +95,13 @@ def command(
     """Show whether pods would be admitted, where they would be placed, or why they are rejected.
 
     POD is a manifest file, a directory of manifests, - for standard input, or the name of an admitted or rejected pod on this
-    node. Manifests may contain Pods, Deployments, StatefulSets, DaemonSets, Jobs and CronJobs; other kinds are
+    node. Every pod template in a manifest is checked, also in a custom resource such as a RayCluster; objects without pods are
     skipped. The pods are evaluated in order, against the running agent's allocations. With --offline, no agent is needed.
     For a workload, the result says how many of its replicas fit.
     Nothing is changed. On a terminal, other pods are listed only for a resource that is lacking; -o wide lists them all.
 
     The exit status is 1 if a pod, a workload's first replica or a resize does not fit.
-    With --lint, it is 1 if a pod would be rejected on every node.
+    With --lint, it is 1 if a pod would be rejected on every node. Otherwise, it is 2 if a workload cannot be checked.
 
     \b
     Examples:
@@ -116,20 +118,21 @@ def command(
         return lint_files(dict(_read_manifest_arguments(pods, files)), _load_config_for_lint(config, flags), output)
     if sample and root is not None:
         raise click.UsageError("--sample and --sysroot cannot be used together")
+    reader = _ManifestReader()
     if offline or sample or root is not None or config is not None or flags or state_path is not None:
         manifests = dict(_read_manifest_arguments(pods, files))
         with open_offline_node(root, config, parse_config_overrides(flags), state_path, sample=sample) as (
             node,
             directory,
         ):
-            results = _explain_offline(manifests, node, directory)
+            results = _explain_offline(reader, manifests, node, directory)
     else:
         subjects = [*(Path(pod) if is_file_argument(pod) else pod for pod in pods), *files]
-        results = list(_explain_via_agent(socket, subjects, namespace))
+        results = list(_explain_via_agent(reader, socket, subjects, namespace))
     form = "text" if terminal_width(output) is None else "brief"
     paragraphs = (_format_explanation(result, form) for result in results)
     print_result(output, [result["json"] for result in results], join_paragraphs(paragraphs))
-    return 0 if all(result["json"]["admitted"] for result in results) else 1
+    return reader.finish(is_rejected=not all(result["json"]["admitted"] for result in results))
 
 
 def _format_explanation(result: Mapping[str, Any], form: str) -> list[str]:
@@ -152,31 +155,49 @@ def _read_manifest_arguments(pods: Iterable[str], files: Iterable[Path]) -> Iter
     return read_manifest_files([*map(Path, pods), *files])
 
 
-def _decode_manifest_files(
-    files: Mapping[str, bytes], gates: FeatureGates | None = None
-) -> dict[str, DecodedTemplateFile]:
-    """Decode the manifests, print a note about skipped objects, and return the files that contain pods.
+class _ManifestReader:
+    """Decodes manifests, and remembers the workloads that cannot be checked."""
 
-    Raises BadInputError if a file is invalid or none contains a pod.
-    """
-    found = {name: decode_templates(data, name, gates=gates, max_bytes=MAX_FILE_BYTES) for name, data in files.items()}
-    skipped = [each for file in found.values() for each in file.skipped]
-    if files and not any(each.templates for each in found.values()):
-        raise NoPodError(", ".join(files), describe_skipped_objects(skipped) if skipped else "")
-    if skipped:
-        print_line(f"note: {describe_skipped_objects(skipped)}", err=True)
-    return {name: each for name, each in found.items() if each.templates}
+    def __init__(self) -> None:
+        self._unchecked: list[ManifestError] = []
+
+    def decode(
+        self, files: Mapping[str, bytes], gates: FeatureGates | None = None, queue_label: str = QUEUE_LABEL
+    ) -> dict[str, DecodedTemplateFile]:
+        """Decode the manifests, print a note about skipped objects, and return the files that contain pods.
+
+        Raises BadInputError if a file is invalid or none contains a pod.
+        """
+        found = {
+            name: decode_templates(data, name, gates=gates, max_bytes=MAX_FILE_BYTES, queue_label=queue_label)
+            for name, data in files.items()
+        }
+        skipped = describe_skipped_objects([each for file in found.values() for each in file.skipped])
+        self._unchecked += [error for file in found.values() for error in file.errors]
+        if files and not self._unchecked and not any(each.templates for each in found.values()):
+            raise NoPodError(", ".join(files), skipped)
+        if skipped:
+            print_line(f"note: {skipped}", err=True)
+        return {name: each for name, each in found.items() if each.templates}
+
+    def finish(self, *, is_rejected: bool) -> int:
+        """Print the workloads that were not checked, after the results of the others. Return the exit status."""
+        for error in self._unchecked:
+            print_line(f"not checked: {error} ({error.hint})", err=True)
+        if is_rejected:
+            return 1
+        return BadInputError.exit_status if self._unchecked else 0
 
 
 def _explain_via_agent(
-    socket: Path, files_and_pod_names: Sequence[Path | str], namespace: str | None
+    reader: _ManifestReader, socket: Path, files_and_pod_names: Sequence[Path | str], namespace: str | None
 ) -> Iterator[Mapping[str, Any]]:
     """Yield the agent's explanation for each manifest file and pod name, in argument order."""
     client = ControlClient(socket)
     files = {
         each: dict(read_manifest_files([each])) for each in dict.fromkeys(files_and_pod_names) if isinstance(each, Path)
     }
-    found = _decode_manifest_files({name: data for each in files.values() for name, data in each.items()})
+    found = reader.decode({name: data for each in files.values() for name, data in each.items()})
     pods = [template.desired.pod for each in found.values() for template in each.templates]
     node = _fetch_snapshot(client, pods) if found else None
     for subject in files_and_pod_names:
@@ -212,7 +233,8 @@ def _explain_manifest_file(
 ) -> Sequence[Mapping[str, Any]]:
     """Explain each pod in a manifest file. That can take minutes, so this process does it if it has the agent's snapshot."""
     if node is not None:
-        found = decode_templates(decoded_file.text.encode(), name, gates=node.managers.gates, max_bytes=MAX_FILE_BYTES)
+        data, gates = decoded_file.text.encode(), node.managers.gates
+        found = decode_templates(data, name, gates=gates, max_bytes=MAX_FILE_BYTES, queue_label=node.queue_label)
         return _explain_templates(node, found.templates)
     results: Sequence[Mapping[str, Any]] = client.call("explain", {"file": name, "manifest": decoded_file.text})["pods"]
     if len(results) != len(decoded_file.templates):
@@ -222,10 +244,11 @@ def _explain_manifest_file(
     return results
 
 
-def _explain_offline(files: Mapping[str, bytes], node: AdmissionSnapshot, root: Path) -> list[Mapping[str, Any]]:
-    templates = (
-        each for found in _decode_manifest_files(files, node.managers.gates).values() for each in found.templates
-    )
+def _explain_offline(
+    reader: _ManifestReader, files: Mapping[str, bytes], node: AdmissionSnapshot, root: Path
+) -> list[Mapping[str, Any]]:
+    decoded = reader.decode(files, node.managers.gates, node.queue_label)
+    templates = (each for found in decoded.values() for each in found.templates)
     return _explain_templates(node, [replace(each, desired=locate_device(each.desired, root)) for each in templates])
 
 
@@ -242,7 +265,7 @@ def _load_config_for_lint(path: Path | None, flags: tuple[str, ...]) -> Config:
 
 
 def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
-    """Lint manifest files and print the findings. Return 1 if a pod would be rejected on every node, otherwise 0.
+    """Lint manifest files and print the findings. Return the exit status.
 
     config: provides the feature gates and the topology scope. With the default configuration, both scopes are checked.
     output: the output format.
@@ -252,9 +275,10 @@ def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
     if config != Config():  # without a topology policy the scope has no effect
         aligned = config.topologyManagerPolicy != TopologyPolicyName.NONE
         scope = TopologyScope(config.topologyManagerScope) if aligned else TopologyScope.CONTAINER
+    reader = _ManifestReader()
     pods = [
         (f"{Path(file)}:{each.desired.line}", each, _collect_lint_findings(each, gates, scope, config))
-        for file, found in _decode_manifest_files(files, gates).items()
+        for file, found in reader.decode(files, gates, config.reports.queueLabel).items()
         for each in found.templates
     ]
     print_result(
@@ -263,18 +287,20 @@ def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
         join_paragraphs(_format_lint_result(*pod) for pod in pods),
     )
     bad = any(finding.severity is LintSeverity.ERROR for _, _, findings in pods for finding in findings)
-    return 1 if bad else 0
+    return reader.finish(is_rejected=bad)
 
 
 def _collect_lint_findings(
     template: PodTemplate, gates: FeatureGates, scope: TopologyScope | None, config: Config
 ) -> tuple[LintFinding, ...]:
     findings = lint_pod(template.desired.pod, gates, scope, removes_pod_quota=removes_pod_quotas(config))
-    return (*template.desired.findings, *template.prefix_finding_paths(findings))
+    advice = "to check the complete pod, pass one that the controller has created"
+    notes = [LintFinding("controller", LintSeverity.NOTE, template.path, text, advice) for text in template.assumptions]
+    return (*template.desired.findings, *template.prefix_finding_paths(findings), *notes)
 
 
 def _format_lint_result(location: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Iterator[str]:
-    name = f"{template.manifest.kind} {template.desired.pod.namespaced_name}"
+    name = f"{template.manifest.kind} {template.desired.pod.namespaced_name} {template.part}".rstrip()
     problems = sum(finding.severity is not LintSeverity.NOTE for finding in findings)
     yield f"{location}: {name}: {format_count(problems, 'problem') if problems else 'no problems'} found"
     for finding in findings:
@@ -288,6 +314,8 @@ def _encode_lint_result(location: str, template: PodTemplate, findings: tuple[Li
     return {
         "place": location,
         "kind": template.kind,
+        "path": template.path,
+        "replicas": template.replicas,
         "pod": template.desired.pod.namespaced_name,
         "findings": [
             {

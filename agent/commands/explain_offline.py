@@ -61,14 +61,17 @@ def open_offline_node(
         fitted = replace(state, grants=refit(managers, state.grants))
         # the manifest may be meant for a Kubernetes node
         capacity = replace(node_capacity(machine, config), has_kubelet=True)
-        yield AdmissionSnapshot(managers, capacity, fitted, read_free_hugepages(config, directory)), directory
+        hugepages = read_free_hugepages(config, directory)
+        yield AdmissionSnapshot(managers, capacity, fitted, hugepages, queue_label=config.reports.queueLabel), directory
 
 
 def _read_bundle_config(bundle: Path) -> dict[str, Any]:
     try:
         values = json.loads(read_member(bundle, CONFIG) or b"")
         node = {key: values["node"][key] for key in _ADMISSION_NODE_KEYS if key in values["node"]}
-        return {key: value for key, value in values.items() if key.startswith(_ADMISSION_KEYS)} | {"node": node}
+        reports = {key: value for key, value in dict(values.get("reports") or {}).items() if key == "queueLabel"}
+        kept = {key: value for key, value in values.items() if key.startswith(_ADMISSION_KEYS)}
+        return kept | {"node": node, "reports": reports}
     except (ValueError, LookupError, TypeError, RecursionError) as error:
         raise SupportArchiveError(
             f"{bundle}: has no readable {CONFIG}", hint="pass a configuration with --config"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from agent.errors import BadInputError
@@ -17,6 +18,7 @@ from agent.formats.pod_templates import (
 from agent.formats.pods import decode_pod
 from agent.formats.queue_pods import QueuePods
 from agent.model.pod import Pod, Toleration
+from agent.policy.admission.lint import LintSeverity
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.pods.cpu_preferences import InvalidPreferenceError, requested_preferences
 from agent.policy.pods.validation import require_valid
@@ -48,23 +50,31 @@ class Workload:
         return apply_defaults(self.template, gates=gates)
 
 
-def decode_workloads(data: bytes, file_name: str, max_bytes: int = MAX_BYTES) -> tuple[Workload, ...]:
-    """Decode the workloads in a YAML or JSON file, skipping objects without a pod template.
+def decode_workloads(
+    data: bytes, file_name: str, max_bytes: int = MAX_BYTES, *, on_note: Callable[[str], None] = lambda line: None
+) -> tuple[Workload, ...]:
+    """Decode the pod templates in a YAML or JSON file, skipping objects without pods.
 
     file_name: used in error messages.
+    on_note: receives a line about the skipped objects, and one for each warning or assumption about a template.
 
-    Raises BadInputError if the file is invalid or contains an unsupported workload.
+    Raises BadInputError if the file is invalid, or has a workload whose pods are unknown.
     """
     found = decode_templates(data, file_name, max_bytes=max_bytes)
-    if unsupported := [each for each in found.skipped if each.has_pods]:
-        raise WorkloadError(
-            f"{file_name}: {describe_skipped_objects(unsupported)}", hint="pass each pod template as a separate Pod"
-        )
+    found.raise_if_incomplete()
+    if skipped := describe_skipped_objects(found.skipped):
+        on_note(f"note: {skipped}")
+    for template in found.templates:
+        for finding in template.desired.findings:
+            if finding.severity is not LintSeverity.NOTE:
+                on_note(f"warning: {template.name}: {finding.path}: {finding.message} ({finding.advice})")
+        for assumption in template.assumptions:
+            on_note(f"note: {template.name}: {assumption}")
     return tuple(_build_workload(each, file_name) for each in found.templates)
 
 
 def _build_workload(template: PodTemplate, file_name: str) -> Workload:
-    name, spec = f"{template.kind.lower()}/{template.desired.pod.name}", Field(template.manifest.value).get("spec")
+    name, spec = template.name, Field(template.manifest.value).get("spec")
     metadata = {"name": template.desired.pod.name, "annotations": template.desired.pod.placement_annotations}
     document = {"metadata": metadata, "spec": spec.value}
     try:

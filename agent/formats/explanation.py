@@ -14,6 +14,7 @@ from typing import Any
 from agent.formats.evictions import encode_eviction
 from agent.formats.explanation_text import render_explanation
 from agent.formats.fields import Field, FieldError
+from agent.formats.manifests import PodManifest
 from agent.formats.pod_templates import PodTemplate, find_unevaluated_constraints
 from agent.formats.queue_finding import QueueFinding
 from agent.formats.replicas import ReplicaFit, count_replicas
@@ -161,7 +162,7 @@ def explain_each(
                 _assume_unlimited_devices(node, each.desired.pod), each.desired, template=each
             )
         yield explanation
-        if not (isinstance(each, PodTemplate) and (each.hook or each.idle)):
+        if not (isinstance(each, PodTemplate) and (each.hook or each.idle or each.other_use)):
             state, inventory = explanation.after(state), explanation.inventory or inventory
 
 
@@ -318,7 +319,7 @@ def _explain_new_pod(
     found = _build_explanation(managers, verdict, derivation, notes, template, replicas=replicas)
     found = replace(found, encoded={**found.encoded, **queue.encode()})
     # cannot clash with a Pod's name
-    named = pod if template is None else replace(pod, name=f"{template.kind.lower()}/{pod.name}")
+    named = pod if template is None else replace(pod, name=template.name)
     return replace(found, record=PodRecord(named, fingerprint=desired.fingerprint), inventory=predicted.inventory)
 
 
@@ -345,8 +346,17 @@ def with_queue_history(found: Explanation, rejected: Refused | None, evictions: 
     encoded = {**found.encoded, "evictions": list(map(encode_eviction, evictions))} if evictions else found.encoded
     if rejected is not None and rejected.reason in (AWAITING_QUEUE, ROOM_RESERVED):
         notes.append(f"the pod is not admitted yet: {rejected.message}")
-    lines = "".join(f"\n  note: {visible(note)}" for note in notes)
-    encoded = {**encoded, "notes": [*encoded["notes"], *notes]}
+    return _with_notes(replace(found, encoded=encoded), notes, "note: ")
+
+
+def with_warnings(found: Explanation, warnings: Iterable[str]) -> Explanation:
+    """Add the node's warnings about the pod."""
+    return _with_notes(found, [f"warning: {warning}" for warning in warnings], "")
+
+
+def _with_notes(found: Explanation, notes: Sequence[str], label: str) -> Explanation:
+    lines = "".join(f"\n  {label}{visible(note)}" for note in notes)
+    encoded = {**found.encoded, "notes": [*found.encoded["notes"], *notes]}
     return replace(found, text=found.text + lines, brief=found.brief + lines, encoded=encoded)
 
 
@@ -355,6 +365,11 @@ def _describe_workload(template: PodTemplate) -> Iterator[str]:
         yield f"{template.idle}, so the workload creates no pods now; the result is for its first pod"
     if template.hook:
         yield f"Helm hook ({template.hook}): the hook's resources are not counted when later pods are checked"
+    elif template.other_use:
+        yield f"{template.other_use}, so the pod's resources are not counted when later pods are checked"
+    if template.replicas and template.replicas_source:
+        yield f"replicas: {template.replicas_source}"
+    yield from template.assumptions
 
 
 def _describe_unevaluated_constraints(template: PodTemplate) -> Iterator[str]:
@@ -498,10 +513,11 @@ def _build_explanation(
         notes = [*notes, f"preferences not met: {unmet}"]
     if replicas is not None and replicas.fit:
         outcome = replicas.verdict
-    template_path = "" if template is None else template.manifest.prefix
+    manifest = None if template is None else template.manifest
     encoded: dict[str, Any] = {
-        **_encode_explanation(derivation, grants, managers.gates, template_path, machine=managers.machine),
+        **_encode_explanation(derivation, grants, managers.gates, manifest, machine=managers.machine),
         "kind": kind,
+        "path": "" if template is None else template.path,
         "replicas": 1 if template is None else template.replicas,
         "resize": resize and str(resize),
         "notes": list(map(str, notes)),
@@ -512,7 +528,14 @@ def _build_explanation(
 
     def render(*, brief: bool) -> str:
         heading, *details = render_explanation(
-            derivation, grants, managers.gates, kind, outcome, core_types, brief=brief
+            derivation,
+            grants,
+            managers.gates,
+            kind,
+            outcome,
+            core_types,
+            brief=brief,
+            part=template.part if template else "",
         )
         counted = [] if replicas is None else [*replicas.describe(), "the first replica:"]
         lines = [
@@ -526,9 +549,12 @@ def _build_explanation(
     return Explanation(derivation.pod, admission_result, render(brief=False), encoded, brief=render(brief=True))
 
 
-def _encode_shared_pool_reason(reason: SharingReason, template_path: str) -> dict[str, Any]:
+def _encode_shared_pool_reason(reason: SharingReason, manifest: PodManifest | None) -> dict[str, Any]:
     changes = [
-        {"field": template_path + each.field if each.field.startswith("spec.") else each.field, "value": each.value}
+        {
+            "field": manifest.locate(each.field) if manifest and each.field.startswith("spec.") else each.field,
+            "value": each.value,
+        }
         for each in reason.changes
     ]
     return {"cause": str(reason.cause), "message": reason.message, "advice": reason.advice, "changes": changes}
@@ -538,15 +564,15 @@ def _encode_explanation(
     derivation: Derivation,
     grants: Grants,
     gates: FeatureGates,
-    template_path: str = "",
+    manifest: PodManifest | None = None,
     *,
     machine: Machine | None = None,
 ) -> dict[str, Any]:
     """Return the JSON output of `pinfold explain`, with CPU sets in kernel list format and memory in bytes.
 
-    template_path: the field path of the pod's template in its workload.
+    manifest: the pod's template, for the paths of its fields.
     """
-    shared = {name: _encode_shared_pool_reason(reason, template_path) for name, reason in derivation.shared.items()}
+    shared = {name: _encode_shared_pool_reason(reason, manifest) for name, reason in derivation.shared.items()}
     near = derivation.nearest
     return {
         "pod": derivation.pod.namespaced_name,

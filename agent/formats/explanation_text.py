@@ -32,6 +32,7 @@ def render_explanation(
     core_types: Mapping[str, Mapping[str, str]] | None = None,
     *,
     brief: bool = False,
+    part: str = "",
 ) -> Iterator[str]:
     """Yield the lines of the text output of `pinfold explain`.
 
@@ -39,9 +40,11 @@ def render_explanation(
     outcome: the text to show in the heading instead of "admitted" or "rejected".
     core_types: the CPUs of each core type, by container.
     brief: list the pods that hold a resource only if it is lacking, and only a few of the pods that could make room.
+    part: the path of the pod's template, if the heading needs it.
     """
     pod, outcome = derivation.pod, outcome or ("admitted" if derivation.admitted else "rejected")
-    yield f"{kind.lower()} {pod.namespaced_name}  {derivation.exclusive_requests.qos}, {outcome}"
+    subject = f"{kind.lower()} {pod.namespaced_name} {part}".rstrip()
+    yield f"{subject}  {derivation.exclusive_requests.qos}, {outcome}"
     yield from _render_what_would_fit(derivation, brief=brief)
     if derivation.admitted:
         for placed in placements(grants, pod, gates):

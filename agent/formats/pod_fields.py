@@ -24,7 +24,7 @@ _METADATA = _split_field_names(
     "name generateName namespace selfLink uid resourceVersion generation creationTimestamp deletionTimestamp "
     "deletionGracePeriodSeconds labels annotations ownerReferences finalizers managedFields"
 )
-_SPEC = _split_field_names(
+POD_SPEC_FIELDS = _split_field_names(
     "volumes initContainers containers ephemeralContainers restartPolicy terminationGracePeriodSeconds dnsPolicy "
     "activeDeadlineSeconds nodeSelector serviceAccountName serviceAccount automountServiceAccountToken nodeName "
     "hostNetwork hostPID hostIPC shareProcessNamespace securityContext imagePullSecrets hostname subdomain affinity "
@@ -53,7 +53,7 @@ def unknown_fields(manifest: Mapping[str, Any]) -> tuple[LintFinding, ...]:
     found = [
         *_find_unknown_fields(manifest, "", _POD),
         *_find_unknown_fields(manifest.get("metadata"), "metadata", _METADATA),
-        *_find_unknown_fields(spec, "spec", _SPEC),
+        *_find_unknown_fields(spec, "spec", POD_SPEC_FIELDS),
     ]
     for listed in _CONTAINER_LISTS:
         containers = spec.get(listed) if isinstance(spec, Mapping) else None
@@ -126,7 +126,7 @@ def _suggest_fix(unknown_key: str, known_fields: frozenset[str]) -> str:
     """Return a suggested fix for an unknown key, or "" if there is no likely one."""
     if unknown_key in _RESOURCES_FIELDS and "resources" in known_fields:
         return f"indent {unknown_key} under resources"
-    places = (("a container", _CONTAINER), ("spec", _SPEC), ("metadata", _METADATA))
+    places = (("a container", _CONTAINER), ("spec", POD_SPEC_FIELDS), ("metadata", _METADATA))
     place = next((name for name, fields in places if unknown_key in fields), "")
     lower = {each.lower(): each for each in known_fields}
     near = difflib.get_close_matches(unknown_key.lower(), lower, n=1, cutoff=_SIMILARITY_CUTOFF)

@@ -1,4 +1,4 @@
-"""Reads the pods that a manifest file would create: Pods, and the pod templates of Deployments, Jobs and other workloads.
+"""Reads the pods that a manifest file would create: Pods, and the pod templates of built-in workloads and custom resources.
 
 `pinfold explain` and `kubectl pinfold fit` read files with `decode_templates`. The manifests directory takes only Pods
 (`agent.formats.manifests`). Source: Kubernetes pkg/apis/batch/v1/defaults.go and the workload controllers.
@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 import difflib
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -24,24 +23,43 @@ from agent.formats.documents import (
     read_value,
     split_documents,
 )
+from agent.formats.embedded_pods import EmbeddedPod, Level, UnknownPods
 from agent.formats.fields import Field, FieldError
-from agent.formats.manifests import MAX_PODS, ManifestError, PodManifest, decode_manifest_pod, describe_wrong_kind
+from agent.formats.manifests import (
+    MAX_PODS,
+    ManifestError,
+    PodManifest,
+    decode_manifest_pod,
+    describe_wrong_kind,
+    escape_finding,
+)
+from agent.formats.operator_pods import find_pods
 from agent.formats.pods import describe
 from agent.formats.safe_text import visible
+from agent.formats.workload_kinds import (
+    KNATIVE,
+    count_pods,
+    describe_additions,
+    describe_other_use,
+)
+from agent.model.queue import QUEUE_LABEL
 from agent.policy.admission.lint import LintFinding, LintSeverity
+from agent.policy.admission.metadata_lint import OuterLevel, lint_outer_metadata
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.reconcile.observation import DesiredPod
 
 _BUILT_IN = ("Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "ReplicationController", "Job", "CronJob")
 _HELM_HOOK = "helm.sh/hook"
 _MAX_DEPTH = 12  # how deep below `spec` to search for a pod spec; a RayJob needs seven levels
+_PLAIN_PATH = "spec.template"
+_KNATIVE_FIELDS = ("containerConcurrency", "timeoutSeconds", "responseStartTimeoutSeconds", "idleTimeoutSeconds")
 _HINT = "correct the manifest"
 
 
 class NoPodError(BadInputError):
     """The input contains no pod, which usually means that the wrong file was given."""
 
-    hint = "provide a Pod, Deployment, StatefulSet, DaemonSet, Job or CronJob"
+    hint = "provide a Pod, or a workload with a pod template, such as a Deployment or a Job"
 
     def __init__(self, source: str, why: str = "", *, hint: str | None = None) -> None:
         super().__init__(f"{visible(source)}: no pod found" + (f": {why}" if why else ""), hint=hint)
@@ -59,19 +77,35 @@ class PodTemplate:
     hook: str = ""  # the events of a Helm hook
     is_named_pod: bool = False  # a Pod that would update a running pod with the same name
     has_claim_templates: bool = False
+    # The other fields are set only for a custom resource.
+    part: str = ""  # its path, unless that is `spec.template` and the object has no other pods
+    replicas_source: str = ""  # the fields that state `replicas`
+    other_use: str = ""  # why its pods do not run beside those of later objects
+    assumptions: tuple[str, ...] = ()  # how the controller's pods can differ from this one
+
+    @property
+    def path(self) -> str:
+        """The path of the template in its object; "" for a Pod."""
+        return self.manifest.prefix.removesuffix(".")
+
+    @property
+    def name(self) -> str:
+        """A name that tells it from the other templates of a file, such as "deployment/web"."""
+        return f"{self.kind.lower()}/{self.desired.pod.name}" + (f":{self.part}" if self.part else "")
 
     def prefix_finding_paths(self, findings: Iterable[LintFinding]) -> list[LintFinding]:
         """Return the lint findings with the template's path, such as "spec.template.", prepended to each field path."""
-        return [replace(each, path=self.manifest.prefix + each.path) for each in findings]
+        return [replace(each, path=self.manifest.locate(each.path)) for each in findings]
 
 
 @dataclass(frozen=True, slots=True)
 class SkippedObject:
-    """An object in a manifest file from which no pod template could be read."""
+    """An object in a manifest file that has no pods, or a part of one whose pods cannot be checked."""
 
     kind: str
     name: str
-    has_pods: bool  # it contains pod specs in a layout that only its controller knows
+    has_pods: bool = False
+    error: ManifestError | None = None  # why its pods cannot be checked
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,18 +116,35 @@ class DecodedTemplateFile:
     skipped: tuple[SkippedObject, ...]
     text: str  # only the documents with pods, at their original lines: a chart's CRDs can be megabytes
 
+    @property
+    def errors(self) -> list[ManifestError]:
+        """Why some pods of the file cannot be checked."""
+        return [each.error for each in self.skipped if each.error is not None]
+
+    def raise_if_incomplete(self) -> None:
+        """Raise ManifestError if the file has pods that cannot be checked."""
+        if self.errors:
+            raise self.errors[0]
+
 
 def decode_templates(
-    data: bytes, source: str, *, gates: FeatureGates | None = None, max_bytes: int = MAX_BYTES
+    data: bytes,
+    source: str,
+    *,
+    gates: FeatureGates | None = None,
+    max_bytes: int = MAX_BYTES,
+    queue_label: str = QUEUE_LABEL,
 ) -> DecodedTemplateFile:
     """Decode the Pods and workloads in a YAML or JSON file.
 
     source: the file name, for messages.
     gates: the feature gates that determine pod defaults.
+    queue_label: the label that names a pod's queue, to recognize its misspellings.
 
-    Raises ManifestError for the first error, and NoPodError if the file is empty.
+    Raises ManifestError for the first error, and NoPodError if the file is empty. An error in a custom resource is returned
+    in `skipped` instead, because its controller may accept it.
     """
-    reader = _TemplateReader(source, gates or FeatureGates(), MAX_NODES * max(1, max_bytes // MAX_BYTES))
+    reader = _TemplateReader(source, gates or FeatureGates(), MAX_NODES * max(1, max_bytes // MAX_BYTES), queue_label)
     kept, line, is_empty = list[str](), 1, True
     try:
         for first_line, text in split_documents(decode_text(data, max_bytes)):
@@ -110,12 +161,13 @@ def decode_templates(
 
 
 def describe_skipped_objects(skipped: Sequence[SkippedObject]) -> str:
-    """Return a one-line summary of the skipped objects: the count per kind, and the names of those with pod templates."""
-    counts = Counter(each.kind for each in skipped)
-    line = f"skipped {', '.join(f'{count} {kind}' for kind, count in sorted(counts.items()))}"
-    if unread := [f"{each.kind} {each.name}" for each in skipped if each.has_pods]:
-        line += f"; the pod templates of {', '.join(unread)} are not supported"
-    return visible(line)
+    """Return one line that names the objects without pods, by kind; "" if there are none."""
+    names: dict[str, list[str]] = {}
+    for each in skipped:
+        if each.error is None:
+            names.setdefault(each.kind[:80], []).append(each.name.removeprefix("default/"))
+    kinds = [f"{len(names[kind])} {kind} ({', '.join(names[kind])})" for kind in sorted(names)]
+    return visible(f"skipped {', '.join(kinds)}") if kinds else ""
 
 
 def find_unevaluated_constraints(spec: Field) -> Iterator[str]:
@@ -142,13 +194,15 @@ def find_unevaluated_constraints(spec: Field) -> Iterator[str]:
 class _TemplateReader:
     """A collector for the pod templates of one file."""
 
-    def __init__(self, source: str, gates: FeatureGates, max_values: int) -> None:
+    def __init__(self, source: str, gates: FeatureGates, max_values: int, queue_label: str) -> None:
         self.templates: list[PodTemplate] = []
         self.skipped: list[SkippedObject] = []
         self._source = source
         self._gates = gates
         self._max_values = max_values
+        self._queue_label = queue_label
         self._pod_lines: dict[str, int] = {}
+        self._earlier: dict[tuple[str, str], Level] = {}  # the workloads so far, by kind and name
 
     def read_document(self, text: str, first_line: int) -> None:
         """Read the pod templates of one YAML or JSON document.
@@ -191,12 +245,10 @@ class _TemplateReader:
             raise self._make_manifest_error(lines.find("kind"), why)
         if kind.endswith("List") and "items" in value:
             yield from self._find_templates_in_list(value, lines)
-        elif (template := self._decode_template_if_supported(value, lines)) is not None:
-            yield template
+        elif "." not in str(value.get("apiVersion")) and kind in ("Pod", "PodTemplate", *_BUILT_IN):
+            yield self._decode_built_in(value, lines)
         else:
-            self.skipped.append(
-                SkippedObject(kind or "without a kind", describe(value), has_pod_spec(value.get("spec")))
-            )
+            yield from self._decode_custom_resource(value, lines)
 
     def _find_templates_in_list(self, object_list: Mapping[str, Value], lines: Lines) -> Iterator[PodTemplate]:
         items, kind = object_list["items"], str(object_list["kind"]).removesuffix("List")
@@ -207,26 +259,80 @@ class _TemplateReader:
                 item = {"apiVersion": object_list.get("apiVersion"), "kind": kind, **item}
             yield from self._find_templates(item, lines.get_nested("items", str(index)))
 
-    def _decode_template_if_supported(self, document: Mapping[str, Value], lines: Lines) -> PodTemplate | None:
-        """Return the object's pod template. Return None for a custom resource whose `spec.template` is missing or invalid."""
-        is_custom = "." in str(document.get("apiVersion")) or document.get("kind") not in (
-            "Pod",
-            "PodTemplate",
-            *_BUILT_IN,
-        )
-        if is_custom and not has_pod_spec(document.get("spec")):
-            return None
+    def _decode_built_in(self, document: Mapping[str, Value], lines: Lines) -> PodTemplate:
         try:
-            return self._decode_template(document, lines)
+            template = self._decode_template(document, lines)
         except FieldError as error:
-            if is_custom:
-                return None
-            why = f"{str(document['kind']).lower()} {describe(document)}: {error}"
-            raise ManifestError(self._source, lines.find(error.path), why, hint=error.hint) from error
-        except ManifestError:
-            if is_custom:
-                return None
-            raise
+            raise self._locate_error(document, lines, error) from error
+        self._earlier[template.kind, template.desired.pod.name] = Level(document)
+        return template
+
+    def _locate_error(self, document: Mapping[str, Value], lines: Lines, error: FieldError) -> ManifestError:
+        why = f"{str(document['kind']).lower()[:80]} {describe(document)}: {error}"
+        return ManifestError(self._source, lines.find(error.path), visible(why), hint=error.hint)
+
+    def _decode_custom_resource(self, document: Mapping[str, Value], lines: Lines) -> Iterator[PodTemplate]:
+        root, kind = Level(document), str(document.get("kind") or "without a kind")
+        pods = find_pods(root, self._earlier)
+        if not pods:
+            self.skipped.append(SkippedObject(kind, describe(document)))
+        for found in pods:
+            try:
+                if isinstance(found, UnknownPods):
+                    raise FieldError(found.path, found.why, hint=found.hint)
+                template = self._decode_embedded_pod(found, document, lines)
+            except FieldError as error:
+                self.skipped.append(
+                    SkippedObject(kind, describe(document), True, self._locate_error(document, lines, error))
+                )
+            except ManifestError as error:
+                self.skipped.append(SkippedObject(kind, describe(document), True, error))
+            else:
+                self._earlier[kind, template.desired.pod.name] = root
+                is_plain = len(pods) == 1 and template.path == _PLAIN_PATH
+                yield template if is_plain else replace(template, part=template.path)
+
+    def _decode_embedded_pod(self, found: EmbeddedPod, document: Mapping[str, Value], lines: Lines) -> PodTemplate:
+        root, level = Field(document), found.level
+        kind, replicas = root["kind"].text(), count_pods(found)
+        spec, assumptions = _complete_pod_spec(found)
+        own_lines = lines.get_nested(*level.keys)
+        if found.origins.get("spec") == level.path:
+            own_lines = Lines(own_lines.line, {"spec": own_lines})
+        pod = _name_after(root, Field({**found.pod, "spec": spec}, level.path))
+        origins = {path: visible(origin) for path, origin in found.origins.items()}
+        manifest = PodManifest(pod, own_lines, visible(kind.lower()), visible(f"{level.path}."), origins)
+        outer_levels = level.list_ancestors()[:-1]
+        template = PodTemplate(
+            kind,
+            decode_manifest_pod(manifest, self._source, self._gates, self._queue_label),
+            manifest,
+            replicas.count,
+            visible(replicas.idle),
+            root.get("metadata").get("annotations").get(_HELM_HOOK).text(),
+            has_claim_templates=any(outer.value.get("volumeClaimTemplates") for outer in outer_levels),
+            replicas_source=visible(replicas.source),
+            other_use=describe_other_use(level),
+            assumptions=tuple(map(visible, (*found.notes, *assumptions, describe_additions(level)))),
+        )
+        line = lines.line if level.path == _PLAIN_PATH else own_lines.line
+        return self._with_findings_in_owner(template, outer_levels, line, is_built_in=False)
+
+    def _with_findings_in_owner(
+        self, template: PodTemplate, levels: Sequence[Level], line: int, *, is_built_in: bool
+    ) -> PodTemplate:
+        """Give the template's findings their paths in the workload, and add those for the levels around the template."""
+        findings = template.prefix_finding_paths(template.desired.findings)
+        outer = lint_outer_metadata(
+            [OuterLevel(level.path, level.value) for level in levels],
+            template.manifest.value,
+            template.manifest.places,
+            self._queue_label,
+            is_built_in=is_built_in,
+        )
+        reported = {finding.path for finding in findings}  # a pod without a template takes its keys from these levels
+        findings += [finding for finding in map(escape_finding, outer) if finding.path not in reported]
+        return replace(template, desired=replace(template.desired, line=line, findings=tuple(findings)))
 
     def _decode_template(self, document: Mapping[str, Value], lines: Lines) -> PodTemplate:
         root = Field(document)
@@ -240,27 +346,52 @@ class _TemplateReader:
                 else {**document, "metadata": {**_as_dict(metadata), "name": decode_workload_name(root)}}
             )
             manifest = PodManifest(named, lines)
-            desired = decode_manifest_pod(manifest, self._source, self._gates)
+            desired = decode_manifest_pod(manifest, self._source, self._gates, self._queue_label)
             return PodTemplate(kind, desired, manifest, hook=hook, is_named_pod=is_named and not hook)
         template = (root if kind == "PodTemplate" else get_template_owner(root)["spec"])["template"]
-        about = {"name": decode_workload_name(root), "namespace": metadata.get("namespace").value, "uid": None}
-        pod = {**_as_dict(template), "metadata": {**_as_dict(template.get("metadata")), **about}}
+        pod = _name_after(root, template)
         manifest = PodManifest(
             pod, lines.get_nested(*template.path.split(".")), visible(kind.lower()), f"{template.path}."
         )
-        desired = decode_manifest_pod(manifest, self._source, self._gates)
+        desired = decode_manifest_pod(manifest, self._source, self._gates, self._queue_label)
         if not desired.pod.containers:
             raise template.get("spec").get("containers").error("is missing")
         replicas, idle = (None, "") if kind == "DaemonSet" else decode_replica_count(root)
         claims = bool(root.get("spec").get("volumeClaimTemplates").value)
         found = PodTemplate(kind, desired, manifest, replicas, idle, hook, has_claim_templates=claims)
-        return replace(
-            found,
-            desired=replace(desired, line=lines.line, findings=tuple(found.prefix_finding_paths(desired.findings))),
-        )
+        levels = [Level(document)]
+        for key in template.path.split(".")[:-1]:
+            levels.append(levels[-1].get(key))
+        return self._with_findings_in_owner(found, levels, lines.line, is_built_in=True)
 
     def _make_manifest_error(self, line: int, message: str) -> ManifestError:
         return ManifestError(self._source, line, visible(message), hint=_HINT)
+
+
+def _name_after(workload: Field, template: Field) -> dict[str, Any]:
+    """Return the pod for a template, with the name and namespace of its workload."""
+    namespace = workload.get("metadata").get("namespace").value
+    about = {"name": decode_workload_name(workload), "namespace": namespace, "uid": None}
+    return {**_as_dict(template), "metadata": {**_as_dict(template.get("metadata")), **about}}
+
+
+def _complete_pod_spec(found: EmbeddedPod) -> tuple[dict[str, Any], list[str]]:
+    """Return the pod's spec with the container names that its controller would fill in, and a note if it looks like a patch."""
+    spec = dict(found.pod["spec"])
+    for key in _KNATIVE_FIELDS if found.level.group == KNATIVE else ():
+        spec.pop(key, None)
+    incomplete = []
+    for listed, prefix in (("initContainers", "init"), ("containers", "container")):
+        if not isinstance(spec.get(listed), list):
+            continue
+        spec[listed] = containers = list(spec[listed])
+        for index, container in enumerate(containers):
+            if isinstance(container, Mapping):
+                containers[index] = {**container, "name": container.get("name") or f"{prefix}-{index}"}
+                if not container.get("image") and not container.get("resources"):
+                    incomplete.append(str(containers[index]["name"])[:80])
+    note = f"no image and no resources are set for {', '.join(incomplete[:5])}, so the controller may fill in both"
+    return spec, [note] if incomplete else []
 
 
 def _looks_like_pod(document: Mapping[str, Value], kind: str) -> bool:

@@ -12,7 +12,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from agent.formats.embedded_pods import Level
 from agent.formats.fields import Field
+from agent.formats.operator_pods import find_pods
 from agent.formats.pod_templates import decode_replica_count, decode_workload_name, get_template_owner, has_pod_spec
 from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
@@ -82,7 +84,7 @@ def _is_not_yet_applied(document: Mapping[str, object]) -> bool:
 
 def has_unknown_pods(document: Mapping[str, object]) -> bool:
     """Return whether the document is a workload of an unsupported kind, such as a PyTorchJob, that is not applied yet."""
-    return _is_not_yet_applied(document) and has_pod_spec(document.get("spec"))
+    return _is_not_yet_applied(document) and (has_pod_spec(document.get("spec")) or bool(find_pods(Level(document))))
 
 
 def decode_workload(document: Mapping[str, object]) -> Workload:

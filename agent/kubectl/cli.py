@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -38,7 +38,7 @@ from agent.fleet.output import (
 )
 from agent.fleet.pods import decode_fleet_pod
 from agent.fleet.status import PodState
-from agent.fleet.workloads import WorkloadError, decode_workloads
+from agent.fleet.workloads import Workload, WorkloadError, decode_workloads
 from agent.formats.queue_objects import decode_node
 from agent.kubectl.client import NODES, PODS, TOPOLOGIES, ForbiddenError, Kubectl
 from agent.kubectl.printer import FORMATS, Printer
@@ -294,7 +294,7 @@ def pods(
 def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, no_headers: bool, sort_by: str) -> int:
     """Show which nodes can pin a workload now, and why the others cannot.
 
-    FILE contains Pods, Deployments, StatefulSets, DaemonSets, Jobs, CronJobs or other kinds with spec.template. Each workload is
+    FILE contains Pods, or workloads such as Deployments, Jobs and RayClusters. Each pod template is
     checked independently, and nothing is created or reserved. The exit status is 1 if any replica cannot be pinned.
 
     \b
@@ -305,9 +305,9 @@ def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, n
     printer = Printer(output, no_headers, sort_by)
     if not files:
         raise click.UsageError("specify a manifest with -f FILE")
-    workloads = [
-        each for name, data in read_manifest_files(files) for each in decode_workloads(data, name, MAX_FILE_BYTES)
-    ]
+    workloads: list[Workload] = []
+    for name, data in read_manifest_files(files):
+        workloads += decode_workloads(data, name, MAX_FILE_BYTES, on_note=partial(print_line, err=True))
     if not workloads:
         hint = "specify a Pod, or an object with a pod template such as a Deployment"
         raise WorkloadError(f"{', '.join(map(str, files))}: no workload found", hint=hint)

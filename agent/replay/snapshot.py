@@ -14,6 +14,7 @@ from agent.formats.pod_templates import PodTemplate
 from agent.formats.resource_lists import decode_resources, encode_resources
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import NO_DEVICES, NodeDevices
+from agent.model.queue import QUEUE_LABEL
 from agent.model.state import State
 from agent.policy.managers import Managers, start
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
@@ -33,6 +34,7 @@ class AdmissionSnapshot:
     hugepages: FreeHugepages | None = None
     is_paused: bool = False
     devices: NodeDevices = NO_DEVICES
+    queue_label: str = QUEUE_LABEL
 
     def explain(self, templates: Iterable[PodTemplate], queues: QueuePreview | None = None) -> Iterator[Explanation]:
         """Simulate admitting the pods in order, and explain each result."""
@@ -64,6 +66,7 @@ def encode_snapshot(node: AdmissionSnapshot) -> dict[str, Any]:
         "hugepages": node.hugepages
         and [node.hugepages.rule, [[key, dict(each)] for key, each in node.hugepages.free.items()]],
         "paused": node.is_paused,
+        "queueLabel": node.queue_label,
         "devices": {
             "pods": {
                 uid: {name: encode_device_nodes(held) for name, held in each.items()}
@@ -109,4 +112,5 @@ def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
             tokens={uid: frozenset(ids) for uid, ids in devices["tokens"].items()},
             **devices["plain"],
         ),
+        fields.get("queueLabel", QUEUE_LABEL),
     )

@@ -16,7 +16,7 @@ import json
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 from typing import TypeVar
@@ -35,9 +35,11 @@ from agent.formats.explanation import Explanation, explain_each
 from agent.formats.manifests import decode_manifests
 from agent.formats.node_messages import explanation_message, node_message, pod_message, position_message
 from agent.formats.occupancy import OccupancyEncoder, encode_changes
+from agent.formats.pod_templates import PodTemplate, decode_templates
 from agent.model.occupancy import Occupancy
 from agent.model.state import Grants, PodRecord
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
+from agent.policy.reconcile.observation import DesiredPod
 from agent.proto import node_v1_pb2 as v1
 from agent.serve.connections import NODE_SERVICE
 from agent.serve.grpc import TOO_MANY_UNREAD, GRPCServerLimits, UnreadResponseLimiter, create_limited_server
@@ -494,6 +496,18 @@ class _TooManyManifestsError(AgentError):
     """An Explain request contains too many pods."""
 
 
+def _decode_requested_pods(view: NodeView, manifest: bytes) -> Sequence[DesiredPod | PodTemplate]:
+    """Return the Pods and pod templates of a manifest. Raises AgentError if it is invalid, or its pods are unknown."""
+    found = decode_manifests(manifest, "manifest", gates=view.managers.gates, queue_label=view.queue_label)
+    if found.problems:
+        raise found.problems[0]
+    if not found.passed_over:
+        return found.pods
+    decoded = decode_templates(manifest, "manifest", gates=view.managers.gates, queue_label=view.queue_label)
+    decoded.raise_if_incomplete()
+    return decoded.templates
+
+
 def _explain_requested_pods(view: NodeView, request: v1.ExplainRequest, is_over: threading.Event) -> list[Explanation]:
     """Explain the allocation decision for a pod given by name, or for each pod in a manifest.
 
@@ -504,13 +518,11 @@ def _explain_requested_pods(view: NodeView, request: v1.ExplainRequest, is_over:
         if pod is None:
             raise LookupError(f"pod {request.pod} not found among the admitted and rejected pods")
         return [view.explain(pod)]
-    found = decode_manifests(request.manifest, "manifest", gates=view.managers.gates)
-    if found.problems:
-        raise found.problems[0]
-    if len(found.pods) > MAX_EXPLAINED:
+    described = _decode_requested_pods(view, request.manifest)
+    if len(described) > MAX_EXPLAINED:
         raise _TooManyManifestsError(
-            f"the manifest has too many pods: {len(found.pods)}", hint=f"send at most {MAX_EXPLAINED} pods per request"
+            f"the manifest has too many pods: {len(described)}", hint=f"send at most {MAX_EXPLAINED} pods per request"
         )
-    pods = takewhile(lambda _: not is_over.is_set(), found.pods)
+    pods = takewhile(lambda _: not is_over.is_set(), described)
     queues = view.preview_queues(view)
     return list(explain_each(view.managers, view.capacity, view.state, pods, devices=view.devices, queues=queues))

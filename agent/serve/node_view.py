@@ -11,11 +11,13 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 from agent.formats.evictions import encode_eviction
-from agent.formats.explanation import Explanation, explain, with_queue_history
+from agent.formats.explanation import Explanation, explain, with_queue_history, with_warnings
 from agent.formats.status import encode_status
 from agent.model.eviction import Eviction
 from agent.model.occupancy import BoundPod, Occupancy, PendingPod
 from agent.model.pod import Pod
+from agent.model.problems import Problem, ProblemKind
+from agent.model.queue import QUEUE_LABEL
 from agent.model.state import Epoch, State
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.managers import Managers
@@ -42,6 +44,7 @@ class NodeView(AgentRuntimeStatus):
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
     report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
     failed_checks: int = 0  # how many of the first `problems` are failed health checks
+    queue_label: str = QUEUE_LABEL
 
     def with_failed_checks(self, failed: tuple[str, ...]) -> NodeView:
         """Return the view with these results of the health checks, which can change while the loop is blocked."""
@@ -73,6 +76,12 @@ class NodeView(AgentRuntimeStatus):
         """Explain why a pod was admitted or rejected."""
         notes = self.verification.enforcement_notes(pod, paused=self.paused, released=self.released)
         misaligned = alignment_notes(self.misaligned, pod)
+        name = pod.namespaced_name
+        ignored_keys = [
+            problem
+            for problem in self.problems
+            if isinstance(problem, Problem) and problem.kind is ProblemKind.POD_METADATA and name in problem.pods
+        ]
         found = explain(
             self.managers,
             self.capacity,
@@ -82,9 +91,10 @@ class NodeView(AgentRuntimeStatus):
             enforcement=(*notes, *misaligned),
             queues=self.preview_queues(self),
         )
-        name = pod.namespaced_name
         return with_queue_history(
-            found, self.rejected.get(name), [each for each in self.evictions if name in (each.pod, each.reclaimer)]
+            with_warnings(found, ignored_keys),
+            self.rejected.get(name),
+            [each for each in self.evictions if name in (each.pod, each.reclaimer)],
         )
 
     def build_report(

@@ -16,6 +16,7 @@ from agent.commands.explain import _choose_tone
 from agent.formats.documents import MAX_BYTES
 from agent.formats.table import Tone
 from tests.commands.test_explain import STATIC
+from tests.formats.test_embedded_pods import custom, ray, train_job
 from tests.formats.test_pod_templates import SPEC, workload
 from tests.support.agents import Agent, pod_text, running
 
@@ -58,7 +59,7 @@ def socket(agent: Agent) -> tuple[str, Path]:
 def test_explain_evaluates_the_workloads_in_a_rendered_helm_chart(run: Run) -> None:
     text = chart(SERVICE, workload("Deployment", pod=WITH_INIT, replicas=3), SERVICE, workload("CronJob"))
     status, out, err = run("explain", *STATIC, "-", stdin=text)
-    assert (status, err) == (0, "note: skipped 2 Service\n")
+    assert (status, err) == (0, "note: skipped 2 Service (web, web)\n")
     assert [line for line in out.splitlines() if line[:1].strip()] == [
         "deployment default/web  Burstable, 3 of 3 replicas fit on this node",
         "cronjob default/web  Guaranteed, admitted",
@@ -128,7 +129,7 @@ def test_explain_accepts_a_helm_chart_above_the_manifest_size_limit(run: Run, ag
     large = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"file": "x" * MAX_BYTES}}
     status, out, err = run("explain", *socket(agent), "-o", "json", "-", stdin=chart(large, workload("Deployment")))
     (found,) = json.loads(out)
-    assert (status, err, found["resize"]) == (0, "note: skipped 1 ConfigMap\n", None)
+    assert (status, err, found["resize"]) == (0, "note: skipped 1 ConfigMap (without a name)\n", None)
     assert found["containers"][0]["cpus"] not in ("", agent.cpus()["web"])
 
 
@@ -229,3 +230,34 @@ def test_verdict_is_coloured_by_how_many_replicas_fit(run: Run, cpu: str, replic
     manifest = chart({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": spec})
     (explanation,) = json.loads(run("explain", "--sample", "-o", "json", "-", stdin=manifest)[1])
     assert _choose_tone(explanation) is tone
+
+
+RAY_CLUSTER = custom("ray.io", "RayCluster", **ray(replicas=10, numOfHosts=2))
+WORKERS = "spec.workerGroupSpecs[0].template"
+
+
+def test_templates_of_a_custom_resource_are_named_by_their_paths(run: Run, agent: Agent) -> None:
+    status, out, _ = run("explain", "--sample", "-", stdin=chart(RAY_CLUSTER))
+    assert (status, [line for line in out.splitlines() if line[:1].strip()]) == (
+        0,
+        [
+            "raycluster default/a spec.headGroupSpec.template  Guaranteed, admitted",
+            f"raycluster default/a {WORKERS}  Guaranteed, 14 of 20 replicas fit on this node",
+        ],
+    )
+    assert "replicas: 10 (spec.workerGroupSpecs[0].replicas) x 2 (spec.workerGroupSpecs[0].numOfHosts)" in out
+    for mode in (["--lint"], socket(agent)):
+        out = run("explain", *mode, "-o", "json", "-", stdin=chart(RAY_CLUSTER))[1]
+        assert [(each["path"], each["replicas"]) for each in json.loads(out)][1:] == [(WORKERS, 20)]
+        assert "wait-gcs-ready" in out
+
+
+def test_exit_status_is_not_0_if_a_workload_was_not_checked(run: Run, agent: Agent) -> None:
+    for mode in (["--lint"], ["--sample"], socket(agent)):
+        status, out, err = run("explain", *mode, "-", stdin=chart(workload("Deployment"), train_job()))
+        assert (status, "deployment default/web" in out) == (2, True)
+        assert err.startswith("not checked: standard input:")
+        assert "trainjob default/a: spec.trainer.resourcesPerNode: is not set" in err
+        assert run("explain", *mode, "-", stdin=chart(train_job()))[0] == 2
+    too_large = workload("Deployment", pod=pod_spec_with_limits(cpu=99))
+    assert run("explain", "--sample", "-", stdin=chart(too_large, train_job()))[0] == 1

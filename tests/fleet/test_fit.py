@@ -262,6 +262,20 @@ def test_pod_level_resources_require_pod_topology_scope() -> None:
     assert fit_on_node(Worker(small(feature_gates=gates, topology_scope="pod")), pod).fits == "Yes"
 
 
+def test_each_template_of_a_custom_resource_is_a_workload_and_nothing_is_skipped_silently() -> None:
+    roles = {"Master": {"template": {"spec": spec()}}, "Worker": {"replicas": 3, "template": {"spec": spec("1")}}}
+    metadata = {"name": "train", "annotations": {"pinfold.dev/cpu-preferences": "whole-cores"}}
+    job = {"apiVersion": "kubeflow.org/v1", "kind": "TFJob", "metadata": metadata, "spec": {"tfReplicaSpecs": roles}}
+    service = {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}}
+    notes: list[str] = []
+    found = decode_workloads(yaml.safe_dump_all([service, job]).encode(), "all.yaml", on_note=notes.append)
+    worker = "tfjob/train:spec.tfReplicaSpecs.Worker.template"
+    assert [(each.name, each.replicas) for each in found] == [(worker.replace("Worker", "Master"), 1), (worker, 3)]
+    assert notes[0] == "note: skipped 1 Service (web)"
+    assert notes[-2].startswith(f"warning: {worker}: metadata.annotations[pinfold.dev/cpu-preferences]: ")
+    assert notes[-1].startswith(f"note: {worker}: the controller can add sidecars")
+
+
 def test_list_items_are_decoded_and_non_workload_objects_are_skipped() -> None:
     running = manifest("Pod", spec(nodeName="n9")) | {"metadata": {"name": "old", "uid": "u"}}
     documents = [
@@ -282,7 +296,7 @@ def test_list_items_are_decoded_and_non_workload_objects_are_skipped() -> None:
         (json.dumps(manifest("Deployment", spec("two"))), "web.yaml:1: deployment default/web: spec.template.spec"),
         (json.dumps(manifest("Pod", spec("-1"))), "Invalid value"),
         (json.dumps(manifest("Pod", spec())).replace("limits", "limit"), "unknown field"),
-        (json.dumps({"kind": "PyTorchJob", "spec": {"Worker": {"template": {"spec": spec()}}}}), "not supported"),
+        (json.dumps({"kind": "RayJob", "spec": {"clusterSelector": {"a": "b"}}}), "spec: has no pod template"),
     ],
 )
 def test_invalid_manifest_is_reported(text: str, message: str) -> None:

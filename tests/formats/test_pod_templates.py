@@ -70,23 +70,17 @@ def test_decodes_templates_from_lists_and_helm_hooks() -> None:
     assert not any(each.is_named_pod for each in found.templates)
 
 
-def test_skipped_objects_are_summarized_in_one_line() -> None:
+def test_skipped_objects_are_named_in_one_line() -> None:
     schema = {"versions": [{"schema": {"properties": {"containers": {"type": "array"}}}}]}
     found = read(
-        *[{"apiVersion": "v1", "kind": "Service", "spec": None}] * 2,
+        {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "a"}, "spec": None},
+        {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "b", "namespace": "shop"}},
         {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "spec": schema},
-        {
-            "apiVersion": "batch.volcano.sh/v1alpha1",
-            "kind": "Job",
-            "metadata": {"name": "a"},
-            "spec": {"tasks": [SPEC]},
-        },
         {"Pulled": "registry.example/chart:1"},
     )
-    assert not found.templates
+    assert (found.templates, found.errors) == ((), [])
     assert describe_skipped_objects(found.skipped) == (
-        "skipped 1 CustomResourceDefinition, 1 Job, 2 Service, 1 without a kind; "
-        "the pod templates of Job default/a are not supported"
+        "skipped 1 CustomResourceDefinition (without a name), 2 Service (a, shop/b), 1 without a kind (without a name)"
     )
 
 

@@ -20,6 +20,7 @@ from agent.serve.loop import ServingLoop
 from agent.serve.node_service import SERVICE, NodeService
 from agent.serve.node_view import NodeSnapshots, NodeView
 from agent.serve.sockets import SocketAccess
+from tests.formats.test_embedded_pods import custom, ray, train_job
 from tests.serve.views import CAPACITY, empty_view, exclusive, shared, with_pods
 from tests.support.agents import pod_text
 from tests.support.pods import amounts
@@ -177,6 +178,17 @@ def test_explain_accepts_pod_name_or_manifest(served: Served) -> None:
     asked = stub.Explain(v1.ExplainRequest(manifest=small.encode())).explanations[0]
     assert (asked.pod, asked.admitted) == ("default/small", False)
     assert served.client.stub.Status(v1.StatusRequest()).state.position.generation == 2, "nothing is changed"
+
+
+def test_explain_checks_the_workloads_of_a_manifest_or_fails(served: Served) -> None:
+    def explain(*documents: object) -> list[str]:
+        request = v1.ExplainRequest(manifest="\n---\n".join((pod_text("side"), *map(json.dumps, documents))).encode())
+        return [json.loads(each.json)["path"] for each in served.client.stub.Explain(request).explanations]
+
+    assert explain(custom("ray.io", "RayCluster", **ray()))[:2] == ["", "spec.headGroupSpec.template"]
+    with pytest.raises(grpc.RpcError, match="trainjob default/a") as refusal:
+        explain(train_job())
+    assert refusal.value.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
 def test_pods_explained_together_compete_for_resources(served: Served) -> None:

@@ -151,6 +151,7 @@ class Daemon:
             calls,
             get_runtime_containers=lambda: gate.instances if gate is not None else {},
             get_queues=inputs.queues.read,
+            queue_label=inputs.queues.label,
         )
         self._starts = PendingStarts(state_manager, enforcement, outputs.host)
         self._late = UnpinnedStartTracker(
@@ -485,6 +486,7 @@ class Daemon:
                 capacity=manager.node_capacity,
                 rejected=manager.rejected,
                 problems=self._warnings,
+                queue_label=self._observer.queue_label,
                 paused=manager.mode is not Mode.RUNNING,
                 released=manager.mode is Mode.RELEASED,
                 devices=manager.devices,

@@ -105,14 +105,18 @@ class ControlQueries:
         from agent.replay.snapshot import AdmissionSnapshot
 
         hugepages = self.get_snapshot().rules.options.free_hugepages()
-        return AdmissionSnapshot(view.managers, view.capacity, view.state, hugepages, view.paused, view.devices)
+        return AdmissionSnapshot(
+            view.managers, view.capacity, view.state, hugepages, view.paused, view.devices, view.queue_label
+        )
 
     def _explain_manifest(self, view: NodeView, params: Mapping[str, Any], caller: Caller) -> list[Explanation]:
         """Explain the pods of a manifest. This competes with the loop for the interpreter, so `pinfold explain` avoids it."""
         text = str(params["manifest"]).encode(errors="surrogatepass")  # lone surrogates are reported as invalid UTF-8
         found = []
         with self._explaining:
-            decoded = decode_templates(text, str(params.get("file", "manifest")), gates=view.managers.gates)
+            decoded = decode_templates(
+                text, str(params.get("file", "manifest")), gates=view.managers.gates, queue_label=view.queue_label
+            )
             root = self.get_snapshot().rules.options.root
             templates = (replace(each, desired=locate_device(each.desired, root)) for each in decoded.templates)
             for each in self._take_snapshot(view).explain(templates, view.preview_queues(view)):

@@ -261,3 +261,20 @@ def test_exit_status_is_not_0_if_a_workload_was_not_checked(run: Run, agent: Age
         assert run("explain", *mode, "-", stdin=chart(train_job()))[0] == 2
     too_large = workload("Deployment", pod=pod_spec_with_limits(cpu=99))
     assert run("explain", "--sample", "-", stdin=chart(too_large, train_job()))[0] == 1
+
+
+@pytest.mark.long
+def test_running_agent_admits_a_pod_with_a_misspelt_key_and_shows_the_warning(run: Run, tmp_path: Path) -> None:
+    text = chart(workload("Pod", {"name": "web", "labels": {"example.com/teams": "a"}}))
+    advice = "use example.com/team in metadata.labels"
+    with running(tmp_path, reports={"queueLabel": "example.com/team"}) as agent:
+        assert advice in run("explain", *socket(agent), "-", stdin=text)[1]
+        assert advice in agent.control.call("explain", {"manifest": text})["pods"][0]["text"]
+        agent.manifest("web", text)
+        status = agent.until_pod("web")
+        assert (status["ready"], status["problemDetails"]) == (True, [{"kind": "podMetadata", "pods": ["default/web"]}])
+        assert advice in run("status", *socket(agent))[1]
+        assert run("explain", *socket(agent), "web")[1].count(advice) == 1
+    for mode in ("--lint", "--sample"):
+        status, out, _ = run("explain", mode, "--set", "reports.queueLabel=example.com/team", "-", stdin=text)
+        assert (status, advice in out) == (0, True)

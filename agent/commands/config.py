@@ -118,7 +118,7 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample
             found.insert(0, error)
     if ignored := find_ignored_settings(loaded):
         found.append(ConfigError(*ignored))
-    if root is not None and loaded.config.queues.enabled:  # the files may be on the other machine
+    if not is_local and loaded.config.queues.enabled:  # the files may be on the other machine
         warnings += (f"{error} ({error.hint})" for error in check_queue_input(loaded.config)[0])
     for fault in found[1:]:
         first, *others = fault.lines

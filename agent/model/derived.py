@@ -6,7 +6,7 @@ and a decision copies only the values that it changes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import compress, count, filterfalse, repeat
 from operator import is_not
 from typing import Generic, TypeVar
@@ -23,6 +23,17 @@ def without_key(entries: Mapping[K, V], key: K) -> Mapping[K, V]:
         return entries
     rest = dict(entries)
     del rest[key]
+    return rest
+
+
+def without_keys(entries: Mapping[K, V], keys: Iterable[K]) -> Mapping[K, V]:
+    """Return a copy of the mapping without these keys, or the original mapping if it has none of them."""
+    present = {key for key in keys if key in entries}
+    if not present:
+        return entries
+    rest = dict(entries)
+    for key in present:
+        del rest[key]
     return rest
 
 

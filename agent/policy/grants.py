@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, replace
 
 from agent.model.cpuset import CPUSet, bits, union
-from agent.model.derived import without_key
+from agent.model.derived import without_key, without_keys
 from agent.model.pod import ContainerKind, Pod, most_at_once
 from agent.model.quantity import ZERO
 from agent.model.state import CPUState, Grants, MemoryState, MemoryTable, NUMANodeState, PodRecord, nodes_of
@@ -51,25 +51,32 @@ def holds(grants: Grants, uid: str) -> bool:
 
 def remove(managers: Managers, grants: Grants, uid: str) -> Grants:
     """Release a pod's allocation: return its CPUs to the shared pool, and its memory to the NUMA nodes."""
-    if not holds(grants, uid):
+    return remove_all(managers, grants, (uid,))
+
+
+def remove_all(managers: Managers, grants: Grants, uids: Iterable[str]) -> Grants:
+    """Release the allocations of several pods. The time does not grow with the product of their number and that of all pods."""
+    leaving = [uid for uid in uids if holds(grants, uid)]
+    if not leaving:
         return grants
     cpu, memory = grants.cpu, grants.memory
-    held = cpu.held_by(uid)
-    others = CPUState(cpu.default, without_key(cpu.entries, uid), without_key(cpu.pod_entries, uid))
+    held = union(map(cpu.held_by, leaving))
+    others = CPUState(cpu.default, without_keys(cpu.entries, leaving), without_keys(cpu.pod_entries, leaving))
     if managers.cpu is not None:
         # an imported kubelet checkpoint can assign one CPU to two pods
         returned = (held & managers.cpu.managed) - others.held
     else:  # with policy none, a shared pool exists only while pods still have CPUs from the static policy
         returned = (held & managers.machine.topology.all) - others.held if cpu.default else CPUSet()
     machine = memory.machine
-    if uid in memory.pod_entries:
-        machine = memory_static.release(machine, memory.pod_entries[uid])
-    else:
-        for blocks in memory.entries.get(uid, {}).values():
-            machine = memory_static.release(machine, blocks)
+    for uid in leaving:
+        if uid in memory.pod_entries:
+            machine = memory_static.release(machine, memory.pod_entries[uid])
+        else:
+            for blocks in memory.entries.get(uid, {}).values():
+                machine = memory_static.release(machine, blocks)
     return Grants(
         replace(others, default=cpu.default | returned),
-        MemoryState(machine, without_key(memory.entries, uid), without_key(memory.pod_entries, uid)),
+        MemoryState(machine, without_keys(memory.entries, leaving), without_keys(memory.pod_entries, leaving)),
     )
 
 

@@ -324,7 +324,7 @@ def start_event_writer(config: Config, stack: ExitStack) -> Callable[[PodEvent],
 
 def build_node_identity(config: Config) -> NodeIdentity:
     """Return the node name and queue label to use in occupancy reports."""
-    return NodeIdentity(node_name(config), config.reports.queueLabel)
+    return NodeIdentity(node_name(config), config.reports.queueLabel, config.queues.reclaim)
 
 
 def _build_report_writer(

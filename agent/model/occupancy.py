@@ -91,6 +91,7 @@ class PodOccupancy:
     gpu_hundredths: int = 0
     requested_gpu_hundredths: int = 0
     gpu_memory: GPUMemory | None = None  # GPUs requested by memory; not included in the two counts above
+    needs_mark: bool = False  # not encoded; see `PendingPod`
     # The remaining fields are only for the pod's annotations.
     devices: Mapping[int, Mapping[str, int]] = field(default_factory=dict)  # NUMA node -> resource -> local devices
     # the pinned bytes by memory group and resource; None if the pod cannot have any, or they are not decided yet
@@ -114,6 +115,8 @@ class PendingPod:
     reason: str = ""
     message: str = ""
     awaits_queue: bool = False  # only its queue keeps it waiting, so a separate accountant must decide
+    # Not encoded. The agent evicts, so the pod is preemptible only if its label or its PodGroup says so.
+    needs_mark: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from agent.model.occupancy import GPUMemory
 from agent.model.pod import Pod, ResourceList
-from agent.model.queue import Preemptibility
+from agent.model.queue import POD_GROUP_ANNOTATION, Preemptibility
 
 FRACTION = "gpu-fraction"  # a fraction of one device, between 0 and 1
 MEMORY_MIB = "gpu-memory"  # the memory on one device, in MiB
@@ -112,6 +112,16 @@ def resource_gpus(resources: ResourceList) -> float:
 def _parse_positive_int(text: str) -> int:
     """Parse a positive integer; return 0 for any other text."""
     return int(text) if _NUMBER.fullmatch(text) else 0
+
+
+def labeled_preemptibility(pod: Pod) -> bool | None:
+    """Return whether a manifest pod is preemptible on a host with `queues.reclaim`; None if its PodGroup must say so.
+
+    A low priority is not enough there, and neither is a value that only resembles the right one.
+    """
+    if PREEMPTIBILITY_LABEL in pod.labels:
+        return pod.labels[PREEMPTIBILITY_LABEL] == Preemptibility.PREEMPTIBLE
+    return None if pod.annotations.get(POD_GROUP_ANNOTATION) else False
 
 
 def pod_preemptibility(pod: Pod) -> bool | None:

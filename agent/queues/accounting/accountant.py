@@ -60,6 +60,7 @@ class AccountantOptions:
     # node reports arrive over the network, so each node's reported charges are capped at its capacity
     untrusted_reports: bool = False
     fail_open: bool = True  # admit a manifest pod, or its upsize, that cannot be checked
+    reclaim: bool = False  # the agent that hosts the accountant evicts its manifest pods
 
     def with_settings(self, settings: Mapping[str, object]) -> AccountantOptions:
         """Return a copy of these options with the accounting and resize settings from KAI's Config applied.
@@ -212,6 +213,8 @@ class Accountant:
         if self._is_owned_by_other_scheduler(uid):
             pod = pod._replace(queue="")
         charge = charge_of_reported(pod, self.directory, self._registry.device_memory.get(node))
+        if pod.needs_mark:
+            return charge
         return with_core(charge, self.cores.get((pod.namespace, pod.pod_group)))
 
     def _is_owned_by_other_scheduler(self, uid: str) -> bool:

@@ -43,7 +43,7 @@ from agent.policy.pods.kai import resource_gpus, whole
 from agent.policy.reconcile.queue_gate import OVER_QUEUE
 from agent.queues.accounting.sources import Stamp
 from agent.queues.rules.charge import GPU_HUNDREDTH, NANO, NO_AMOUNTS, PodCharge, QueueAmounts
-from agent.queues.rules.workloads import Directory, is_preemptible, kept_once
+from agent.queues.rules.workloads import Directory, is_marked_preemptible, is_preemptible, kept_once
 
 SCHEMA = 1
 MAX_BYTES = 8 * 1024 * 1024
@@ -72,6 +72,7 @@ class ReportedPod(NamedTuple):
     gpu_memory: GPUMemory | None = None
     resize: ResizeState = ResizeState.NONE  # only displayed; it is already reflected in `allocated`
     actual: QueueAmounts | None = None  # the size that an active resize started from; only displayed, and not stored
+    needs_mark: bool = False  # see `PendingPod`; only in the reports of the agent that hosts the accountant
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +96,7 @@ class NodeReport:
 def charge_of_reported(pod: ReportedPod, directory: Directory, device_memory_mib: int | None = None) -> PodCharge:
     """Return the resources that a node-reported pod counts against its queue.
 
-    As in KAI, a pod is treated as preemptible if its preemptibility is unknown.
+    As in KAI, a pod is treated as preemptible if its preemptibility is unknown, unless its agent evicts.
 
     device_memory_mib: the memory of one of the node's GPUs.
     """
@@ -104,6 +105,8 @@ def charge_of_reported(pod: ReportedPod, directory: Directory, device_memory_mib
         queue, preemptible = group.queue or pod.queue, is_preemptible(group, directory)
     else:
         queue, preemptible = pod.queue, pod.preemptible is not False
+    if pod.needs_mark:
+        preemptible = is_marked_preemptible(pod.preemptible, group, directory)
     allocated, requested = pod.allocated, pod.requested
     if pod.gpu_memory is not None:
         more = pod.gpu_memory.hundredths(device_memory_mib) * GPU_HUNDREDTH
@@ -133,6 +136,7 @@ def to_claim(pod: PendingPod) -> ReportedPod:
         pod.preemptible,
         QueueAmounts.of(pod.effective, pod.gpu_hundredths if pod.effective else 0),
         QueueAmounts.of(pod.requested, pod.gpu_hundredths),
+        needs_mark=pod.needs_mark,
     )
 
 
@@ -148,6 +152,7 @@ def _to_reported_pod(pod: PodOccupancy) -> ReportedPod:
         pod.gpu_memory,
         pod.resize.state,
         None if pod.resize.state is ResizeState.NONE else QueueAmounts.of(pod.terms.actual),
+        pod.needs_mark,
     )
 
 

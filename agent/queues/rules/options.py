@@ -11,6 +11,8 @@ from agent.errors import BadInputError
 from agent.formats.kai_settings import ACTIONS
 from agent.model.queue import ResourceQuantities
 
+HOST_ACTIONS = ("allocate", "reclaim")  # an agent moves no pod, and evicts none for a pod of the same queue
+
 
 class Profile(StrEnum):
     """The KAI-Scheduler version whose behaviour is reproduced: v0.18.0, or the main branch as of October 2026."""

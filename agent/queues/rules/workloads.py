@@ -225,6 +225,18 @@ def is_preemptible(group: PodGroup, directory: Directory) -> bool:
     return priority_of(group.priority_class, directory) < NON_PREEMPTIBLE_PRIORITY
 
 
+def is_marked_preemptible(label: bool | None, group: PodGroup | None, directory: Directory) -> bool:
+    """Return whether a manifest pod is preemptible with `queues.reclaim`, for the quota and as a victim alike.
+
+    Its label or its group must say so, and neither may contradict the other.
+
+    label: the result of `labeled_preemptibility`.
+    """
+    if label is False or (group is not None and not is_preemptible(group, directory)):
+        return False
+    return label or (group is not None and group.preemptibility is Preemptibility.PREEMPTIBLE)
+
+
 def uid_of(pod: Pod) -> str:
     """Return the pod's UID, or "namespace/name" if its manifest has none."""
     return pod.uid or pod.namespaced_name

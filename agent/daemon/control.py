@@ -39,8 +39,9 @@ from agent.policy.cgroups.pins import RECLAIM_IN_PROGRESS, Pin
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.observation import Refused
 from agent.policy.reconcile.queue_gate import AWAITING_QUEUE
+from agent.policy.reconcile.waiting import WaitingPods
 from agent.serve.control import ControlRequestError
-from agent.serve.control_client import FINISHED, PREPARE, ExecFinished, ExecGrant, ExecRequest
+from agent.serve.control_client import FINISHED, PREPARE, ExecFinished, ExecGrant, ExecRequest, PinRejectedError
 from agent.serve.health import HealthChecks
 
 REFRESH = "refresh"
@@ -75,6 +76,7 @@ class ControlMethods:
     pins: PinWatch = field(default_factory=lambda: PinWatch(None, has_rebooted=False))
     get_evictions: Callable[[], Sequence[Eviction]] = tuple
     queue_label: str = QUEUE_LABEL
+    get_waiting: Callable[[], WaitingPods] | None = None
 
     def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
         """Handle one control request and return its response. Any AgentError is sent to the client unchanged."""
@@ -240,6 +242,9 @@ class ControlMethods:
             record = self.state_manager.state.pods.get(each.pod.uid)
             if (record is not None and record.resize.error == RECLAIM_IN_PROGRESS) or self._awaits_queue(each.pod):
                 return False
+            if self.get_waiting is not None and (name := each.pod.namespaced_name) in self.state_manager.rejected:
+                rejected = self.get_waiting().advised[name]
+                raise PinRejectedError(f"pod {name} was rejected: {rejected.message}", hint=rejected.hint or None)
             confirm_pod_pinned(
                 each.pod, self.state_manager, self.enforcement, [*self.health_checks.problems(), *self.problems()]
             )
@@ -270,7 +275,10 @@ class ControlMethods:
                 "cannot run the command in a cgroup: enforcement.backend is none",
                 hint="set enforcement.backend to cgroup and restart the agent",
             )
-        pod = find_admitted_pod(self.state_manager.state, self.state_manager.rejected, name).pod
+        rejected = self.state_manager.rejected
+        if self.get_waiting is not None and not rejected.keys().isdisjoint(full_names(name)):
+            rejected = self.get_waiting().advised
+        pod = find_admitted_pod(self.state_manager.state, rejected, name).pod
         for eviction in self.get_evictions():
             if eviction.uid == pod.uid and eviction.is_in_progress(self.state_manager.state):
                 raise UnknownPodError(f"pod {eviction}", hint="run the command again when the pod is admitted")

@@ -102,6 +102,10 @@ class PinWatch:
         """Return the UIDs of the pins that have no unit and no process, and must give way to other pods."""
         return tuple(uid for uid, since in self._idle_since.items() if self._clock() - since >= self._grace_seconds)
 
+    def without_unit(self) -> frozenset[str]:
+        """Return the UIDs of all pins whose unit is deleted or masked."""
+        return frozenset(self._missing)
+
     def problems(self) -> tuple[str, ...]:
         """Return a message for each pin without a unit or with a failure, and each drop-in without a pod."""
         failures = self._slices.health.problems() if self._slices is not None else ()

@@ -13,7 +13,7 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -56,6 +56,7 @@ from agent.policy.occupancy import find_pending_pods
 from agent.policy.pods.host_workloads import CONTAINER
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.observation import Decision, Observation
+from agent.policy.reconcile.waiting import WaitingPods
 from agent.process.bounded_calls import BoundedCalls
 from agent.process.own_weight import raise_own_cpu_weight
 from agent.serve.control import PATIENT_CALLER, Caller
@@ -133,6 +134,9 @@ class Daemon:
         self._units = inputs.units
         self._queues = inputs.queues
         self._seen = Observation()  # the inputs of the last decision
+        self._waiting = WaitingPods(
+            state_manager.managers, state_manager.node_capacity, state_manager.state, self._seen
+        )
         self._devices = inputs.devices or DeviceWatch(state_manager)
         self._calls = calls = state_manager.calls or BoundedCalls(on_late_completion=inbox.notify)
         self._problems = problems = ProblemReporter(state_manager, health_checks, outputs.counters, outputs.service)
@@ -172,6 +176,7 @@ class Daemon:
             pins=self._observer.pins,
             get_evictions=self._get_evictions,
             queue_label=inputs.queues.label,
+            get_waiting=self._follow_waiting_pods,
         )
         self._queries = ControlQueries(
             inbox,
@@ -330,7 +335,7 @@ class Daemon:
                 self._enforce_cgroups(resync=resync)
             if decisions is not None and self._outputs.reclaim is not None:
                 with self._step("reclaim"):
-                    self._outputs.reclaim.update(self._seen, self._queues.read_for_reclaim)
+                    self._outputs.reclaim.update(self._observe_result(), self._queues.read_for_reclaim)
             self._update_container_statuses(resync=resync)
             self._publish()
             if decisions is not None:
@@ -379,13 +384,26 @@ class Daemon:
     def _get_evictions(self) -> tuple[Eviction, ...]:
         return () if self._outputs.reclaim is None else self._outputs.reclaim.evictions
 
+    def _observe_result(self) -> Observation:
+        """Return the inputs of the last decision, with its rejected pods and the current evictions."""
+        return replace(self._seen, rejected=self._state_manager.rejected, evictions=self._get_evictions())
+
+    def _follow_waiting_pods(self) -> WaitingPods:
+        manager = self._state_manager
+        seen = self._observe_result()
+        self._waiting = self._waiting.follow(manager.managers, manager.node_capacity, manager.state, seen)
+        return self._waiting
+
     def _decide_allocations(self, listing: ManifestListing, *, config_applied: bool) -> tuple[Decision, ...] | None:
         """Collect the inputs, make the allocation decisions and save them. On failure, report the cause and return None."""
         before, started = self._state_manager.state, time.perf_counter()
         decisions = None
         with self._catch_and_report_errors():
             # also while changes are pending, to pin restarted containers
-            self._seen = seen = self._observer.collect_inputs(listing, self._get_evictions())
+            seen = self._observer.collect_inputs(listing, self._get_evictions())
+            if seen.queues is not None:
+                seen = replace(seen, reclaim=self._queues.read_for_reclaim())
+            self._seen = seen
             if not config_applied:
                 return None
             allocates = asks_for_new_cpus(self._state_manager.snapshot, seen)
@@ -480,11 +498,13 @@ class Daemon:
             self._problems.update_status()
             self._warnings = self._problem_messages()
         with self._step("publish"):
+            waiting = self._follow_waiting_pods()
             view = NodeView(
                 state=manager.state,
                 managers=manager.managers,
                 capacity=manager.node_capacity,
                 rejected=manager.rejected,
+                waiting=waiting,
                 problems=self._warnings,
                 queue_label=self._observer.queue_label,
                 paused=manager.mode is not Mode.RUNNING,
@@ -498,10 +518,11 @@ class Daemon:
                 pending=self._queues.select_pending(
                     find_pending_pods(
                         manager.state,
-                        manager.rejected,
+                        waiting.update_messages(self._queues.label),
                         self._queues.label,
                         manager.managers.resize_rule,
                         asks_accountant=self._queues.is_remote,
+                        reclaims=self._seen.reclaim is not None,
                     )
                 ),
                 evictions=self._get_evictions(),
@@ -540,5 +561,6 @@ class Daemon:
         isolcpus = filter(None, [isolcpus_warning(self._state_manager.managers)])
         host += self._outputs.reclaim.problems() if self._outputs.reclaim is not None else ()
         host += tuple(self._outputs.sandboxes.problems()) if self._outputs.sandboxes is not None else ()
+        host += tuple(self._follow_waiting_pods().list_rejected_pin_edits())
         servers = self._outputs.server_problems()
         return (*self._observer.problems(), *self._enforcement.problems(), *host, *gate, *servers, *isolcpus)

@@ -359,6 +359,7 @@ class InputCollector:
             ),
             scope=scope,
             abandoned=self.pins.abandoned(),
+            without_unit=self.pins.without_unit(),
             deleted=tuple(
                 sorted(uid for uid in listed.deleted & self._terminating if holds(manager.state.grants, uid))
             ),

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from agent.policy.reconcile.preview import WaitPreview
 from agent.policy.reconcile.queue_gate import QueueVerdict
 
 
@@ -14,14 +15,18 @@ class QueueFinding:
     """What a pod's queue decides. The default stands for a pod in no queue."""
 
     verdict: QueueVerdict = field(default_factory=QueueVerdict)
-    victims: Mapping[str, str] = field(default_factory=dict)  # by "namespace/name": the rule that allows the eviction
+    wait: WaitPreview = field(default_factory=WaitPreview)
+    names: Mapping[str, str] = field(default_factory=dict)  # "namespace/name" of each victim, by UID
 
     def notes(self) -> list[str]:
         """Return the notes of the explanation. A rejection is its result, and not a note."""
-        verdict, notes = (
-            self.verdict,
-            [f"{name} would be evicted for the pod: {rule}" for name, rule in self.victims.items()],
-        )
+        verdict = self.verdict
+        notes = [self.wait.obstacle] if self.wait.obstacle else []
+        for victim in self.wait.victims:
+            units = f"; {', '.join(victim.units)} would stop with it" if victim.units else ""
+            notes.append(f"{self.names[victim.uid]} would be evicted for the pod: {victim.message}{units}")
+        if self.wait.held_back:
+            return notes
         if verdict.allowed and verdict.is_unchecked:
             return [f"warning: {verdict.message}", *notes]
         return [f"queue {verdict.queue} has room for the pod", *notes] if verdict.allowed and verdict.queue else notes
@@ -35,4 +40,10 @@ class QueueFinding:
             "unchecked": verdict.is_unchecked,
             "message": verdict.message,
         }
-        return {"queue": {**fields, "victims": list(self.victims)}} if verdict.queue else {}
+        victims = self.wait.victims
+        reclaim = {
+            "victims": [self.names[victim.uid] for victim in victims],
+            "victimUnits": {self.names[victim.uid]: list(victim.units) for victim in victims if victim.units},
+            "noReclaim": self.wait.obstacle,
+        }
+        return {"queue": {**fields, **reclaim}} if verdict.queue else {}

@@ -36,7 +36,6 @@ from agent.model.quantity import ZERO, Quantity
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
 from agent.model.state import PodPhase, PodRecord, ResizeState, State
 from agent.model.versions import ResizeRule
-from agent.policy.admission.pod import INVALID_POD
 from agent.policy.available import available, unrequested
 from agent.policy.cgroups.intents import has_slice
 from agent.policy.feature_gates import FeatureGates
@@ -51,18 +50,16 @@ from agent.policy.memorymanager.tables import (
     find_memory_groups,
 )
 from agent.policy.node_fit import NodeCapacity
-from agent.policy.pods.kai import gpu_request, pod_preemptibility
+from agent.policy.pods.kai import gpu_request, labeled_preemptibility, pod_preemptibility
 from agent.policy.pods.qos import pod_qos
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.beside_kubelet import KUBELET_SOURCES, is_static_pod
 from agent.policy.reconcile.devices import is_awaiting
 from agent.policy.reconcile.observation import DesiredPod, Refused
 from agent.policy.reconcile.queue_gate import MAX_GROUP_NAME, OVER_QUEUE, charged_pod, describe_claim, grows, is_queued
-from agent.policy.reconcile.steps import DUPLICATE_UID, WAITING
 from agent.policy.resize.state import as_status, effective_container_requests, effective_requests
 
 _SPEC = SizingOptions()
-_NEVER_RUN = (INVALID_POD, DUPLICATE_UID, WAITING)  # no room helps such a pod, so it requests nothing from its queue
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +68,7 @@ class NodeIdentity:
 
     node: str
     queue_label: str = QUEUE_LABEL  # the pod label that names the queue; configurable in KAI-Scheduler
+    reclaims: bool = False  # `queues.reclaim`
 
 
 class _PodRequestTotals:
@@ -198,15 +196,22 @@ def bound_pods(listed: Iterable[DesiredPod]) -> tuple[BoundPod, ...]:
 
 def find_waiting_pods(state: State, rejected: Mapping[str, Refused]) -> list[Pod]:
     """Return the rejected pods that could be admitted if there were room."""
-    return [each.pod for each in rejected.values() if each.pod.uid not in state.pods and each.reason not in _NEVER_RUN]
+    return [each.pod for each in rejected.values() if each.pod.uid not in state.pods and each.claims_room]
 
 
 def find_pending_pods(
-    state: State, rejected: Mapping[str, Refused], queue_label: str, rule: ResizeRule, *, asks_accountant: bool = False
+    state: State,
+    rejected: Mapping[str, Refused],
+    queue_label: str,
+    rule: ResizeRule,
+    *,
+    asks_accountant: bool = False,
+    reclaims: bool = False,
 ) -> dict[str, PendingPod]:
     """Return the waiting manifest pods of queues.
 
     asks_accountant: also return the resizes and moves that their queues have not allowed, and mark what awaits an answer.
+    reclaims: whether `queues.reclaim` is set.
     """
     found = {}
     for uid, record in state.pods.items() if asks_accountant else ():
@@ -219,8 +224,9 @@ def find_pending_pods(
             found[uid] = replace(claim, reason=resize.reason, message=resize.message, awaits_queue=True)
     for each in rejected.values():
         held, asks = state.pods.get(each.pod.uid), asks_accountant and each.awaits_queue
-        if is_queued(each.pod, queue_label) and (held is None or asks) and each.reason not in _NEVER_RUN:
-            claim = describe_claim(each.pod, None if held is None else charged_pod(held, rule), queue_label)
+        if is_queued(each.pod, queue_label) and (held is None or asks) and each.claims_room:
+            allowed = None if held is None else charged_pod(held, rule)
+            claim = describe_claim(each.pod, allowed, queue_label, needs_mark=reclaims)
             found[each.pod.uid] = replace(claim, reason=each.reason, message=each.message, awaits_queue=asks)
     return found
 
@@ -235,6 +241,7 @@ def _pod_occupancy(
     rule: ResizeRule,
 ) -> PodOccupancy:
     pod, resize, cpu = record.pod, record.resize, state.grants.cpu
+    queue_label = node_identity.queue_label
     shown = as_status(record)
     entries = cpu.entries.get(pod.uid, {})
     own = cpu.pod_entries.get(pod.uid) or union(entries.values())
@@ -245,6 +252,7 @@ def _pod_occupancy(
     held = _allocations_by_container(machine, state, pod, memory_by_container)
     actual = {each.name: each for each in (resize.actual or pod).containers}
     desired = {each.name: each for each in (resize.desired or pod).containers}
+    needs_mark = node_identity.reclaims and record.source not in KUBELET_SOURCES
     return PodOccupancy(
         uid=pod.uid,
         namespace=pod.namespace,
@@ -252,9 +260,10 @@ def _pod_occupancy(
         qos=pod_qos(pod, pod_level_resources=gates.pod_level_resources),
         phase=record.phase,
         priority=pod.priority,
-        queue=pod.labels.get(node_identity.queue_label, ""),
+        queue=pod.labels.get(queue_label, ""),
         pod_group=pod.annotations.get(POD_GROUP_ANNOTATION, "")[:MAX_GROUP_NAME],
-        preemptible=pod_preemptibility(pod),
+        preemptible=labeled_preemptibility(pod) if needs_mark else pod_preemptibility(pod),
+        needs_mark=needs_mark,
         terms=Terms(wanted, pod_requests(pod, _SPEC), pod_requests(resize.actual or pod, _SPEC), occupied),
         resize=ResizeReport(resize.state, resize.reason, resize.message or resize.error, resize.shortfall),
         held=_allocation_by_numa_node(machine, own, whole),

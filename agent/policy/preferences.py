@@ -89,7 +89,7 @@ def check_kubelet_preferences(wanted: CPUPreferences) -> None:
         )
 
 
-def _find_accepted_cpus(machine: Machine, pod: Pod, wanted: CPUPreferences) -> list[CPUSet]:
+def find_accepted_cpus(machine: Machine, pod: Pod, wanted: CPUPreferences) -> list[CPUSet]:
     """Return the sets of CPUs, from one of which the pod must get all its CPUs. Raises UnavailablePreferenceError."""
     topology, cpus = machine.topology, machine.topology.all
     if not machine.is_described:
@@ -154,7 +154,7 @@ def restrict_managers(
     held = (grants.cpu.held_by(pod.uid) & online) - (lost or CPUSet())
     free = manager.unallocated_cpus(grants.cpu) - manager.reserved
     try:
-        sets = _find_accepted_cpus(managers.machine, pod, wanted)
+        sets = find_accepted_cpus(managers.machine, pod, wanted)
     except UnavailablePreferenceError:
         if not grants.cpu.held_by(pod.uid):
             raise
@@ -237,7 +237,7 @@ def describe_restriction(restricted: Managers, grants: Grants, wanted: CPUPrefer
 def is_met(machine: Machine, pod: Pod, wanted: CPUPreferences, cpus: CPUSet) -> bool:
     """Return whether an existing allocation has only accepted CPUs."""
     try:
-        is_accepted = any(cpus <= each for each in _find_accepted_cpus(machine, pod, wanted))
+        is_accepted = any(cpus <= each for each in find_accepted_cpus(machine, pod, wanted))
     except UnavailablePreferenceError:
         return False
     return is_accepted and not (wanted.needs_whole_cores and machine.topology.whole_cores_of(cpus) != cpus)

@@ -25,7 +25,8 @@ from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import OccupancyMaker
 from agent.policy.reconcile.devices import alignment_notes
 from agent.policy.reconcile.observation import Refused
-from agent.policy.reconcile.preview import QueuePreview
+from agent.policy.reconcile.preview import LocalWait, QueuePreview
+from agent.policy.reconcile.waiting import WaitingPods
 from agent.policy.runtime_status import AgentRuntimeStatus
 
 
@@ -38,6 +39,7 @@ class NodeView(AgentRuntimeStatus):
     capacity: NodeCapacity
     rejected: Mapping[str, Refused] = field(default_factory=dict)  # by "namespace/name"
     pending: Mapping[str, PendingPod] = field(default_factory=dict)  # the report's waiting pods, by UID
+    waiting: WaitingPods | None = None  # brings the messages of `rejected` and `state` up to date
     evictions: tuple[Eviction, ...] = ()
     preview_queues: Callable[[NodeView], QueuePreview | None] = lambda view: None  # may wait for an accountant
     drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
@@ -56,10 +58,11 @@ class NodeView(AgentRuntimeStatus):
 
         pods: whether to include the pods.
         """
+        waiting = self.waiting if pods else None
         status = encode_status(
-            self.state,
+            self.state if waiting is None else waiting.shown_state,
             self.managers,
-            self.rejected,
+            self.rejected if waiting is None else waiting.advised,
             self.problems,
             ready=self.ready,
             paused=self.paused,
@@ -85,7 +88,7 @@ class NodeView(AgentRuntimeStatus):
         found = explain(
             self.managers,
             self.capacity,
-            self.state,
+            self.state if self.waiting is None else self.waiting.shown_state,
             pod,
             self.devices,
             enforcement=(*notes, *misaligned),
@@ -166,6 +169,12 @@ class NodeSnapshots:
             if self._view is None:
                 raise LookupError("no node snapshot has been published yet")
             return self._number, self._view
+
+    def describe_wait(self, name: str) -> LocalWait | None:
+        """Return the reclaim for a waiting pod in the newest snapshot; see `WaitingPods.describe`."""
+        with self._lock:
+            view = self._view
+        return None if view is None or view.waiting is None else view.waiting.describe(name)
 
     def add_listener(self, listener: Callable[[NodeView], None]) -> None:
         """Register a callback for new node snapshots. The callback runs in the publisher's thread and must not block."""

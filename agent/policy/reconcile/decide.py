@@ -18,7 +18,15 @@ from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.desired import with_uids
 from agent.policy.reconcile.devices import misaligned
-from agent.policy.reconcile.observation import Decision, DecisionKind, Observation, Plan, ReconciliationScope, Refused
+from agent.policy.reconcile.observation import (
+    WAITING,
+    Decision,
+    DecisionKind,
+    Observation,
+    Plan,
+    ReconciliationScope,
+    Refused,
+)
 from agent.policy.reconcile.pin_changes import change_pins
 from agent.policy.reconcile.reclaim import finish_reclaim
 from agent.policy.reconcile.steps import (
@@ -63,7 +71,8 @@ def decide(
 
     def count_waiting_pods(released: Sequence[str]) -> int:
         plan = plan_without(*released)
-        rejected = (each.pod.uid for each in plan.refused.values())
+        # The predecessor for which a pod waits may be one of the candidates.
+        rejected = (each.pod.uid for each in plan.refused.values() if each.claims_room or each.reason == WAITING)
         short = (uid for uid, record in plan.state.pods.items() if _lacks_room(record))
         waiting = [uid for uid in (*rejected, *short) if uid not in candidates]
         # A pin that has lost both its unit and its CPUs would keep the node from becoming ready.

@@ -49,7 +49,7 @@ def keep_running(
             continue
         if mistakes := describe_misspelled_fields(each):
             kept.append(_revert_to_running_pod(each, record))
-            rejected.append(_rejection_message(name, mistakes))
+            rejected.append(describe_rejected_edit(name, mistakes))
             continue
         uid = record.pod.uid
         others = {other: held for other, held in state.pods.items() if other != uid}
@@ -64,7 +64,7 @@ def keep_running(
             kept.append(each)
             continue
         kept.append(_revert_to_running_pod(each, record))
-        rejected.append(_rejection_message(name, result.message + (f" ({result.hint})" if result.hint else "")))
+        rejected.append(describe_rejected_edit(name, result.message + (f" ({result.hint})" if result.hint else "")))
     return kept, tuple(rejected)
 
 
@@ -79,5 +79,6 @@ def _revert_to_running_pod(edited_pod: DesiredPod, record: PodRecord) -> Desired
     return replace(edited_pod, pod=record.resize.desired or record.pod, fingerprint=record.fingerprint)
 
 
-def _rejection_message(pod_name: str, reason: str) -> str:
+def describe_rejected_edit(pod_name: str, reason: str) -> str:
+    """Return the problem of a running pod that does not follow its manifest."""
     return f"pod {pod_name} keeps running unchanged because its edited manifest was rejected: {reason}"

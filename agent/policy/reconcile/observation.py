@@ -12,14 +12,18 @@ from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices, PodDevices
 from agent.model.state import PodProblem, Resize, State
 from agent.policy.admission.lint import LintFinding
+from agent.policy.admission.pod import INVALID_POD
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.grants import Reservation
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
-from agent.policy.reconcile.queue_gate import QueueGate
+from agent.policy.reconcile.queue_gate import QueueGate, ReclaimingGate
 
 ContainerKey = tuple[str, str]  # pod UID, container name
 NO_RESIZE = Resize()
+DUPLICATE_UID = "DuplicateUID"
+WAITING = "Waiting"  # the reason for a pod whose predecessor has not terminated yet
+Admission = tuple[str, float]  # a pod's UID, and when it was admitted
 
 
 class DecisionKind(StrEnum):
@@ -74,6 +78,19 @@ class Refused:
     # Earlier rejection reasons of the same pod, possibly including this one; at most one per check and resource.
     earlier_reasons: frozenset[str] = field(default=frozenset(), compare=False)
     awaits_queue: bool = False  # the node has room for the pod, but its queue has not allowed it
+    lacks_unit: bool = False  # see `Observation.without_unit`
+    # While the pod holds back later ones: the pods of its queue that ran before then (overtaking.py).
+    predecessors: frozenset[Admission] | None = field(default=None, compare=False)
+    # The state's pods when the message was written, or `Hold.key` if the node's room is kept for an earlier pod.
+    basis: object = field(default=None, compare=False, repr=False)
+
+    @property
+    def claims_room(self) -> bool:
+        """Whether the pod could run if it had room.
+
+        Only such a pod evicts others, displaces an abandoned pin, holds back later pods, and is requested from its queue.
+        """
+        return not self.lacks_unit and self.reason not in (INVALID_POD, DUPLICATE_UID, WAITING)
 
     def after(self, last: Refused | None) -> Refused:
         """Return a copy of this rejection that also records the reasons of the previous rejection, `last`.
@@ -82,7 +99,7 @@ class Refused:
         """
         if last is None or last.pod.as_asked != self.pod.as_asked:
             return self
-        return replace(self, earlier_reasons=last.earlier_reasons | {last.reason})
+        return replace(self, earlier_reasons=last.earlier_reasons | {last.reason}, predecessors=last.predecessors)
 
     @property
     def is_news(self) -> bool:
@@ -164,9 +181,13 @@ class Observation:
     scope: ReconciliationScope | None = field(default=None, compare=False, repr=False)  # None: process every pod
     # UIDs of `pinfold pin` pods whose unit is deleted or masked; they keep their allocations only while no pod waits
     abandoned: tuple[str, ...] = ()
+    without_unit: frozenset[str] = frozenset()  # the same, and those that still run or are in their grace period
     # UIDs of pods that were deleted by force and still run; they too keep their allocations only while no pod waits
     deleted: tuple[str, ...] = ()
     queues: QueueGate | None = None  # None if no accountant limits the manifest pods
+    reclaim: ReclaimingGate | None = None  # the queues, if `queues.reclaim` is set
+    # the result of the reconciliation, in queue order; set only for a search for victims and for advice
+    rejected: Mapping[str, Refused] = field(default_factory=dict)
     evictions: Sequence[Eviction] = ()  # the saved reclaim decisions, oldest first
     # by the UID of an admitted pin; read only for a search for victims. The stop of any other pod reaches nothing.
     stop_effects: Mapping[str, StopEffect] = field(default_factory=dict)

@@ -1,5 +1,7 @@
 """Changes the CPU preferences or the queue of an admitted `pinfold pin` pod, together with its size.
 
+It also gives exclusive CPUs to a pin in the shared pool that has never started.
+
 The change is a resize, with all of its checks. Unlike other resizes, it is never deferred: it takes effect as a whole, or the
 pod stays as it is and the change is tried again in the next reconciliation.
 """
@@ -15,7 +17,7 @@ from agent.policy.pods.charge import combine_sizes
 from agent.policy.pods.cpu_preferences import grant_preferences
 from agent.policy.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
 from agent.policy.reconcile.observation import DesiredPod, Refused
-from agent.policy.reconcile.preferences import follow_preferences, has_new_preferences
+from agent.policy.reconcile.preferences import follow_preferences, leaves_shared_pool, needs_new_cpus
 from agent.policy.reconcile.queue_gate import ROOM_RESERVED, charged_pod
 from agent.policy.reconcile.steps import (
     Reconciliation,
@@ -57,23 +59,23 @@ def change_pins(run: Reconciliation) -> None:
 def _change_pin(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> Refused | None:
     """Apply one change. If it is rejected, return the reason; `run` must then be discarded."""
     uid = record.pod.uid
-    needs_new_cpus = has_new_preferences(record.pod, desired.pod, run.state.grants)
-    if not needs_new_cpus:
+    is_moved = needs_new_cpus(run.managers, run.state.grants, record, desired.pod)
+    if not is_moved:
         record, desired = follow_preferences(record, desired)
     pod = desired.pod
     record_manifest_resize(run, update_host_workload_record(run, record, desired), pod)
     record = run.state.pods[uid]
-    if not needs_new_cpus and record.resize.desired is None:
+    if not is_moved and record.resize.desired is None:
         return None
     if run.seen.paused and holds(run.state.grants, uid):
         return Refused(pod, PAUSED, PAUSED_MESSAGE, PAUSED_HINT)
     record = replace(record, resize=replace(record.resize, desired=pod))
-    free = run.state.grants if needs_new_cpus else run.free_for(record)
-    verdict = _decide_on_new_cpus(run, record, pod) if needs_new_cpus else decide_in_place(run, record, pod, free)
+    free = run.state.grants if is_moved else run.free_for(record)
+    verdict = _decide_on_new_cpus(run, record, pod) if is_moved else decide_in_place(run, record, pod, free)
     if verdict.state is not ResizeState.IN_PROGRESS:
         return Refused(pod, verdict.reason, verdict.message, verdict.hint)
     after = answered(record, verdict)
-    if needs_new_cpus:
+    if is_moved:
         first = FirstGrant.of(verdict.grants, uid)
         after = replace(
             grant_preferences(after, verdict.grants), first=first, affinities=verdict.affinities, degraded=None
@@ -91,7 +93,8 @@ def _decide_on_new_cpus(run: Reconciliation, record: PodRecord, pod: Pod) -> Res
         if (infeasible := check_resize(run.managers, run.node, grants, record.pod, pod)) is not None:
             return infeasible
         try:
-            check_pin_resize(run.managers, grants, record.first, record.pod, pod)
+            if not leaves_shared_pool(run.managers, grants, record, pod):
+                check_pin_resize(run.managers, grants, record.first, record.pod, pod)
         except PinnedResizeRefusal as rejection:
             return ResizeResult(ResizeState.INFEASIBLE, grants, rejection.reason, str(rejection), hint=rejection.hint)
     without = replace(run, decisions=[])

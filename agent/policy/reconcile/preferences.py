@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from agent.model.pod import CPU_PREFERENCES, Pod
-from agent.model.state import Grants, PodRecord
+from agent.model.pod import CPU_PREFERENCES, LOAD_BALANCING, PREFER_ISOLATED, Pod
+from agent.model.state import Grants, PodPhase, PodRecord
+from agent.policy.managers import Managers
 from agent.policy.pods.cpu_preferences import (
     change_record,
     change_resize,
@@ -14,7 +15,10 @@ from agent.policy.pods.cpu_preferences import (
     with_granted,
     with_requests_of,
 )
+from agent.policy.preferences import count_exclusive_cpus
 from agent.policy.reconcile.observation import DesiredPod
+
+_POOL_ANNOTATIONS = (PREFER_ISOLATED, LOAD_BALANCING)
 
 
 def follow_preferences(record: PodRecord, desired: DesiredPod) -> tuple[PodRecord, DesiredPod]:
@@ -30,7 +34,28 @@ def follow_preferences(record: PodRecord, desired: DesiredPod) -> tuple[PodRecor
         desired = replace(
             desired, pod=pod, resize=change_resize(desired.resize, lambda each: with_granted(each, granted))
         )
+    if record.unplaced is not None:
+        record = change_record(record, lambda each: _with_pool_annotations_of(each, pod))
     return change_record(record, lambda each: with_requests_of(each, pod)), desired
+
+
+def _with_pool_annotations_of(pod: Pod, other: Pod) -> Pod:
+    """Return the pod with the choice of `other` between ordinary and isolated CPUs; the same object if it is equal."""
+    annotations = {key: value for key, value in pod.annotations.items() if not key.startswith(_POOL_ANNOTATIONS)}
+    annotations |= {key: value for key, value in other.annotations.items() if key.startswith(_POOL_ANNOTATIONS)}
+    return pod if annotations == pod.annotations else replace(pod, annotations=annotations)
+
+
+def needs_new_cpus(managers: Managers, grants: Grants, record: PodRecord, desired: Pod) -> bool:
+    """Return whether the CPUs for a pin's new manifest are chosen as for a new pod."""
+    return has_new_preferences(record.pod, desired, grants) or leaves_shared_pool(managers, grants, record, desired)
+
+
+def leaves_shared_pool(managers: Managers, grants: Grants, record: PodRecord, desired: Pod) -> bool:
+    """Return whether a pin asks for its first exclusive CPUs, and may have them because it has never started."""
+    if record.phase is not PodPhase.ADMITTED or grants.cpu.held_by(record.pod.uid):
+        return False
+    return not count_exclusive_cpus(managers, record.pod) and bool(count_exclusive_cpus(managers, desired))
 
 
 def has_new_preferences(pod: Pod, desired: Pod, grants: Grants) -> bool:

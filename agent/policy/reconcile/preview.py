@@ -17,6 +17,7 @@ from agent.policy.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_ME
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.desired import goes_on
 from agent.policy.reconcile.observation import DesiredPod, Observation, ReconciliationScope
+from agent.policy.reconcile.preferences import has_new_preferences
 from agent.policy.reconcile.queue_gate import QueueGate, Victim
 from agent.policy.resize.decide import decide_resize
 from agent.policy.resize.state import answered, edited
@@ -45,12 +46,29 @@ class ResizePreview:
 
 
 @dataclass(frozen=True, slots=True)
+class WaitPreview:
+    """What happens about a manifest pod that is not admitted: a reclaim, a wait behind another pod, or neither."""
+
+    victims: Sequence[Victim] = ()  # those that would be evicted for it
+    held_back: str = ""  # why it is not admitted although it fits
+    advice: str = ""  # replaces the hint of its rejection
+    obstacle: str = ""  # why nothing is evicted for it
+
+
+@dataclass(frozen=True, slots=True)
+class LocalWait:
+    """A waiting pod as the accountant inside its agent shows it."""
+
+    victims: Sequence[str]  # "namespace/name" of the pods that are being evicted for it, or would be
+    reason: str  # why it waits
+
+
+@dataclass(frozen=True, slots=True)
 class QueuePreview:
     """What the queues would do about a manifest."""
 
     gate: QueueGate
-    # returns the pods that would be evicted for a rejected pod, if `queues.reclaim` is set
-    find_victims: Callable[[State, Pod], Sequence[Victim]] = lambda state, pod: ()
+    preview_wait: Callable[[State, Pod], WaitPreview] = lambda state, pod: WaitPreview()
 
 
 def is_in_place_resize(record: PodRecord, desired: DesiredPod) -> bool:
@@ -58,6 +76,11 @@ def is_in_place_resize(record: PodRecord, desired: DesiredPod) -> bool:
     if admitted_by_kubelet(record.source):  # there is no manifest to compare with
         return _container_names_and_kinds(record.pod) == _container_names_and_kinds(desired.pod)
     return goes_on(record, desired)
+
+
+def changes_pin_preferences(state: State, record: PodRecord, pod: Pod) -> bool:
+    """Return whether an edited manifest asks for other CPUs for a `pinfold pin` pod."""
+    return is_host_workload(record.pod.uid) and has_new_preferences(record.pod, pod, state.grants)
 
 
 def _container_names_and_kinds(pod: Pod) -> list[tuple[str, str]]:

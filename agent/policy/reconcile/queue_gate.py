@@ -6,11 +6,10 @@ whose `pending` pods are the questions; `RemoteAnswers` has its answers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, Protocol
 
-from agent.model.cpuset import NodeMask
 from agent.model.occupancy import PendingPod
 from agent.model.pod import Pod
 from agent.model.quantity import ZERO
@@ -19,12 +18,13 @@ from agent.model.state import PodRecord, ResizeState, State
 from agent.model.versions import ResizeRule
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.charge import combine_sizes, pod_with_effective_resources
-from agent.policy.pods.kai import gpu_request, pod_preemptibility
+from agent.policy.pods.kai import gpu_request, labeled_preemptibility, pod_preemptibility
 from agent.policy.pods.requests import SizingOptions, pod_requests
+from agent.policy.reconcile.deficits import RoomNeeded
 
 OVER_QUEUE = "OverQueue"  # the reason for a pod or resize that its queue rejects
 AWAITING_QUEUE = "AwaitingQueue"  # the reason for a pod about which a separate accountant has not answered yet
-ROOM_RESERVED = "RoomReserved"  # the reason for a pod that would take the room for which other pods are evicted
+ROOM_RESERVED = "RoomReserved"  # the reason for a pod that would take the room that is kept for another waiting pod
 MAX_GROUP_NAME = 253  # accountants of earlier versions reject a whole report that has a longer name
 
 
@@ -53,6 +53,33 @@ class Victim(NamedTuple):
     queue: str
     rule: str
     message: str
+    units: tuple[str, ...] = ()  # see `StopEffect`
+
+
+class VictimChoice(NamedTuple):
+    """The result of a search for victims."""
+
+    victims: Sequence[Victim] = ()  # in an order in which the rules allow them
+    obstacle: str = ""  # why there are none
+
+
+class ReclaimRules(Protocol):
+    """The reclaim rules for one state of the node and the queues. Not thread-safe."""
+
+    def find_obstacle(self, reclaimer: Pod, beside: Sequence[Pod] = ()) -> str:
+        """Return why a waiting pod may not reclaim at all; "" if it may.
+
+        beside: pods of its queue that count as admitted, although the state does not have them.
+        """
+
+    def explain_protection(self, reclaimer: Pod) -> Mapping[str, str]:
+        """Return why the rules keep each candidate of another queue from being a victim, by UID."""
+
+    def choose_victims(self, room: RoomNeeded, spared: Collection[str] = ()) -> VictimChoice:
+        """Choose the victims for a pod that may reclaim.
+
+        spared: the UIDs of the candidates that are no victims for this pod.
+        """
 
 
 class QueueGate(Protocol):
@@ -79,21 +106,16 @@ class ReclaimingGate(QueueGate, Protocol):
     def rules(self) -> str:
         """A text that changes whenever a queue or a setting of the reclaim rules does."""
 
-    def find_reclaimers(self, node: NodeCapacity, state: State, waiting: Sequence[Pod]) -> Iterator[Pod]:
-        """Yield the waiting pods that may reclaim at all, in queue order."""
+    def explain_not_preemptible(self, pod: Pod) -> str:
+        """Return why a manifest pod is never a victim, as in "it is in no queue"; "" if it is preemptible."""
 
-    def find_victims(
-        self,
-        node: NodeCapacity,
-        state: State,
-        waiting: Sequence[Pod],
-        reclaimer: Pod,
-        candidates: Mapping[str, NodeMask],
-        fits_without: Callable[[Collection[str]], bool],
-    ) -> Sequence[Victim]:
-        """Return the candidates to evict for one of the waiting pods; nothing if no allowed choice lets it fit.
+    def prepare_reclaim(
+        self, node: NodeCapacity, state: State, waiting: Sequence[Pod], candidates: Collection[str]
+    ) -> ReclaimRules:
+        """Return the reclaim rules for a state.
 
-        candidates: by UID, the NUMA nodes on which each pod has exclusive CPUs or pinned memory.
+        waiting: the pods whose requests count for the fair shares.
+        candidates: the UIDs of the pods that the node is able to evict.
         """
 
 
@@ -104,19 +126,20 @@ def charged_pod(record: PodRecord, rule: ResizeRule) -> Pod:
     return pod_with_effective_resources(record, rule)
 
 
-def describe_claim(pod: Pod, held: Pod | None, label: str) -> PendingPod:
-    """Return what a pod asks of its queue; see `QueueGate.check`."""
+def describe_claim(pod: Pod, held: Pod | None, label: str, *, needs_mark: bool = False) -> PendingPod:
+    """Return what a pod asks of its queue; see `QueueGate.check` and `PendingPod.needs_mark`."""
     requested = pod_requests(pod, SizingOptions())
     return PendingPod(
         namespace=pod.namespace,
         name=pod.name,
         queue=pod.labels.get(label, ""),
         pod_group=pod.annotations.get(POD_GROUP_ANNOTATION, "")[:MAX_GROUP_NAME],
-        preemptible=pod_preemptibility(pod),
+        preemptible=labeled_preemptibility(pod) if needs_mark else pod_preemptibility(pod),
         priority=pod.priority,
         effective={} if held is None else pod_requests(held, SizingOptions()),
         requested=requested,
         gpu_hundredths=gpu_request(pod, requested).hundredths(None),
+        needs_mark=needs_mark,
     )
 
 
@@ -127,7 +150,12 @@ def is_queued(pod: Pod, label: str) -> bool:
 
 def is_in_same_queue(one: Pod, other: Pod, label: str) -> bool:
     """Return whether two versions of a pod count against the same limits and quotas."""
-    return (one.labels.get(label), pod_preemptibility(one)) == (other.labels.get(label), pod_preemptibility(other))
+
+    def describe_membership(pod: Pod) -> tuple[object, ...]:
+        group = pod.annotations.get(POD_GROUP_ANNOTATION)
+        return pod.labels.get(label), group, pod_preemptibility(pod), labeled_preemptibility(pod) is True
+
+    return describe_membership(one) == describe_membership(other)
 
 
 def grows(claim: PendingPod) -> bool:

@@ -42,8 +42,11 @@ from agent.policy.reconcile.beside_kubelet import (
 )
 from agent.policy.reconcile.desired import goes_on, speakers, without_record
 from agent.policy.reconcile.devices import asks_for_a_place, awaited, awaiting, devices_for_admission, is_awaiting
+from agent.policy.reconcile.observation import DUPLICATE_UID as DUPLICATE_UID
+from agent.policy.reconcile.observation import WAITING as WAITING
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Refused
-from agent.policy.reconcile.preferences import follow_preferences, has_new_preferences
+from agent.policy.reconcile.overtaking import WaitingLines
+from agent.policy.reconcile.preferences import follow_preferences, needs_new_cpus
 from agent.policy.reconcile.queue_gate import (
     AWAITING_QUEUE,
     ROOM_RESERVED,
@@ -54,6 +57,7 @@ from agent.policy.reconcile.queue_gate import (
 )
 from agent.policy.reconcile.queue_gate import OVER_QUEUE as OVER_QUEUE
 from agent.policy.reconcile.resize_events import resize_decisions
+from agent.policy.reconcile.trial import Trial
 from agent.policy.repair.replacement import awaits_replacement, replace_allocation
 from agent.policy.resize.decide import ResizeResult, decide_resize, retry_order
 from agent.policy.resize.feasibility import find_device_affinities
@@ -61,9 +65,6 @@ from agent.policy.resize.granted import resize_granted, unpin_ineligible
 from agent.policy.resize.shortfall import pinned_shortfall
 from agent.policy.resize.state import answered, edited, same_sizes
 from agent.policy.room import waiting_target
-
-DUPLICATE_UID = "DuplicateUID"
-WAITING = "Waiting"  # the reason for a pod whose predecessor has not terminated yet
 
 
 @dataclass(slots=True)
@@ -85,6 +86,12 @@ class Reconciliation:
     rejected: Mapping[str, Refused] = field(default_factory=dict)  # `refused` of the previous reconciliation
     reclaimer: Pod | None = None  # the waiting pod for which the victims are being stopped
     changed_pins: list[DesiredPod] = field(default_factory=list)  # for `pin_changes.change_pins`
+    advises: bool = True  # whether rejections get a verified hint, which costs several more admissions
+
+    @property
+    def trial(self) -> Trial:
+        """Trial admissions with the same inputs."""
+        return Trial(self.managers, self.node, self.seen, self.amounts)
 
     @property
     def victims(self) -> Collection[str]:
@@ -159,7 +166,8 @@ class Reconciliation:
         node = None if admitted_by_kubelet(source) else self.node
         devices = self.devices_of(pod)
         verdict = admit_pod(self.managers, node, self.state, pod, self.seen.hugepages, devices, self.amounts)
-        verdict = advised(self.managers, node, self.state, pod, verdict, devices, self.amounts)
+        if self.advises:
+            verdict = advised(self.managers, node, self.state, pod, verdict, devices, self.amounts)
         given = verdict.admitted and holds(verdict.grants, pod.uid)
         return paused(verdict) if given and self.seen.paused else verdict
 
@@ -179,13 +187,7 @@ class Reconciliation:
 
     def fits_without(self, state: State, pod: Pod, uids: Collection[str]) -> bool:
         """Return whether the node and the queues would admit a manifest pod if these pods were released from `state`."""
-        trial = Reconciliation(self.managers, self.node, state, self.seen, state, self.amounts)
-        for uid in uids:
-            trial.release(state.pods[uid])
-        queue = trial.ask_queue(pod)
-        if not queue.allowed or queue.is_unchecked:
-            return False
-        return admit_pod(self.managers, self.node, trial.state, pod, self.seen.hugepages, None, self.amounts).admitted
+        return self.trial.fits(self.trial.release(state, uids), pod)
 
     def takes_reclaimed_room(self, after: State) -> bool:
         """Return whether a change of the state would keep the reclaimer from fitting once its victims have stopped."""
@@ -221,7 +223,7 @@ def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
                 continue
         if each is not None and goes_on(record, each):
             if is_host_workload(uid) and (
-                has_new_preferences(record.pod, each.pod, run.state.grants) or run.changes_queue(record, each.pod)
+                needs_new_cpus(run.managers, run.state.grants, record, each.pod) or run.changes_queue(record, each.pod)
             ):
                 run.changed_pins.append(each)
                 continue
@@ -573,6 +575,7 @@ def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping
     names = {record.pod.namespaced_name: record for record in run.pod_records_in_scope().values()}
     here = (record.pod for record in run.pod_records_in_scope().values() if record.phase is not PodPhase.TERMINATING)
     seen_uids = {pod.uid: pod.namespaced_name for pod in here}
+    lines = _start_lines(run, wanted)
     for each in _in_queue_order(run, wanted):
         if each.terminal:
             continue
@@ -596,20 +599,40 @@ def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping
             message = f"waiting for the previous pod with the same name to terminate (uid {before_it.pod.uid})"
             _record_rejection(run, last, Refused(pod, WAITING, message), DecisionKind.WAITING)
             continue
-        if last is not None and not retry and last.pod == pod and _still_applies(run, last):
-            run.refused[key] = last
-            continue
-        try_admit(run, each)
+        if last is not None and not retry and last.pod == pod and _still_applies(run, last, lines):
+            run.refused[key] = replace(last, basis=run.state.pods) if last.reason == OVER_QUEUE else last
+        else:
+            try_admit(run, each, lines)
         if pod.uid in run.state.pods:
             names[key] = run.state.pods[pod.uid]
+        elif lines is not None and pod.uid not in run.seen.without_unit:
+            lines.add(run.refused[key])
+    for key, rejection in run.refused.items():
+        lacks_unit = rejection.pod.uid in run.seen.without_unit
+        predecessors = rejection.predecessors if lines is None else lines.predecessors.get(key, rejection.predecessors)
+        if (lacks_unit, predecessors) != (rejection.lacks_unit, rejection.predecessors):
+            run.refused[key] = replace(rejection, lacks_unit=lacks_unit, predecessors=predecessors)
 
 
-def _still_applies(run: Reconciliation, rejection: Refused) -> bool:
-    """Return whether a pod would be rejected in the same way again, given that no resources were released."""
+def _start_lines(run: Reconciliation, wanted: Sequence[DesiredPod]) -> WaitingLines | None:
+    if run.seen.queues is None:
+        return None
+    manifests = (desired.pod for desired in wanted if not admitted_by_kubelet(desired.source))
+    waiting = [pod for pod in manifests if pod.uid not in run.state.pods and pod.uid not in run.seen.without_unit]
+    return WaitingLines(run.trial, run.seen.queues, waiting)
+
+
+def _still_applies(run: Reconciliation, rejection: Refused, lines: WaitingLines | None) -> bool:
+    """Return whether a pod would be rejected for the same reason again, given that no resources were released."""
     if rejection.reason == OVER_QUEUE:
         verdict = run.ask_queue(rejection.pod)
         return verdict.allowed is False and verdict.message == rejection.message
-    return rejection.reason not in (WAITING, AWAITING_QUEUE, ROOM_RESERVED)
+    if rejection.reason == ROOM_RESERVED and lines is not None:
+        hold = lines.find_hold(run.state, rejection.pod)
+        if hold is None or hold.message != rejection.message:
+            return False
+        return hold.key == rejection.basis or lines.takes_queue_room(run.state, rejection.pod)
+    return rejection.reason not in (WAITING, AWAITING_QUEUE, ROOM_RESERVED, HUGEPAGES_IN_USE)
 
 
 def _in_queue_order(run: Reconciliation, wanted: Sequence[DesiredPod]) -> Iterator[DesiredPod]:
@@ -621,6 +644,8 @@ def _in_queue_order(run: Reconciliation, wanted: Sequence[DesiredPod]) -> Iterat
         pod = each.pod
         if pod.namespaced_name in names:
             repeated.append(each)
+        elif pod.uid in run.seen.without_unit and pod.uid not in run.state.pods:
+            repeated.append(each)  # it gets only the room that no other pod takes
         elif queues is None or pod.uid in run.state.pods or admitted_by_kubelet(each.source):
             yield each
         elif is_queued(pod, queues.label):
@@ -642,8 +667,11 @@ def _in_queue_order(run: Reconciliation, wanted: Sequence[DesiredPod]) -> Iterat
     yield from (*waiting.values(), *repeated)
 
 
-def try_admit(run: Reconciliation, desired: DesiredPod) -> None:
-    """Admit one pod, or record why it is rejected or unplaced."""
+def try_admit(run: Reconciliation, desired: DesiredPod, lines: WaitingLines | None = None) -> None:
+    """Admit one pod, or record why it is rejected or unplaced.
+
+    lines: the waiting pods that are ahead of it.
+    """
     pod = desired.pod
     previous_rejection = run.rejected.get(pod.namespaced_name)
     record = PodRecord(pod, PodPhase.ADMITTED, run.seen.now_seconds, desired.source, desired.fingerprint)
@@ -660,16 +688,8 @@ def try_admit(run: Reconciliation, desired: DesiredPod) -> None:
     queue = run.ask_queue(pod) if is_checked else QueueVerdict()
     if queue.allowed is False or (queue.allowed is None and verdict.admitted):
         reject_for_queue(run, pod, queue, has_room=verdict.admitted)
-    elif (
-        is_checked
-        and verdict.admitted
-        and run.reclaimer is not None
-        and run.takes_reclaimed_room(
-            replace(run.state, grants=verdict.grants, pods={**run.state.pods, pod.uid: record})
-        )
-    ):
-        message = f"the pod would take the room that is being reclaimed for {run.reclaimer.namespaced_name}"
-        _record_rejection(run, previous_rejection, Refused(pod, ROOM_RESERVED, message), DecisionKind.WAITING)
+    elif is_checked and verdict.admitted and (held := _find_reservation(run, record, verdict, lines)) is not None:
+        _record_rejection(run, previous_rejection, held, DecisionKind.WAITING)
     elif verdict.admitted:
         _commit_admission(run, record, verdict)
         run.note_unchecked(pod, queue)
@@ -678,16 +698,33 @@ def try_admit(run: Reconciliation, desired: DesiredPod) -> None:
         run.put(replace(record, unplaced=mark))
         run.decisions.append(_build_unplaced_decision(run, pod, mark.reason, verdict))
     else:
-        rejection = Refused(pod, verdict.reason, verdict.message, verdict.hint)
+        rejection = Refused(pod, verdict.reason, verdict.message, verdict.hint, basis=run.state.pods)
         _record_rejection(run, previous_rejection, rejection, verdict=verdict)
+
+
+def _find_reservation(
+    run: Reconciliation, record: PodRecord, verdict: AdmissionResult, lines: WaitingLines | None
+) -> Refused | None:
+    """Return the rejection of a manifest pod that fits, if it would take room that is kept for another waiting pod."""
+    pod = record.pod
+    hold = None if lines is None else lines.find_hold(run.state, pod)
+    if hold is None and run.reclaimer is None:
+        return None
+    after = replace(run.state, grants=verdict.grants, pods={**run.state.pods, pod.uid: record})
+    if run.reclaimer is not None and run.takes_reclaimed_room(after):
+        message = f"the pod would take the room that is being reclaimed for {run.reclaimer.namespaced_name}"
+        return Refused(pod, ROOM_RESERVED, message)
+    if lines is not None and (hold := lines.find_violated_hold(run.state, pod, after)) is not None:
+        basis = None if lines.takes_queue_room(run.state, pod) else hold.key
+        return Refused(pod, ROOM_RESERVED, hold.message, hold.hint, basis=basis)
+    return None
 
 
 def reject_for_queue(run: Reconciliation, pod: Pod, verdict: QueueVerdict, *, has_room: bool) -> None:
     """Record that a pod's queue has rejected it, or has not answered yet."""
     is_answered = verdict.allowed is not None
-    rejection = Refused(
-        pod, OVER_QUEUE if is_answered else AWAITING_QUEUE, verdict.message, verdict.hint, awaits_queue=has_room
-    )
+    reason = OVER_QUEUE if is_answered else AWAITING_QUEUE
+    rejection = Refused(pod, reason, verdict.message, verdict.hint, awaits_queue=has_room, basis=run.state.pods)
     event = DecisionKind.REFUSED if is_answered else DecisionKind.WAITING
     _record_rejection(run, run.rejected.get(pod.namespaced_name), rejection, event)
 

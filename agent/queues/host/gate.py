@@ -7,31 +7,32 @@ a start therefore count the restored pods, and each admission counts for the nex
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from agent.model.cpuset import NodeMask
 from agent.model.derived import find_changed_keys
+from agent.model.occupancy import PendingPod
 from agent.model.pod import Pod
-from agent.model.queue import ZERO, QueueShares, ResourceQuantities
+from agent.model.queue import Preemptibility, QueueShares, ResourceQuantities
 from agent.model.state import PodPhase, PodRecord, State
 from agent.model.versions import ResizeRule
 from agent.policy.node_fit import NodeCapacity
-from agent.policy.pods.kai import PRIORITY_CLASS_LABEL
-from agent.policy.reconcile.queue_gate import QueueVerdict, Victim, charged_pod, describe_claim
+from agent.policy.pods.kai import PREEMPTIBILITY_LABEL, PRIORITY_CLASS_LABEL
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+from agent.policy.reconcile.queue_gate import QueueVerdict, charged_pod, describe_claim
 from agent.queues.accounting.accountant import Accountant
 from agent.queues.accounting.node_report import charge_of_reported, to_claim
 from agent.queues.accounting.resize_check import CheckBasis, check_claim, manifest_growth
+from agent.queues.host.branches import Candidate
 from agent.queues.host.claims import capacity_without, to_verdict, totals_without
-from agent.queues.host.victims import Candidate, is_marked_preemptible, search_victims
+from agent.queues.host.reclaim_rules import HostReclaimRules
 from agent.queues.rules.charge import PodCharge, Totals, quantities_of
 from agent.queues.rules.fair_share import with_fair_shares
 from agent.queues.rules.options import QueueOptions
 from agent.queues.rules.order import jobs_in_order
 from agent.queues.rules.quantities import minus, plus
-from agent.queues.rules.reclaim import Reclaimer, can_reclaim
-from agent.queues.rules.workloads import pod_group_of, priority_of
-from agent.queues.scheduler.jobs import Job
-from agent.queues.scheduler.reclaim_search import may_stop
+from agent.queues.rules.reclaim import Reclaimer
+from agent.queues.rules.resize_admission import BoundKind
+from agent.queues.rules.workloads import is_preemptible, pod_group_of, priority_of
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -74,7 +75,7 @@ class HostQueues:
 
     def check(self, state: State, pod: Pod, held: Pod | None = None) -> QueueVerdict:
         """See `QueueGate.check`."""
-        claim = describe_claim(pod, held, self._label_of(pod))
+        claim = self._describe_claim(pod, held)
         if not claim.queue and not claim.pod_group:
             return QueueVerdict()
         totals = self._totals_with(state).copy()
@@ -82,7 +83,12 @@ class HostQueues:
             self._apply_record(record, totals.remove)
         delta = None if held is None else manifest_growth(self.basis, held, pod)
         answer, why = check_claim(self.basis.with_totals(totals), to_claim(claim), delta, is_new=held is None)
-        return to_verdict(self.basis, claim, answer, why)
+        verdict = to_verdict(self.basis, claim, answer, why)
+        # Without a `rejection`, the pod's GPUs have exceeded a limit or a quota.
+        may_be_quota = answer.rejection is None or answer.rejection.bound_kind is BoundKind.QUOTA
+        if claim.needs_mark and not answer.allowed and not answer.preemptible and may_be_quota:
+            return replace(verdict, message=f"{verdict.message}; the quota applies because {self._explain_mark(pod)}")
+        return verdict
 
     def order(self, node: NodeCapacity, state: State, waiting: Sequence[Pod]) -> Iterator[Pod]:
         """See `QueueGate.order`. Within a queue, the pod with the higher priority is first."""
@@ -93,56 +99,41 @@ class HostQueues:
         jobs = [(pod, charge.queue, charge.requested.quantities()) for pod, charge in charges]
         return jobs_in_order(jobs, shares, total, self.options)
 
-    def find_reclaimers(self, node: NodeCapacity, state: State, waiting: Sequence[Pod]) -> Iterator[Pod]:
-        """See `ReclaimingGate.find_reclaimers`."""
-        shares = self._divide(node, state, waiting)[0]
-        return (pod for pod in self.order(node, state, waiting) if self._as_reclaimer(pod, shares) is not None)
+    def explain_not_preemptible(self, pod: Pod) -> str:
+        """See `ReclaimingGate.explain_not_preemptible`."""
+        charge = self._charge(pod, pod)
+        if not charge.queue:
+            return "it is in no queue"
+        if charge.queue not in self.basis.totals.tree.queues or charge.queue in self.basis.unknown.queues:
+            return f"its queue {charge.queue} is unknown or invalid"
+        return "" if charge.preemptible else self._explain_mark(pod)
 
-    def find_victims(
-        self,
-        node: NodeCapacity,
-        state: State,
-        waiting: Sequence[Pod],
-        reclaimer: Pod,
-        candidates: Mapping[str, NodeMask],
-        fits_without: Callable[[Collection[str]], bool],
-    ) -> Sequence[Victim]:
-        """See `ReclaimingGate.find_victims`."""
+    def _explain_mark(self, pod: Pod) -> str:
+        """Return why a pod of a queue counts against its quota."""
+        group, value = pod_group_of(pod, self.basis.directory), pod.labels.get(PREEMPTIBILITY_LABEL)
+        if value is not None and value != Preemptibility.PREEMPTIBLE:
+            return f"its label {PREEMPTIBILITY_LABEL} is {value[:63]!r}, not 'preemptible'"
+        if group is not None and not is_preemptible(group, self.basis.directory):
+            return f"its PodGroup {group.name} is not preemptible"
+        return f"it lacks the label {PREEMPTIBILITY_LABEL}: preemptible"
+
+    def prepare_reclaim(
+        self, node: NodeCapacity, state: State, waiting: Sequence[Pod], candidates: Collection[str]
+    ) -> HostReclaimRules:
+        """See `ReclaimingGate.prepare_reclaim`. Within a queue, the lowest priority goes first, and then the newest pod."""
         shares, total = self._divide(node, state, waiting)
-        if (own := self._as_reclaimer(reclaimer, shares)) is None:
-            return ()
-        jobs = []
-        for record in sorted(
-            map(state.pods.__getitem__, candidates), key=lambda each: (-self._priority(each.pod), each.admitted_seconds)
-        ):
-            charge = self._charge_of_record(record)
-            if self._may_evict(record, charge, own.queue, shares):
-                uid = record.pod.uid
-                jobs.append(
-                    (Candidate(uid, charge.queue, charge.allocated.quantities(), candidates[uid]), charge.queue, ZERO)
-                )
-        # the pod that would be admitted last goes first, after those whose manifest is already deleted
-        ranked = list(jobs_in_order(jobs, shares, total, self.options))[::-1]
-        ranked.sort(key=lambda each: state.pods[each.uid].phase is not PodPhase.TERMINATING)
-        return search_victims(shares, own, ranked, self.options, fits_without)
+        records = [state.pods[uid] for uid in candidates]
+        records.sort(key=lambda record: (-self._priority(record.pod), record.admitted_seconds))
+        ranked = []
+        for rank, record in enumerate(reversed(records)):
+            charge, is_deleted = self._charge_of_record(record), record.phase is PodPhase.TERMINATING
+            candidate = Candidate(record.pod.uid, charge.queue, charge.allocated.quantities(), rank, is_deleted)
+            ranked.append((candidate, record.admitted_seconds))
+        return HostReclaimRules(shares, total, self.options, self.basis.now, ranked, self._as_reclaimer)
 
-    def _as_reclaimer(self, pod: Pod, shares: QueueShares) -> Reclaimer | None:
+    def _as_reclaimer(self, pod: Pod) -> Reclaimer:
         charge = self._charge(pod, None)
-        reclaimer = Reclaimer(charge.queue, charge.requested.quantities(), charge.preemptible)
-        return reclaimer if charge.queue in shares and can_reclaim(shares, reclaimer, self.options).allowed else None
-
-    def _may_evict(self, record: PodRecord, charge: PodCharge, reclaimer_queue: str, shares: QueueShares) -> bool:
-        queue, tree = charge.queue, self.basis.totals.tree
-        if (
-            queue not in shares
-            or queue in self.basis.unknown.queues
-            or not is_marked_preemptible(record.pod, self.basis.directory)
-        ):
-            return False
-        if shares[queue].queue in tree.path(reclaimer_queue) or shares[reclaimer_queue].queue in tree.path(queue):
-            return False  # the rules compare two branches of the tree
-        job = Job(charge.pod, queue, preemptible=True, started=record.admitted_seconds)
-        return may_stop(job, reclaimer_queue, shares, self.basis.now, self.options)
+        return Reclaimer(charge.queue, charge.requested.quantities(), charge.preemptible)
 
     def _divide(
         self, node: NodeCapacity, state: State, waiting: Sequence[Pod]
@@ -176,13 +167,16 @@ class HostQueues:
 
     def _charge_of_record(self, record: PodRecord) -> PodCharge:
         pod = charged_pod(record, self.resize_rule)
-        return self._charge(pod, pod)
+        return self._charge(pod, pod, is_manifest=not admitted_by_kubelet(record.source))
 
-    def _charge(self, pod: Pod, held: Pod | None) -> PodCharge:
+    def _charge(self, pod: Pod, held: Pod | None, *, is_manifest: bool = True) -> PodCharge:
         if (known := self._charges.get(key := (id(pod), id(held)))) is None:
-            claim = to_claim(describe_claim(pod, held, self._label_of(pod)))
+            claim = to_claim(self._describe_claim(pod, held, is_manifest=is_manifest))
             known = self._charges[key] = pod, charge_of_reported(claim, self.basis.directory)
         return known[1]
+
+    def _describe_claim(self, pod: Pod, held: Pod | None, *, is_manifest: bool = True) -> PendingPod:
+        return describe_claim(pod, held, self._label_of(pod), needs_mark=self.basis.options.reclaim and is_manifest)
 
     def _label_of(self, pod: Pod) -> str:
         """Return the label that names the pod's queue: the one of the reports, or else the accountant's own."""

@@ -25,6 +25,7 @@ from agent.queues.accounting.what_if import (
     job_asked,
     shard_asked,
 )
+from agent.queues.host.job_answer import FindLocalWait, answer_for_host
 from agent.queues.output.encode import (
     encode_answer,
     encode_fair_shares,
@@ -102,7 +103,7 @@ class QueueQueries:
     """The handlers of the accountant's queries.
 
     standby_reason: returns why this replica is not the leader, or "" if it is. It is called before each query.
-    find_local_pod: looks up a pod of the agent that hosts the accountant.
+    find_local_pod, find_local_wait: look up an admitted and a waiting pod of the agent that hosts the accountant.
 
     Requests are decoded JSON documents in the format of `agent.queues.accounting.what_if`. Every method can raise
     StandbyError and NotInSyncError; methods that take a request can also raise QuestionError.
@@ -113,7 +114,9 @@ class QueueQueries:
         service: AccountantService,
         standby_reason: Standby = lambda: "",
         find_local_pod: FindLocalPod = lambda name: None,
+        find_local_wait: FindLocalWait = lambda name: None,
     ) -> None:
+        self._find_local_wait = find_local_wait
         self._find_local_pod = find_local_pod
         self._service = service
         self._standby = standby_reason
@@ -213,7 +216,10 @@ class QueueQueries:
                     raise UnknownNameError(f"queue {job.queue} does not exist")
                 jobs, shares = [*jobs, job], shares_with_pending_job(view, job)
             room = room_of(view, jobs)
-            found = ask(job.name, view.tree, jobs, shares, view.total, room, question.options, view.capture.taken)
+            is_actual = question.made is None and question.options == view.capture.options
+            found = (answer_for_host(job, jobs, self._find_local_wait) if is_actual else None) or ask(
+                job.name, view.tree, jobs, shares, view.total, room, question.options, view.capture.taken
+            )
         return _build_shard_result(view, lambda: encode_answer(found), lambda _: answer_lines(found))
 
     def simulate_scheduling(self, request: object) -> QueryResult:

@@ -46,7 +46,8 @@ from agent.queues.accounting.ledger_file import encode_handover
 from agent.queues.accounting.node_report import MAX_BYTES as MAX_REPORT_BYTES
 from agent.queues.accounting.node_report import NodeReport, report_of_occupancy
 from agent.queues.accounting.what_if import FindLocalPod
-from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.host.job_answer import FindLocalWait
+from agent.queues.rules.options import HOST_ACTIONS, Profile, QueueOptions
 from agent.queues.rules.quantities import parse_total
 from agent.queues.rules.resize_admission import ResizeOptions
 from agent.serve.connections import QUEUE_API, QUEUE_REPORTS
@@ -83,6 +84,7 @@ def options_from_config(section: QueuesSection) -> AccountantOptions:
             section.queuePriorityInQuotaReclaim,
             Profile.parse(section.profile),
             section.forbidTakeBack,
+            actions=HOST_ACTIONS if section.reclaim else QueueOptions().actions,
             quota_by_priority=section.quotaByPriority,
             k_value_given="kValue" in section.model_fields_set,
         ),
@@ -100,6 +102,7 @@ def options_from_config(section: QueuesSection) -> AccountantOptions:
         frozenset("queueLabelKey" if name == "queueLabel" else name for name in section.model_fields_set),
         untrusted_reports=section.accepts_remote_reports,
         fail_open=section.failOpen,
+        reclaim=section.reclaim,
     )
 
 
@@ -123,7 +126,7 @@ class QueueServer:
     on_tick: called every few seconds with the number of tracked pods.
     review_client: the access review client for `auth.kubernetes`.
     forwarder: the forwarding client for `lease.forward`.
-    local_node, find_local_pod, get_evictions: the node, pods and evictions of the agent that hosts the accountant.
+    local_node, find_local_pod, find_local_wait, get_evictions: the node, pods and evictions of the hosting agent.
     on_objects_changed: called when the object files or `object_problems` have changed.
 
     Entering the context raises AgentError if a component cannot be started.
@@ -141,6 +144,7 @@ class QueueServer:
         review_client: AccessReviewClient | None = None,
         forwarder: Forwarder | None = None,
         find_local_pod: FindLocalPod = lambda name: None,
+        find_local_wait: FindLocalWait = lambda name: None,
         local_node: str = "",
         get_evictions: Callable[[], tuple[Eviction, ...]] = tuple,
         node_page: str = "",
@@ -161,6 +165,7 @@ class QueueServer:
         self._reviews = review_client
         self._forwarder = forwarder
         self._find_local_pod = find_local_pod
+        self._find_local_wait = find_local_wait
         self._authorizer = Authorizer(config.auth, review_client)
         self._stack = ExitStack()
         self._servers: list[HTTPServer | QueueGRPCServer] = []
@@ -238,7 +243,7 @@ class QueueServer:
 
     def _start_servers(self, forward: Forward | None) -> None:
         section, standby = self._section, self._replica.standby_reason
-        queries = QueueQueries(self.service, standby, self._find_local_pod)
+        queries = QueueQueries(self.service, standby, self._find_local_pod, self._find_local_wait)
         api = QueueAPI(queries, self.service, self.counters, forward, self._get_evictions, self._node_page)
         self._stack.callback(api.close)
         health = health_routes(self.health_checks)

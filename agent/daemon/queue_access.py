@@ -18,8 +18,6 @@ from agent.model.problems import Problem, ProblemKind
 from agent.model.queue import QUEUE_LABEL
 from agent.model.state import State
 from agent.policy.node_fit import NodeCapacity
-from agent.policy.occupancy import find_waiting_pods
-from agent.policy.reconcile.observation import Observation
 from agent.policy.reconcile.preview import QueuePreview
 from agent.policy.reconcile.queue_gate import (
     OVER_QUEUE,
@@ -27,10 +25,8 @@ from agent.policy.reconcile.queue_gate import (
     QueueVerdict,
     ReclaimingGate,
     RemoteAnswers,
-    Victim,
     describe_claim,
 )
-from agent.policy.reconcile.reclaim import find_victims
 from agent.serve.node_view import NodeView
 from agent.setup.sources import resolve_accountant_connection
 
@@ -77,17 +73,10 @@ class QueueAccess:
 
     def preview(self, view: NodeView) -> QueuePreview | None:
         """Return what `explain` needs to know about the queues."""
-        gate, reclaiming = self.read_for_preview(), self.read_for_reclaim()
-        if gate is None or reclaiming is None or view.paused:
+        gate = self.read_for_preview()
+        if gate is None or view.waiting is None:
             return None if gate is None else QueuePreview(gate)
-
-        def find(state: State, pod: Pod) -> Sequence[Victim]:
-            others = (
-                each for each in find_waiting_pods(state, view.rejected) if each.namespaced_name != pod.namespaced_name
-            )
-            return find_victims(view.managers, view.capacity, state, Observation(), reclaiming, [*others, pod], pod)
-
-        return QueuePreview(gate, find)
+        return QueuePreview(gate, partial(view.waiting.preview, self.read(), self.read_for_reclaim()))
 
 
 def _truncate(problems: Sequence[Problem]) -> Sequence[Problem]:

@@ -55,6 +55,7 @@ from agent.process.bounded_calls import BoundedCalls
 from agent.process.own_pod import own_pod_name
 from agent.serve.health import HealthCheckResult, HealthChecks
 from agent.serve.loop import SWITCH_SECONDS, ServingLoop
+from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters
 from agent.serve.sockets import check_sockets_not_in_use
 from agent.setup.descriptors import agent_connection_limits, reserve_descriptors
@@ -142,7 +143,7 @@ def run(
             config, loop, get_snapshot, counters, health_checks, inbox, gate, lambda: watch.kubelet, taint.is_present
         )
         reclaim = HostReclaim(state_manager, enforcement, counters) if enforces else None
-        queues = _start_queue_server(config, loop, get_snapshot, reclaim, inbox, stack)
+        queues = _start_queue_server(config, loop, get_snapshot, serving.views, reclaim, inbox, stack)
         announce = start_event_writer(config, stack)
         evictions = None
         if enforces and config.enforcement.eviction is not None:
@@ -266,6 +267,7 @@ def _start_queue_server(
     config: Config,
     loop: ServingLoop,
     get_snapshot: Callable[[], Snapshot],
+    views: NodeSnapshots,
     reclaim: HostReclaim | None,
     inbox: Inbox,
     stack: ExitStack,
@@ -281,6 +283,7 @@ def _start_queue_server(
             config.queues,
             loop,
             find_local_pod=lambda name: find_local_pod(get_snapshot().state, name),
+            find_local_wait=views.describe_wait,
             local_node=node_name(config),
             node_page=status_page_url(config),
             get_evictions=lambda: reclaim.evictions if reclaim is not None else (),

@@ -273,7 +273,7 @@ def review_manifest_resizes(
     for old, new in resizes:
         if (before := accountant.accounting.charge_of(uid_of(old))) is not None:
             totals.remove(before)
-        claim = to_claim(describe_claim(new, old, basis.options.queue_label))
+        claim = to_claim(describe_claim(new, old, basis.options.queue_label, needs_mark=basis.options.reclaim))
         answer, why = check_claim(basis, claim, manifest_growth(basis, old, new), is_new=False)
         if why and not basis.options.fail_open:
             message = f"resize rejected: pod {old.namespaced_name}: cannot be checked: {why}"

@@ -55,6 +55,7 @@ from agent.policy.reconcile.observation import DesiredPod, Refused
 from agent.policy.reconcile.preview import (
     QueuePreview,
     ResizeOutcome,
+    changes_pin_preferences,
     hint_for_infeasible_resize,
     is_in_place_resize,
     preview_resize,
@@ -67,6 +68,7 @@ from agent.policy.topologymanager.options import TopologyScope
 _QUEUE_RULE = (
     "the pod must fit the limits of its queue and the queue's ancestors, and their quotas unless it is preemptible"
 )
+_ORDER_RULE = "a pod must leave the first waiting pod of its queue the room that it needs"
 _UNLIMITED = Quantity.of(2**62)
 
 
@@ -207,7 +209,8 @@ def _explain_manifest(node: _NodeSnapshot, desired: DesiredPod) -> Explanation:
         )
     notes = _format_lint_findings(desired.findings)
     gate = None if node.queues is None else node.queues.gate
-    if same_sizes(here.pod, desired.pod) and (gate is None or is_in_same_queue(here.pod, desired.pod, gate.label)):
+    keeps_cpus = same_sizes(here.pod, desired.pod) and not changes_pin_preferences(node.state, here, desired.pod)
+    if keeps_cpus and (gate is None or is_in_same_queue(here.pod, desired.pod, gate.label)):
         return _explain_admitted_pod(node.managers, node.capacity, node.state, here, node.devices, notes)
     managers = node.managers
     preview = preview_resize(
@@ -297,6 +300,12 @@ def _explain_new_pod(
             False, node.state.grants, verdict.claims, OVER_QUEUE, queue.verdict.message, queue.verdict.hint
         )
         derivation = _as_rejected(derivation, verdict, _QUEUE_RULE)
+    elif queue.wait.held_back and verdict.admitted:
+        verdict = AdmissionResult(False, node.state.grants, verdict.claims, ROOM_RESERVED, queue.wait.held_back)
+        derivation = _as_rejected(derivation, verdict, _ORDER_RULE)
+    if queue.wait.advice and not verdict.admitted:
+        verdict = replace(verdict, hint=queue.wait.advice)
+        derivation = replace(derivation, hint=queue.wait.advice, nearest=None)
     notes += queue.notes()
     notes += _format_lint_findings(desired.findings)
     notes += _collect_pod_warnings(managers, pod, template)
@@ -327,9 +336,10 @@ def _check_queue(node: _NodeSnapshot, state: State, pod: Pod, verdict: Admission
     if node.queues is None or verdict.reason == INVALID_POD:
         return QueueFinding()
     queue = node.queues.gate.check(state, pod)
-    is_waiting = queue.queue and not (verdict.admitted and queue.allowed)
-    victims = node.queues.find_victims(state, pod) if is_waiting else ()
-    return QueueFinding(queue, {state.pods[each.uid].pod.namespaced_name: each.message for each in victims})
+    wait = node.queues.preview_wait(state, pod)
+    return QueueFinding(
+        queue, wait, {victim.uid: state.pods[victim.uid].pod.namespaced_name for victim in wait.victims}
+    )
 
 
 def _as_rejected(derivation: Derivation, verdict: AdmissionResult, rule: str) -> Derivation:
@@ -344,7 +354,7 @@ def with_queue_history(found: Explanation, rejected: Refused | None, evictions: 
     """Add notes on the evictions that involve a pod of the node, and on a wait that a new admission would not show."""
     notes = [f"{each} ({each.rule}, {each.phase})" for each in evictions]
     encoded = {**found.encoded, "evictions": list(map(encode_eviction, evictions))} if evictions else found.encoded
-    if rejected is not None and rejected.reason in (AWAITING_QUEUE, ROOM_RESERVED):
+    if rejected is not None and rejected.reason in (AWAITING_QUEUE, ROOM_RESERVED) and found.verdict.admitted:
         notes.append(f"the pod is not admitted yet: {rejected.message}")
     return _with_notes(replace(found, encoded=encoded), notes, "note: ")
 

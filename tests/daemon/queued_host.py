@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from agent.accountant.service import AccountantService
@@ -13,6 +13,7 @@ from agent.daemon.queue_access import QueueAccess
 from agent.daemon.reclaim import HostReclaim
 from agent.formats.queue_objects import QueueObjects
 from agent.model.queue import Queue, ResourceQuantities
+from agent.policy.occupancy import NodeIdentity
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.node_report import report_of_occupancy
 from agent.queues.rules.options import QueueOptions
@@ -77,6 +78,11 @@ class QueuedHost(Simulation):
         super().__init__(folder, captured)
         self.queues, self.reclaims, self.workloads = queues, reclaim, Workloads()
         self.options = AccountantOptions(QueueOptions(**rules), fail_open=fail_open)
+        self.observed = {}  # fields of each `Observation`, in place of what systemd would say
+
+    @property
+    def identity(self) -> NodeIdentity:
+        return NodeIdentity("node", LABEL, self.reclaims)
 
     def build_enforcement(self) -> Enforcement:
         host = self
@@ -87,7 +93,8 @@ class QueuedHost(Simulation):
 
         plain = super().build_enforcement()
         enforcement = WithWorkloads(enforcer=plain.enforcer, tasks=plain.tasks)
-        self.service = AccountantService(self.options, lambda: self.now, local_node="node")
+        options = replace(self.options, reclaim=self.reclaims)
+        self.service = AccountantService(options, lambda: self.now, local_node="node")
         self.service.apply_object_changes(QueueObjects(queues=self.queues))
 
         def read():
@@ -96,6 +103,10 @@ class QueuedHost(Simulation):
         self.inputs["queues"] = QueueAccess(LABEL, read, read, read if self.reclaims else lambda: None)
         self.reclaim = self.outputs["reclaim"] = HostReclaim(self.manager, enforcement, self.counters, self.workloads)
         return enforcement
+
+    def connect(self, daemon) -> None:
+        collect = daemon._observer.collect_inputs
+        daemon._observer.collect_inputs = lambda *arguments: replace(collect(*arguments), **self.observed)
 
     def deliver(self, report, observed_at) -> bool:
         self.service.apply_node_report(report_of_occupancy(report))

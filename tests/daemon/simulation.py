@@ -102,6 +102,7 @@ class Simulation:
     """
 
     name = "spool"  # as a report target
+    identity = NodeIdentity("node")
 
     def __init__(self, folder: Path, captured: Path | None = None) -> None:
         self.folder, self.directory = folder, folder / "state"
@@ -149,7 +150,7 @@ class Simulation:
         rules = ConfiguredRules(self._load(), self._load)
         self._store = RecordingStore(self.directory, self.disk)
         self.manager = load_saved_state(self._store, rules.rules, calls=Calls(self.disk, write_completed))
-        reporter = Reporter(NodeIdentity("node"), (self,), self.counters, unix_clock=lambda: 0.0)
+        reporter = Reporter(self.identity, (self,), self.counters, unix_clock=lambda: 0.0)
         self.answers = []
         publisher = Publisher(
             self.manager,
@@ -176,8 +177,12 @@ class Simulation:
                 **self.outputs,
             ),
         )
+        self.connect(self.daemon)
         self.daemon.run_first_iteration()
         self.run()
+
+    def connect(self, daemon: Daemon) -> None:
+        """Connect a new agent to the rest of a test, before its first iteration."""
 
     def build_enforcement(self) -> Enforcement:
         return Enforcement(
@@ -325,4 +330,4 @@ class Simulation:
         del self.reports[:-1]
         view = self.views.read()[1]
         assert view.state is self.state
-        assert self.reports[0] == view.build_report(OccupancyMaker(NodeIdentity("node")), 0.0, self.manager.bound)
+        assert self.reports[0] == view.build_report(OccupancyMaker(self.identity), 0.0, self.manager.bound)

@@ -8,24 +8,25 @@ from __future__ import annotations
 import random
 from collections import Counter
 from dataclasses import replace
-from itertools import product
 from pathlib import Path
 
 import pytest
 
+from agent.model.pod import CPU_PREFERENCES
 from agent.model.queue import ResourceQuantities
 from agent.model.state import PodRecord, ResizeState
 from agent.node.machine.capture import open_sysroot
 from agent.policy.admission.pod import admit_pod
 from agent.policy.grants import remove
 from agent.policy.pods.charge import pod_with_effective_resources
-from agent.queues.rules.reclaim import Reclaimer, Victims
+from agent.queues.rules.reclaim import Reclaimer, Strategy, Victims
 from agent.queues.rules.reclaim_decision import decide_reclaim
 from tests.daemon.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
 from tests.support.machines import UNUSUAL
 
-KINDS = ("preemptible", "preemptible", "preemptible", "non-preemptible", "")
-ACTIONS = ("create",) * 6 + ("resize", "resize", "delete", "change_queue", "restart", "exit", "exit", "wait")
+KINDS = ("preemptible",) * 9 + ("non-preemptible", "", "Preemptible")
+PREFERENCES = ("",) * 12 + ("whole-cores", "numa-node=0", "numa-node=1", "one-l3-cache", "performance-cores")
+ACTIONS = ("create",) * 6 + ("resize", "resize", "delete", "change_queue", "restart", "exit", "exit", "wait", "mask")
 
 
 def requests(pod) -> Counter:
@@ -44,6 +45,8 @@ class Model:
         host.queues = tuple(map(self.draw_queue, self.parents))
         host.workloads.on_terminate = self.check_reclaim
         self.pods: dict[str, tuple[str, str]] = {}  # queue and preemptibility by UID
+        self.annotations: dict[str, dict[str, str]] = {}
+        self.masked = host.observed["without_unit"] = set()
         self.created = 0
         self.reclaims: dict[float, tuple[str, list[PodRecord]]] = {}  # by time: the reclaimer's UID and the victims
         self.promised: set[float] = set()  # the unfinished reclaims whose reclaimer and queues are unchanged
@@ -61,6 +64,8 @@ class Model:
         self.created += 1
         name = f"{self.rng.choice(['', 'pin.'])}p{self.created}"
         self.pods[name] = self.rng.choice([*"abcd" * 3, ""]), self.rng.choice(KINDS)
+        preferences = self.rng.choice(PREFERENCES)
+        self.annotations[name] = {CPU_PREFERENCES: preferences} if preferences else {}
         self.write(name)
 
     def resize(self) -> None:
@@ -68,7 +73,14 @@ class Model:
 
     def write(self, name: str) -> None:
         cpus, gib = self.rng.choice([1, 1, 2, 2, 3, 0.5]) * self.unit, self.rng.choice([1, 2])
-        self.host.write(name, self.pods[name][0], cpus, self.pods[name][1], gib=gib)
+        self.host.write(
+            name,
+            self.pods[name][0],
+            cpus,
+            self.pods[name][1],
+            gib=gib,
+            metadata={"annotations": self.annotations[name]},
+        )
         if self.rng.random() < 0.2:  # an edit that only the next agent sees
             self.restart()
 
@@ -76,6 +88,12 @@ class Model:
         del self.pods[name := self.pick()]
         self.host.workloads.running.discard(name)
         self.host.delete(name)
+
+    def mask(self) -> None:
+        """Mask or restore the unit of a pin."""
+        if (name := self.pick()).startswith("pin."):
+            self.masked = self.host.observed["without_unit"] = self.masked ^ {name}
+            self.host.notify()
 
     def pick(self) -> str:
         name = self.rng.choice(list(self.pods))
@@ -118,7 +136,7 @@ class Model:
             while name:
                 usage[name, "limit"] += size["cpu"] * 1000
                 usage[name, "memory"] += size["memory"]
-                usage[name, "quota"] += size["cpu"] * 1000 * (labels.get(PREEMPTIBILITY) == "non-preemptible")
+                usage[name, "quota"] += size["cpu"] * 1000 * (labels.get(PREEMPTIBILITY) != "preemptible")
                 name = self.parents[name]
         bounds = {}
         for each in self.host.queues:
@@ -149,10 +167,41 @@ class Model:
             assert all(
                 self.pods[uid][1] == "preemptible" and self.pods[uid][0] != self.pods[pod.uid][0] for uid in victims
             )
+            assert pod.uid not in self.masked
             assert self.fits_without(pod, victims)
+            self.check_order(pod, evictions)
             assert not any(self.fits_without(pod, victims - {uid}) for uid in victims)
             self.reclaims[decided] = pod.uid, [host.state.pods[uid] for uid in victims]
             self.promised.add(decided)
+
+    def check_order(self, pod, evictions) -> None:
+        """The priority rule takes no pod in whose place another rule allows one."""
+        host = self.host
+        kept = [eviction.uid for eviction in evictions if eviction.rule != Strategy.IN_QUOTA_QUEUE_PRIORITY]
+        if len(kept) == len(evictions):
+            return
+        waiting = [rejection.pod for rejection in host.manager.rejected.values() if rejection.claims_room]
+        waiting = [other for other in waiting if other.uid not in host.state.pods]
+        shares = host.service.host_queues(LABEL)._divide(host.manager.node_capacity, host.state, waiting)[0]
+        options = replace(host.options.queues, queue_priority_in_quota_reclaim=False)
+        for uid in self.list_candidates(pod.uid):
+            if uid not in kept and self.is_allowed(pod, [*kept, uid], shares, options):
+                assert not self.fits_without(pod, [*kept, uid]), uid
+
+    def list_candidates(self, reclaimer: str) -> list[str]:
+        reclaimers = {uid for uid, _ in self.reclaims.values()}
+        others = [uid for uid in self.host.state.pods if uid in self.pods and uid not in reclaimers]
+        marked = [uid for uid in others if self.pods[uid][1] == "preemptible"]
+        return [uid for uid in marked if self.pods[uid][0] not in ("", self.pods[reclaimer][0])]
+
+    def is_allowed(self, pod, uids, shares, options) -> bool:
+        def amounts(pod) -> ResourceQuantities:
+            return ResourceQuantities(float(requests(pod)["cpu"] * 1000), float(requests(pod)["memory"]))
+
+        ours, kind = self.pods[pod.uid]
+        sizes = {uid: amounts(pod_with_effective_resources(self.host.state.pods[uid])) for uid in uids}
+        victims = [Victims(self.pods[uid][0], (size,)) for uid, size in sizes.items()]
+        return decide_reclaim(shares, Reclaimer(ours, amounts(pod), kind == "preemptible"), victims, options).allowed
 
     def check_writes(self) -> None:
         """No saved state takes a queue past a bound. The one that releases the victims has their reclaimer."""
@@ -169,20 +218,17 @@ class Model:
                     self.promised.remove(decided)
 
     def check_nothing_is_missed(self) -> None:
-        """No waiting pod could evict one more pod, by the fair shares that the accountant shows."""
+        """The first waiting pod of each queue could not evict one more pod, by the fair shares that the accountant shows."""
         host, view = self.host, self.host.service.get_shard_view()
-        reclaimers = {uid for uid, _ in self.reclaims.values()}
-
-        def amounts(pod) -> ResourceQuantities:
-            return ResourceQuantities(float(requests(pod)["cpu"] * 1000), float(requests(pod)["memory"]))
-
-        for waiting, (uid, record) in product(host.manager.rejected.values(), host.state.pods.items()):
-            (ours, kind), (theirs, mark) = self.pods[waiting.pod.uid], self.pods[uid]
-            if ours and theirs not in ("", ours) and mark == "preemptible" and uid not in reclaimers:
-                reclaimer = Reclaimer(ours, amounts(waiting.pod), kind != "non-preemptible")
-                victims = [Victims(theirs, (amounts(pod_with_effective_resources(record)),))]
-                is_allowed = decide_reclaim(view.shares, reclaimer, victims, host.options.queues).allowed
-                assert not (is_allowed and self.fits_without(waiting.pod, [uid])), (waiting.pod.uid, uid)
+        served = {""}
+        for rejection in host.manager.rejected.values():
+            pod, ours = rejection.pod, self.pods[rejection.pod.uid][0]
+            if pod.uid in host.state.pods or pod.uid in self.masked or ours in served:
+                continue
+            served.add(ours)
+            for uid in self.list_candidates(pod.uid):
+                is_allowed = self.is_allowed(pod, [uid], view.shares, host.options.queues)
+                assert not (is_allowed and self.fits_without(pod, [uid])), (pod.uid, uid)
 
     def check_end(self) -> None:
         """Without new input, evictions end, also across restarts. No service stays stopped after its admission."""

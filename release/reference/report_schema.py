@@ -156,7 +156,7 @@ def _pod() -> Schema:
         preemptible=_field(
             {"type": "boolean"},
             "From the label `kai.scheduler/preemptibility`, or else whether the priority is below 100. Absent if only "
-            "the pod group determines it.",
+            "the pod group determines it. With `queues.reclaim`, a manifest pod's priority does not count.",
         ),
         **_requests(),
         gpus=_field(_NUMBER, "The effective GPUs as KAI-Scheduler counts them, to two decimal places."),

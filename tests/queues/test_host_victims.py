@@ -76,7 +76,7 @@ def start_node(name: str, policy: str, memory_policy: str, isolated: str):
 class Case:
     """A fragmented, full node with random queues, and one waiting pod."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, is_crowded: bool = False) -> None:
         self.rng = rng = random.Random(seed)
         self.machine = name = rng.choice(list(MACHINES))
         policy = rng.choice(["none", "none", "single-numa-node", "restricted", "best-effort"])
@@ -91,13 +91,12 @@ class Case:
         self.queues = {name: self.draw_queue(name) for name in self.parents}
         self.sizes = {}  # by UID: the queue, millicores and bytes, and whether it is preemptible
         self.state = replace(EMPTY_STATE, grants=fresh(self.managers))
+        most_pods, cpu_counts = (14, [1, 1, 1, 1, 1, 2, 2]) if is_crowded else (10, [1, 1, 2, 2, 2, 3, 4])
         for number in range(22):
             if number in (9, 12, 15) and self.state.pods:
                 self.state = self.without(self.state, [rng.choice(list(self.state.pods))])
-            pod = self.draw_pod(
-                f"p{number}", rng.choice("abbbcccdd"), rng.choice([1, 1, 2, 2, 2, 3, 4]), rng.random() < 0.9
-            )
-            if len(self.state.pods) < 10:
+            pod = self.draw_pod(f"p{number}", rng.choice("abbbcccdd"), rng.choice(cpu_counts), rng.random() < 0.9)
+            if len(self.state.pods) < most_pods:
                 self.state = self.admit(self.state, pod, number) or self.state
         self.pod = self.draw_pod(
             "new", "a", rng.choice([2, 2, 3, 4, 4, 6]), rng.random() < 0.5, is_split=rng.random() < 0.15
@@ -263,12 +262,12 @@ class Case:
         return "needless cascade" if is_avoidable else "unavoidable cascade"
 
 
-def compare(seeds: range) -> dict[str, list[int]]:
+def compare(seeds: range, *, is_crowded: bool = False) -> dict[str, list[int]]:
     """Return the seeds by the kind of their result."""
     results = {}
     for seed in seeds:
         try:
-            results.setdefault(Case(seed).compare(), []).append(seed)
+            results.setdefault(Case(seed, is_crowded=is_crowded).compare(), []).append(seed)
         except AssertionError as error:
             error.add_note(f"seed {seed}")
             raise
@@ -279,8 +278,8 @@ def compare(seeds: range) -> dict[str, list[int]]:
     "seeds",
     [
         range(20),
-        pytest.param(range(20, 250), marks=pytest.mark.long),
-        pytest.param(range(250, 1000), marks=pytest.mark.exhaustive),
+        pytest.param(range(20, 150), marks=pytest.mark.long),
+        pytest.param(range(150, 1000), marks=pytest.mark.exhaustive),
     ],
     ids=str,
 )
@@ -288,3 +287,14 @@ def test_the_best_allowed_victims_are_found_whenever_there_are_any(seeds):
     results = compare(seeds)
     assert results.keys() <= {"best", "none", "unavoidable cascade"}, results
     assert len(results["best"]) > len(seeds) // 5
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [pytest.param(range(25), marks=pytest.mark.long), pytest.param(range(25, 200), marks=pytest.mark.exhaustive)],
+    ids=str,
+)
+def test_the_same_holds_among_many_small_pods(seeds):
+    results = compare(seeds, is_crowded=True)
+    assert results.keys() <= {"best", "none", "unavoidable cascade"}, results
+    assert results["best"]

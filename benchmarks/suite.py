@@ -41,6 +41,7 @@ BENCHMARKS = {
     "idle_beside": "wake-ups of an idle agent on a Kubernetes node, and of an idle accountant",
     "queue_rules": "queue rules and accounting (CPU time)",
     "queue_cycle": "one cycle of the scheduler in a full cluster (CPU time)",
+    "reclaim": "reclaim on a host with many pods, compared with release 0.4.0 (CPU time)",
     "accountant": "the queue accountant as a process",
     "fleet": "the accountant with 5,000 nodes and 150,000 pods, compared with release 0.1.0",
     "list_pods": "memory of an accountant that lists many pods at startup",

@@ -9,6 +9,9 @@ REPORT_EPOCH = "report_epoch"
 EVICTIONS = "evictions"
 DAMAGED_EVICTIONS = f"{EVICTIONS}.damaged"
 QUEUE_REJECTIONS = "queue_rejections"
+HOLDS = "evicted"  # a directory
+HOLD_ANCHOR = f".{STATE}.new"  # see `holds`
+NEXT_STATE = f".{STATE}.next"
 DECISIONS = "decisions.jsonl"
 PREVIOUS_DECISIONS = "decisions.previous.jsonl"
 HANDED_BACK = "handed-back"
@@ -16,6 +19,7 @@ KUBELET_BACKUPS = "kubelet-files"  # a directory
 
 # Glob patterns for all of them. The store adds a PID file, temporary files and damaged copies to the state.
 PATTERNS = (
-    *(f"{STATE}*", f".{STATE}.new", MODE, HOST_ISOLATION, LATE_STARTS, REPORT_EPOCH, HANDED_BACK),
-    *(DECISIONS, PREVIOUS_DECISIONS, EVICTIONS, DAMAGED_EVICTIONS, QUEUE_REJECTIONS, KUBELET_BACKUPS),
+    *(f"{STATE}*", NEXT_STATE, MODE, HOST_ISOLATION, LATE_STARTS, REPORT_EPOCH, HANDED_BACK),
+    *(DECISIONS, PREVIOUS_DECISIONS, EVICTIONS, DAMAGED_EVICTIONS, HOLDS, HOLD_ANCHOR),
+    *(QUEUE_REJECTIONS, KUBELET_BACKUPS),
 )

@@ -5,7 +5,7 @@ Files in the state directory:
     pinfold_state.previous                the previous generation (a hard link), used as a fallback
     pinfold_state.damaged-<time>[-<n>]    corrupt files, preserved for troubleshooting; never deleted
     pinfold_state.pid                     the PID of the lock holder
-    .pinfold_state.new                    a save in progress, or the remains of an interrupted one
+    .pinfold_state.next                   a save in progress, or the remains of an interrupted one
 
 A save writes and fsyncs the new file, links the old one as `previous`, renames the new one, and fsyncs the directory.
 A crash between any two system calls leaves either the old state or the new one.
@@ -314,7 +314,7 @@ class StateStore:
 
     @property
     def _temporary_path(self) -> Path:
-        return self._directory / f".{NAME}.new"
+        return self._directory / file_names.NEXT_STATE
 
     def _acquire_lock(self) -> int:
         fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

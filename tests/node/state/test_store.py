@@ -363,7 +363,7 @@ def test_symlinked_state_file_is_not_followed(tmp_path: Path) -> None:
     directory = tmp_path / "state"
     directory.mkdir()
     (directory / "pinfold_state").symlink_to(other)
-    (directory / ".pinfold_state.new").symlink_to(other)
+    (directory / ".pinfold_state.next").symlink_to(other)
     with StateStore(directory) as store:
         assert store.load(NOW).origin is StateOrigin.LOST
         store.save(small_state(5))

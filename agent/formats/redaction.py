@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from agent.formats.pods import decode_pod
+from agent.model.eviction import UNITS_PREFIX
 from agent.model.pod import (
     CPU_PREFERENCES,
     DEVICE_NUMA_NODE,
@@ -278,7 +279,13 @@ class Redaction:
 
     def _redact_eviction(self, eviction: Mapping[str, Any]) -> Mapping[str, Any]:
         names = {key: self.full_name(eviction[key]) for key in ("pod", "reclaimer")}
-        return {**eviction, **names, "uid": self.uid(eviction["uid"]), "service": eviction["service"] and REDACTED}
+        units = {
+            "message": eviction["message"].partition(UNITS_PREFIX)[0],
+            "service": eviction["service"] and REDACTED,
+            "units": [{**unit, "name": REDACTED} for unit in eviction.get("units", ())],
+            "idleUnits": [REDACTED] * len(eviction.get("idleUnits", ())),
+        }
+        return {**eviction, **names, **units, "uid": self.uid(eviction["uid"])}
 
     def _redact_pod_status_entry(self, pod: Mapping[str, Any]) -> Mapping[str, Any]:
         named = [{**each, "name": self.name(each["name"], "c")} for each in pod["containers"]]

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from agent.model.state import State
 
 DEFAULT_GRACE_SECONDS = 30  # Kubernetes' default for terminationGracePeriodSeconds
+UNITS_PREFIX = "; it also stops "  # in `Eviction.message`, before the names of the other units
 
 
 class EvictionPhase(StrEnum):
@@ -25,6 +27,29 @@ class StopEffect:
     units: tuple[str, ...] = ()  # the other active units that stop with it, or that trigger it
     pins: frozenset[str] = frozenset()  # "namespace/name" of the other pins, admitted or waiting, that the stop reaches
     obstacle: str = ""  # why it cannot be stopped at all, such as a unit that refuses a stop; "" if it can
+
+    def add_to(self, message: str) -> str:
+        """Return the message of an eviction with the names of the other units."""
+        return f"{message}{UNITS_PREFIX}{', '.join(self.units)}" if self.units else message
+
+    def describe(self) -> list[str]:
+        """Return the sentences that tell the owner of a preemptible pin what its eviction would do."""
+        if self.obstacle:
+            return [f"it cannot be evicted: {self.obstacle}"]
+        lines = [f"an eviction also stops {', '.join(self.units)}, until the workload returns"] if self.units else []
+        if self.pins:
+            names = ", ".join(sorted(self.pins))
+            lines.append(f"it is not evicted for a pin that depends on it, or if one is not preemptible: {names}")
+        return lines
+
+
+@dataclass(frozen=True, slots=True)
+class SavedUnit:
+    """A systemd unit that was active when a victim was stopped, and that is started when the victim returns."""
+
+    name: str
+    was_enabled: bool = False
+    is_cancelled: bool = False  # as last seen, it or a unit that it needs is disabled, masked or removed
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,7 +70,23 @@ class Eviction:
     grace_seconds: int = DEFAULT_GRACE_SECONDS
     signalled_seconds: float = 0.0  # when the victim was told to stop; 0 if it has not been yet
     service: str = ""  # the systemd service to start when the victim is admitted again
+    units: tuple[SavedUnit, ...] = ()  # all units to start then; 0.4.0 knows only `service`
+    idle_units: tuple[str, ...] = ()  # the inactive units that these want, which stay inactive
     phase: EvictionPhase = EvictionPhase.STOPPING
+
+    @property
+    def saved_units(self) -> tuple[SavedUnit, ...]:
+        """The units that must still be started."""
+        if self.phase is EvictionPhase.FINISHED:
+            return ()
+        return self.units or ((SavedUnit(self.service),) if self.service else ())
+
+    def with_units(self, units: Iterable[SavedUnit], idle_units: Iterable[str] = ()) -> Eviction:
+        """Return a copy with more units to start. What is known about a unit is kept."""
+        saved = {unit.name: unit for unit in self.saved_units}
+        for unit in units:
+            saved.setdefault(unit.name, unit)
+        return replace(self, units=tuple(saved.values()), idle_units=tuple(sorted({*self.idle_units, *idle_units})))
 
     def is_in_progress(self, state: State) -> bool:
         """Return whether the victim still has the allocation that it must give up."""

@@ -12,8 +12,10 @@ from agent.daemon.enforcement import Enforcement
 from agent.daemon.queue_access import QueueAccess
 from agent.daemon.reclaim import HostReclaim
 from agent.formats.queue_objects import QueueObjects
+from agent.model.eviction import SavedUnit, StopEffect
 from agent.model.queue import Queue, ResourceQuantities
 from agent.policy.occupancy import NodeIdentity
+from agent.policy.reconcile.unit_graph import StartPlan, StopPlan
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.node_report import report_of_occupancy
 from agent.queues.rules.options import QueueOptions
@@ -45,15 +47,26 @@ class Workloads:
     running: set[str] = field(default_factory=set)
     actions: list[tuple[str, str]] = field(default_factory=list)
     dies: str = ""  # kill the agent "before" or "after" the next SIGTERM
+    effects: dict[str, StopEffect] = field(default_factory=dict)  # by UID
+    readings: int = 0  # how often systemd was asked about them
     on_terminate: Callable[[], None] = lambda: None
 
     def has_processes(self, pod) -> bool:
         return pod.uid in self.running
 
-    def find_running_service(self, pod) -> str:
-        return f"{pod.name}.service" if pod.uid.startswith("pin.") and pod.uid in self.running else ""
+    def has_running_units(self, pod) -> bool:
+        return False
 
-    def terminate(self, pod) -> None:
+    def plan_stops(self, pods, pins) -> dict[str, StopPlan]:
+        plans = {pod.uid: StopPlan(self.effects.get(pod.uid, StopEffect())) for pod in pods}
+        self.readings += bool(pods)
+        for pod in pods:
+            if pod.uid.startswith("pin.") and pod.uid in self.running:
+                service = f"{pod.name}.service"
+                plans[pod.uid] = replace(plans[pod.uid], requests=(service,), stopped=(SavedUnit(service),))
+        return plans
+
+    def terminate(self, pod, plan) -> None:
         self.on_terminate()
         dies, self.dies = self.dies, ""
         if dies != "before":
@@ -61,14 +74,21 @@ class Workloads:
         if dies:
             raise Killed
 
-    def continue_stopping(self, pod, *, is_overdue: bool) -> None:
-        if is_overdue and pod.uid in self.running:
+    def kill(self, pod) -> None:
+        if pod.uid in self.running:
             self.actions.append(("kill", pod.name))
             self.running.remove(pod.uid)
 
-    def start_service(self, pod, service: str) -> None:
-        self.actions.append(("start", service))
-        self.running.add(pod.uid)
+    def clear_failures(self, units) -> None:
+        pass
+
+    def plan_start(self, evictions, held) -> StartPlan:
+        return StartPlan(tuple(unit.name for eviction in evictions for unit in eviction.saved_units))
+
+    def start(self, plan) -> None:
+        for service in plan.starts:
+            self.actions.append(("start", service))
+            self.running.add(f"pin.{service.removesuffix('.service')}")
 
 
 class QueuedHost(Simulation):

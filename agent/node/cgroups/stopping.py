@@ -1,4 +1,4 @@
-"""Stops the processes of an evicted pod, and starts its service again.
+"""Stops the processes of an evicted pod, and starts its units again.
 
 The units in the slice of a pin are stopped through systemd, with their own stop commands and timeouts. The commands of
 `pinfold exec` get SIGTERM as containers do: only the topmost processes, which pass it on.
@@ -8,20 +8,26 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 import psutil
 
+from agent.model.eviction import Eviction
 from agent.model.pod import Pod
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError
+from agent.node.cgroups.evicted_units import is_running, list_own_units, read_unit_graph, start_units
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.slices import WorkloadSlices
-from agent.node.cgroups.systemd import NoSuchUnitError, SystemdBus
+from agent.node.cgroups.systemd import NoSuchUnitError, SystemdBus, SystemdError
 from agent.policy.cgroups.names import CgroupNameError
-from agent.policy.pods.host_workloads import is_host_workload, is_template, systemd_service_for_pod
+from agent.policy.pods.host_workloads import is_host_workload, is_template, loadable_unit, systemd_service_for_pod
+from agent.policy.reconcile.unit_graph import StartPlan, StopPlan, Workload, plan_start, plan_stop
+
+_FOREIGN_PID = 0  # how the kernel lists a process of another PID namespace
+_LISTED_FAILURES = 3
 
 
 class WorkloadStopper:
@@ -38,74 +44,111 @@ class WorkloadStopper:
         """Return whether anything runs in the pod's cgroup."""
         return bool(self._list_pids(self._find_cgroup(pod)))
 
-    def find_running_service(self, pod: Pod) -> str:
-        """Return the pod's service if it is running and could be started again; otherwise ""."""
-        service, bus = systemd_service_for_pod(pod), self._bus_for(pod)
-        if bus is None or not service or is_template(service):
-            return ""
-        return (
-            service
-            if bus.get_unit_property(service, "Unit", "ActiveState") in ("active", "activating", "reloading")
-            else ""
-        )
+    def has_running_units(self, pod: Pod) -> bool:
+        """Return whether a unit of the pin is active or starting, and systemd is not going to stop it."""
+        if (bus := self._bus_for(pod)) is None:
+            return False
+        jobs = bus.list_jobs()
+        return any(is_running(state, jobs.get(unit, "")) for unit, state in self._read_states(bus, pod).items())
 
-    def terminate(self, pod: Pod) -> None:
+    def plan_stops(self, pods: Sequence[Pod], pins: Sequence[Pod]) -> dict[str, StopPlan]:
+        """Return what the stop of each pod would do now, by its UID.
+
+        pins: all pins, admitted or waiting.
+        """
+        plans = {pod.uid: StopPlan() for pod in pods}
+        pods = [pod for pod in pods if is_host_workload(pod.uid)]
+        if not pods or self._slices is None or self._slices.bus is None:
+            return plans
+        names = {self._slices.slice_path(pin.uid).name: pin.namespaced_name for pin in pins}
+        services = {systemd_service_for_pod(pin): pin.namespaced_name for pin in pins if systemd_service_for_pod(pin)}
+        graph = read_unit_graph(self._slices.bus)
+        graph.read_requirements(map(loadable_unit, services))
+        names |= services
+        own_units = list_own_units()
+        for pod in pods:
+            service = systemd_service_for_pod(pod)
+            workload = Workload(pod.namespaced_name, service, self._list_members(pod), self.has_processes(pod))
+            plans[pod.uid] = plan_stop(graph, workload, names, own_units)
+        return plans
+
+    def terminate(self, pod: Pod, plan: StopPlan) -> None:
         """Tell the pod's workloads to stop."""
         if (bus := self._bus_for(pod)) is not None:
-            self._stop_units(bus, pod)
+            _stop_units(bus, plan.requests)
             return
-        pids = self._list_pids(self._find_cgroup(pod))
-        for pid in pids:
+        # A process whose parent exits gets another one, so all parents are read before the first signal.
+        pids = set(self._list_pids(self._find_cgroup(pod))) - {_FOREIGN_PID}
+        topmost = []
+        for pid in sorted(pids):
+            with suppress(psutil.Error):  # it has exited
+                process = psutil.Process(pid)
+                if process.ppid() not in pids:
+                    topmost.append(process)
+        for process in topmost:
             with suppress(psutil.Error):  # it has exited, or belongs to another user; `kill` follows
-                if (process := psutil.Process(pid)).ppid() not in pids:
-                    process.terminate()
+                process.terminate()
 
-    def continue_stopping(self, pod: Pod, *, is_overdue: bool) -> None:
-        """Stop a unit again if something has started it. After the grace period, kill the processes that no unit is stopping."""
+    def kill(self, pod: Pod) -> None:
+        """Kill the pod's processes, unless systemd is still stopping one of its units."""
         bus, group = self._bus_for(pod), self._find_cgroup(pod)
-        if (
-            (bus is not None and self._stop_units(bus, pod))
-            or not is_overdue
-            or group is None
-            or self._hierarchy is None
-        ):
+        if group is None or self._hierarchy is None:
             return
-        directory = self._hierarchy.directories(group)[0]
-        if (pids := self._list_pids(group)) and not _kill_cgroup(directory):
-            for pid in pids:
-                try:
-                    os.kill(pid, signal.SIGKILL)
-                except ProcessLookupError:
-                    pass
-                except PermissionError as error:
-                    hint = "kill the process yourself; for another user's, the agent needs cgroup v2 and Linux 5.14, or CAP_KILL"
-                    raise CgroupError(directory, f"cannot kill process {pid}: {error.strerror}", hint=hint) from error
+        if bus is not None and not {"inactive", "failed"}.issuperset(self._read_states(bus, pod).values()):
+            return
+        directory, pids = self._hierarchy.directories(group)[0], self._list_pids(group)
+        if not pids or _kill_cgroup(directory):
+            return
+        failures = []
+        for pid in pids:
+            if pid == _FOREIGN_PID:
+                failures.append("cannot kill a process of another PID namespace")
+                continue
+            try:
+                os.kill(pid, signal.SIGKILL)
+            except ProcessLookupError:
+                pass
+            except PermissionError as error:
+                failures.append(f"cannot kill process {pid}: {error.strerror}")
+        if failures:
+            hint = (
+                "kill the process yourself; for another user's, the agent needs cgroup v2 and Linux 5.14, or CAP_KILL"
+            )
+            raise CgroupError(directory, "; ".join(failures[:_LISTED_FAILURES]), hint=hint)
 
-    def start_service(self, pod: Pod, service: str) -> None:
-        """Start a service that `terminate` has stopped, unless it has been removed or masked since."""
-        if (
-            (bus := self._bus_for(pod)) is not None
-            and self._slices
-            and not self._slices.read_missing_unit_state(service)
-        ):
-            bus.start(service)
+    def clear_failures(self, units: Iterable[str]) -> None:
+        """Clear the failure of each unit that did not stop cleanly, or that has reached a limit while its victim waits."""
+        bus = self._slices.bus if self._slices is not None else None
+        for unit in units:
+            if bus is not None and bus.get_unit_property(unit, "Unit", "ActiveState") == "failed":
+                bus.reset_failed(unit)
 
-    def _stop_units(self, bus: SystemdBus, pod: Pod) -> bool:
-        """Stop the pin's service and the other units in its slice, and return whether any of them still runs."""
-        group, service = self._find_cgroup(pod), systemd_service_for_pod(pod)
-        units = [] if not service or is_template(service) else [service]
+    def plan_start(self, evictions: Sequence[Eviction], held: Mapping[str, str]) -> StartPlan:
+        """Return which units of these evictions can be started now; see `unit_graph.plan_start`."""
+        return plan_start(read_unit_graph(self._require_bus()), evictions, held)
+
+    def start(self, plan: StartPlan) -> None:
+        """Start the units of a plan."""
+        start_units(self._require_bus(), plan)
+
+    def _require_bus(self) -> SystemdBus:
+        if self._slices is None or self._slices.bus is None:
+            raise CgroupError("systemd", "the agent does not use it", hint="correct enforcement.backend or .systemd")
+        return self._slices.bus
+
+    def _read_states(self, bus: SystemdBus, pod: Pod) -> dict[str, str]:
+        """Return the ActiveState of the pin's service and of the other units in its slice."""
+        service = systemd_service_for_pod(pod)
+        units = [*([] if not service or is_template(service) else [service]), *self._list_members(pod)]
+        return {unit: bus.get_unit_property(unit, "Unit", "ActiveState") for unit in dict.fromkeys(units)}
+
+    def _list_members(self, pod: Pod) -> tuple[str, ...]:
+        group = self._find_cgroup(pod)
         with suppress(CgroupGoneError):
             if group is not None and self._hierarchy is not None:
-                names = (each.removeprefix("_") for each in self._hierarchy.children(group))
-                units += [
-                    name for name in names if name.endswith((".service", ".scope", ".slice")) and name not in units
-                ]
-        states = {unit: bus.get_unit_property(unit, "Unit", "ActiveState") for unit in units}
-        running = [unit for unit, state in states.items() if state not in ("inactive", "failed")]
-        for unit in (unit for unit in running if states[unit] != "deactivating"):
-            with suppress(NoSuchUnitError):
-                bus.stop(unit)
-        return bool(running)
+                names = (child.removeprefix("_") for child in self._hierarchy.children(group))
+                return tuple(name for name in names if name.endswith((".service", ".scope", ".slice")))
+        return ()
 
     def _bus_for(self, pod: Pod) -> SystemdBus | None:
         return self._slices.bus if self._slices is not None and is_host_workload(pod.uid) else None
@@ -120,10 +163,22 @@ class WorkloadStopper:
     def _list_pids(self, group: PurePosixPath | None) -> Sequence[int]:
         with suppress(CgroupGoneError):
             if group is not None and self._hierarchy is not None:
-                return [
-                    pid for pid in self._hierarchy.list_pids(group) if pid
-                ]  # 0 is a process in another PID namespace
+                return self._hierarchy.list_pids(group)
         return ()
+
+
+def _stop_units(bus: SystemdBus, units: Sequence[str]) -> None:
+    """Request the stop of each unit. Raises the first SystemdError, after all requests."""
+    errors = []
+    for unit in units:
+        try:
+            bus.stop(unit)
+        except NoSuchUnitError:
+            pass
+        except SystemdError as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
 
 
 def _kill_cgroup(directory: Path) -> bool:

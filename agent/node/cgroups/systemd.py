@@ -13,6 +13,7 @@ import socket
 import struct
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -153,10 +154,23 @@ class SystemdBus:
 
         interface: "Unit", or the unit's type such as "Service".
         """
-        label = re.sub(r"^[0-9]|[^A-Za-z0-9]", lambda found: f"_{ord(found[0]):02x}", unit)  # sd_bus_path_encode(3)
         body = (f"{_NAME}.{interface}", name)
-        (_, value), *_ = self._call(unit, _PROPERTIES, "Get", "ss", body, f"{_PATH}/unit/{label}")
+        (_, value), *_ = self._call(unit, _PROPERTIES, "Get", "ss", body, _encode_unit_path(unit))
         return value
+
+    def get_unit_properties(self, unit: str) -> dict[str, Any]:
+        """Return the properties that all types of units have. Raises SystemdError."""
+        (values,) = self._call(unit, _PROPERTIES, "GetAll", "s", (f"{_NAME}.Unit",), _encode_unit_path(unit))
+        return {name: value for name, (_, value) in values.items()}
+
+    def get_unit_file_state(self, unit: str) -> str:
+        """Return what `systemctl is-enabled` prints. The unit's own property can be outdated. Raises SystemdError."""
+        return str(self._call(unit, _MANAGER, "GetUnitFileState", "s", (unit,))[0])
+
+    def list_jobs(self) -> dict[str, str]:
+        """Return the type of each unit's queued job, such as "start". Raises SystemdError."""
+        (jobs,) = self._call("the manager", _MANAGER, "ListJobs", "", ())
+        return {unit: kind for _, unit, kind, *_ in jobs}
 
     def list_unit_names(self, patterns: Sequence[str]) -> list[str]:
         """Return the loaded units and the installed unit files that match a pattern. Raises SystemdError."""
@@ -179,6 +193,26 @@ class SystemdBus:
         """
         self._call(unit, _MANAGER, "StartUnit", "ss", (unit, "fail"))
 
+    def start_together(self, name: str, description: str, units: Sequence[str], suppressed: Sequence[str]) -> None:
+        """Ask systemd to start units in one transaction, so that their order applies. Raises SystemdError.
+
+        name: of a transient service that wants the units, and ends at once.
+        suppressed: inactive units that must not be pulled in.
+        """
+        properties = [
+            ("Description", ("s", description)),
+            ("ExecStart", ("a(sasb)", [("/bin/true", ["true"], True)])),
+            ("CollectMode", ("s", "inactive-or-failed")),
+            ("Wants", ("as", list(units))),
+            ("Conflicts", ("as", list(suppressed))),
+        ]
+        self._start_transient_unit(name, properties, "replace")  # a unit may still be stopping; a shutdown stays
+
+    def reset_failed(self, unit: str) -> None:
+        """Clear the failure and the start limit of a unit. Raises SystemdError."""
+        with suppress(NoSuchUnitError):  # a unit that is not loaded has neither
+            self._call(unit, _MANAGER, "ResetFailedUnit", "s", (unit,))
+
     def revert_unit_files(self, unit: str) -> None:
         """Remove the drop-ins of a unit, including its persistent properties. Raises SystemdError."""
         self._call(unit, _MANAGER, "RevertUnitFiles", "as", ([unit],))
@@ -192,8 +226,8 @@ class SystemdBus:
         """Request that a unit and all its processes be stopped. Raises SystemdError."""
         self._call(unit, _MANAGER, "StopUnit", "ss", (unit, "replace"))
 
-    def _start_transient_unit(self, unit: str, properties: Sequence[Any]) -> None:
-        self._call(unit, _MANAGER, "StartTransientUnit", "ssa(sv)a(sa(sv))", (unit, "fail", properties, []))
+    def _start_transient_unit(self, unit: str, properties: Sequence[Any], mode: str = "fail") -> None:
+        self._call(unit, _MANAGER, "StartTransientUnit", "ssa(sv)a(sa(sv))", (unit, mode, properties, []))
 
     def _get_manager_property(self, name: str) -> str:
         """Return a property of the systemd manager."""
@@ -288,6 +322,11 @@ def wait_for_unit(is_started: Callable[[], object], unit: str) -> None:
         if time.monotonic() > end:
             raise SystemdUnreachableError(unit, f"timed out after {START_SECONDS:g} s waiting for the unit to start")
         time.sleep(_PAUSE_SECONDS)
+
+
+def _encode_unit_path(unit: str) -> str:
+    label = re.sub(r"^[0-9]|[^A-Za-z0-9]", lambda found: f"_{ord(found[0]):02x}", unit)  # sd_bus_path_encode(3)
+    return f"{_PATH}/unit/{label}"
 
 
 def _parse_next_message(parser: Parser) -> Message | None:

@@ -38,6 +38,17 @@ class EvictionsFile:
     def load(self) -> tuple[Eviction, ...]:
         """Return the saved evictions. Raises EvictionsFileError, after renaming a file that cannot be used."""
         try:
+            return self.read()
+        except EvictionsFileError as error:
+            kept = self.path.with_name(file_names.DAMAGED_EVICTIONS)
+            with suppress(OSError):
+                self._files.rename(self.path, kept)
+            cause = error.__cause__
+            raise EvictionsFileError(f"{self.path} cannot be used, and is kept as {kept.name}: {cause}") from cause
+
+    def read(self) -> tuple[Eviction, ...]:
+        """Return the saved evictions, and change nothing. Raises EvictionsFileError."""
+        try:
             root = Field(json.loads(read_first_bytes(self._files, self.path, _MAX_BYTES)))
             if (schema := root["schema"].integer()) != _SCHEMA:
                 raise root["schema"].error(f"is {schema}, but this version supports only {_SCHEMA}")
@@ -45,10 +56,7 @@ class EvictionsFile:
         except FileNotFoundError:
             return ()
         except (OSError, ValueError, RecursionError, FieldError) as error:
-            kept = self.path.with_name(file_names.DAMAGED_EVICTIONS)
-            with suppress(OSError):
-                self._files.rename(self.path, kept)
-            raise EvictionsFileError(f"{self.path} cannot be used, and is kept as {kept.name}: {error}") from error
+            raise EvictionsFileError(f"{self.path} cannot be used: {error}") from error
 
     def save(self, evictions: Sequence[Eviction]) -> None:
         """Replace the file durably. Raises OSError."""

@@ -15,6 +15,8 @@ from collections.abc import Sequence
 from pathlib import PurePosixPath
 
 from agent.model.pod import Pod
+from agent.model.queue import POD_GROUP_ANNOTATION, Preemptibility
+from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
 
 CONTAINER = "main"
 UNIT_ANNOTATION = "pinfold.dev/unit"  # the service that should run in the slice; absent for containers
@@ -53,6 +55,18 @@ def pod_uid(name: str) -> str:
 def systemd_service_for_pod(pod: Pod) -> str:
     """Return the systemd service that should run in the pod's slice; "" if the slice is for Podman or Docker containers."""
     return pod.annotations.get(UNIT_ANNOTATION, "")
+
+
+def may_be_evicted(pod: Pod) -> bool:
+    """Return whether the pod's label, or a PodGroup that it names, can make it a victim of reclaim."""
+    label = pod.labels.get(PREEMPTIBILITY_LABEL)
+    has_group = POD_GROUP_ANNOTATION in pod.annotations
+    return label == Preemptibility.PREEMPTIBLE or (has_group and label != Preemptibility.NON_PREEMPTIBLE)
+
+
+def manifest_name(pod: str) -> str:
+    """Return the name of the manifest file that `pinfold pin` writes for the pod with this name."""
+    return f"pin-{pod}.yaml"
 
 
 def is_template(service: str) -> bool:

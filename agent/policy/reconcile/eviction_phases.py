@@ -17,7 +17,7 @@ KEPT_SECONDS, MAX_KEPT = 3600.0, 100  # how long, and how many, finished evictio
 def follow_evictions(state: State, seen: Observation, queues: ReclaimingGate | None) -> tuple[Eviction, ...]:
     """Return the evictions with their current phases, and without old ones.
 
-    An eviction whose service must still be started stays WAITING; the caller finishes it.
+    An eviction whose units must still be started stays WAITING; the caller finishes it.
     """
     admitted = {record.pod.namespaced_name for record in state.pods.values()}
     wanted = {each.pod.namespaced_name for each in seen.wanted}
@@ -26,8 +26,8 @@ def follow_evictions(state: State, seen: Observation, queues: ReclaimingGate | N
         if each.phase is EvictionPhase.FINISHED or each.is_in_progress(state):
             return each.phase
         is_deleted = each.pod not in wanted and not seen.silent_sources
-        has_returned = each.pod in admitted and not each.service
-        return EvictionPhase.FINISHED if is_deleted or has_returned else EvictionPhase.WAITING
+        has_ended = is_deleted or each.pod in admitted
+        return EvictionPhase.FINISHED if has_ended and not each.saved_units else EvictionPhase.WAITING
 
     found = [replace(each, phase=find_phase(each)) for each in seen.evictions]
     finished = [each for each in found if each.phase is EvictionPhase.FINISHED]

@@ -33,6 +33,14 @@ def nothing(member: str, body: tuple[Any, ...]) -> Answer:
     return "", ()
 
 
+def describe_unit(name: str, state: str, load_state: str = "loaded") -> dict[str, tuple[str, Any]]:
+    """Return the properties of a unit that has no dependencies, with their signatures."""
+    texts = {"Id": name, "ActiveState": state, "SubState": "", "LoadState": load_state, "UnitFileState": "static"}
+    texts |= {"Type": "simple", "SuccessAction": "none", "FailureAction": "none"}
+    flags = ("Transient", "RefuseManualStop", "StopWhenUnneeded", "Accept")
+    return {key: ("s", text) for key, text in texts.items()} | dict.fromkeys(flags, ("b", False))
+
+
 @dataclass
 class ScriptedManager:
     """A fake systemd manager.

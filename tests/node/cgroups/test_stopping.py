@@ -11,6 +11,7 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path, PurePosixPath
 
+import psutil
 import pytest
 
 from agent.model.pod import Pod
@@ -21,8 +22,10 @@ from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.stopping import WorkloadStopper
 from agent.node.cgroups.systemd import SystemdBus
 from agent.policy.pods.host_workloads import UNIT_ANNOTATION
+from agent.policy.reconcile.unit_graph import StopPlan
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
-from tests.node.cgroups.scripted_manager import RefusalError, ScriptedManager
+from tests.node.cgroups.scripted_manager import RefusalError, ScriptedManager, describe_unit
+from tests.support.waiting import wait_until
 
 TERM, KILL, NOTHING = {signal.SIGTERM}, {signal.SIGKILL}, set()
 EXITED = 1 << 23  # above every pid_max
@@ -73,7 +76,7 @@ class Host:
         self.commands = ExecCgroups(self.hierarchy)
         self.slices = self.build_slices(SystemdBus(folder))
         self.stopper = WorkloadStopper(self.hierarchy, self.commands, self.slices)
-        self.states, self.load_states, self.refusals = {}, {}, {}
+        self.states, self.jobs, self.refusals = {}, {}, {}
         self.own, self.foreign = {EXITED}, set()
         self._stack, self._kill = stack, os.kill
         stack.enter_context(self.manager.listening())
@@ -89,19 +92,21 @@ class Host:
         self._kill(pid, number)
 
     def answer(self, member, body):
-        if member == "Get":
+        if member == "ListJobs":
+            return "a(uss)", ([(1, unit, kind) for unit, kind in self.jobs.items()],)
+        if member in ("Get", "GetAll"):
             unit = re.sub("_(..)", lambda code: chr(int(code[1], 16)), self.manager.path.rpartition("/")[2])
             if "@." in unit:
                 raise RefusalError("org.freedesktop.DBus.Error.InvalidArgs", f"Unit name {unit} is not valid.")
-            values = {
-                "ActiveState": self.states.get(unit, "inactive"),
-                "LoadState": self.load_states.get(unit, "loaded"),
-            }
-            return "v", (("s", values[body[1]]),)
+            values = describe_unit(unit, self.states.get(unit, "inactive"))
+            return ("a{sv}", (values,)) if member == "GetAll" else ("v", (values[body[1]],))
         if body[0] in self.refusals:
             raise RefusalError(self.refusals[body[0]], f"Unit {body[0]} is refused.")
         self.states[body[0]] = {"StopUnit": "deactivating", "StartUnit": "activating"}[member]
         return "o", ("/org/freedesktop/systemd1/job/1",)
+
+    def terminate(self, pod):
+        self.stopper.terminate(pod, self.stopper.plan_stops([pod], [pod])[pod.uid])
 
     def asked(self, member):
         return sorted(body[0] for called, body in self.manager.calls if called == member)
@@ -143,7 +148,7 @@ def host(tmp_path, monkeypatch):
 def test_only_the_topmost_process_of_each_command_gets_sigterm(host):
     first, second = host.run(JOB, "main", generations=3), host.run(JOB, "sidecar", generations=2)
     neighbor = host.run(NEIGHBOR)
-    host.stopper.terminate(JOB)
+    host.terminate(JOB)
     assert (signals(first), signals(second)) == ([TERM, NOTHING, NOTHING], [TERM, NOTHING])
     assert (signals(neighbor), host.manager.calls) == ([NOTHING], [])
 
@@ -152,7 +157,7 @@ def test_parent_outside_the_pod_is_spared_and_a_child_in_another_container_is_no
     shell, command, child = host.spawn(3)
     host.place(JOB, "main", command)
     host.place(JOB, "sidecar", child)
-    host.stopper.terminate(JOB)
+    host.terminate(JOB)
     assert signals([shell, command, child]) == [NOTHING, TERM, NOTHING]
 
 
@@ -160,17 +165,15 @@ def test_process_that_has_exited_or_belongs_to_another_user_does_not_keep_sigter
     foreign, own = sorted([*host.run(JOB), *host.run(JOB)])
     host.foreign.add(foreign)
     host.place(JOB, "main", EXITED)
-    host.stopper.terminate(JOB)
+    host.terminate(JOB)
     assert signals([foreign, own]) == [NOTHING, TERM]
 
 
-def test_every_process_of_the_pod_is_killed_but_only_after_the_grace_period(host):
+def test_every_process_of_the_pod_is_killed(host):
     pids = [*host.run(JOB, "main", generations=2), *host.run(JOB, "sidecar")]
     neighbor = host.run(NEIGHBOR)
     host.place(JOB, "main", EXITED)
-    host.stopper.continue_stopping(JOB, is_overdue=False)
-    assert signals(pids) == [NOTHING] * 3
-    host.stopper.continue_stopping(JOB, is_overdue=True)
+    host.stopper.kill(JOB)
     assert (signals(pids), signals(neighbor)) == ([KILL] * 3, [NOTHING])
 
 
@@ -178,33 +181,47 @@ def test_process_of_another_pid_namespace_is_not_signaled(host):
     """The kernel lists it as 0, and a signal for 0 goes to the agent's own process group."""
     pids = host.run(JOB)
     host.place(JOB, "main", 0)
-    host.stopper.terminate(JOB)
-    host.stopper.continue_stopping(JOB, is_overdue=True)
+    host.terminate(JOB)
+    with pytest.raises(CgroupError, match="another PID namespace"):
+        host.stopper.kill(JOB)
     assert signal.SIGKILL in received_signals(*pids)
+    host.kernel.end(*pids)
+    assert host.stopper.has_processes(JOB)
 
 
-def test_process_that_cannot_be_killed_is_named(host):
-    (pid,) = host.run(JOB)
+def test_child_gets_no_sigterm_although_its_parent_exits_at_once(host, monkeypatch):
+    parent, child = host.run(JOB, generations=2)
+
+    def exit_at_once(pid, number):
+        host.kill(pid, signal.SIGKILL if pid == parent and number == signal.SIGTERM else number)
+        wait_until(lambda: number != signal.SIGTERM or psutil.Process(child).ppid() != parent)
+
+    monkeypatch.setattr(os, "kill", exit_at_once)
+    host.terminate(JOB)
+    assert signals([parent, child]) == [KILL, NOTHING]
+
+
+def test_process_that_cannot_be_killed_is_named_and_does_not_protect_the_others(host):
+    pid, other = sorted([*host.run(JOB), *host.run(JOB)])
     host.foreign.add(pid)
     with pytest.raises(CgroupError, match=f"cannot kill process {pid}: Operation not permitted") as raised:
-        host.stopper.continue_stopping(JOB, is_overdue=True)
+        host.stopper.kill(JOB)
     assert "CAP_KILL" in raised.value.hint
+    assert signal.SIGKILL in received_signals(other)
 
 
 def test_kernel_kills_the_processes_of_another_user_if_it_has_cgroup_kill(host):
     host.foreign.update(host.run(JOB))
     control = host.kernel.root / host.cgroup(JOB) / "cgroup.kill"
     control.touch()
-    host.stopper.continue_stopping(JOB, is_overdue=False)
-    assert control.read_text() == ""
-    host.stopper.continue_stopping(JOB, is_overdue=True)
+    host.stopper.kill(JOB)
     assert control.read_text() == "1"
 
 
 def test_processes_are_killed_one_by_one_if_cgroup_kill_cannot_be_written(host):
     pids = host.run(JOB)
     (host.kernel.root / host.cgroup(JOB) / "cgroup.kill").mkdir()  # a file's mode would not stop root
-    host.stopper.continue_stopping(JOB, is_overdue=True)
+    host.stopper.kill(JOB)
     assert signal.SIGKILL in received_signals(*pids)
 
 
@@ -223,9 +240,9 @@ def test_pod_has_processes_only_while_its_own_cgroup_does(host, pod):
 def test_pod_without_a_cgroup_stops_nothing(host, pod, has_backend):
     neighbor = host.run(NEIGHBOR)
     stopper = host.stopper if has_backend else WorkloadStopper(None, None, None)
-    stopper.terminate(pod)
-    stopper.continue_stopping(pod, is_overdue=True)
-    assert (stopper.has_processes(pod), stopper.find_running_service(pod)) == (False, "")
+    stopper.terminate(pod, stopper.plan_stops([pod], [])[pod.uid])
+    stopper.kill(pod)
+    assert (stopper.has_processes(pod), stopper.has_running_units(pod)) == (False, False)
     assert (signals(neighbor), host.asked("StopUnit")) == ([NOTHING], [])
 
 
@@ -242,7 +259,7 @@ def test_pod_without_a_cgroup_stops_nothing(host, pod, has_backend):
 def test_each_unit_in_the_slice_of_a_pin_is_stopped_through_systemd_and_gets_no_signal(host, pod, units):
     pids = [pid for unit in units for pid in host.run_unit(pod, unit)]
     host.run_unit(Pod("pin.other", "other"), "other.service")
-    host.stopper.terminate(pod)
+    host.terminate(pod)
     assert (host.asked("StopUnit"), signals(pids)) == (units, [NOTHING] * len(units))
 
 
@@ -250,32 +267,32 @@ def test_unit_whose_cgroup_has_an_escaped_name_is_stopped(host):
     """systemd prefixes "_" to a unit name that could collide with a cgroup file."""
     host.states["cpu.service"] = "active"
     host.run(CONTAINERS, "_cpu.service")
-    host.stopper.terminate(CONTAINERS)
+    host.terminate(CONTAINERS)
     assert host.asked("StopUnit") == ["cpu.service"]
 
 
 def test_service_that_waits_for_its_restart_without_a_cgroup_is_stopped(host):
     host.states["db.service"] = "activating"
-    host.stopper.terminate(SERVICE)
+    host.terminate(SERVICE)
     assert host.asked("StopUnit") == ["db.service"]
 
 
-def test_stopping_unit_keeps_its_own_timeout_and_is_stopped_again_only_if_it_was_started(host):
+def test_stopping_unit_keeps_its_own_timeout_and_counts_as_running_only_if_it_was_started(host):
     pids = host.run_unit(SERVICE, "db.service")
-    host.stopper.terminate(SERVICE)
-    host.stopper.continue_stopping(SERVICE, is_overdue=True)
+    host.terminate(SERVICE)
+    host.stopper.kill(SERVICE)
     assert (host.asked("StopUnit"), signals(pids)) == (["db.service"], [NOTHING])
-    host.states["db.service"] = "active"
-    host.stopper.continue_stopping(SERVICE, is_overdue=False)
-    assert (host.asked("StopUnit"), signals(pids)) == (["db.service"] * 2, [NOTHING])
+    assert not host.stopper.has_running_units(SERVICE)
+    host.states["db.service"], host.jobs["db.service"] = "active", "stop"  # it waits for its dependents
+    assert not host.stopper.has_running_units(SERVICE)
+    host.jobs.clear()
+    assert host.stopper.has_running_units(SERVICE)
 
 
 @pytest.mark.parametrize("state", ["inactive", "failed"])
-def test_processes_that_a_stopped_unit_leaves_behind_are_killed_after_the_grace_period(host, state):
+def test_processes_that_a_stopped_unit_leaves_behind_are_killed(host, state):
     pids = host.run_unit(SERVICE, "db.service", state)  # as with KillMode=process
-    host.stopper.continue_stopping(SERVICE, is_overdue=False)
-    assert signals(pids) == [NOTHING]
-    host.stopper.continue_stopping(SERVICE, is_overdue=True)
+    host.stopper.kill(SERVICE)
     assert (signals(pids), host.asked("StopUnit")) == ([KILL], [])
 
 
@@ -283,20 +300,22 @@ def test_unit_that_has_just_vanished_does_not_keep_the_others_running(host):
     for unit in ("a.scope", "b.scope"):
         host.run_unit(CONTAINERS, unit)
     host.refusals["a.scope"] = "org.freedesktop.systemd1.NoSuchUnit"
-    host.stopper.terminate(CONTAINERS)
+    host.terminate(CONTAINERS)
     assert host.states["b.scope"] == "deactivating"
 
 
-def test_unit_that_systemd_refuses_to_stop_is_an_error(host):
+def test_unit_that_systemd_refuses_to_stop_is_an_error_but_the_others_stop(host):
+    host.run_unit(SERVICE, "helper.service")
     host.run_unit(SERVICE, "db.service")
     host.refusals["db.service"] = "org.freedesktop.systemd1.OnlyByDependency"  # RefuseManualStop=yes
     with pytest.raises(CgroupError, match=r"db\.service"):
-        host.stopper.terminate(SERVICE)
+        host.terminate(SERVICE)
+    assert host.states["helper.service"] == "deactivating"
 
 
 def test_pin_gets_signals_if_systemd_cannot_be_used(host):
     pids = host.run(SERVICE, "db.service", generations=2)
-    WorkloadStopper(host.hierarchy, host.commands, host.build_slices(None)).terminate(SERVICE)
+    WorkloadStopper(host.hierarchy, host.commands, host.build_slices(None)).terminate(SERVICE, StopPlan())
     assert signals(pids) == [TERM, NOTHING]
 
 
@@ -304,11 +323,5 @@ def test_pin_gets_signals_if_systemd_cannot_be_used(host):
 def test_only_a_running_service_is_remembered_for_a_later_start(host, state):
     host.states["db.service"] = state
     is_running = state in ("active", "activating", "reloading")
-    assert host.stopper.find_running_service(SERVICE) == ("db.service" if is_running else "")
-
-
-@pytest.mark.parametrize(("load_state", "started"), [("loaded", ["db.service"]), ("masked", []), ("not-found", [])])
-def test_service_is_started_again_unless_it_was_masked_or_removed(host, load_state, started):
-    host.load_states["db.service"] = load_state
-    host.stopper.start_service(SERVICE, "db.service")
-    assert host.asked("StartUnit") == started
+    (plan,) = host.stopper.plan_stops([SERVICE], [SERVICE]).values()
+    assert [unit.name for unit in plan.stopped] == ["db.service"] * is_running

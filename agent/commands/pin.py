@@ -17,6 +17,7 @@ import yaml
 from agent.commands.agent_discovery import find_config
 from agent.commands.options import add_socket_option
 from agent.commands.output import print_line
+from agent.commands.pin_evictions import describe_eviction, describe_return, give_back_without_agent
 from agent.errors import AgentError, BadInputError
 from agent.formats.manifests import decode_manifests
 from agent.formats.status import select_problems
@@ -45,6 +46,8 @@ from agent.policy.pods.host_workloads import (
     UNIT_ANNOTATION,
     is_host_workload,
     is_template,
+    manifest_name,
+    may_be_evicted,
     pod_name,
     pod_uid,
     systemd_service_for_pod,
@@ -57,6 +60,10 @@ _RECLAIM_SECONDS, _RECLAIM_POLL_SECONDS = 300.0, 0.5  # for a large page cache t
 # systemd 252 disables the controllers of a slice that no unit is configured to use, even if a service still runs in it.
 _KEEPS_LIMITS_VERSION = 257
 _MIN_MEMORY_BYTES = 6 << 20  # Docker's minimum memory limit; a smaller value usually lacks its unit suffix
+_NO_PREEMPTIBLE_HINT = (
+    "the pin stays preemptible; all that it holds must fit the quota, "
+    "so first shrink it with --cpu or --memory in a separate command, or raise the quota"
+)
 _LABEL_VALUE = re.compile(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")
 
 
@@ -191,7 +198,8 @@ def pin(
 def unpin(name: str, container: bool, socket: Path) -> int:
     """Undo `pinfold pin`. A running workload keeps its CPUs until you stop or restart it.
 
-    The command also works if the unit or the pod's manifest has been deleted.
+    If the workload is evicted, the units that the eviction has stopped are started. The command also works if the unit
+    or the pod's manifest has been deleted.
 
     \b
     Examples:
@@ -257,6 +265,18 @@ def pin_workload(
     may_fit = not is_admitted or holders or preview.get("admitted", True)  # otherwise the page cache would go in vain
     if MEMORY in limits and may_fit and answer.get("preparesMemory"):
         _wait_for_agent(clients, pod, "pin-memory", {"pod": pod, "bytes": limits[MEMORY].value()})
+    drop_in = services.format_drop_in(unit, answer.get("hold", ""))
+
+    def set_slice(undo: ExitStack) -> bool:
+        is_reloaded = bool(service) and _set_service_slice(clients, service, unit, drop_in, undo)
+        if is_reloaded:  # that may have loaded settings that were not in effect before
+            services.check_pinnable(clients.systemd, service, unit)
+            _check_settings(clients, service, unit, path, text, knowledge)
+        return is_reloaded
+
+    if not is_admitted and (holders or not preview["admitted"]):
+        with ExitStack() as trial:  # a rollback cannot undo that other workloads were stopped
+            set_slice(trial)
     started = time.time()
     with ExitStack() as undo:
         undo.callback(_request_reconcile, clients)
@@ -264,12 +284,14 @@ def pin_workload(
         # because a rollback cannot always return its CPUs.
         if not is_admitted:
             _apply_manifest(clients, pod, path, text, undo)
-        is_reloaded = bool(service) and _set_service_slice(clients, service, unit, undo)
-        if is_reloaded:  # that may have loaded settings that were not in effect before
-            services.check_pinnable(clients.systemd, service, unit)
-            _check_settings(clients, service, unit, path, text, knowledge)
+        is_reloaded = set_slice(undo)
         if is_admitted:
-            _apply_manifest(clients, pod, path, text, undo)
+            try:
+                _apply_manifest(clients, pod, path, text, undo)
+            except AgentError as error:
+                if preemptible is False and before is not None and may_be_evicted(before) and "quota" in str(error):
+                    error.hint = _NO_PREEMPTIBLE_HINT
+                raise
         elif is_reloaded:
             _wait_for_agent(clients, pod, "pin-confirm", {"manifest": text})
         status = _fetch_pod_status(clients, pod)
@@ -295,6 +317,8 @@ def pin_workload(
     ]
     if preview.get("queue", {}).get("unchecked"):
         displaced.append(f"Warning: {preview['queue']['message']}")
+    for own in decode_manifests(text.encode(), str(path)).pods:
+        displaced += describe_eviction(clients.systemd, own.pod, _read_other_pins(path))
     return [*_format_pin_result(service or f"container {name}", service, unit, status), *displaced, *conflicts]
 
 
@@ -312,11 +336,7 @@ def _check_settings(
 ) -> None:
     """Raise ServiceError if the workload could not use the allocation that its new manifest requests."""
     own = [each.pod for each in decode_manifests(manifest.encode(), str(path)).pods]
-    others = []
-    for other in path.parent.glob("pin-*.yaml"):
-        with suppress(OSError):  # another command has just removed it
-            pods = decode_manifests(other.read_bytes(), str(other)).pods if other != path else ()
-            others += [each.pod for each in pods if is_host_workload(each.pod.uid)]
+    others = _read_other_pins(path)
     size = Size.of(own)
     services.check_limits(clients.systemd, service, slice_name, size, Size.of([*own, *others]))
     if service:
@@ -324,6 +344,16 @@ def _check_settings(
         if size.memory_bytes:
             services.check_memory_usage(clients.systemd, service, slice_name, size.memory_bytes, clients.cgroups)
         services.check_realtime_policy(clients.systemd, service, clients.forbids_realtime)
+
+
+def _read_other_pins(path: Path) -> list[Pod]:
+    """Return the pins whose manifests are beside this one."""
+    others = []
+    for other in path.parent.glob(manifest_name("*")):
+        with suppress(OSError):  # another command has just removed it
+            pods = decode_manifests(other.read_bytes(), str(other)).pods if other != path else ()
+            others += [each.pod for each in pods if is_host_workload(each.pod.uid)]
+    return others
 
 
 def _apply_manifest(clients: HostClients, pod: str, path: Path, manifest: str, undo: ExitStack) -> None:
@@ -356,6 +386,9 @@ def unpin_workload(clients: HostClients, name: str, *, container: bool) -> list[
             f"{subject} is not pinned",
             hint="run `pinfold status` to list the pinned workloads; for a container, add --container",
         )
+    before = None
+    with suppress(AgentNotRunningError):
+        before = clients.agent.call("status", {})
     if service:  # remove the drop-in first, because the service must not start in the slice once its CPUs are released
         slice_name = services.read_drop_in_slice(drop_in)
         _write_or_remove_file(drop_in, None)
@@ -364,10 +397,19 @@ def unpin_workload(clients: HostClients, name: str, *, container: bool) -> list[
             if slice_name and not _is_admitted(clients, pod, default=has_manifest):
                 services.remove_slice_limits(clients.systemd, slice_name)
     _write_or_remove_file(path, None)
-    with suppress(AgentNotRunningError):
+    try:
         clients.agent.call("look", {})
-        if _fetch_pod_status(clients, pod) is None:
-            return [f"{subject} is unpinned, and its CPUs are released"]
+        after = clients.agent.call("status", {})
+    except AgentNotRunningError:
+        returned = give_back_without_agent(clients.systemd, _read_other_pins(path))
+        if returned:
+            return [f"{subject} is unpinned", *returned]
+    else:
+        returned = describe_return(before or after, after, f"default/{pod}")
+        if not any(each["uid"] == pod_uid(pod) for each in after["pods"]):
+            return [f"{subject} is unpinned, and its CPUs are released", *returned]
+        if returned:
+            return [f"{subject} is unpinned; its eviction is still stopping it", *returned]
     step = f"run `{_format_restart_command(service)}`" if service else "recreate the container without --cgroup-parent"
     lines = [f"{subject} is unpinned; its CPUs stay allocated until it stops", f"To release the CPUs, {step}"]
     with suppress(SystemdError):
@@ -399,7 +441,7 @@ def _resolve_manifest_path(clients: HostClients, pod: str) -> Path:
         if (source := load(find_config(None)).config.sources.manifests) is None:
             raise
         directory = source.path
-    return Path(directory, f"pin-{pod}.yaml")
+    return Path(directory, manifest_name(pod))
 
 
 def _read_pinned_pod(path: Path, service: str) -> Pod | None:
@@ -469,13 +511,14 @@ def _fetch_admitted_pods(clients: HostClients) -> Mapping[str, Mapping[str, Any]
     return {each["uid"]: each for each in clients.agent.call("status", {})["pods"]}
 
 
-def _set_service_slice(clients: HostClients, service: str, slice_name: str, undo: ExitStack) -> bool:
+def _set_service_slice(clients: HostClients, service: str, slice_name: str, text: str, undo: ExitStack) -> bool:
     """Configure the service to start in the given systemd slice, and return whether systemd was reloaded for that.
 
     Raises ServiceError if another drop-in overrides the setting.
     """
-    path, text = clients.units / services.drop_in_path(service), f"{services.PIN_MARK}\n[Service]\nSlice={slice_name}\n"
-    if services.get_service_slice(clients.systemd, service) == slice_name and path.exists():
+    path = clients.units / services.drop_in_path(service)
+    is_written = path.is_file() and set(text.splitlines()).issubset(path.read_text(errors="replace").splitlines())
+    if is_written and services.get_service_slice(clients.systemd, service) == slice_name:
         return False
     undo.callback(clients.systemd.reload)
     _replace_file_with_rollback(path, text, undo)

@@ -12,7 +12,7 @@ import click
 from agent.commands.agent_discovery import find_config
 from agent.commands.options import add_config_options, add_socket_option, parse_config_overrides
 from agent.commands.output import print_result
-from agent.errors import BadInputError
+from agent.errors import AgentError, BadInputError
 from agent.model.plurals import format_count
 from agent.model.state import EMPTY_STATE
 from agent.node.state import file_names
@@ -31,8 +31,9 @@ def command(mode: str, output: str, socket: Path, config: Path | None, flags: tu
     """Undo all CPU pinning: reset every container to all CPUs, all memory nodes and the CFS quota for its CPU limit.
 
     If the agent is running, it applies the changes and keeps its state, so that `pinfold pause --off` can pin the pods again.
-    If no agent is running, the command reads the configuration and removes all of pinfold's cgroup and host settings itself. The
-    exit status is 1 if a cgroup could not be written. To remove pinfold and its pins from a host, use `pinfold uninstall`.
+    If no agent is running, the command reads the configuration and removes all of pinfold's cgroup and host settings itself.
+    Evicted services are started. The exit status is 1 if a cgroup could not be written. To remove pinfold and its pins from
+    a host, use `pinfold uninstall`.
 
     \b
     Examples:
@@ -40,11 +41,38 @@ def command(mode: str, output: str, socket: Path, config: Path | None, flags: tu
       systemctl disable --now pinfold && pinfold release --apply
     """
     try:
-        result = ControlClient(socket).call("release", {"apply": mode == "apply"})
+        result = _release_with_agent(ControlClient(socket), apply=mode == "apply")
     except AgentNotRunningError:
         result = _release_without_agent(config, flags, apply=mode == "apply")
     print_result(output, result, format_release_result(result))
     return 1 if result["failed"] else 0
+
+
+def _release_with_agent(agent: ControlClient, *, apply: bool) -> Mapping[str, Any]:
+    from agent.commands.pin_evictions import list_saved_units
+
+    units = [name for name, is_wanted in list_saved_units(agent.call("status", {})).items() if is_wanted]
+    result = agent.call("release", {"apply": apply})
+    if not units:
+        return result
+    remaining = list_saved_units(agent.call("status", {})) if apply else {}
+    failed = {name: "it was not started; see `pinfold status`" for name in units if name in remaining}
+    return {**result, "started": [name for name in units if name not in failed], "failed": result["failed"] | failed}
+
+
+def _start_evicted_units(result: Mapping[str, Any], directory: Path, *, apply: bool) -> Mapping[str, Any]:
+    from agent.node.cgroups.systemd import SystemdBus
+    from agent.node.evicted_services import EvictedServices
+    from agent.node.state.evictions import EvictionsFileError
+
+    services = EvictedServices(directory, SystemdBus(), {})
+    try:
+        plan = services.give_back() if apply else services.plan()
+    except EvictionsFileError as error:
+        return {**result, "warnings": [*result.get("warnings", ()), f"{error}; start any evicted services yourself"]}
+    except AgentError as error:
+        return {**result, "failed": {**result["failed"], "evicted services": str(error)}}
+    return {**result, "started": list(plan.starts)} if plan.starts else result
 
 
 def _release_without_agent(config: Path | None, flags: tuple[str, ...], *, apply: bool) -> Mapping[str, Any]:
@@ -62,16 +90,16 @@ def _release_without_agent(config: Path | None, flags: tuple[str, ...], *, apply
     with suppress(BadInputError):
         state = read_state(directory)
     if not apply or not directory.is_dir():
-        return unpin_node(values, state, apply=apply)
+        return _start_evicted_units(unpin_node(values, state, apply=apply), directory, apply=False)
     with StateStore(directory):  # lock the state, so that no agent starts in the meantime
         ModeFile(directory / file_names.MODE).save_from_cli(Mode.RELEASED)
-        return unpin_node(values, state, apply=True)
+        return _start_evicted_units(unpin_node(values, state, apply=True), directory, apply=True)
 
 
 def format_release_result(result: Mapping[str, Any]) -> Iterator[str]:
     """Format the result of `pinfold release` as lines of text."""
     yield from format_release_changes(result)
-    count = len(result["changes"]) + len(result.get("host", ()))
+    count = len(result["changes"]) + len(result.get("host", ())) + len(result.get("started", ()))
     if result["applied"]:
         yield f"released: {format_count(count, 'change')}; no exclusive CPUs are allocated until you run `pinfold pause --off`"
     else:
@@ -86,6 +114,8 @@ def format_release_changes(result: Mapping[str, Any]) -> Iterator[str]:
         yield f"{change['cgroup']}{of}: {settings}"
     for change in result.get("host", ()):
         yield f"{change['setting']}: cpus {change['cpus']}"
+    for unit in result.get("started", ()):
+        yield f"start {unit}, which an eviction has stopped"
     for cgroup, why in result["failed"].items():
         yield f"FAILED {cgroup}: {why}"
     for warning in result.get("warnings", ()):

@@ -12,6 +12,7 @@ import click
 from agent.commands.options import add_namespace_option, add_socket_option
 from agent.commands.output import add_output_option, print_line, print_result, terminal_width
 from agent.commands.pods import add_filename_option, read_pod_names, resolve_pod_name, warn_of_unused_name
+from agent.formats.evictions import describe_pending_starts
 from agent.formats.interference import (
     MEASURES,
     attach_measurements_to_pods,
@@ -54,7 +55,7 @@ _COLUMNS = (
     *_INTERFERENCE_COLUMNS,
 )
 # columns that are omitted if they are empty
-_MAX_EVICTIONS = 10  # the newest are shown; -o json has all
+_MAX_EVICTIONS = 10  # the newest are shown, and those with units to start; -o json has all
 _OPTIONAL_COLUMNS = ("CORES", "MEMORY", "KERNEL", "AGE", *_INTERFERENCE_COLUMNS)
 _WIDE_COLUMNS = ("UID", "LOST", "OTHERS", "STEAL")
 _NAME_COLUMNS = ("POD", "CONTAINER")
@@ -363,12 +364,14 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
         if pod["hint"]:
             yield f"  hint: {pod['hint']}"
     listed = set(map(_format_namespaced_name, (*status["pods"], *status["refused"])))
-    for each in [each for each in status.get("evictions", ()) if listed & {each["pod"], each["reclaimer"]}][
-        -_MAX_EVICTIONS:
-    ]:
+    evictions = [each for each in status.get("evictions", ()) if listed & {each["pod"], each["reclaimer"]}]
+    for index, each in enumerate(evictions):
+        if index < len(evictions) - _MAX_EVICTIONS and not each.get("units"):
+            continue
         verb = {"stopping": "is being evicted", "waiting": "evicted"}.get(each["phase"], "was evicted")
         tone = Tone.PLAIN if each["phase"] == "finished" else Tone.WARNING
         yield f"{each['pod']} " + toned(verb, tone) + f" for {each['reclaimer']}: {each['message']}"
+        yield from (f"  {line}" for line in describe_pending_starts(each))
     if status["refused"]:
         yield "rejected pods are retried automatically when resources are released"
 

@@ -35,10 +35,10 @@ def command(
 ) -> int:
     """Remove pinfold from this host, without stopping any workload.
 
-    The command stops the agent, unpins all services and containers, undoes host isolation and `pinfold host-services`, and
-    deletes the state. It then deletes the unit and the program, unless they belong to the Debian package, whose removal runs
-    this command. It also works if the agent hangs, or if the configuration or the state is damaged. The exit status is 1 if
-    a step fails. Requires root.
+    The command stops the agent, unpins all services and containers, undoes host isolation and `pinfold host-services`, starts
+    the services that an eviction has stopped, and deletes the state. It then deletes the unit and the program, unless they belong
+    to the Debian package, whose removal runs this command. It also works if the agent hangs, or if the configuration or the
+    state is damaged. The exit status is 1 if a step fails. Requires root.
 
     \b
     Examples:

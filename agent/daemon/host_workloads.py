@@ -17,11 +17,20 @@ from agent.model.pod import MEMORY, Pod
 from agent.model.state import PodPhase, PodRecord, ResizeState, State
 from agent.node.cgroups.errors import CgroupError, CgroupTimeoutError
 from agent.node.cgroups.slices import WorkloadSlices
-from agent.node.services import list_pinned_services
+from agent.node.services import drop_in_path, lacks_hold, list_pinned_services
+from agent.node.state.holds import hold_path
+from agent.node.state.mode import Mode
 from agent.policy.cgroups.limits import MEMORY_MAX
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.pins import HeldBack
-from agent.policy.pods.host_workloads import CONTAINER, is_host_workload, pod_uid, systemd_service_for_pod
+from agent.policy.pods.host_workloads import (
+    CONTAINER,
+    is_host_workload,
+    may_be_evicted,
+    pod_uid,
+    systemd_service_for_pod,
+)
+from agent.policy.reconcile.beside_kubelet import PAUSED_HINT, PAUSED_MESSAGE
 from agent.policy.resize.state import same_sizes
 from agent.serve.control_client import PinRejectedError
 
@@ -35,11 +44,19 @@ class PinWatch:
 
     has_rebooted: whether this is the agent's first start since a reboot. A unit that is missing then needs no grace period.
     clock: returns monotonic seconds.
+    state_directory: has the holds that the drop-ins must name; None if they are not checked.
     """
 
     def __init__(
-        self, slices: WorkloadSlices | None, *, has_rebooted: bool, clock: Callable[[], float] = time.monotonic
+        self,
+        slices: WorkloadSlices | None,
+        *,
+        has_rebooted: bool,
+        clock: Callable[[], float] = time.monotonic,
+        state_directory: Path | None = None,
     ) -> None:
+        self._state_directory = state_directory
+        self._outdated: tuple[str, ...] = ()
         self._slices = slices
         self._clock = clock
         self._is_first_check_of_boot = has_rebooted
@@ -94,6 +111,13 @@ class PinWatch:
             for service in (list_pinned_services(slices.unit_directory) if listing.readable else ())
             if service not in services.values()
         )
+        self._outdated = tuple(
+            f"{service} could start while it is evicted, because its drop-in is outdated; "
+            f"run `pinfold pin {shlex.quote(service)}` while it is admitted"
+            for uid, service in services.items()
+            if self._state_directory is not None and may_be_evicted(pods[uid])
+            if lacks_hold(slices.unit_directory / drop_in_path(service), hold_path(self._state_directory, uid))
+        )
         slices.check_health(pods.values(), self._clock(), thorough=self._is_thorough)
         self._missing, self._idle_since = missing, idle
         self._checked, self._is_thorough, self._is_first_check_of_boot = listing, False, False
@@ -107,9 +131,9 @@ class PinWatch:
         return frozenset(self._missing)
 
     def problems(self) -> tuple[str, ...]:
-        """Return a message for each pin without a unit or with a failure, and each drop-in without a pod."""
+        """Return a message for each pin without a unit or with a failure, and each outdated or orphaned drop-in."""
         failures = self._slices.health.problems() if self._slices is not None else ()
-        return (*self._missing.values(), *failures, *self._orphans)
+        return (*self._missing.values(), *failures, *self._orphans, *self._outdated)
 
 
 def manifest_directory(configured_path: Path | None) -> Path:
@@ -189,6 +213,8 @@ def confirm_pod_pinned(
     name, record = pod.namespaced_name, state_manager.state.pods.get(pod.uid)
     if (rejected := state_manager.rejected.get(name)) is not None:
         raise PinRejectedError(f"pod {name} was rejected: {rejected.message}", hint=rejected.hint or None)
+    if record is not None and record.resize.state is ResizeState.PENDING and state_manager.mode is not Mode.RUNNING:
+        raise PinRejectedError(f"pod {name} cannot be resized: {PAUSED_MESSAGE}", hint=PAUSED_HINT)
     if record is not None and (why := record.resize.error or record.resize.message):
         hint = "request different resources, or run `pinfold unpin`, restart the workload and pin it again"
         if record.resize.error and _lowers_memory_limit(record):

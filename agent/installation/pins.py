@@ -1,7 +1,7 @@
-"""Removes what `pinfold pin`, `pinfold exec` and `pinfold host-services` have added to a host, without stopping a process.
+"""Updates and removes what `pinfold pin`, `pinfold exec` and `pinfold host-services` have added to a host.
 
-Everything is found by its name or its header comment, so neither the agent nor its state is needed. A running process stays
-in its cgroup, which loses its limits.
+No process is stopped. Everything is found by its name or its header comment, so neither the agent nor its state
+is needed. A running process stays in its cgroup, which loses its limits.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from agent.node import host_services
 from agent.node.cgroups.errors import CgroupBusyError, CgroupGoneError, NoControllerError
 from agent.node.cgroups.exec import PARENT, ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
-from agent.node.services import PIN_MARK
+from agent.node.services import PIN_MARK, drop_in_path, format_drop_in, list_pinned_services, read_drop_in_slice
+from agent.node.state.files import FileOps, replace_file
+from agent.node.state.holds import hold_path
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from agent.policy.cgroups.systemd_units import exec_slice, unit_of
 from agent.policy.pods.host_workloads import uid_of_workload_slice
@@ -40,6 +42,16 @@ def delete_pin_files(host: Host, manifests: Path, parent: PurePosixPath) -> Iter
             )
             yield from deletions(slices, prune=1)
             yield from deletions([directory / f"{stem}.slice.d/50-CPUWeight.conf"], prune=2)
+
+
+def add_holds(host: Host, state_directory: Path) -> None:
+    """Update the drop-ins of releases before 0.5.0, which let an evicted service start. Raises OSError."""
+    for service in list_pinned_services(host.path(UNIT_DIRECTORY)):
+        path = host.path(UNIT_DIRECTORY) / drop_in_path(service)
+        slice_name = read_drop_in_slice(path)
+        if slice_name and read_text(path) == format_drop_in(slice_name, ""):  # otherwise it is current, or edited
+            hold = hold_path(state_directory, uid_of_workload_slice(slice_name))
+            replace_file(FileOps(), path, format_drop_in(slice_name, str(hold)).encode(), 0o644)
 
 
 def _written_by_pin(directory: Path, pattern: str) -> list[Path]:

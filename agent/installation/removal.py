@@ -40,9 +40,12 @@ from agent.model.state import State
 from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.exec import PARENT
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
+from agent.node.cgroups.systemd import SystemdBus
+from agent.node.evicted_services import EvictedServices, format_start_command
 from agent.node.host_services import HOST_UNITS
 from agent.node.state import file_names
 from agent.node.state.direct_access import lock_state
+from agent.node.state.evictions import EvictionsFileError
 from agent.node.state.store import StateLockedError
 from agent.policy.cgroups.systemd_units import exec_slice
 from agent.policy.confinement import Confinement
@@ -50,6 +53,7 @@ from agent.setup.foreign_state import has_kubelet_pods, is_state_foreign, read_s
 from agent.setup.servers import configured_sockets
 
 _STOP_SECONDS = 15.0  # as TimeoutStopSec= in the unit
+_SYSTEMD_SECONDS = 90.0
 _DEFAULT_STATE = Config().state.directory
 _RUNTIME_DIRECTORIES = ("/run/pinfold", "/run/pinfold-host")
 
@@ -118,6 +122,8 @@ class Removal:
                 self._run_steps(self._restore_host())
                 self._run_steps(self._release_pods())
             self._run_steps(self._remove_pins(keep_host_services=is_foreign))
+            if not is_foreign:
+                self._run_steps(self._start_evicted_units())
             if not is_foreign and (self.force or not self.failed):
                 self._run_steps(self._delete_state())
 
@@ -213,6 +219,25 @@ class Removal:
                 yield Step(
                     "remove pinfold's empty cgroups", partial(pins.remove_empty_cgroups, host, hierarchy, groups)
                 )
+
+    def _start_evicted_units(self) -> Iterator[Step]:
+        services = EvictedServices(self._state_directory, SystemdBus(self.host.root, _SYSTEMD_SECONDS), {})
+        try:
+            units = services.list_units()
+        except EvictionsFileError as error:  # another attempt could not read it either
+            self.notes.append(f"{error}; start any evicted services yourself")
+            return
+        if not units or not self.host.runs_systemd:  # enabled units start at the next boot
+            return
+        try:
+            plan = services.plan()
+        except AgentError as error:
+            raise AgentError(f"{error}; to start the evicted units, run `{format_start_command(units)}`") from error
+        if plan.cancelled:
+            names = ", ".join(plan.cancelled)
+            self.notes.append(f"these evicted units stay stopped, because one is disabled, masked or removed: {names}")
+        if plan.starts:
+            yield Step(f"start the units that an eviction has stopped: {', '.join(plan.starts)}", services.give_back)
 
     def _parent_cgroup(self) -> PurePosixPath:
         with suppress(AgentError):

@@ -45,7 +45,7 @@ from agent.serve.control import ControlServer
 from agent.serve.control_client import ControlClient
 from tests.daemon.loops import looping
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
-from tests.node.cgroups.scripted_manager import RefusalError, ScriptedManager
+from tests.node.cgroups.scripted_manager import RefusalError, ScriptedManager, describe_unit
 from tests.node.host.scripted_host import ScriptedHost
 from tests.policy import nodes
 from tests.support.state_managers import T8, rules, started
@@ -110,6 +110,12 @@ class Node:
                 value = self.property(re.sub("_(..)", lambda m: chr(int(m[1], 16)), self.manager.path), body[1])
                 kind = SIGNATURES.get(type(value), LIST_SIGNATURES.get(body[1], "as"))
                 return "v", ((kind, value),)
+            case "GetAll":
+                path = re.sub("_(..)", lambda m: chr(int(m[1], 16)), self.manager.path)
+                facts = (self.property(path, name) for name in ("Id", "ActiveState", "LoadState"))
+                return "a{sv}", (describe_unit(*facts),)
+            case "ListJobs":
+                return "a(uss)", ([],)
             case "ListUnitsByPatterns":
                 return "a(ss)", ([(unit, "") for unit in sorted(self.active) if fnmatch(unit, body[1][0])],)
             case "Reload":
@@ -893,7 +899,7 @@ def test_a_container_is_not_applied_if_systemd_keeps_it_on_a_part_of_its_cpus(
 
 def test_a_paused_node_rejects_a_resize(pinned):
     pinned.host.agent.call("pause", {"on": True})
-    with pytest.raises(AgentError, match="has not applied the manifest"):
+    with pytest.raises(AgentError, match=r"cannot be resized: .* while the agent is paused"):
         pinned.pin(cpu="3")
     assert "cpu: '2'" in (pinned.manifests / "pin-db.yaml").read_text()
 

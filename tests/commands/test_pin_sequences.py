@@ -338,3 +338,13 @@ def test_a_manifest_that_an_edit_has_broken_is_not_replaced_with_fewer_options(h
             with pytest.raises(AgentError, match=rf"pin-db\.yaml.*{message}"):
                 host.pin("db", cpu="3")
             assert (path.read_text(), host.read_limit("db")) == (text.replace(old, new), 1024 * MIB)
+
+
+def test_a_pin_that_cannot_become_non_preemptible_is_told_how_it_could(host):
+    with host.running():
+        host.pin("db", cpu="2", queue="small", preemptible=True)
+        with pytest.raises(AgentError, match="quota") as raised:
+            host.pin("db", cpu="1", preemptible=False)
+        assert "first shrink it" in raised.value.hint
+        host.pin("db", cpu="1")
+        host.pin("db", preemptible=False)

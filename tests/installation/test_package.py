@@ -178,3 +178,13 @@ def test_link_to_another_environment_is_reported_and_not_followed(host: FakeHost
     host.link("/usr/local/bin/pinfold", str(program))
     assert "/usr/local/bin/pinfold hides the package's command" in install(host)
     assert program.read_text() == "mine"
+
+
+def test_upgrade_adds_the_hold_to_the_drop_ins_of_earlier_pins(tmp_path: Path) -> None:
+    host = FakeHost(tmp_path)
+    host.unpack_package()
+    stored = Path(__file__).resolve().parents[2] / "fixtures/stored-0.4.0/pin/system/db.service.d/zz-pinfold.conf"
+    path = host.write("/etc/systemd/system/db.service.d/zz-pinfold.conf", stored.read_text())
+    list(configure(host, is_first=False))
+    added = set(path.read_text().splitlines()) ^ set(stored.read_text().splitlines())
+    assert added == {"[Unit]", "AssertPathExists=!/var/lib/pinfold/evicted/pin.db"}

@@ -31,6 +31,7 @@ from agent.model.pod import ContainerKind, Pod
 from agent.model.queue import QUEUE_LABEL
 from agent.model.state import PodRecord, ResizeState, State
 from agent.node.machine.processes import Process
+from agent.node.state.holds import hold_path
 from agent.node.state.mode import Mode
 from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.intents import has_slice
@@ -75,6 +76,7 @@ class ControlMethods:
     read_host_units: Callable[[float | None], None] = lambda max_age_seconds: None
     pins: PinWatch = field(default_factory=lambda: PinWatch(None, has_rebooted=False))
     get_evictions: Callable[[], Sequence[Eviction]] = tuple
+    refresh_evictions: Callable[[bool], None] = lambda for_explain: None
     queue_label: str = QUEUE_LABEL
     get_waiting: Callable[[], WaitingPods] | None = None
 
@@ -83,6 +85,7 @@ class ControlMethods:
         match method:
             case _ if method == REFRESH:
                 self.read_host_units(None)
+                self.refresh_evictions(bool(params.get("explain")))
                 if params.get("pins"):
                     self._verify_host_workloads()
                 return {}
@@ -201,6 +204,7 @@ class ControlMethods:
             "abandoned": list(self._find_abandoned_pins()) if "uid" in params else [],
             "queueLabel": self.queue_label,
             "affinities": self.host.list_remembered_affinities() if self.host is not None else {},
+            "hold": str(hold_path(self.state_manager.directory, str(params.get("uid", "")))),
             "preparesMemory": True,  # the method `pin-memory` exists
         }
 

@@ -42,7 +42,7 @@ from agent.daemon.verification import ContainerVerifier
 from agent.errors import AgentError
 from agent.formats.podresources import Answers
 from agent.kube.sources.manifests import ManifestListing
-from agent.model.eviction import Eviction
+from agent.model.eviction import Eviction, StopEffect
 from agent.node.cgroups.errors import CgroupError
 from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
@@ -175,6 +175,7 @@ class Daemon:
             read_host_units=self._read_host_units,
             pins=self._observer.pins,
             get_evictions=self._get_evictions,
+            refresh_evictions=self._refresh_evictions,
             queue_label=inputs.queues.label,
             get_waiting=self._follow_waiting_pods,
         )
@@ -384,15 +385,28 @@ class Daemon:
     def _get_evictions(self) -> tuple[Eviction, ...]:
         return () if self._outputs.reclaim is None else self._outputs.reclaim.evictions
 
+    def _get_stop_effects(self) -> Mapping[str, StopEffect]:
+        return {} if self._outputs.reclaim is None else self._outputs.reclaim.stop_effects
+
     def _observe_result(self) -> Observation:
         """Return the inputs of the last decision, with its rejected pods and the current evictions."""
-        return replace(self._seen, rejected=self._state_manager.rejected, evictions=self._get_evictions())
+        return replace(
+            self._seen,
+            rejected=self._state_manager.rejected,
+            evictions=self._get_evictions(),
+            stop_effects=self._get_stop_effects(),
+        )
 
     def _follow_waiting_pods(self) -> WaitingPods:
         manager = self._state_manager
         seen = self._observe_result()
         self._waiting = self._waiting.follow(manager.managers, manager.node_capacity, manager.state, seen)
         return self._waiting
+    def _refresh_evictions(self, for_explain: bool) -> None:
+        if (reclaim := self._outputs.reclaim) is not None:
+            reclaim.refresh(may_evict=self._queues.read_for_reclaim() is not None, for_explain=for_explain)
+            if reclaim.is_busy:
+                self._run_iteration()
 
     def _decide_allocations(self, listing: ManifestListing, *, config_applied: bool) -> tuple[Decision, ...] | None:
         """Collect the inputs, make the allocation decisions and save them. On failure, report the cause and return None."""
@@ -526,6 +540,7 @@ class Daemon:
                     )
                 ),
                 evictions=self._get_evictions(),
+                stop_effects=self._get_stop_effects(),
                 preview_queues=self._queues.preview,
             )
             self._outputs.publisher.publish(view, has_pending_changes=bool(self._desired.pending_description))

@@ -253,7 +253,9 @@ class InputCollector:
         # names of restored pods that no source has listed since the agent started
         self._unlisted = {record.pod.namespaced_name for record in state_manager.state.pods.values()}
         self.pins = PinWatch(
-            enforcement.slices, has_rebooted=state_manager.rules.has_rebooted_since(state_manager.state)
+            enforcement.slices,
+            has_rebooted=state_manager.rules.has_rebooted_since(state_manager.state),
+            state_directory=state_manager.directory,
         )
         self._steady = UnchangedPodTracker()
         self._missing = MissingPods()

@@ -59,7 +59,8 @@ class ControlQueries:
         # read before the refresh, so that the view lists the problem of each part that is not isolated
         isolation = self.host.status() if method == "status" and self.host is not None else None
         if params.get("cached") is not True:
-            self._refresh(FOR_STATUS_SECONDS if method == "status" else 0.0, caller, checks_pins=not is_new_pod)
+            request = {"pins": not is_new_pod, "explain": method == "explain"}
+            self._refresh(FOR_STATUS_SECONDS if method == "status" else 0.0, caller, request)
         view = self.views.read()[1]
         if method == "status":
             return self._build_status(view, isolation)
@@ -74,7 +75,7 @@ class ControlQueries:
         found = self._explain_manifest(view, params, caller) if is_new_pod else [_explain_pod(view, params)]
         return {"pods": [each.encode_all_forms() for each in found]}
 
-    def _refresh(self, max_unit_age_seconds: float, caller: Caller, *, checks_pins: bool) -> None:
+    def _refresh(self, max_unit_age_seconds: float, caller: Caller, request: Mapping[str, bool]) -> None:
         """Let the loop publish what changes without notice: the host's units, and the processes of pinned services."""
         deadline = time.monotonic() + _REFRESH_SECONDS
         if not all(each.ok for each in self.health_checks.liveness_results().values()):
@@ -86,9 +87,7 @@ class ControlQueries:
         try:
             if self.units is not None:
                 self.units.read(self._calls, max_unit_age_seconds)
-            self.inbox.submit_and_wait(
-                REFRESH, {"pins": checks_pins}, replace(caller, start_by=deadline), wait_until=deadline
-            )
+            self.inbox.submit_and_wait(REFRESH, request, replace(caller, start_by=deadline), wait_until=deadline)
         except RequestCancelledError:
             pass
         finally:

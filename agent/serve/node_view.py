@@ -13,7 +13,7 @@ from typing import Any
 from agent.formats.evictions import encode_eviction
 from agent.formats.explanation import Explanation, explain, with_queue_history, with_warnings
 from agent.formats.status import encode_status
-from agent.model.eviction import Eviction
+from agent.model.eviction import Eviction, StopEffect
 from agent.model.occupancy import BoundPod, Occupancy, PendingPod
 from agent.model.pod import Pod
 from agent.model.problems import Problem, ProblemKind
@@ -41,6 +41,7 @@ class NodeView(AgentRuntimeStatus):
     pending: Mapping[str, PendingPod] = field(default_factory=dict)  # the report's waiting pods, by UID
     waiting: WaitingPods | None = None  # brings the messages of `rejected` and `state` up to date
     evictions: tuple[Eviction, ...] = ()
+    stop_effects: Mapping[str, StopEffect] = field(default_factory=dict)  # as the last query or decision has read them
     preview_queues: Callable[[NodeView], QueuePreview | None] = lambda view: None  # may wait for an accountant
     drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
@@ -85,13 +86,14 @@ class NodeView(AgentRuntimeStatus):
             for problem in self.problems
             if isinstance(problem, Problem) and problem.kind is ProblemKind.POD_METADATA and name in problem.pods
         ]
+        stops = self.stop_effects.get(pod.uid, StopEffect()).describe()
         found = explain(
             self.managers,
             self.capacity,
             self.state if self.waiting is None else self.waiting.shown_state,
             pod,
             self.devices,
-            enforcement=(*notes, *misaligned),
+            enforcement=(*notes, *misaligned, *stops),
             queues=self.preview_queues(self),
         )
         return with_queue_history(

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 
+from agent.formats.evictions import describe_pending_starts, encode_eviction
 from agent.formats.html_text import safe
 from agent.model.byte_sizes import format_compared_bytes
 from agent.model.eviction import EvictionPhase
@@ -351,7 +352,8 @@ def _render_evictions(activity: Activity) -> str:
             f'{safe(each.reclaimer)} <span class="soft">{safe(each.reclaimer_queue)}</span>',
             time_of_day(each.decided_seconds),
             f'<span class="pill{"" if each.phase is EvictionPhase.FINISHED else " warn"}">{each.phase}</span>',
-            f'<b>{safe(each.rule)}</b> <span class="soft">{safe(replace_cores_with_cpus(each.message))}</span>',
+            f'<b>{safe(each.rule)}</b> <span class="soft">{safe(replace_cores_with_cpus(each.message))}</span>'
+            + "".join(f"<br>{safe(line)}" for line in describe_pending_starts(encode_eviction(each))),
         )
         for each in evictions[::-1][:_MAX_LISTED]
     ]

@@ -173,6 +173,7 @@ CHECKS = {
             "agent/daemon/reclaim.py",
             "agent/node/cgroups/stopping.py",
             "agent/node/machine/activity.py",
+            "agent/node/state/holds.py",
             "agent/policy/interference_causes.py",
             "agent/policy/reconcile/reclaim.py",
             "docs/guides/teams.md",

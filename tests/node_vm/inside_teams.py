@@ -51,6 +51,7 @@ def teams() -> Any:
     seen |= {"second": run_block(second), "shop": describe("shop"), "evicted": describe("indexer"), "status": status()}
     seen["over"] = sh("pinfold", "pin", "shop", "--cpu", "13")
     sh("systemctl", "kill", "--signal=KILL", "pinfold")
+    seen["started"] = sh("systemctl", "start", "indexer")
     sh("systemctl", "stop", "shop")
     Path("/etc/pinfold/manifests/pin-shop.yaml").unlink()
     until(lambda: LOG.read_text().count("Cpus_allowed_list") == 2, "the service's return")

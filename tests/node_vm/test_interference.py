@@ -143,6 +143,7 @@ def test_evicted_service_starts_again_on_its_cpus_after_a_crash_of_the_agent(eve
     seen = step(everything, "teams")
     assert seen["log"].split() == ["Cpus_allowed_list:", "4-7", "stopping", "Cpus_allowed_list:", "4-7"]
     assert seen["after"]["ActiveState"] == "active"
+    assert "Assertion failed" in seen["started"]["said"]
 
 
 def test_command_of_another_user_that_ignores_sigterm_is_killed(everything: Seen) -> None:

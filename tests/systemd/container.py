@@ -28,15 +28,18 @@ StandardError=append:/out/log
 """
 
 
-def boot(root: Path, job: Path, out: Path, binds: Mapping[str, Path], group: str) -> None:
+def boot(
+    root: Path, job: Path, out: Path, binds: Mapping[str, Path], group: str, *, disk: Mapping[str, Path] | None = None
+) -> None:
     """Boot `root` with `job` mounted at /job, run /job/inside.py until it exits, and power off.
 
     binds: host directories to mount read-only, by their path in the container.
     group: all cgroups with this name are removed afterwards, and their processes are killed.
+    disk: host directories to mount writable, which the next boot can use again. The container then gets cgroup v2.
     """
     (job / "checks.service").write_text(_UNIT)
     wanted = job / "multi-user.target.d"
-    wanted.mkdir()
+    wanted.mkdir(exist_ok=True)
     (wanted / "checks.conf").write_text("[Unit]\nWants=checks.service\n")
     units = "/etc/systemd/system"
     shown = {
@@ -46,8 +49,10 @@ def boot(root: Path, job: Path, out: Path, binds: Mapping[str, Path], group: str
         **binds,
     }
     command = [
+        *(("env", "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1") if disk else ()),
         *("systemd-nspawn", "--quiet", f"--directory={root}", "--volatile=overlay", "--private-network"),
         *("--register=no", "--console=pipe", f"--bind={out}:/out"),
+        *(f"--bind={path}:{inside}" for inside, path in (disk or {}).items()),
         *(f"--bind-ro={path}:{inside}" for inside, path in shown.items()),
         "--boot",
     ]

@@ -1,0 +1,175 @@
+"""`pinfold pin` and `unpin` with reclaim, while units are masked, removed and restored. tests/systemd has the real systemd."""
+
+from __future__ import annotations
+
+import random
+import time
+from contextlib import contextmanager, suppress
+
+import pytest
+
+from agent.accountant.service import AccountantService
+from agent.daemon.queue_access import QueueAccess
+from agent.daemon.reclaim import HostReclaim
+from agent.daemon.state import LoopOptions
+from agent.errors import AgentError
+from agent.model.versions import ResizeRule
+from agent.node.services import format_drop_in
+from agent.node.state.holds import hold_path
+from agent.queues.accounting.accountant import AccountantOptions
+from agent.queues.rules.options import QueueOptions
+from agent.serve.control import ControlServer
+from agent.serve.series import Counters
+from tests.commands.test_pin import PID, ROOT, SLICE
+from tests.commands.test_pin_sequences import VALUES, Host
+from tests.daemon.loops import looping
+from tests.daemon.queued_host import LABEL, queue
+from tests.node.cgroups.scripted_manager import RefusalError
+from tests.support.state_managers import rules, started
+from tests.support.waiting import wait_until
+
+
+class ReclaimingHost(Host):
+    """A host with 7 CPUs for pins, whose systemd stops and starts db.service."""
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        # No report advances this accountant's time, and a victim must have started before it.
+        self.accountant = AccountantService(
+            AccountantOptions(QueueOptions()), lambda: time.time() + 3600, local_node="node"
+        )
+        self.set_queues(queue("small", 1), queue("large", 6))
+        self.stops = 0
+        self.refused_calls = set()
+
+    def handle_dbus_call(self, member, body):
+        if member in self.refused_calls:
+            raise RefusalError("org.freedesktop.DBus.Error.AccessDenied", "Access denied")
+        if member == "StopUnit" and body[0] == "db.service":
+            self.stops += 1
+            self.stop()
+            self.hierarchy.remove(ROOT / SLICE / "db.service")
+        elif member == "StopUnit" and body[0] == "libpod-1.scope":
+            self.kernel.end(PID + 1)
+        elif member == "StartTransientUnit" and "db.service" in dict(body[2])["Wants"][1]:
+            self.try_start()
+        return super().handle_dbus_call(member, body)
+
+    def try_start(self):
+        drop_ins = "".join(path.read_text() for path in self.host.units.glob("db.*/*"))
+        hold = hold_path(self.folder / "state", "pin.db")
+        if self.db["LoadState"] == "loaded" and not (f"AssertPathExists=!{hold}\n" in drop_ins and hold.exists()):
+            self.restart()
+
+    @contextmanager
+    def running(self):
+        def read():
+            return self.accountant.host_queues(LABEL, ResizeRule.PER_CONTAINER)
+
+        enforcement = self.enforcement()
+        with started(self.folder / "state", rules(None, options=LoopOptions(manifests=self.manifests))) as manager:
+            self.state_manager = manager
+            self.reclaim = HostReclaim(manager, enforcement, Counters())
+            with (
+                looping(
+                    manager, enforcement, queues=QueueAccess(LABEL, read, read, read), reclaim=self.reclaim
+                ) as daemon,
+                ControlServer(self.folder / "control.sock", daemon.call),
+            ):
+                yield
+
+    def status(self):
+        return self.host.agent.call("status", {})
+
+    def settle(self):
+        """Return the evictions once the agent has no step left."""
+
+        def is_idle():
+            before = self.state_manager.state, self.reclaim.evictions
+            self.look()
+            return before == (self.state_manager.state, self.reclaim.evictions) and not self.reclaim.is_busy
+
+        wait_until(is_idle, lambda: self.status()["problems"])
+        return self.reclaim.evictions
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    monkeypatch.setattr("agent.commands.pin._RECLAIM_POLL_SECONDS", 0.01)
+    made = ReclaimingHost(tmp_path)
+    with made.manager.listening(), made.running():
+        yield made
+
+
+def test_a_first_pin_that_another_drop_in_overrides_evicts_nothing(host):
+    host.pin("shop", cpu="6", queue="small", preemptible=True)
+    host.overriding_slice = "system.slice"
+    with pytest.raises(AgentError, match="another drop-in overrides"):
+        host.pin("db", cpu="4", queue="large")
+    assert (host.settle(), list(host.pods())) == ((), ["shop"])
+
+
+def test_unpin_starts_an_evicted_service_and_says_so(host):
+    host.pin("db", cpu="6", queue="small", preemptible=True)
+    host.start("db")
+    host.pin("shop", cpu="4", queue="large")
+    host.try_start()
+    assert not host.db["MainPID"]
+    assert host.unpin()[1:] == ["Started the units that the eviction had stopped: db.service"]
+    assert host.db["ControlGroup"] == "/system.slice/db.service"
+
+
+def test_nothing_is_evicted_while_systemd_does_not_tell_what_depends_on_the_victim(host):
+    host.pin("db", cpu="6", queue="small", preemptible=True)
+    host.start("db")
+    host.refused_calls.add("GetAll")
+    with pytest.raises(AgentError):
+        host.pin("shop", cpu="4", queue="large")
+    assert (host.stops, host.reclaim.evictions) == (0, ())
+    explained = host.host.agent.call("explain", {"pod": "db"})["pods"][0]["text"]
+    assert "cannot be evicted: the units that depend on it are unknown" in " ".join(explained.split())
+
+
+def test_the_drop_in_of_an_earlier_release_is_a_problem_until_the_pin_is_repeated(host):
+    host.pin("db", cpu="2", queue="small", preemptible=True)
+    (path,) = host.host.units.glob("db.*/*")
+    path.write_text(format_drop_in(SLICE, ""))
+    assert any("could start while it is evicted" in problem for problem in host.status()["problems"])
+    host.pin("db")
+    assert not any("evicted" in problem for problem in host.status()["problems"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [1, 2])
+def test_random_commands_never_let_an_evicted_service_run_or_leave_it_stopped(host, seed):
+    draw = random.Random(seed)
+    host.pin("db", cpu="6", queue="small", preemptible=True)
+    host.start("db")
+    host.pin("shop", cpu="4", queue="large")
+    was_missing = False
+    for _ in range(12):
+        name, action = draw.choice(("db", "shop")), draw.choice(("pin", "pin", "pin", "unpin", "unit", "start"))
+        options = {key: draw.choice(values) for key, values in VALUES.items() if key == "cpu" or draw.random() < 0.4}
+        print(action, name, options)
+        if action == "unit":
+            host.db["LoadState"] = (
+                "loaded" if host.db["LoadState"] != "loaded" else draw.choice(("masked", "not-found"))
+            )
+            host.stop()
+            was_missing = True
+        elif action == "start":
+            host.try_start()
+        elif action == "unpin":
+            with suppress(AgentError):
+                host.unpin(name, container=name != "db")
+        else:
+            files = host.files()
+            try:
+                host.pin(name, **options)
+            except AgentError:
+                assert {path: text for path, text in host.files().items() if path.is_relative_to(host.manifests)} == {
+                    path: text for path, text in files.items() if path.is_relative_to(host.manifests)
+                }
+        is_evicted = any(eviction.uid == "pin.db" and eviction.phase == "waiting" for eviction in host.settle())
+        assert not host.db["MainPID"] if is_evicted else (host.db["MainPID"] or was_missing)
+        assert host.kills == []

@@ -164,3 +164,9 @@ def test_random_graphs_of_units_return_to_their_states(results):
     graphs = step(results, "random_graphs")
     assert {seed: graph for seed, graph in graphs.items() if graph["faults"]} == {}
     assert sum(graph["stopped"] for graph in graphs.values()) > 2 * len(graphs)
+
+
+def test_search_skips_a_victim_whose_stop_would_reach_a_protected_pin_and_explain_says_so(results):
+    seen = step(results, "protected_pin")
+    assert seen["problems"] == []
+    assert "its stop would reach default/billing, which is not preemptible" in seen["explain"]

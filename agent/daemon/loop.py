@@ -402,6 +402,7 @@ class Daemon:
         seen = self._observe_result()
         self._waiting = self._waiting.follow(manager.managers, manager.node_capacity, manager.state, seen)
         return self._waiting
+
     def _refresh_evictions(self, for_explain: bool) -> None:
         if (reclaim := self._outputs.reclaim) is not None:
             reclaim.refresh(may_evict=self._queues.read_for_reclaim() is not None, for_explain=for_explain)
@@ -416,7 +417,7 @@ class Daemon:
             # also while changes are pending, to pin restarted containers
             seen = self._observer.collect_inputs(listing, self._get_evictions())
             if seen.queues is not None:
-                seen = replace(seen, reclaim=self._queues.read_for_reclaim())
+                seen = replace(seen, reclaim=self._queues.read_for_reclaim(), stop_effects=self._get_stop_effects())
             self._seen = seen
             if not config_applied:
                 return None

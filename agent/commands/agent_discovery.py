@@ -21,6 +21,7 @@ PODRESOURCES_NAME = "pod-resources/kubelet.sock"
 NODE_NAME = "node.sock"
 CONFIG_NAME = "config.yaml"
 SETTINGS_NAME = "config.d/directory.yaml"
+LINKED_CONFIG_NAME = "linked-config/config.yaml"  # exists while the agent there uses --config
 _LINK_PATTERN = "directory*"  # up to 0.4.0, the only link was `directory`
 
 
@@ -65,7 +66,7 @@ def find_accountant() -> str | None:
     from agent.config.load import load
 
     with contextlib.suppress(AgentError, OSError):
-        beside_control = control.parent / CONFIG_NAME
+        beside_control = _get_config_path(control.parent)
         config = load(beside_control if beside_control.exists() else None).config
         queues, remote = config.queues, config.reports.accountant
         if Path(config.control.socket).resolve() != control.resolve():
@@ -99,7 +100,13 @@ def find_config(explicit_path: Path | None) -> Path | None:
     if explicit_path is not None:
         return explicit_path
     directory = _select_agent_directory(CONTROL_SOCKET)
-    return None if directory is None else directory / CONFIG_NAME
+    return None if directory is None else _get_config_path(directory)
+
+
+def _get_config_path(directory: Path) -> Path:
+    """Return the main configuration file of the trial agent in a directory."""
+    linked = directory / LINKED_CONFIG_NAME
+    return linked if os.path.lexists(linked) else directory / CONFIG_NAME
 
 
 def _select_agent_directory(installed_socket: Path) -> Path | None:
@@ -108,7 +115,7 @@ def _select_agent_directory(installed_socket: Path) -> Path | None:
     if not chosen:
         return None if _socket_may_exist(installed_socket) else find_agent_directory()
     directory = Path(chosen).parent
-    if os.path.isfile(directory / SETTINGS_NAME):  # noqa: PTH113 - never raises
+    if os.path.lexists(directory / SETTINGS_NAME) or os.path.lexists(directory / LINKED_CONFIG_NAME):
         return directory
     if not _socket_may_exist(Path(chosen)):
         advice = "correct or unset it; the default paths are used"

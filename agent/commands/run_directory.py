@@ -9,7 +9,7 @@ import os
 import shlex
 import shutil
 import socket
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import Any
 from zlib import crc32
@@ -19,6 +19,7 @@ import yaml
 from agent.commands.agent_discovery import (
     CONFIG_NAME,
     CONTROL_NAME,
+    LINKED_CONFIG_NAME,
     NODE_NAME,
     PODRESOURCES_NAME,
     SETTINGS_NAME,
@@ -27,8 +28,8 @@ from agent.commands.agent_discovery import (
 )
 from agent.commands.environment import SOCKET_VARIABLE
 from agent.commands.output import print_lines
-from agent.commands.undo import SavedFile
-from agent.config.files import find_config_files
+from agent.commands.undo import SavedFile, explain_failure
+from agent.config.files import DROP_IN_DIRECTORY, find_config_files
 from agent.config.load import load
 from agent.config.schema import HTTPSection
 from agent.config.yaml_file import ConfigError, read_yaml
@@ -45,6 +46,7 @@ from agent.setup.servers import status_page_url
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 SAMPLE_NAME = "sample-machine"  # the subdirectory that contains the sample machine's sys/ and proc/
 _CREATED_NAMES = (CONFIG_NAME, "example.yaml", "state", "pod-resources", SAMPLE_NAME)
+_LAST_DROP_IN = "~directory.yaml"  # sorts after other names
 _MAX_SOCKET_PATH_BYTES = 107  # the size of sun_path in unix(7), without the terminating NUL
 CONFIG = """\
 # Configuration of the agent in this directory. After editing it, run `pinfold config reload`.
@@ -175,9 +177,38 @@ def write_settings(directory: Path, settings: Mapping[str, Any], overrides: Mapp
     with contextlib.suppress(ConfigError):  # the agent reports the error when it loads the files
         paths = find_config_files(None, directory / CONFIG_NAME).read
         own = [read_yaml(path)[0] for path in paths if path != directory / SETTINGS_NAME]
-    nested: dict[str, Any] = {}
     defaults = [(key, value) for key, value in settings.items() if not any(_has_dotted_key(file, key) for file in own)]
-    for key, value in (*defaults, *copy.deepcopy(dict(overrides or {})).items()):
+    text = SETTINGS + _format_settings([*defaults, *(overrides or {}).items()])
+    try:
+        (directory / "config.d").mkdir(exist_ok=True)
+        (directory / SETTINGS_NAME).write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise BadInputError(f"{error.filename}: {error.strerror}", hint="choose a writable directory") from error
+
+
+@contextlib.contextmanager
+def _link_config(directory: Path, config: Path | None, overrides: Mapping[str, Any]) -> Iterator[None]:
+    """Let the other commands read what an agent with `--config` reads: links to its files, followed by its overrides."""
+    main = directory / LINKED_CONFIG_NAME
+    drop_ins = main.parent / DROP_IN_DIRECTORY
+    shutil.rmtree(main.parent, ignore_errors=True)  # of an agent that was killed
+    try:
+        if config is not None:
+            with explain_failure(""):
+                drop_ins.mkdir(parents=True)
+                for path in find_config_files(config, config).read[1:]:
+                    (drop_ins / path.name).symlink_to(path.absolute())
+                (drop_ins / _LAST_DROP_IN).write_text(_format_settings(overrides.items()), encoding="utf-8")
+                main.symlink_to(config.absolute())
+        yield
+    finally:
+        shutil.rmtree(main.parent, ignore_errors=True)
+
+
+def _format_settings(values: Iterable[tuple[str, Any]]) -> str:
+    """Return the YAML for values by dotted key. A later one takes precedence."""
+    nested: dict[str, Any] = {}
+    for key, value in copy.deepcopy(list(values)):
         *sections, name = key.split(".")
         place = nested
         for section in sections:
@@ -185,12 +216,7 @@ def write_settings(directory: Path, settings: Mapping[str, Any], overrides: Mapp
                 place[section] = {}
             place = place[section]
         place[name] = value
-    try:
-        (directory / "config.d").mkdir(exist_ok=True)
-        text = SETTINGS + yaml.safe_dump(nested, sort_keys=False)
-        (directory / SETTINGS_NAME).write_text(text, encoding="utf-8")
-    except OSError as error:
-        raise BadInputError(f"{error.filename}: {error.strerror}", hint="choose a writable directory") from error
+    return yaml.safe_dump(nested, sort_keys=False)
 
 
 def _has_dotted_key(document: object, key: str) -> bool:
@@ -302,7 +328,7 @@ def _start_agent(
         print_lines(format_startup_message(directory, status_page_url(loaded.config), is_enforcing=enforces))
 
     try:
-        with register_agent_directory(directory):
+        with _link_config(directory, config, overrides), register_agent_directory(directory):
             run(loaded, path, overrides, show_next_steps)
     finally:
         if hierarchy is not None:

@@ -114,10 +114,10 @@ def test_most_recently_started_agent_is_found(directory: Path) -> None:
 
 
 @contextmanager
-def sample_agent(directory: Path):
+def sample_agent(directory: Path, *options: str):
     log = directory.with_suffix(".log")
     with log.open("wb") as stream:
-        command = [*PINFOLD, "run", f"--directory={directory}", "--sample", "--set=http.port=0"]
+        command = [*PINFOLD, "run", f"--directory={directory}", "--sample", "--set=http.port=0", *options]
         process = start_process(command, stream, stream)
     try:
         wait_until(lambda: "The agent is running" in log.read_text(), log.read_text)
@@ -151,6 +151,19 @@ def test_running_agent_is_still_found_after_other_starts_and_stops(
                 getattr(other, stop)()
                 other.wait(PATIENCE_SECONDS)
             assert find_agent_directory() == directory
+
+
+@pytest.mark.long
+def test_commands_read_the_configuration_that_the_agent_was_given(directory: Path, tmp_path: Path) -> None:
+    (tmp_path / "own/config.d").mkdir(parents=True)
+    (tmp_path / "own/config.d/z.yaml").write_text("{topologyManagerPolicy: restricted, http: {port: 9}}")
+    (tmp_path / "own/main.yaml").write_text("{cpuManagerPolicy: static, reservedSystemCPUs: '3'}")
+    with sample_agent(directory, f"--config={tmp_path}/own/main.yaml"):
+        config = load(find_config(None)).config
+    assert (config.reservedSystemCPUs, config.topologyManagerPolicy, config.http.port) == ("3", "restricted", 0)
+    assert (config.node.root, config.control.socket) == (f"{directory}/sample-machine", f"{directory}/control.sock")
+    with sample_agent(directory):
+        assert find_config(None) == directory / "config.yaml"
 
 
 @pytest.mark.parametrize("has_run", [False, True])

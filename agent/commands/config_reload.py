@@ -72,7 +72,7 @@ def _format_consequences(before: Status, after: Status, *, has_keys: bool) -> It
         yield "the agent is not ready"
     kinds = [details["kind"] for details in after.get("problemDetails", ())]
     for index, problem in enumerate(after["problems"]):
-        is_about_files = kinds[index : index + 1] == [ProblemKind.CONFIGURATION]
+        is_about_files = index < len(kinds) and kinds[index] in (ProblemKind.CONFIGURATION, ProblemKind.QUEUES)
         is_relevant = is_about_files or not after["ready"] or problem not in before.get("problems", ())
         if is_relevant and not (has_keys and problem.startswith(DIFFERS)):
             yield f"problem: {problem}"

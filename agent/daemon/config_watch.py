@@ -18,7 +18,7 @@ from agent.config.files import find_config_files
 from agent.config.kubelet.keys import KUBELET_KEYS
 from agent.config.load import DEFAULT_PATH, LoadedConfig, load
 from agent.config.schema import Config
-from agent.daemon.preflight import config_warnings
+from agent.daemon.preflight import setting_warnings
 from agent.daemon.rules import ConfiguredRules, is_reloadable
 from agent.errors import AgentError
 from agent.formats.safe_text import visible
@@ -90,10 +90,12 @@ class ConfigWatch:
         return self._offered.config
 
     def _list_remarks(self) -> list[str]:
-        """Return what the user should know about the files that were last reloaded."""
-        return [f"warning: {warning}" for warning in config_warnings(self._offered)] + [
-            f"note: {note}" for note in self._offered.overridden
-        ]
+        """Return what the user should know about the files that were last reloaded.
+
+        This runs in the loop's thread, so it reads no queue objects or manifests. Their mistakes are problems of the agent.
+        """
+        warnings = [f"warning: {warning}" for warning in setting_warnings(self._offered)]
+        return [*warnings, *(f"note: {note}" for note in self._offered.overridden)]
 
     def _read_if_changed(self) -> _Reading:
         """Runs in another thread, and changes nothing."""

@@ -115,10 +115,6 @@ def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
     if not loaded.config.queues.enabled:  # the files may be on the machine of a separate accountant
         yield from (f"{error} ({error.hint})" for error in errors)
     yield from warnings
-    for path in loaded.config.queues.objects:
-        if not Path(path).is_absolute():
-            advice = "depends on the working directory; write an absolute path"
-            yield f"{loaded.find_key_origin('queues.objects')}: queues.objects: {path} {advice}"
 
 
 def setting_warnings(loaded: LoadedConfig) -> Iterator[str]:
@@ -131,6 +127,10 @@ def setting_warnings(loaded: LoadedConfig) -> Iterator[str]:
     yield from find_ineffective_settings(loaded)
     yield from _version_warnings(loaded)
     yield from _host_isolation_warnings(loaded)
+    for path in loaded.config.queues.objects:
+        if not Path(path).is_absolute():
+            advice = "depends on the working directory; write an absolute path"
+            yield f"{loaded.find_key_origin('queues.objects')}: queues.objects: {path} {advice}"
     for name in sorted(loaded.config.featureGates.keys() - known_gates()):
         key = f"featureGates.{name}"
         if key not in loaded.inherited and not re.fullmatch(similar_gates_pattern(), name):

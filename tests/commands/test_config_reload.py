@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 from pathlib import Path
 
 import pytest
 
+from tests.mistakes.queue_host import queue_object
 from tests.support.agents import Agent, pod_text, running
 from tests.support.forked import run_pinfold
 
@@ -74,3 +76,13 @@ def test_reload_fails_without_an_agent(tmp_path: Path) -> None:
     done = reload(Agent(tmp_path))
     assert done.returncode == 3
     assert "no agent is listening" in done.stderr
+
+
+def test_reload_names_a_mistake_in_a_queue_once(tmp_path: Path) -> None:
+    path = tmp_path / "teams.yaml"
+    path.write_text(json.dumps(queue_object("team", quota=12)))
+    with running(tmp_path, queues={"enabled": True, "api": {"port": 0}, "objects": [str(path)]}) as agent:
+        agent.until(lambda status: status["problems"])
+        assert reload(agent).stdout.count("12 is in millicores") == 1
+        path.write_text(json.dumps(queue_object("team", quota=13)))
+        assert "warning: " not in reload(agent).stdout, "the loop's thread reads no queue file"

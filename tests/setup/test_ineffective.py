@@ -45,8 +45,8 @@ def run_check(directory, values):
     ],
 )
 def test_setting_is_accepted_with_a_warning(tmp_path, text, warning):
-    (line,) = run_check(tmp_path, STATIC | yaml.safe_load(text)).stderr.splitlines()
-    assert line.startswith(f"warning: {tmp_path}/config.yaml:1: ")
+    lines = run_check(tmp_path, STATIC | yaml.safe_load(text)).stderr.splitlines()
+    (line,) = (line for line in lines if line.startswith(f"warning: {tmp_path}/config.yaml:1: "))
     assert warning in line
 
 

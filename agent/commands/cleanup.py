@@ -50,6 +50,7 @@ _STATE_FILES = (
     file_names.MODE,
     file_names.LATE_STARTS,
     file_names.EVICTIONS,
+    file_names.QUEUE_REJECTIONS,
     file_names.HANDED_BACK,
     file_names.PREVIOUS_STATE,
     file_names.STATE,

@@ -71,6 +71,7 @@ def test_cleanup_removes_only_pinfold_state_and_reports(cleanup, state):
         PODS: pods,
         TOPOLOGY: make_object("n1", manager="pinfold"),
     }
+    (state / "queue_rejections").write_text('{"schema": 1, "pods": ["default/a"]}')
     status, _, writes = cleanup(objects, "node")
     assert status == 0
     assert writes == [

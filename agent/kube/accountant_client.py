@@ -10,13 +10,15 @@ an unreachable one. In a large cluster, the accountant requests a longer interva
 A report also asks about the manifest pods that await their queue, and is repeated more often while one of them is not allowed.
 An answer is valid only as long as every later report asks the same, because the accountant keeps no more than the last report.
 
-After each report, a dry run asks whether the queues would still admit some of the running pods (`set_rechecks`).
+A dry run asks whether the queues would still admit some of the running pods (`set_rechecks`). It sends a whole report, so it is
+repeated only once per heartbeat interval, unless the pods have changed or one of them was not allowed.
 """
 
 from __future__ import annotations
 
 import json
 import threading
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from http import HTTPStatus
@@ -75,6 +77,7 @@ class AccountantClient:
         self.answers: Mapping[str, tuple[PendingPod, QueueVerdict]] = {}  # see `RemoteAnswers`
         self._rechecks: Mapping[str, PendingPod] = {}
         self.rechecked: Mapping[str, tuple[PendingPod, QueueVerdict]] = {}  # like `answers`, for `set_rechecks`
+        self._next_recheck = 0.0  # on the monotonic clock
         self._server = server
         self._on_failure = on_failure
         self._on_delivered = on_delivered
@@ -102,6 +105,11 @@ class AccountantClient:
 
         why_missing: why the accountant is not asked at all.
         """
+        allowed = {uid: pod for uid, (pod, found) in self.rechecked.items() if found.allowed and not found.is_unchecked}
+        is_settled = allowed == self._rechecks and len(allowed) == len(self.rechecked)
+        if is_settled and time.monotonic() < self._next_recheck:
+            return
+        self._next_recheck = time.monotonic() + self._heartbeat_seconds
         # other UIDs, because the accountant's earlier answer about a UID stands
         uids = {f"recheck-{number}": pair for number, pair in enumerate(self._rechecks.items())}
         pending = {alias: replace(question, awaits_queue=True) for alias, (_, question) in uids.items()}

@@ -15,11 +15,12 @@ from typing import Any
 import pytest
 
 from agent.errors import AgentError
+from agent.formats.occupancy import encode_queue_answers
 from agent.kube import accountant_client
 from agent.kube.access import ConnectionSettings
 from agent.kube.accountant_client import AccountantClient
 from agent.kube.client import HTTPClient
-from agent.policy.reconcile.queue_gate import describe_claim
+from agent.policy.reconcile.queue_gate import QueueVerdict, describe_claim
 from agent.queues.accounting.node_report import ReportedPod, decode_report
 from agent.queues.accounting.sources import Stamp
 from tests.formats.occupancy_reports import report_of, small_node
@@ -221,3 +222,16 @@ def test_accountant_of_an_earlier_release_gets_the_report_without_its_pending_po
         assert accountant_matches_report(accountant, node)
         client.submit(report_of(node))
         assert client.answers == {}
+
+
+def test_allowed_running_pod_is_not_checked_again_with_each_report() -> None:
+    accountant, node = Accountant(), small_node()
+    accountant.more = {"answers": encode_queue_answers({"recheck-0": QueueVerdict(True, "prod")})}
+    with running_client(accountant) as (client, _):
+        client.set_rechecks({"a": replace(describe_claim(burstable("a", "1"), None, "queue"), queue="prod")})
+        for name in "abc":
+            node.want(burstable(name, "1"))
+            client.submit(report_of(node))
+            wait_until(lambda: accountant_matches_report(accountant, node))
+        assert client.rechecked["a"][1].allowed
+    assert accountant.whole == 2, "the first report, and one dry run"

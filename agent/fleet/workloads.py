@@ -51,25 +51,34 @@ class Workload:
 
 
 def decode_workloads(
-    data: bytes, file_name: str, max_bytes: int = MAX_BYTES, *, on_note: Callable[[str], None] = lambda line: None
+    data: bytes,
+    file_name: str,
+    max_bytes: int = MAX_BYTES,
+    *,
+    on_note: Callable[[str], None] = lambda line: None,
+    on_unchecked: Callable[[BadInputError], None] | None = None,
 ) -> tuple[Workload, ...]:
     """Decode the pod templates in a YAML or JSON file, skipping objects without pods.
 
     file_name: used in error messages.
     on_note: receives a line about the skipped objects, and one for each warning or assumption about a template.
+    on_unchecked: receives the error for each workload whose pods are unknown. Without it, the first one is raised.
 
-    Raises BadInputError if the file is invalid, or has a workload whose pods are unknown.
+    Raises BadInputError if the file is invalid.
     """
     found = decode_templates(data, file_name, max_bytes=max_bytes)
-    found.raise_if_incomplete()
+    for error in found.errors:
+        if on_unchecked is None:
+            raise error
+        on_unchecked(error)
     if skipped := describe_skipped_objects(found.skipped):
         on_note(f"note: {skipped}")
     for template in found.templates:
         for finding in template.desired.findings:
             if finding.severity is not LintSeverity.NOTE:
                 on_note(f"warning: {template.name}: {finding.path}: {finding.message} ({finding.advice})")
-        for assumption in template.assumptions:
-            on_note(f"note: {template.name}: {assumption}")
+        for caveat in template.list_caveats():
+            on_note(f"note: {template.name}: {caveat}")
     return tuple(_build_workload(each, file_name) for each in found.templates)
 
 

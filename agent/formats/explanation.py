@@ -379,7 +379,7 @@ def _describe_workload(template: PodTemplate) -> Iterator[str]:
         yield f"{template.other_use}, so the pod's resources are not counted when later pods are checked"
     if template.replicas and template.replicas_source:
         yield f"replicas: {template.replicas_source}"
-    yield from template.assumptions
+    yield from template.list_caveats()
 
 
 def _describe_unevaluated_constraints(template: PodTemplate) -> Iterator[str]:

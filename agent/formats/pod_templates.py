@@ -79,6 +79,7 @@ class PodTemplate:
     has_claim_templates: bool = False
     # The other fields are set only for a custom resource.
     part: str = ""  # its path, unless that is `spec.template` and the object has no other pods
+    has_siblings: bool = False  # the object has further pods
     replicas_source: str = ""  # the fields that state `replicas`
     other_use: str = ""  # why its pods do not run beside those of later objects
     assumptions: tuple[str, ...] = ()  # how the controller's pods can differ from this one
@@ -92,6 +93,12 @@ class PodTemplate:
     def name(self) -> str:
         """A name that tells it from the other templates of a file, such as "deployment/web"."""
         return f"{self.kind.lower()}/{self.desired.pod.name}" + (f":{self.part}" if self.part else "")
+
+    def list_caveats(self) -> Iterator[str]:
+        """Yield what the result for this template does not show."""
+        if self.has_siblings and not self.other_use:
+            yield "each template's replicas are counted separately, so all pods of this object may not fit together"
+        yield from self.assumptions
 
     def prefix_finding_paths(self, findings: Iterable[LintFinding]) -> list[LintFinding]:
         """Return the lint findings with the template's path, such as "spec.template.", prepended to each field path."""
@@ -120,11 +127,6 @@ class DecodedTemplateFile:
     def errors(self) -> list[ManifestError]:
         """Why some pods of the file cannot be checked."""
         return [each.error for each in self.skipped if each.error is not None]
-
-    def raise_if_incomplete(self) -> None:
-        """Raise ManifestError if the file has pods that cannot be checked."""
-        if self.errors:
-            raise self.errors[0]
 
 
 def decode_templates(
@@ -290,7 +292,7 @@ class _TemplateReader:
             else:
                 self._earlier[kind, template.desired.pod.name] = root
                 is_plain = len(pods) == 1 and template.path == _PLAIN_PATH
-                yield template if is_plain else replace(template, part=template.path)
+                yield template if is_plain else replace(template, part=template.path, has_siblings=len(pods) > 1)
 
     def _decode_embedded_pod(self, found: EmbeddedPod, document: Mapping[str, Value], lines: Lines) -> PodTemplate:
         root, level = Field(document), found.level

@@ -18,7 +18,7 @@ from agent.cli import run_command
 from agent.commands.group import CommandGroup
 from agent.commands.output import print_line
 from agent.commands.pods import MAX_FILE_BYTES, add_filename_option, read_manifest_files
-from agent.errors import AgentError
+from agent.errors import AgentError, BadInputError
 from agent.fleet.fit import evaluate_workload_fit
 from agent.fleet.nodes import (
     Fleet,
@@ -306,8 +306,12 @@ def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, n
     if not files:
         raise click.UsageError("specify a manifest with -f FILE")
     workloads: list[Workload] = []
+    unchecked: list[BadInputError] = []
+    print_note = partial(print_line, err=True)
     for name, data in read_manifest_files(files):
-        workloads += decode_workloads(data, name, MAX_FILE_BYTES, on_note=partial(print_line, err=True))
+        workloads += decode_workloads(data, name, MAX_FILE_BYTES, on_note=print_note, on_unchecked=unchecked.append)
+    if unchecked and not workloads:
+        raise unchecked[0]
     if not workloads:
         hint = "specify a Pod, or an object with a pod template such as a Deployment"
         raise WorkloadError(f"{', '.join(map(str, files))}: no workload found", hint=hint)
@@ -324,7 +328,11 @@ def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, n
     )
     for each in fits:
         print_line(format_fit_summary(each), err=True)
-    return 0 if all(each.all_replicas_fit for each in fits) else 1
+    for error in unchecked:
+        print_note(f"not checked: {error} ({error.hint})")
+    if not all(each.all_replicas_fit for each in fits):
+        return 1
+    return BadInputError.exit_status if unchecked else 0
 
 
 def _strip_kind_prefix(names: Sequence[str], *kinds: str) -> tuple[str, ...]:

@@ -31,8 +31,8 @@ from grpc_reflection.v1alpha import reflection
 from agent import __version__
 from agent.errors import AgentError
 from agent.formats.documents import MAX_BYTES
-from agent.formats.explanation import Explanation, explain_each
-from agent.formats.manifests import decode_manifests
+from agent.formats.explanation import Explanation, explain_each, with_warnings
+from agent.formats.manifests import ManifestError, decode_manifests
 from agent.formats.node_messages import explanation_message, node_message, pod_message, position_message
 from agent.formats.occupancy import OccupancyEncoder, encode_changes
 from agent.formats.pod_templates import PodTemplate, decode_templates
@@ -496,16 +496,25 @@ class _TooManyManifestsError(AgentError):
     """An Explain request contains too many pods."""
 
 
-def _decode_requested_pods(view: NodeView, manifest: bytes) -> Sequence[DesiredPod | PodTemplate]:
-    """Return the Pods and pod templates of a manifest. Raises AgentError if it is invalid, or its pods are unknown."""
+def _decode_requested_pods(view: NodeView, manifest: bytes) -> tuple[Sequence[DesiredPod | PodTemplate], list[str]]:
+    """Return the Pods and pod templates of a manifest, and a warning for each workload that cannot be checked.
+
+    Raises AgentError if a Pod is invalid, or if such a workload leaves nothing to explain.
+    """
     found = decode_manifests(manifest, "manifest", gates=view.managers.gates, queue_label=view.queue_label)
     if found.problems:
         raise found.problems[0]
     if not found.passed_over:
-        return found.pods
-    decoded = decode_templates(manifest, "manifest", gates=view.managers.gates, queue_label=view.queue_label)
-    decoded.raise_if_incomplete()
-    return decoded.templates
+        return found.pods, []
+    described: Sequence[DesiredPod | PodTemplate]
+    try:
+        decoded = decode_templates(manifest, "manifest", gates=view.managers.gates, queue_label=view.queue_label)
+        described, errors = decoded.templates, decoded.errors
+    except ManifestError as error:
+        described, errors = found.pods, [error]
+    if errors and not described:
+        raise errors[0]
+    return described, [f"not checked: {error} ({error.hint})" for error in errors[:MAX_EXPLAINED]]
 
 
 def _explain_requested_pods(view: NodeView, request: v1.ExplainRequest, is_over: threading.Event) -> list[Explanation]:
@@ -518,11 +527,12 @@ def _explain_requested_pods(view: NodeView, request: v1.ExplainRequest, is_over:
         if pod is None:
             raise LookupError(f"pod {request.pod} not found among the admitted and rejected pods")
         return [view.explain(pod)]
-    described = _decode_requested_pods(view, request.manifest)
+    described, warnings = _decode_requested_pods(view, request.manifest)
     if len(described) > MAX_EXPLAINED:
         raise _TooManyManifestsError(
             f"the manifest has too many pods: {len(described)}", hint=f"send at most {MAX_EXPLAINED} pods per request"
         )
     pods = takewhile(lambda _: not is_over.is_set(), described)
     queues = view.preview_queues(view)
-    return list(explain_each(view.managers, view.capacity, view.state, pods, devices=view.devices, queues=queues))
+    explanations = explain_each(view.managers, view.capacity, view.state, pods, devices=view.devices, queues=queues)
+    return [with_warnings(explanation, warnings) for explanation in explanations]

@@ -272,7 +272,8 @@ def test_each_template_of_a_custom_resource_is_a_workload_and_nothing_is_skipped
     worker = "tfjob/train:spec.tfReplicaSpecs.Worker.template"
     assert [(each.name, each.replicas) for each in found] == [(worker.replace("Worker", "Master"), 1), (worker, 3)]
     assert notes[0] == "note: skipped 1 Service (web)"
-    assert notes[-2].startswith(f"warning: {worker}: metadata.annotations[pinfold.dev/cpu-preferences]: ")
+    assert notes[-2].endswith("all pods of this object may not fit together")
+    assert notes[-3].startswith(f"warning: {worker}: metadata.annotations[pinfold.dev/cpu-preferences]: ")
     assert notes[-1].startswith(f"note: {worker}: the controller can add sidecars")
 
 

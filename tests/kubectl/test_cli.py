@@ -230,3 +230,10 @@ def test_missing_list_permission_fails_nodes_command_but_not_pods_command(user: 
     done = user.kubectl("pinfold", "pods")
     assert (done.returncode, "Pinned" in done.stdout) == (0, True)
     assert "detected only when its heartbeat expires" in done.stderr
+
+
+def test_fit_shows_the_other_workloads_if_one_cannot_be_checked(user: User) -> None:
+    unknown = "{apiVersion: ray.io/v1, kind: RayJob, metadata: {name: a}, spec: {clusterSelector: {a: b}}}"
+    done = user.kubectl("pinfold", "fit", "-f", "-", "-o", "name", stdin=f"{pod_text('big', '4')}\n---\n{unknown}")
+    assert (done.returncode, done.stdout) == (2, "node/n2\n")
+    assert done.stderr.splitlines()[-1].startswith("not checked: standard input:")

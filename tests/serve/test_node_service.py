@@ -186,8 +186,12 @@ def test_explain_checks_the_workloads_of_a_manifest_or_fails(served: Served) -> 
         return [json.loads(each.json)["path"] for each in served.client.stub.Explain(request).explanations]
 
     assert explain(custom("ray.io", "RayCluster", **ray()))[:2] == ["", "spec.headGroupSpec.template"]
+    for unchecked in (train_job(), {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "a"}}):
+        request = v1.ExplainRequest(manifest=f"{pod_text('side')}\n---\n{json.dumps(unchecked)}".encode())
+        (side,) = served.client.stub.Explain(request).explanations
+        assert json.loads(side.json)["notes"][-1].startswith("warning: not checked: manifest:")
     with pytest.raises(grpc.RpcError, match="trainjob default/a") as refusal:
-        explain(train_job())
+        served.client.stub.Explain(v1.ExplainRequest(manifest=json.dumps(train_job()).encode()))
     assert refusal.value.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 

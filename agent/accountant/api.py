@@ -27,10 +27,10 @@ from agent.accountant.service import AccountantService
 from agent.errors import AgentError, BadInputError
 from agent.formats.fields import Field, FieldError
 from agent.formats.occupancy import encode_queue_answers
-from agent.formats.queue_warnings import find_similar
 from agent.formats.safe_text import visible
 from agent.formats.terminal_text import MIN_WIDTH
 from agent.model.eviction import Eviction
+from agent.model.spelling import find_similar
 from agent.queues.accounting.node_report import MAX_BYTES as MAX_REPORT_BYTES
 from agent.queues.accounting.node_report import NodeReport, ReportError, decode_report
 from agent.queues.accounting.permissions import NODE_PREFIX
@@ -236,8 +236,8 @@ def _is_dry_run(request: Request) -> bool:
 
 def _reject_unsupported_dry_run(request: Request, hint: str, supported: str = "") -> None:
     """Raise BadInputError if another parameter than `supported` looks like a request for a dry run."""
-    for name in request.query:
-        if name != supported and find_similar(name, ("dryRun",), 0.65):
+    for name, value in request.query.items():
+        if name != supported and value.lower() not in _FALSE and find_similar(name, ("dryRun",), 0.65):
             raise BadInputError(f"{name[:40]!r} is not a parameter of {request.path}", hint=hint)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -27,6 +28,8 @@ from agent.queues.scheduler.completion import completed
 from agent.queues.scheduler.shards import part_of
 
 _NO_OBJECTS = ("README", "LICENSE", "OWNERS", "Makefile")  # prefixes of files that are never meant as objects
+_OBJECT_KEY = re.compile(rb'\b(kind|apiVersion)"?\s*:')
+_SNIFFED_BYTES = 16 << 10
 
 
 def read_object_files(files: ObjectFiles, profile: Profile, *, is_partial: bool) -> QueueObjects:
@@ -57,9 +60,24 @@ def describe_unread_entries(directory: Path, *, reads_subdirectories: bool = Fal
             if entry.name.startswith(read) or entry.suffix == ".md":
                 continue  # a file that is read, or a backup of one
             if not entry.is_dir():
-                yield f"{entry}: is not read; rename it to end in .yaml, or remove it"
+                if _may_hold_objects(entry):
+                    yield f"{entry}: is not read; rename it to end in .yaml, or remove it"
             elif not reads_subdirectories and any(inner.suffix in SUFFIXES for inner in entry.iterdir()):
                 yield f"{entry}: subdirectories are not read; add it to queues.objects, or remove it"
+
+
+def _may_hold_objects(path: Path) -> bool:
+    """Return whether a file is named or starts like a manifest, and not like a script, a note or a certificate."""
+    if any(suffix.lower() in SUFFIXES for suffix in path.suffixes):
+        return True
+    if not path.is_file():  # a pipe would block
+        return False
+    try:
+        with path.open("rb") as stream:
+            start = stream.read(_SNIFFED_BYTES)
+    except OSError:
+        return True
+    return _OBJECT_KEY.search(start) is not None and not start.startswith(b"#!")
 
 
 def check_object_files(section: QueuesSection, queue_names: Mapping[str, str]) -> Mistakes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -118,8 +119,12 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample
             found.insert(0, error)
     if ignored := find_ignored_settings(loaded):
         found.append(ConfigError(*ignored))
-    if not is_local and loaded.config.queues.enabled:  # the files may be on the other machine
-        warnings += (f"{error} ({error.hint})" for error in check_queue_input(loaded.config)[0])
+    if not is_local and loaded.config.queues.enabled:
+        queue_errors = check_queue_input(loaded.config)[0]
+        if sample or all(map(os.path.exists, loaded.config.queues.objects)):
+            found += queue_errors
+        else:  # the files may be on the captured machine
+            warnings += (f"{error} ({error.hint})" for error in queue_errors)
     for fault in found[1:]:
         first, *others = fault.lines
         print_lines([f"error: {first}", *others, *([f" hint: {fault.hint}"] if fault.hint else [])], err=True)

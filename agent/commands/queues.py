@@ -33,7 +33,14 @@ from agent.commands.output import (
 from agent.errors import BadInputError
 from agent.formats.fields import FieldError
 from agent.formats.pods import encode_pod
-from agent.formats.queue_objects import QueueObjectError, QueueObjects, decode_objects, joined, with_usable_parts
+from agent.formats.queue_objects import (
+    QueueObjectError,
+    QueueObjects,
+    decode_objects,
+    joined,
+    record_file_name,
+    with_usable_parts,
+)
 from agent.formats.queue_usage import USAGE_HINT, decode_usage
 from agent.formats.terminal_text import unwrapped
 from agent.model.pod import Pod
@@ -42,7 +49,6 @@ from agent.queues.accounting.known_objects import KnownObjects, compare
 from agent.queues.accounting.queue_status import larger_charge, share_charge
 from agent.queues.accounting.unchecked import find_unknown_input
 from agent.queues.accounting.what_if import resized
-from agent.queues.output.amounts import replace_cores_with_cpus
 from agent.queues.output.encode import (
     encode_answer,
     encode_order,
@@ -55,6 +61,7 @@ from agent.queues.output.encode import (
 from agent.queues.output.text import (
     answer_lines,
     fair_share_lines,
+    input_lines,
     order_lines,
     part_lines,
     resize_lines,
@@ -293,10 +300,7 @@ class ParsedQueueInput:
 
 def print_snapshot_warnings(snapshot: Snapshot) -> None:
     """Print a warning to standard error for each rejected or missing object."""
-    for problem in snapshot.problems:
-        print_line(f"rejected: {problem}", err=True)
-    for remark in snapshot.remarks:
-        print_line(f"note: {replace_cores_with_cpus(str(remark))}", err=True)
+    print_lines(input_lines(snapshot), err=True)
 
 
 def add_common_queue_options(
@@ -440,6 +444,7 @@ def _add_error_locations(objects: QueueObjects | None, file_name: str, read_file
     """
     if objects is None:
         return replace(decode_objects([]), others=(f"{file_name} is empty; check the command that wrote it",))
+    objects = record_file_name(objects, file_name)
     if not (objects.problems or objects.unknown_keys or objects.warnings):
         return objects
     names = {each.name for each in objects.problems if isinstance(each, QueueObjectError)}

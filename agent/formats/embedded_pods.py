@@ -16,13 +16,15 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from agent.formats.pod_fields import POD_SPEC_FIELDS
-from agent.policy.pods.known_keys import is_similar
+from agent.model.spelling import is_similar
 
 # Their objects describe or select pods, but create none.
 _GROUPS_WITHOUT_PODS = (
     *("apiextensions.k8s.io", "admissionregistration.k8s.io", "autoscaling.k8s.io", "metrics.k8s.io"),
-    *("kyverno.io", "gatekeeper.sh", "apiextensions.crossplane.io"),
+    *("kyverno.io", "gatekeeper.sh", "crossplane.io"),
+    *("cnrm.cloud.google.com", "services.k8s.aws", "upbound.io"),  # their jobs and containers run in a cloud service
 )
+_MAX_DEPTH = 60  # as in a manifest; queue objects in JSON can be nested more deeply
 _CONTAINER_MARKS = frozenset({"name", "image", "resources", "command", "args", "env"})
 _POD_SPEC_MARKS = frozenset(
     {"initContainers", "restartPolicy", "nodeSelector", "tolerations", "affinity", "volumes", "schedulerName"}
@@ -54,14 +56,14 @@ class Level:
 
     def get_all(self, key: str) -> Iterator[Level]:
         """Yield the map in a field, or each map of the list in that field."""
-        value = self.value.get(key)
+        value = self.value.get(key) if len(self.keys) < _MAX_DEPTH else None
         if isinstance(value, Mapping):
             yield self.get(key)
         elif isinstance(value, list):
             yield from self._get_elements(value, self.get(key))
 
     def _get_elements(self, elements: Sequence[object], listed: Level) -> Iterator[Level]:
-        for index, element in enumerate(elements):
+        for index, element in enumerate(elements if len(listed.keys) < _MAX_DEPTH else ()):
             value = element if isinstance(element, Mapping) else {}
             level = Level(value, self, (*listed.keys, str(index)), f"{listed.path}[{index}]", listed.name)
             if isinstance(element, list):

@@ -303,16 +303,20 @@ def add_file_name_to_errors(objects: QueueObjects, file_name: str) -> QueueObjec
         else BadInputError(f"{file_name}: {each}", hint=each.hint)
         for each in objects.problems
     )
-    names = [("Queue", queue.name) for queue in objects.queues]
-    names += [("PodGroup", group.name) for group in objects.pod_groups]
-    names += [(invalid.kind, invalid.name) for invalid in objects.invalid]
     return replace(
-        objects,
+        record_file_name(objects, file_name),
         problems=tuple(problems),
         unknown_keys=tuple(replace(key, text=f"{file_name}: {key}") for key in objects.unknown_keys),
         warnings=tuple(replace(warning, text=f"{file_name}: {warning}") for warning in objects.warnings),
-        files=dict.fromkeys(names, (file_name,)),
     )
+
+
+def record_file_name(objects: QueueObjects, file_name: str) -> QueueObjects:
+    """Return the objects of one file with their `files`."""
+    names = [("Queue", queue.name) for queue in objects.queues]
+    names += [("PodGroup", group.name) for group in objects.pod_groups]
+    names += [(invalid.kind, invalid.name) for invalid in objects.invalid]
+    return replace(objects, files=dict.fromkeys(names, (file_name,)))
 
 
 def _decode_workload_with_pods(document: Mapping[str, object], pod_decoder: QueuePods) -> Workload:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from difflib import get_close_matches
 from enum import Enum, auto
 from functools import lru_cache
 from typing import TypeAlias
@@ -15,6 +14,7 @@ from typing import TypeAlias
 from agent.formats.go_durations import duration
 from agent.formats.safe_text import visible
 from agent.model.queue import RESOURCES, UNLIMITED, ResourceName
+from agent.model.spelling import find_similar
 
 UNITS = {ResourceName.CPU: "millicores", ResourceName.MEMORY: "megabytes", ResourceName.GPU: "devices"}
 _MEGABYTES_PER_GIB = 2**30 / 1e6
@@ -79,27 +79,13 @@ _SCHEMAS: Mapping[str, _Schema] = {
 _HOLD_BOUNDS = (("spec",), ("spec", "resources"), ("spec", "parentQueue"))  # without another key, a bound is 0
 
 
-def find_similar(name: str, known_names: tuple[str, ...], cutoff: float = 0.6) -> str:
-    """Return the known name that is probably meant, regardless of letter case, separators and swapped letters; or ""."""
-    by_letters = {_strip_separators(known): known for known in known_names}
-    letters = _strip_separators(name[:253])
-    similar = [known for known in by_letters if sorted(known) == sorted(letters)]
-    similar = similar or get_close_matches(letters, by_letters, 1, cutoff)
-    return by_letters[similar[0]] if similar else ""
-
-
-def _strip_separators(name: str) -> str:
-    return name.lower().replace("_", "").replace("-", "").replace(" ", "")
-
-
 def find_ignored_keys(document: Mapping[str, object], kind: str, name: str) -> Iterator[tuple[_Path, ObjectWarning]]:
     """Yield the path of each unknown key of a Queue, PodGroup or PriorityClass, with its warning.
 
     An API server drops the keys that it does not know. An unknown key of an exported object is therefore a field of a
     newer version, unless it resembles a field that the object lacks, as it does after an edit by hand.
     """
-    is_exported = any(_value_at(document, ("metadata", key)) for key in ("uid", "resourceVersion"))
-    is_strict = kind == "Queue" and not is_exported
+    is_strict = kind == "Queue" and not _is_exported(document)
     for path in _list_unknown_paths(document, _SCHEMAS[kind], ()):
         places = _find_intended_paths(kind, path, 0.6 if is_strict else 0.8)
         lacking = [place for place in places if _value_at(document, place) is None]
@@ -113,6 +99,11 @@ def find_ignored_keys(document: Mapping[str, object], kind: str, name: str) -> I
         loses_bounds = kind == "Queue" and any(place in _HOLD_BOUNDS for place in lacking)
         effect = BoundsEffect.UNKNOWN if loses_bounds else BoundsEffect.NONE
         yield path, ObjectWarning(kind, name, path[-1], text, is_problem, effect)
+
+
+def _is_exported(document: Mapping[str, object]) -> bool:
+    """Return whether an object comes from an API server."""
+    return any(_value_at(document, ("metadata", key)) for key in ("uid", "resourceVersion"))
 
 
 def _list_unknown_paths(value: object, schema: _Schema, path: _Path) -> Iterator[_Path]:
@@ -177,9 +168,8 @@ def find_doubtful_values(document: Mapping[str, object], name: str) -> Iterator[
             elif amount is not None and (why := _describe_wrong_unit(resource, amount)):
                 yield warn(f"{path}.{key}", why, is_problem=amount % _QUARTER != 0 or amount >= _LOOKS_LIKE_BYTES)
         if quota is None and limit:
-            yield warn(
-                f"{path}.quota", " is not set, which counts as 0; set it to 0, to an amount, or to -1 for no quota"
-            )
+            why = " is not set, which counts as 0; set it to 0, to an amount, or to -1 for no quota"
+            yield warn(f"{path}.quota", why, is_problem=not _is_exported(document))  # common for best-effort queues
         elif quota is not None and limit is not None and 0 <= limit < quota:
             yield warn(f"{path}.limit", f": {limit} is below the quota of {quota}; raise the limit, or lower the quota")
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from agent.formats.embedded_pods import Level
+from agent.formats.embedded_pods import EmbeddedPod, Level
 from agent.formats.fields import Field
 from agent.formats.operator_pods import find_pods
 from agent.formats.pod_templates import decode_replica_count, decode_workload_name, get_template_owner, has_pod_spec
@@ -84,7 +84,14 @@ def _is_not_yet_applied(document: Mapping[str, object]) -> bool:
 
 def has_unknown_pods(document: Mapping[str, object]) -> bool:
     """Return whether the document is a workload of an unsupported kind, such as a PyTorchJob, that is not applied yet."""
-    return _is_not_yet_applied(document) and (has_pod_spec(document.get("spec")) or bool(find_pods(Level(document))))
+    return _is_not_yet_applied(document) and (has_pod_spec(document.get("spec")) or _has_queued_pods(Level(document)))
+
+
+def _has_queued_pods(root: Level) -> bool:
+    """Return whether a custom resource has pods, and it or one of them names a queue."""
+    pods = find_pods(root)
+    holders = [root, *(Level(found.pod) for found in pods if isinstance(found, EmbeddedPod))]
+    return bool(pods) and any(QUEUE_LABEL in holder.get("metadata").get("labels").value for holder in holders)
 
 
 def decode_workload(document: Mapping[str, object]) -> Workload:

@@ -348,3 +348,10 @@ def test_report_above_a_limit_gets_400(
 def test_simulation_with_too_many_rounds_gets_400(site: AccountantUnderTest) -> None:
     status, text = post_status(site, "/v1/simulate", b'{"rounds": %d}' % (what_if.MAX_ROUNDS + 1))
     assert (status, "between 1 and 1000" in text) == (400, True)
+
+
+def test_release_that_is_explicitly_no_dry_run_is_accepted(site: AccountantUnderTest) -> None:
+    sent = report(1, {"p1": 2.0})
+    site.send(encode_report(sent))
+    site.client.post("/v1/release", {"node": sent.node}, dryRun="false")
+    assert site.service.get_shard_view().capture.nodes == {}

@@ -10,7 +10,7 @@ import pytest
 
 from agent.accountant.client import QueueClient, QueueRequestError, ServerAddress
 from agent.cli import main
-from tests.support.agents import Agent, queued_pod_text, running
+from tests.support.agents import TWO_SOCKETS, Agent, queued_pod_text, running
 from tests.support.ports import reserve_port
 from tests.support.waiting import wait_until
 
@@ -86,3 +86,18 @@ def test_broken_queue_file_is_a_problem_everywhere(tmp_path, capsys) -> None:
         assert 'pinfold_problems{kind="queues"} 2' in fetch("/metrics")
         path.write_text((files("agent.examples") / "queues.yaml").read_text())
         wait_until(lambda: "exceeds limit 12" in fetch("/"))
+
+
+@pytest.mark.parametrize(
+    ("machine", "text", "status"),
+    [("--sample", None, 2), (f"--sysroot={TWO_SOCKETS}", "{", 2), (f"--sysroot={TWO_SOCKETS}", None, 0)],
+    ids=["sample", "invalid here", "on the other machine"],
+)
+def test_config_check_for_another_machine_fails_for_this_machines_queue_file(tmp_path, capsys, machine, text, status):
+    path, config = tmp_path / "teams.yaml", tmp_path / "config.yaml"
+    config.write_text(json.dumps({"queues": {"enabled": True, "objects": [str(path)]}}))
+    if text is not None:
+        path.write_text(text)
+    with pytest.raises(SystemExit) as ended:
+        main(["config", "check", f"--config={config}", machine])
+    assert (ended.value.code, str(path) in capsys.readouterr().err) == (status, True)

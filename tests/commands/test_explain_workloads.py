@@ -278,3 +278,15 @@ def test_running_agent_admits_a_pod_with_a_misspelt_key_and_shows_the_warning(ru
     for mode in ("--lint", "--sample"):
         status, out, _ = run("explain", mode, "--set", "reports.queueLabel=example.com/team", "-", stdin=text)
         assert (status, advice in out) == (0, True)
+
+
+def test_result_does_not_suggest_that_the_templates_of_an_object_fit_together(run: Run) -> None:
+    caveat = "all pods of this object may not fit together"
+    assert run("explain", "--sample", "-", stdin=chart(RAY_CLUSTER))[1].count(caveat) == 2
+    assert caveat not in run("explain", "--sample", "-", stdin=chart(workload("Deployment")))[1]
+
+
+def test_job_of_a_cloud_service_is_no_workload(run: Run) -> None:
+    job = custom("cloudscheduler.cnrm.cloud.google.com", "CloudSchedulerJob", schedule="@daily")
+    status, _, err = run("explain", "--lint", "-", stdin=chart(workload("Deployment"), job))
+    assert (status, err) == (0, "note: skipped 1 CloudSchedulerJob (a)\n")

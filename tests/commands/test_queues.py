@@ -312,3 +312,23 @@ def test_resize_check_rejects_a_negative_request() -> None:
 @pytest.mark.parametrize("option", ["--k-value=nan", "--k-value=inf", "--saturation-multiplier=nan"])
 def test_numeric_options_must_be_finite(option: str) -> None:
     assert "not a finite number" in str(run("reclaim", str(EXAMPLE), "--job", "vision/urgent", option).exception)
+
+
+def test_rejected_queue_is_shown_with_its_file_and_remedy(tmp_path: Path) -> None:
+    path = write(tmp_path / "a.yaml", queue_object("orphan", parentQueue="gone"), queue_object("bad", priority="x"))
+    for options in ([], ["--order"]):
+        lines = [line for line in run("status", path, *options).output.splitlines() if line.startswith("rejected: ")]
+        assert [line.startswith(f"rejected: {path}") and line.endswith(")") for line in lines] == [True, True], lines
+
+
+@pytest.mark.parametrize(("labels", "status"), [({}, 0), ({"kai.scheduler/queue": "a"}, 2)])
+def test_custom_resource_without_a_template_is_missing_input_only_in_a_queue(tmp_path: Path, labels, status) -> None:
+    metadata, spec = {"name": "alerts", "labels": labels}, {"image": "a", "replicas": 1}
+    other = {"apiVersion": "monitoring.coreos.com/v1", "kind": "Alertmanager", "metadata": metadata, "spec": spec}
+    assert run("status", write(tmp_path / "a.yaml", queue_object("a"), other)).return_value == status
+
+
+def test_deeply_nested_object_of_another_kind_is_skipped(tmp_path: Path) -> None:
+    other = '{"apiVersion": "a.b/v1", "kind": "X", "metadata": {"name": "a"}, "spec":' + '{"a":' * 400 + "1" + "}" * 401
+    (tmp_path / "a.json").write_text(json.dumps(queue_object("a")) + other)
+    assert run("status", str(tmp_path / "a.json")).return_value == 0

@@ -144,3 +144,24 @@ def test_rejections_that_cannot_be_saved_or_read_do_not_stop_the_agent(start):
     (host.directory / "queue_rejections").write_text("{")
     host.restart()
     assert json.loads((host.directory / "queue_rejections").read_text())["pods"] == ["default/big"]
+
+
+def test_only_an_unread_file_with_objects_is_a_problem(start):
+    host = start(TEAM)
+    host.file.with_name("notes.txt").write_text("ask before you raise a limit")
+    host.file.with_name("generate.sh").write_text("#!/bin/sh\necho 'kind: Queue'")
+    host.poll()
+    assert host.problems() == ""
+    host.file.with_name("other.txt").write_text(json.dumps(OTHER))
+    host.poll()
+    assert "other.txt: is not read" in host.problems()
+
+
+@pytest.mark.parametrize(("metadata", "is_problem"), [({}, True), ({"uid": "1"}, False)])
+def test_omitted_quota_of_an_exported_queue_is_no_problem(start, metadata, is_problem):
+    queue = queue_object("team")
+    queue["metadata"] |= metadata
+    del queue["spec"]["resources"]["cpu"]["quota"]
+    host = start(queue)
+    host.poll()
+    assert ("quota is not set" in host.problems()) is is_problem

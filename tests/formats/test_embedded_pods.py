@@ -138,7 +138,7 @@ def test_every_template_is_found_and_counted(document, replicas):
     assert len({template.name for template in found.templates}) == len(replicas)
     assert [finding for template in found.templates for finding in template.desired.findings] == []
     assert all("makes a pod Burstable" in template.assumptions[-1] for template in found.templates)
-    assert has_unknown_pods(document)
+    assert has_unknown_pods(document | {"metadata": {"name": "a", "labels": {"kai.scheduler/queue": "a"}}})
     assert decode_manifests(json.dumps(document).encode(), "all.yaml").pods == ()  # the agent never runs it
 
 

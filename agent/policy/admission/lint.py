@@ -13,6 +13,7 @@ from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Container, ContainerKi
 from agent.model.podresources import CPU_TOKENS
 from agent.model.quantity import ZERO
 from agent.model.queue import Preemptibility
+from agent.model.spelling import is_similar
 from agent.policy.allocation.pod_level import check_shared_pool
 from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
@@ -22,7 +23,6 @@ from agent.policy.pods.cpu_limits import LimitExcess, find_limit_excess
 from agent.policy.pods.cpu_preferences import InvalidPreferenceError, requested_preferences
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
-from agent.policy.pods.known_keys import is_similar
 from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
 from agent.policy.pods.requests import pod_level_resources_set
 from agent.policy.pods.validation import validate_pod

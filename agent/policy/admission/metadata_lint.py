@@ -14,6 +14,7 @@ from typing import Any
 from agent.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS, LOAD_BALANCING, PREFER_ISOLATED
 from agent.model.podresources import CPU_TOKENS
 from agent.model.queue import QUEUE_LABEL
+from agent.model.spelling import is_similar
 from agent.policy.admission.lint import LintFinding, LintSeverity, lint_preemptibility
 from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
 from agent.policy.pods.known_keys import (
@@ -26,7 +27,6 @@ from agent.policy.pods.known_keys import (
     Place,
     find_meant_key,
     has_own_prefix,
-    is_similar,
 )
 
 UNKNOWN_KEY, MISPLACED_KEY, INVALID_VALUE = "unknown-key", "misplaced-key", "invalid-value"

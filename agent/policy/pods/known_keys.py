@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import lru_cache
@@ -19,6 +18,7 @@ from agent.model.pod import (
 )
 from agent.model.podresources import CPU_TOKENS
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
+from agent.model.spelling import SEPARATORS, is_similar
 from agent.policy.pods import kai
 from agent.policy.pods.host_workloads import UNIT_ANNOTATION
 
@@ -91,9 +91,7 @@ WRITTEN_KEYS = frozenset(
 )
 _OWN_PREFIXES = ("pinfold.dev/", "pinfold/")
 _RELATED_PREFIXES = ("pinfolddev", "pinfold", "kaischeduler", "schedulerkai", "runai", "schedulingrunai")
-_SEPARATORS = re.compile(r"[^a-z0-9]+")
 _MAX_KEY = 128  # much longer than any of ours
-_ONE_TYPO, _TWO_TYPOS = 4, 14  # the number of letters from which a word is still recognized with so many typing errors
 
 
 @lru_cache(maxsize=8)
@@ -150,36 +148,5 @@ def _resembles_domain(text: str, known: KnownKey) -> bool:
 
 
 def _is_related_prefix(prefix: str) -> bool:
-    words = _SEPARATORS.split(prefix.lower())
+    words = SEPARATORS.split(prefix.lower())
     return "pinfold" in words or "kai" in words or any(is_similar(prefix, known) for known in _RELATED_PREFIXES)
-
-
-def is_similar(text: str, known: str) -> bool:
-    """Return whether a text differs from a known one only in letter case, separators and a typing error or two."""
-    written, meant = _to_letters(text), _to_letters(known)
-    typos = (len(meant) >= _ONE_TYPO) + (len(meant) >= _TWO_TYPOS)
-    if abs(len(written) - len(meant)) > typos or len(set(written) ^ set(meant)) > 2 * typos:  # saves time
-        return False
-    is_other_processor = written[:3] != meant[:3] and {written[:3], meant[:3]} <= {"cpu", "gpu", "tpu", "npu"}
-    return not is_other_processor and _is_within(written, meant, typos)
-
-
-@lru_cache(maxsize=512)
-def _to_letters(text: str) -> str:
-    return _SEPARATORS.sub("", text.lower())
-
-
-def _is_within(one: str, other: str, edits: int) -> bool:
-    """Return whether so many insertions, deletions, substitutions or swaps of neighbors turn one text into the other."""
-    if one == other:
-        return True
-    if not edits or abs(len(one) - len(other)) > edits:
-        return False
-    same = 0
-    while one[same : same + 1] == other[same : same + 1]:
-        same += 1
-    one, other = one[same:], other[same:]
-    rests = [(one[1:], other[1:]), (one[1:], other), (one, other[1:])]
-    if one[:2] == other[1::-1]:
-        rests.append((one[2:], other[2:]))
-    return any(_is_within(*rest, edits - 1) for rest in rests)

@@ -10,8 +10,9 @@ from dataclasses import dataclass
 
 from agent.errors import AgentError, BadInputError
 from agent.formats.queue_objects import QueueObjects
-from agent.formats.queue_warnings import ObjectWarning, find_similar
+from agent.formats.queue_warnings import ObjectWarning
 from agent.model.queue import RESOURCES, Queue, ResourceName
+from agent.model.spelling import find_similar
 from agent.queues.rules.tree import QueueRefusal, QueueTree, build
 
 _MAX_SUGGESTIONS = 200  # a search for a similar name among more queues would delay the checks

@@ -29,7 +29,7 @@ from agent.queues.scheduler.jobs import Job, Member, jobs_of_members
 from agent.queues.scheduler.node_fit import NodeFacts
 from agent.queues.scheduler.room import Room
 from agent.queues.scheduler.shards import Part, part_of, placed
-from agent.queues.scheduler.snapshot import Snapshot, free_room, status_shares, tree_remarks, unallocated
+from agent.queues.scheduler.snapshot import Snapshot, free_room, list_problems, status_shares, tree_remarks, unallocated
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +166,7 @@ def capture(accountant: Accountant, now: float) -> Capture:
         accountant.allocatable(),
         accounting.disagreements(),
         accountant.status_watch.differing(),
-        (*filter(None, [accountant.file_error]), *known.objects.problems, *known.refused),
+        (*filter(None, [accountant.file_error]), *list_problems(known.objects, known.refused)),
         accountant.options.queues,
         accountant.objects_seen if accountant.is_outdated(now) else None,
         accountant.node_labels,

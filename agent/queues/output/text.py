@@ -28,7 +28,7 @@ from agent.queues.rules.derivation import QueueRule, QueueStep
 from agent.queues.rules.fair_share import FairShares
 from agent.queues.rules.quantities import summed
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory, ResizeAnswer
-from agent.queues.rules.tree import QueueTree
+from agent.queues.rules.tree import QueueProblem, QueueTree
 from agent.queues.scheduler.cycle import EventKind, JobAnswer, SimulatedEvent
 from agent.queues.scheduler.reasons import SHORTENED, Precedence, amounts_text
 from agent.queues.scheduler.reclaim_search import ReclaimProposal, VictimPiece
@@ -111,8 +111,16 @@ def trouble_lines(snapshot: Snapshot, found: Iterable[BoundViolation]) -> Iterat
             f"queue {name}, which {'belongs to another shard' if foreign else 'does not exist'}" if name else "no queue"
         )
         yield f"uncharged: {format_count(totals.pods, 'pod')} in {where}"
+    yield from input_lines(snapshot)
+
+
+@_in_cpus
+def input_lines(snapshot: Snapshot) -> Iterator[str]:
+    """Yield a line for each rejected object, with its file and the remedy, and the notes."""
     for problem in snapshot.problems:
-        yield f"rejected: {problem}"
+        files = f"{', '.join(problem.files)}: " if isinstance(problem, QueueProblem) and problem.files else ""
+        remedy = f" ({problem.hint})" if problem.hint else ""
+        yield f"rejected: {files}{problem}{remedy}"
     for remark in snapshot.remarks:
         yield f"note: {remark}"
 

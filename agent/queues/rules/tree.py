@@ -30,6 +30,7 @@ class QueueProblem:
     refusal: QueueRefusal
     message: str
     hint: str
+    files: tuple[str, ...] = ()  # those that define it, if they are known
 
     def __str__(self) -> str:
         return f"queue {self.queue}: {self.message}"

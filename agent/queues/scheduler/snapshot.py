@@ -108,7 +108,7 @@ def take_snapshot(
         fair,
         jobs,
         totals.unknown(),
-        (*objects.problems, *rejected),
+        list_problems(objects, rejected),
         from_status,
         room,
         (*_collect_input_notes(objects, tree), *part.remarks(options.profile), *part.find_past_usage_problems(options)),
@@ -146,6 +146,12 @@ def divisible(nodes: Mapping[str, ResourceQuantities], jobs: Iterable[Job]) -> R
             if any(nodes.get(pod.node or "", ZERO)):
                 total = minus(total, pod.amounts)
     return total
+
+
+def list_problems(objects: QueueObjects, rejected: Iterable[QueueProblem]) -> tuple[AgentError | QueueProblem, ...]:
+    """Return the errors of the objects, and the rejected queues with their files."""
+    located = [replace(problem, files=objects.files.get(("Queue", problem.queue), ())) for problem in rejected]
+    return (*objects.problems, *located)
 
 
 def _collect_input_notes(objects: QueueObjects, tree: QueueTree) -> Iterator[str]:

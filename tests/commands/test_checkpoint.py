@@ -470,3 +470,14 @@ def test_repair_of_a_damaged_state_leaves_it_in_place(tmp_path, capsys):
     status, _, err = run(capsys, "repair", "--apply", *SETTINGS, "--set", f"state.directory={tmp_path}")
     assert (status, f"{tmp_path}/pinfold_state: " in err) == (2, True)
     assert (tmp_path / "pinfold_state").read_text() == "damaged"
+
+
+@pytest.mark.parametrize("option", ["--config", "--set"])
+def test_export_to_a_directory_reads_the_configured_state(tmp_path, capsys, monkeypatch, option):
+    monkeypatch.setattr("agent.config.load.DEFAULT_PATH", tmp_path / "missing.yaml")
+    (tmp_path / "config.yaml").write_text(f"state: {{directory: {tmp_path}/state}}")
+    (tmp_path / "state").mkdir()
+    (tmp_path / "state/pinfold_state").write_text("damaged")
+    value = tmp_path / "config.yaml" if option == "--config" else f"state.directory={tmp_path}/state"
+    status, _, err = run(capsys, "export", "--kubelet-version=1.36", "--to", tmp_path, option, value)
+    assert (status, f"{tmp_path}/state/pinfold_state: " in err) == (2, True)

@@ -72,8 +72,10 @@ def test_cleanup_removes_only_pinfold_state_and_reports(cleanup, state):
         TOPOLOGY: make_object("n1", manager="pinfold"),
     }
     (state / "queue_rejections").write_text('{"schema": 1, "pods": ["default/a"]}')
-    status, _, writes = cleanup(objects, "node")
+    status, output, writes = cleanup(objects, "node")
     assert status == 0
+    removed_files = [line for line in output.splitlines() if line.startswith(f"removed: {state}")]
+    assert sorted(removed_files) == [f"removed: {state / name}" for name in ("mode", "pinfold_state", "queue_rejections")]
     assert writes == [
         ("DELETE", TOPOLOGY, {}),
         ("PATCH", "/api/v1/namespaces/ns/pods/ours", {"metadata": {"annotations": {PLACEMENT: None}}}),
@@ -100,6 +102,7 @@ def test_state_is_kept_until_host_isolation_is_undone(cleanup, state, tmp_path):
     status, output, _ = cleanup(*words)
     assert (status, (state / "pinfold_state").exists()) == (1, True)
     assert "FAILED unbound workqueues" in output
+    assert "the cleanup is incomplete, and the state is kept" in output
     (tmp_path / "hidden").rename(mask)
     assert cleanup(*words)[0] == 0
     assert (host.values(), (state / "host_isolation").exists()) == (before, False)
@@ -170,6 +173,7 @@ def test_wait_command_deletes_the_agents_only_for_helm_and_gives_the_schedulers_
         ["/apis/apps/v1/namespaces/ns/daemonsets/pinfold"] * deleted,
     )
     assert (failure["message"] if deleted else "helm template --no-hooks") in output
+    assert output.count("deleted: DaemonSet ns/pinfold\n") == deleted
 
 
 @pytest.mark.parametrize("words", [["node"], ["wait", "--namespace=ns"]])

@@ -34,7 +34,9 @@ def relocate(value, directory: Path, *, create: bool):
 def install(directory: Path, name: str, text: str) -> Path:
     """Write the default configuration and one more file, and return the path of that file."""
     (directory / "etc/config.d").mkdir(parents=True, exist_ok=True)
-    (directory / "etc/config.yaml").write_text(json.dumps(INSTALLED))
+    (directory / "manifests").mkdir(exist_ok=True)
+    sources = {"manifests": {"path": str(directory / "manifests")}}
+    (directory / "etc/config.yaml").write_text(json.dumps({**INSTALLED, "sources": sources}))
     path = directory / "etc" / name
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text)

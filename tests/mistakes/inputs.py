@@ -7,11 +7,14 @@ import shlex
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
+from importlib.resources import files
 from typing import Any
 
 import yaml
 
 from agent.config.schema import Config
+from agent.model.queue import QUEUE_LABEL
+from agent.policy.pods.known_keys import Place, list_known_keys
 from tests.docs.pages import ROOT, command_lines, fenced, marked
 
 PAGES = (
@@ -20,9 +23,9 @@ PAGES = (
     *(ROOT / "docs/reference" / name for name in ("configuration.md", "helm.md")),
     ROOT / "examples/kubernetes/README.md",
 )
-EXAMPLES = sorted((ROOT / "examples").rglob("*.yaml"))
+EXAMPLES = (*sorted((ROOT / "examples").rglob("*.yaml")), files("agent.examples") / "queues.yaml")
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
-_HERE_DOCUMENT = re.compile(r"> (\S+) <<'END'\n(.*?)^END$", re.MULTILINE | re.DOTALL)
+_HERE_DOCUMENT = re.compile(r"^([^\n]*)<<'?END'?[^\n]*\n(.*?)^END$", re.MULTILINE | re.DOTALL)
 _ECHO = re.compile(r"echo '([^']+)' > (\S+)")
 _COMMAND = re.compile(r"(?:^\s*|[|&;]\s*|\s--\s+|sudo |bin/)pinfold\s+(?=[a-z])([^|&;>#]*)")
 _SET = re.compile(r"--set(?:-string)?[ =](\S+)")
@@ -34,26 +37,49 @@ def parse(text: str) -> list[Any]:
     return []
 
 
+def _list_written_files(block: str) -> Iterator[tuple[str, str]]:
+    """Yield the path and content of what a shell block writes. The path is "" for a command's standard input."""
+    yield from ((path, text) for text, path in _ECHO.findall(block))
+    here_documents = _HERE_DOCUMENT.findall(block)
+    assert len(here_documents) == block.count("<<"), f"end each here-document with END:\n{block}"
+    for command, text in here_documents:
+        if function := re.match(r"(\w+)\(\)", command):
+            yield from _call_function(function[1], text, block)
+        else:
+            yield "".join(re.findall(r"> (\S+) $", command)), text.replace("$PWD", "/home/user")
+
+
+def _call_function(name: str, template: str, block: str) -> Iterator[tuple[str, str]]:
+    """Expand the lines such as `{ name a 1; name b 2; } > path`, for a shell function that prints a template."""
+    lines = re.findall(rf"^\{{ ({name} .*); \}} > (\S+)$", block, re.MULTILINE)
+    assert lines, f"the calls of {name} were not found:\n{block}"
+    for calls, path in lines:
+        text = ""
+        for call in calls.split(";"):
+            words = call.split()
+            text += re.sub(r"\$(\d)", lambda match, words=words: words[int(match[1])], template)
+        yield path, text
+
+
 @cache
-def written_files() -> dict[str, str]:
-    """Return the content of each file that a guide's shell commands write, by path."""
-    files = {}
-    for page in PAGES:
-        for block in fenced(page, "sh", "bash"):
-            files |= dict(_HERE_DOCUMENT.findall(block))
-            files |= {path: text for text, path in _ECHO.findall(block)}
-    return files
+def written_files() -> tuple[tuple[str, str], ...]:
+    """Return the path and content of each file that a guide's shell commands write. Guides may use the same path."""
+    return tuple(file for page in PAGES for block in fenced(page, "sh", "bash") for file in _list_written_files(block))
+
+
+@cache
+def _read_files() -> list[list[dict[str, Any]]]:
+    """Return the YAML mappings of each file or block in the guides, and of each example."""
+    texts = [text for _, text in written_files()]
+    texts += [path.read_text() for path in EXAMPLES]
+    texts += [block for page in PAGES for block in fenced(page, "yaml")]
+    return [[document for document in parse(text) if isinstance(document, dict)] for text in texts]
 
 
 @cache
 def documents() -> tuple[dict[str, Any], ...]:
     """Return each YAML mapping in the guides' blocks, files and inline code, in the examples, and in their ConfigMaps."""
-    texts = [
-        text for page in PAGES for block in fenced(page, "sh", "bash") for _, text in _HERE_DOCUMENT.findall(block)
-    ]
-    texts += [*written_files().values(), *(path.read_text() for path in EXAMPLES)]
-    texts += [block for page in PAGES for block in fenced(page, "yaml")]
-    found = [document for text in texts for document in parse(text) if isinstance(document, dict)]
+    found = [document for file in _read_files() for document in file]
     for document in list(found):
         if document.get("kind") == "ConfigMap":
             found += parse(document["data"].get("config.yaml", ""))
@@ -87,6 +113,30 @@ def workloads() -> list[dict[str, Any]]:
         and "status" not in document
         and not document["metadata"]["name"].startswith("pinfold")
     ]
+
+
+def queue_files() -> list[list[dict[str, Any]]]:
+    """Return the queue objects of each file that has a Queue."""
+    kinds = ("Queue", "PodGroup", "PriorityClass")
+    return [
+        [document for document in file if document.get("kind") in kinds]
+        for file in _read_files()
+        if any(document.get("kind") == "Queue" for document in file)
+    ]
+
+
+def pod_metadata() -> list[tuple[str, str, str]]:
+    """Return the field, key and value of each label and annotation for pinfold in a pod or in inline code."""
+    entries = []
+    for document in documents():
+        if document.get("kind") in ("Pod", "Deployment"):
+            metadata = document["spec"].get("template", document)["metadata"]
+            entries += [*metadata.get("labels", {}).items(), *metadata.get("annotations", {}).items()]
+    for page in PAGES:
+        entries += [span.replace('"', "").split(": ", 1) for span in marked(page) if ": " in span]
+    fields = {Place.LABEL: "labels", Place.ANNOTATION: "annotations"}
+    known = {key.key: fields[key.place] for key in list_known_keys(QUEUE_LABEL) if key.place in fields}
+    return list(_distinct((known[key], key, value) for key, value in entries if key in known))
 
 
 def chart_values() -> list[dict[str, Any]]:

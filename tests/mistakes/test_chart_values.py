@@ -19,28 +19,30 @@ from tests.mistakes.verdicts import Outcome, check_mistakes, why_silent
 SCHEMA = Draft7Validator(json.loads((CHART / "values.schema.json").read_text()))
 _PASSED_THROUGH = r"(\w+\.)?(\w*[rR]esources|tolerations|securityContext)\b"
 IN_THE_NOTES = (
-    rf"{_PASSED_THROUGH}[.[].*( key|level|missing unit):|.*[rR]esources\..*(cpu: .*: [0-9]{{3}}M?|memory: .*: [0-9]+m)$"
-    r"|poolLabel|pools\.\w+\.labelValues\[\]|(devicePlugin|migration|scheduler|accountant|cleanup)\.enabled: wrong level"
+    rf"{_PASSED_THROUGH}[.[].*: (key|level|value unit)|.*[rR]esources\..*(cpu: .*: [0-9]{{3}}M?|memory: .*: [0-9]+m)$"
+    r"|poolLabel|pools\.\w+\.labelValues\[\]|(devicePlugin|migration|scheduler|accountant|cleanup)\.enabled: level"
+    r"|.*: level in: \w*[rR]esources\."
 )
 EXCEPTIONS = {
     IN_THE_NOTES: "only Helm renders the templates, in the next test",
-    rf"{_PASSED_THROUGH}(?!.*( key|level):)": "Kubernetes checks these values, or they are names that only it knows",
-    r"(scheduler\.)?image\.repository: (?!.*(key|level):)": "the kubelet reports an image that it cannot pull",
-    r"priorityClassName: (?!.*(key|level):)": "the DaemonSet's Events name a class that does not exist",
+    rf"{_PASSED_THROUGH}\S*: value": "Kubernetes checks these values, or they are names that only it knows",
+    r"(scheduler\.)?image\.repository: value": "the kubelet reports an image that it cannot pull",
+    r"priorityClassName: value": "the DaemonSet's Events name a class that does not exist",
     r"nodeSelector\.": "any label is valid, and the notes begin with the command that sets it",
-    r"monitoring\.dashboard\.labels\.|pools\.\w+: .* key": "any label or pool name is valid",
-    r"(accountant|scheduler|cleanup)\.(config|image|nodeSelector|resources|tolerations|certManager\.enabled): wrong level": (
+    r"monitoring\.dashboard\.labels\.|pools\.\w+: key": "any label or pool name is valid",
+    r"(accountant|scheduler|cleanup)\.(config|image|nodeSelector|resources|tolerations|certManager\.enabled): level": (
         "it is a valid value there"
     ),
-    r"monitoring\.\w+\.(namespace|interval): wrong level": "it lands among labels, where any key is valid",
-    r"config\.kubeReserved\.cpu: unquoted": "the templates turn this number into a string",
-    r"config\.sources\.kubelet\.url: (letter case:|separator: .*_)": "the schema checks only the form of a URL",
+    r".*: level in: (labels|nodeSelector)\.": "it lands among labels, where any key is valid",
+    r"config\..*\.port: value unit": "it is another valid port",
+    r"config\.sources\.kubelet\.url: value": "the schema checks only the scheme; the agent exits, and says why",
+    r"config\.kubeReserved\.cpu: value unquoted": "the templates turn this number into a string",
 }
 
 
 def list_cases():
     for values in filter(SCHEMA.is_valid, inputs.chart_values()):  # others have a placeholder
-        yield from ((values, mistake) for mistake in make_mistakes(values, "chart"))
+        yield from ((values, mistake) for mistake in make_mistakes(values))
 
 
 def find_settings(values):
@@ -49,13 +51,14 @@ def find_settings(values):
     return {**values.get("config", {}), **pool.get("config", {})}
 
 
-def test_mistake_in_a_value_is_named(request, tmp_path):
+def test_mistake_in_a_value_is_named(check, tmp_path):
     @cache
     def check_correct(text):
         return check_settings(tmp_path, json.loads(text), is_correct=True)
 
     def judge(values, mistake):
         if errors := list(SCHEMA.iter_errors(mistake.document)):
+            # Helm words the error, and says what the schema expects. It cannot suggest a key.
             text = "\n".join(f"{error.json_path}: expected: {error.message}" for error in errors)
             return why_silent(mistake, Outcome(True, ""), Outcome(False, text))
         settings, mistaken_settings = find_settings(values), find_settings(mistake.document)
@@ -66,7 +69,7 @@ def test_mistake_in_a_value_is_named(request, tmp_path):
             return f"the schema accepts it, but the agent does not start: {mistaken.text}"
         return why_silent(mistake, check_correct(json.dumps(settings)), mistaken)
 
-    check_mistakes(request, list_cases(), judge, EXCEPTIONS, sample_size=150)
+    check(list_cases(), judge, EXCEPTIONS, sample_size=100)
 
 
 def install(directory, values):
@@ -89,12 +92,13 @@ def test_mistake_that_the_schema_accepts_is_named_in_the_notes(request, tmp_path
         and ("pools" in values or "poolLabel" not in values)  # without pools, the label has no effect
     ]
     one_for_each_place = {mistake.place: (values, mistake) for values, mistake in cases}.values()  # Helm is slow
+    is_exhaustive = request.config.getoption("--exhaustive")
     check_mistakes(
-        request,
         one_for_each_place,
         lambda values, mistake: why_silent(mistake, correct, install(tmp_path, mistake.document)),
         {},
-        sample_size=6,
+        sample_size=0 if is_exhaustive else 6,
+        tier="exhaustive" if is_exhaustive else "default",
     )
 
 

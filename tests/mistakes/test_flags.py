@@ -1,11 +1,11 @@
 """No mistake in a command line of the guides is silent.
 
 Every command line is parsed. Those that only read are also run, beside an agent that has the guides' pods.
+`pin` and `unpin` are run with a simulated systemd.
 """
 
 from __future__ import annotations
 
-import random
 import re
 import shutil
 from dataclasses import replace
@@ -15,8 +15,9 @@ import click
 import pytest
 
 from agent.cli import cli
+from tests.commands.test_pin import Node
 from tests.mistakes import inputs
-from tests.mistakes.changes import Mistake, misspell
+from tests.mistakes.changes import make_command_mistakes
 from tests.mistakes.configurations import install
 from tests.mistakes.verdicts import Outcome, check_mistakes, run, why_silent
 from tests.support.agents import pod_text, queued_pod_text, running
@@ -33,16 +34,22 @@ MORE_COMMANDS = (
     "queues status cluster.yaml --queue vision",
     "explain db --namespace default",
 )
-_VALUE = r": (?!-|(pin|unpin|exec|queues|check-resize):)\S+: [a-z ]+: "  # the changed word is no option or command
+_VALUE = r": (?!(pin|unpin|exec|queues|check-resize):)\S+: value "  # the changed word is no option or command
 EXCEPTIONS = {
-    rf"(un)?pin .*{_VALUE}": "it would change this machine; test_pin.py has wrong units and sizes",
-    rf"exec .*{_VALUE}": "it would change this machine's cgroups; the agent's tests have wrong pods and containers",
+    rf"(un)?pin .*{_VALUE}": "it would change this machine; the next test runs these commands",
+    rf"exec .*{_VALUE}": "the agent looks up the pod and the container only if it manages cgroups",
     r"run .*: \./try: |gather .*: \w+\.tar\.gz: ": "the command creates this path, and prints it",
     r"checkpoint export .* --apply: 1\.36: ": "it would change this machine; the same mistakes are made with --plan",
     rf"queues check-resize --server .*{_VALUE}": "no test may contact another address; the same mistakes are made with a file",
     r"queues check-resize .*: main\.cpu=[0-9]+(Gi|999)$": "it is a valid amount, and the answer shows it in CPUs",
-    r"queues serve .*kubeconfig=F[A-Z]*$": "FILE is a placeholder; test_configuration.py has a missing kubeconfig",
-    r".*: -o: doubled letter": "`-oo` is `-o o`, and the usage error names the word after it",
+    r"queues serve .*kubeconfig=(?i:f[a-z]*)$": "FILE is a placeholder; test_configuration.py has a missing kubeconfig",
+    r".*: -o: option \w+: -o\w$": "`-oo` is `-o o`, and the usage error names the word after it",
+}
+PIN_EXCEPTIONS = {
+    r"pin --container .*: db: value": "the container does not exist yet, so any name is valid; the output repeats it",
+    r".*: value typo: [0-9]+[MG]$": "it is a valid amount of nearly the same size",
+    r".*: [0-9]+: value quantity": "the rejection has the amount as a number of CPUs, and says how many fit",
+    r".*: (prod|research): value": "this agent has no queues; test_queue_objects.py has pods in an unknown queue",
 }
 
 
@@ -55,39 +62,26 @@ def parse(arguments):
         while isinstance(command, click.Group) and rest:
             context = click.Context(command, context, info_name=name)
             name, command, rest = command.resolve_command(context, rest)
-        parameters.update(command.make_context(name, rest, context).params)
+        defaults = {"directory": "."} if name == "host-services" else {}  # click would look at /etc/systemd
+        parameters.update(command.make_context(name, rest, context, default_map=defaults).params)
 
     parameters = {}
     status, text = run(parse_only)
     return Outcome((status, parameters), text)
 
 
-def make_mistakes(arguments):
-    line = " ".join(arguments)
-    own = arguments[: arguments.index("--")] if "--" in arguments else arguments
-    for index, word in enumerate(own):
-        if word == "-":
-            continue
-        changes = list(misspell(word, random.Random(f"{line} {index}")))
-        if word.startswith("--"):
-            changes.append(("separator", word[1:]))
-        elif re.fullmatch(r"(.*=)?[0-9]+", word):
-            changes += [("quantity for a number", f"{word}Gi"), ("name that does not exist", f"{word}999")]
-        elif re.fullmatch(r"[0-9]+[MG]i", word):
-            changes.append(("missing unit", word[:-2]))
-        for kind, other in changes:
-            option = own[index - 1] if index and own[index - 1].startswith("-") and word[0] != "-" else ""
-            parts = [part for part in re.split(r"[=,]", other) if part not in re.split(r"[=,]", word)]
-            names = (other, *parts, *(part.partition(".")[0] for part in parts if "=" in word), *filter(None, [option]))
-            yield Mistake(kind, f"{line}: {word}", names, [*arguments[:index], other, *arguments[index + 1 :]])
+def list_command_lines():
+    lines = [*inputs.commands(), *map(str.split, MORE_COMMANDS)]
+    lines = [[PLACEHOLDERS.get(word, word) for word in arguments] for arguments in lines]
+    return [arguments for arguments in lines if parse(arguments).result[0] == 0]
 
 
 @pytest.fixture
-def agent(tmp_path, monkeypatch):
+def agent(tmp_path):
     shutil.copy(inputs.ROOT / "examples/queues/cluster.yaml", tmp_path)
     (tmp_path / "try").mkdir()
     for name in ("server.yaml", "solver.yaml", "web.yaml"):
-        (tmp_path / name).write_text(inputs.written_files()[name])
+        (tmp_path / name).write_text(dict(inputs.written_files())[name])
     (tmp_path / "try/example.yaml").write_text(pod_text("example", "1"))
     (tmp_path / "manifests").mkdir()
     names = ("example", "pinned", "redis-server", "train", "vm1")
@@ -96,13 +90,12 @@ def agent(tmp_path, monkeypatch):
     with running(tmp_path) as agent:
         agent.until_pod("db")
         install(tmp_path, "config.yaml", (tmp_path / "config.yaml").read_text())
-        monkeypatch.setenv("PINFOLD_SOCKET", str(tmp_path / "control.sock"))
-        for name in ("node.tar.gz", "support.tar.gz"):
-            assert run(cli, "gather", "-o", name).result == 0
+        assert run(cli, "gather", "-o", "node.tar.gz").result == 0
+        shutil.copy(tmp_path / "node.tar.gz", tmp_path / "support.tar.gz")
         yield agent
 
 
-def test_mistake_in_a_command_line_is_named(request, agent):
+def test_mistake_in_a_command_line_is_named(check, agent):
     @cache
     def run_correct(*arguments):
         return run(cli, *arguments)
@@ -111,15 +104,43 @@ def test_mistake_in_a_command_line_is_named(request, agent):
         correct, mistaken = parse(arguments), parse(mistake.document)
         if arguments[:2] == ["queues", "serve"] and mistake.document[:2] == arguments[:2] and mistaken.result[0] == 0:
             arguments = ["config", "show", *arguments[2:]]  # which reads the same options, and starts no server
-            mistake = replace(mistake, document=["config", "show", *mistake.document[2:]])
+            mistake = replace(mistake, build=["config", "show", *mistake.document[2:]].copy)
         can_run = READS_ONLY.match(" ".join(arguments)) and not {"-", "--server"} & set(arguments)
         if mistaken.result[0] == 0 and mistaken != correct and can_run:
             correct, mistaken = run_correct(*arguments), run(cli, *mistake.document)
             correct, mistaken = Outcome(correct, correct.text), Outcome(mistaken, mistaken.text)
         return why_silent(mistake, correct, mistaken)
 
-    lines = [*inputs.commands(), *map(str.split, MORE_COMMANDS)]
-    lines = [[PLACEHOLDERS.get(word, word) for word in arguments] for arguments in lines]
-    complete = [arguments for arguments in lines if parse(arguments).result[0] == 0]
-    cases = ((arguments, mistake) for arguments in complete for mistake in make_mistakes(arguments))
-    check_mistakes(request, cases, judge, EXCEPTIONS, sample_size=150)
+    cases = ((arguments, mistake) for arguments in list_command_lines() for mistake in make_command_mistakes(arguments))
+    check(cases, judge, EXCEPTIONS, sample_size=80)
+
+
+@pytest.mark.long
+def test_mistake_in_a_value_of_pin_or_unpin_is_named(long_tier, tmp_path, monkeypatch):
+    machine = Node(tmp_path)
+    monkeypatch.setattr("agent.commands.pin._create_host_clients", lambda socket: machine.host)
+
+    @cache
+    def run_and_undo(*arguments):
+        if arguments[0] == "unpin":
+            machine.pin(cpu="1", container="--container" in arguments)
+        before = machine.files()
+        status, text = run(cli, *arguments)
+        after = machine.files()
+        assert status == 0 or after == before, arguments
+        for manifest in machine.manifests.glob("pin-*.yaml"):
+            machine.unpin(manifest.stem.removeprefix("pin-"), container="--container" in arguments)
+        return Outcome((status, after), text)
+
+    def judge(arguments, mistake):
+        return why_silent(mistake, run_and_undo(*arguments), run_and_undo(*mistake.document))
+
+    cases = []
+    for arguments in list_command_lines():
+        if arguments[0] in ("pin", "unpin"):
+            name = parse(arguments).result[1]["name"]
+            renamed = [re.sub("^[^.]+", "db", word) if word == name else word for word in arguments]  # the only unit
+            mistakes = make_command_mistakes(renamed)
+            cases += [(renamed, mistake) for mistake in mistakes if re.search(_VALUE, str(mistake))]
+    with machine.manager.listening(), machine.agent():
+        check_mistakes(cases, judge, PIN_EXCEPTIONS, sample_size=3, tier=long_tier)

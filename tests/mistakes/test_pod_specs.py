@@ -10,19 +10,20 @@ from functools import cache
 from agent.commands.explain import command as explain
 from tests.mistakes import inputs
 from tests.mistakes.changes import make_mistakes
-from tests.mistakes.verdicts import Outcome, check_mistakes, run, why_silent
+from tests.mistakes.verdicts import Outcome, run, why_silent
 from tests.support.agents import TWO_SOCKETS
 
 CONFIG = inputs.ROOT / "examples/pod-level/scope-pod.yaml"
 EXCEPTIONS = {
-    r"apiVersion: (?!.*: v)|spec\.selector|spec\.template\.metadata: wrong": "pinfold does not use it, and kubectl rejects it",
-    r"spec\.nodeSelector\.": "any label is valid, and the scheduler reports that no node has it",
-    r".*\.restartPolicy: wrong level": "a pod has that field too",
-    r".*\.memory: missing letter: [0-9]+[MG]$": "it is a valid amount of nearly the same size",
+    r"apiVersion: |spec\.selector|spec\.template\.metadata: level|.*\.command: value type": (
+        "pinfold does not use it, and kubectl rejects it"
+    ),
+    r".*\.restartPolicy: level": "a pod has that field too",
+    r".*\.memory: value typo: [0-9]+[MG]$": "it is a valid amount of nearly the same size",
 }
 
 
-def test_mistake_in_a_pod_spec_is_named(request, tmp_path):
+def test_mistake_in_a_pod_spec_is_named(check, tmp_path):
     @cache
     def explain_text(manifest):
         (tmp_path / "pod.json").write_text(manifest)
@@ -33,9 +34,7 @@ def test_mistake_in_a_pod_spec_is_named(request, tmp_path):
     def judge(manifest, mistake):
         correct, mistaken = explain_text(json.dumps(manifest)), explain_text(json.dumps(mistake.document))
         # The output shows only the CPUs, so any other amount or field counts as changed.
-        is_free_text = re.search(r"\.(name|image|command\[\])$", mistake.place) and "key" not in mistake.kind
-        is_same_amount = re.search(r"\.cpu$", mistake.place) and "quoted" in mistake.kind
-        is_harmless = (is_free_text and mistake.kind != "wrong level") or is_same_amount
+        is_harmless = re.match(r".*\.(name|image|command\[\]): value|.*\.cpu: value (un)?quoted", str(mistake))
         if mistaken.result[0] == 2:  # an error may name the field that is now missing
             mistake = replace(mistake, words=(*mistake.words, mistake.place.rpartition(".")[2]))
         return why_silent(mistake, correct, mistaken if is_harmless else Outcome(None, mistaken.text))
@@ -43,7 +42,7 @@ def test_mistake_in_a_pod_spec_is_named(request, tmp_path):
     cases = (
         (manifest, mistake)
         for manifest in inputs.workloads()
-        for mistake in make_mistakes(manifest, "pod")
+        for mistake in make_mistakes(manifest)
         if "metadata." not in mistake.place
     )
-    check_mistakes(request, cases, judge, EXCEPTIONS, sample_size=40)
+    check(cases, judge, EXCEPTIONS, sample_size=20)

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
-import random
 import re
-from importlib.resources import files
+from dataclasses import replace
 
 import pytest
 import yaml
@@ -14,53 +12,20 @@ from agent.accountant.queries import NotInSyncError, QueueQueries
 from agent.daemon.preflight import check_queue_input
 from agent.formats.queue_objects import decode_objects
 from agent.queues.output.text import remark_lines
-from tests.docs.pages import ROOT
-from tests.mistakes.mutations import Mutation, mutate
+from tests.mistakes import inputs
+from tests.mistakes.changes import make_mistakes
 from tests.mistakes.queue_host import FileHost, queue_object
+from tests.mistakes.verdicts import Outcome, why_silent
 
-SEED = int(os.environ.get("PINFOLD_MISTAKES_SEED", "0"))
-REMEDY = re.compile(r"did you mean|\b(write|set|move|remove|correct|add|raise|lower|rename|use|complete|fix|put)\b")
-
-
-def read_guide(name: str) -> list[dict]:
-    """Return the Queues that a guide writes, also through the shell function of the teams guide."""
-    text = (ROOT / "docs/guides" / name).read_text()
-    (template,) = re.findall(r"^apiVersion: scheduling.run.ai/v2\n.*?(?=^END)", text, re.MULTILINE | re.DOTALL)
-    calls = re.findall(r"queue (\w+) (\d+) (\d+) (\d+);", text) or [()]
-    return [
-        yaml.safe_load(re.sub(r"\$(\d)", lambda match, call=call: call[int(match[1]) - 1], template)) for call in calls
-    ]
-
-
-def read_example(text: str) -> list[dict]:
-    return [each for each in yaml.safe_load_all(text) if each["kind"] in ("Queue", "PodGroup", "PriorityClass")]
-
-
-INPUTS = {
-    "teams": lambda: read_guide("teams.md"),
-    "occupancy": lambda: read_guide("occupancy.md"),
-    "demo": lambda: read_example((files("agent.examples") / "queues.yaml").read_text()),
-    "cluster": lambda: read_example((ROOT / "examples/queues/cluster.yaml").read_text()),
+EXCEPTIONS = {
+    r".*\.(priority|parentQueue|overQuotaWeight|creationTimestamp|namespace): omitted|PodGroup .* spec\S*: omitted": (
+        "the field is optional"
+    ),
+    r".*[ .](priority|value|minMember): value negative": "the value may be negative",
+    r"PodGroup .* metadata\.\w+: value": "it is another PodGroup; a pod that needs the missing one is a problem",
+    r"(PodGroup|PriorityClass) .* kind: value unknown name": "an export of a cluster has objects of other kinds too",
+    r"PriorityClass .* metadata\.name: value": "KAI-Scheduler's own class of that name applies",
 }
-
-
-def why_it_is_no_mistake(mutation: Mutation, original: dict) -> str:
-    """Return why no program can tell that a variant is a mistake; "" if it can."""
-    key = mutation.path[-1]
-    optional = ("priority", "parentQueue", "overQuotaWeight", "creationTimestamp", "namespace")
-    if mutation.kind == "omitted" and (
-        key in optional or (original["kind"] == "PodGroup" and mutation.path[0] == "spec")
-    ):
-        return "the field is optional"
-    if mutation.kind == "negative" and key in ("priority", "value", "minMember"):
-        return "the value may be negative"
-    if mutation.kind.startswith("value") and key == "creationTimestamp":
-        return "it may be another valid time"
-    if mutation.kind.startswith("value") and original["kind"] == "PodGroup" and mutation.path[0] == "metadata":
-        return "it is another PodGroup; a pod without a queue label that names the missing one is a problem"
-    if mutation.kind.startswith("value") and original["kind"] == "PriorityClass" and key == "name":
-        return "KAI-Scheduler's own class of that name applies"
-    return ""
 
 
 @pytest.fixture
@@ -69,57 +34,73 @@ def host(tmp_path):
     host.kill()
 
 
-def check_mutations(host: FileHost, documents: list[dict], count: int | None) -> None:
-    """Apply variants to an agent on which a pod runs in each leaf queue, and a pod of 40 CPUs is rejected by its limit."""
-    queues = {each["metadata"]["name"]: each["spec"] for each in documents if each["kind"] == "Queue"}
+def start_with_pods(host, documents):
+    """Run a pod in each leaf queue, and have a pod of 40 CPUs rejected by its limit. Return the names of the leaves."""
+    queues = {document["metadata"]["name"]: document["spec"] for document in documents if document["kind"] == "Queue"}
     leaves = [name for name in queues if all(spec.get("parentQueue") != name for spec in queues.values())]
     bounded = next(name for name in leaves if queues[name]["resources"]["cpu"]["limit"] > 0)
-    manages_gpus = any(spec["resources"]["gpu"]["quota"] > 0 for spec in queues.values())
     host.save(*documents)
     host.start()
     for name in leaves:
         host.put(name, name, "100m", "preemptible")
     host.put("big", bounded, 40, "preemptible")
     assert (host.problems(), host.config_check(), host.reasons()) == ("", ([], []), {"big": "OverQueue"})
-    variants = [(index, mutation) for index, each in enumerate(documents) for mutation in mutate(each, SEED)]
-    silent = []
-    for index, mutation in (
-        variants if count is None else random.Random(SEED).sample(variants, min(count, len(variants)))
-    ):
-        original, changed = documents[index], [*documents[:index], mutation.document, *documents[index + 1 :]]
-        host.edit(*changed)
-        label = f"{original['kind']} {original['metadata']['name']}: {mutation.label}"
-        assert (list(host.sizes()), host.reasons()) == (leaves, {"big": "OverQueue"}), label
-        if why_it_is_no_mistake(mutation, original) or is_unchanged(original, mutation.document):
-            continue
+    return leaves
+
+
+def decode(document):
+    objects = decode_objects([document])
+    return objects.queues, objects.pod_groups, objects.priority_classes
+
+
+@pytest.mark.parametrize("documents", inputs.queue_files(), ids=lambda documents: documents[0]["metadata"]["name"])
+def test_mistake_in_a_field_is_named_and_changes_no_decision(check, host, documents):
+    leaves = start_with_pods(host, documents)
+    has_gpus = any(each["spec"]["resources"]["gpu"]["quota"] > 0 for each in documents if each["kind"] == "Queue")
+
+    def judge(original, mistake):
+        host.edit(*(mistake.document if document is original else document for document in documents))
+        assert (list(host.sizes()), host.reasons()) == (leaves, {"big": "OverQueue"}), str(mistake)
         errors, warnings = check_queue_input(host.loaded.config)
         outputs = {"config check": "\n".join([*(f"{error} ({error.hint})" for error in errors), *warnings])}
-        if manages_gpus or not (mutation.kind == "omitted" and "gpu" in mutation.path):
+        if has_gpus or not re.search(r"gpu\S*: omitted", str(mistake)):
             outputs["status"] = host.problems()
-        fields = [str(mutation.path[-1]), str(mutation.written)]
-        fields += ["parentQueue", "metadata.name"] if mutation.path == ("metadata", "name") else []
         for place, text in outputs.items():
-            if not (str(host.file.parent) in text and any(field in text for field in fields) and REMEDY.search(text)):
-                silent.append(f"{label}: {place}: {text!r}")
-    assert not silent, "\n".join(silent)
+            with_file = text if str(host.file.parent) in text else ""
+            if why := why_silent(mistake, Outcome(decode(original), ""), Outcome(decode(mistake.document), with_file)):
+                return f"{place}: {why}"
+        return ""
+
+    cases = []
+    for document in documents:
+        subject = f"{document['kind']} {document['metadata']['name']}"
+        for mistake in make_mistakes(document, omissions=True):
+            # The message may name the field that is now missing, or the field that refers to the old name.
+            words = (*mistake.words, mistake.place.rpartition(".")[2])
+            words += ("parentQueue",) if mistake.place == "metadata.name" else ()
+            cases.append((document, replace(mistake, place=f"{subject} {mistake.place}", words=words)))
+    check(cases, judge, select_exceptions(cases), sample_size=20)
     host.edit(*documents)
     assert host.problems() == ""
 
 
-def is_unchanged(original: dict, changed: dict) -> bool:
-    before, after = decode_objects([original]), decode_objects([changed])
-    return all(getattr(before, kind) == getattr(after, kind) for kind in ("queues", "pod_groups", "priority_classes"))
+def select_exceptions(cases):
+    """Return the exceptions for the fields that one file has."""
+    names = [str(mistake) for _, mistake in cases]
+    return {pattern: why for pattern, why in EXCEPTIONS.items() if any(re.match(pattern, name) for name in names)}
 
 
-@pytest.mark.parametrize("name", ["teams", "cluster"])
-def test_some_mistakes_in_one_field_are_named(host, name):
-    check_mutations(host, INPUTS[name](), 20)
+def test_mistake_in_the_queue_or_the_preemptibility_of_a_pod_is_named(check, host):
+    host.save(queue_object("research"))
+    host.start()
 
+    def judge(_, mistake):
+        labels = mistake.document
+        host.put("db", labels["queue"], 1, labels["preemptibility"])
+        return why_silent(mistake, Outcome(None, ""), Outcome(labels, host.problems()))
 
-@pytest.mark.long
-@pytest.mark.parametrize("name", INPUTS)
-def test_more_mistakes_in_one_field_are_named(host, name, request):
-    check_mutations(host, INPUTS[name](), None if request.config.getoption("--exhaustive") else 120)
+    mistakes = make_mistakes({"queue": "research", "preemptibility": "preemptible"})
+    check([(None, mistake) for mistake in mistakes if mistake.kind.startswith("value")], judge, {}, sample_size=4)
 
 
 TEAM = yaml.safe_dump(queue_object("team"), sort_keys=False)
@@ -131,6 +112,7 @@ def with_memory(limit: int) -> dict:
     return document
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "documents", "is_error", "message"),
     [

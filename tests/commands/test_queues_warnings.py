@@ -1,4 +1,4 @@
-"""`pinfold queues` names the mistakes in its files."""
+"""`pinfold queues` names the mistakes in its files and options."""
 
 from __future__ import annotations
 
@@ -21,3 +21,20 @@ def test_warnings_name_the_file_and_keep_the_exit_status(tmp_path, capsys):
     assert "teams.json: Queue small: spec.resources.cpu.quota: 12 is in millicores" in output
     assert "teams.json: Queue lost of scheduling.run.io/v2 is ignored" in output
     assert "more.yaml.txt: is not read" in output
+
+
+@pytest.mark.parametrize(
+    ("options", "warning"),
+    [
+        (["--queue", "team"], ""),
+        (["--queue", "team", "--order"], "warning: --order has no effect with --queue; use one of them\n"),
+        (["--token-file", "token"], "warning: the certificate and token options have no effect without --server\n"),
+    ],
+)
+def test_option_without_effect_gets_a_warning(tmp_path, monkeypatch, capsys, options, warning):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "teams.json").write_text(json.dumps(queue_object("team")))
+    (tmp_path / "token").write_text("secret")
+    with pytest.raises(SystemExit) as ended:
+        main(["queues", "status", "teams.json", "--total", "cpu=8", *options])
+    assert (ended.value.code, capsys.readouterr().err) == (0, warning)

@@ -87,7 +87,7 @@ def find_ignored_keys(document: Mapping[str, object], kind: str, name: str) -> I
     """
     is_strict = kind == "Queue" and not _is_exported(document)
     for path in _list_unknown_paths(document, _SCHEMAS[kind], ()):
-        places = _find_intended_paths(kind, path, 0.6 if is_strict else 0.8)
+        places = _find_intended_paths(kind, path, 0.6 if is_strict else 0.75)  # one wrong letter in `spec`
         lacking = [place for place in places if _value_at(document, place) is None]
         has_similar_sibling = any(place[:-1] == path[:-1] for place in places)
         is_worth_a_note = path[0] == "spec" and (kind == "Queue" or has_similar_sibling)

@@ -38,3 +38,11 @@ def test_option_without_effect_gets_a_warning(tmp_path, monkeypatch, capsys, opt
     with pytest.raises(SystemExit) as ended:
         main(["queues", "status", "teams.json", "--total", "cpu=8", *options])
     assert (ended.value.code, capsys.readouterr().err) == (0, warning)
+
+
+def test_pod_group_with_one_wrong_letter_in_spec_gets_a_warning(tmp_path, capsys):
+    group = {"apiVersion": "scheduling.run.ai/v2alpha2", "kind": "PodGroup", "metadata": {"name": "a"}, "spac": {}}
+    (tmp_path / "teams.json").write_text(json.dumps(queue_object("team")) + json.dumps(group))
+    with pytest.raises(SystemExit):
+        main(["queues", "status", str(tmp_path), "--total", "cpu=8"])
+    assert "spac is not a PodGroup field; did you mean spec?" in "".join(capsys.readouterr())

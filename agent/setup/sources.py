@@ -9,10 +9,11 @@ import os
 import socket
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from http import HTTPStatus
 from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 from agent.config.kubelet.locate import locate_kubelet
 from agent.config.load import ConfigError
@@ -233,18 +234,25 @@ def probe_sources(
             ),
         )
     if apiserver is not None:
-        from agent.kube.client import HTTPClient
-        from agent.kube.sources.apiserver import MAX_PAGE_BYTES, PATH
+        yield "apiserver", _call_and_return_error(lambda: _probe_apiserver(config, apiserver, environment))
 
-        query = {"fieldSelector": f"spec.nodeName={node_name(config, environment)}", "limit": "1"}
-        yield (
-            "apiserver",
-            _call_and_return_error(
-                lambda: HTTPClient(_apiserver_connection_settings(apiserver, environment)).get(
-                    PATH, query, limit=MAX_PAGE_BYTES
-                )
-            ),
-        )
+
+def _probe_apiserver(config: Config, section: APIServerSourceSection, environment: Mapping[str, str]) -> None:
+    """Raise AgentError if the pods cannot be listed, or if the Node does not exist, which only makes the list empty."""
+    from agent.kube.client import HTTPClient, StatusError
+    from agent.kube.sources.apiserver import MAX_PAGE_BYTES, PATH
+
+    server = HTTPClient(_apiserver_connection_settings(section, environment))
+    name = node_name(config, environment)
+    server.get(PATH, {"fieldSelector": f"spec.nodeName={name}", "limit": "1"}, limit=MAX_PAGE_BYTES)
+    try:
+        server.get(f"/api/v1/nodes/{quote(name)}", limit=MAX_PAGE_BYTES)
+    except StatusError as error:
+        if error.status == HTTPStatus.NOT_FOUND:  # the account need not be allowed to read Nodes
+            raise AgentError(
+                f"the cluster has no Node {name}, so the agent finds no pods",
+                hint="set node.name to this node's name in `kubectl get nodes`, or wait until the kubelet has registered it",
+            ) from error
 
 
 def _call_and_return_error(request: Callable[[], object]) -> AgentError | None:

@@ -71,3 +71,15 @@ def test_token_is_not_sent_to_an_address_of_another_machine():
         config, config.sources.kubelet, {"NODE_IPS": "203.0.113.7,127.0.0.1"}
     )
     assert found.local_addresses == ("127.0.0.1",)
+
+
+@pytest.mark.parametrize(("node_status", "is_reported"), [(200, False), (403, False), (404, True)])
+def test_node_name_that_the_cluster_does_not_have_is_reported(node_status, is_reported):
+    def answer(asked, to):
+        to.json(pod_list(), node_status if asked.path == "/api/v1/nodes/wroker-1" else 200)
+
+    with served(answer) as server:
+        config = Config.model_validate({"node": {"name": "wroker-1"}, "sources": {"apiserver": {"url": server.url}}})
+        ((_, fault),) = probe_sources(config, {})
+    assert (fault is not None) == is_reported
+    assert not is_reported or ("no Node wroker-1" in str(fault) and "set node.name" in fault.hint)

@@ -75,7 +75,9 @@ def test_cleanup_removes_only_pinfold_state_and_reports(cleanup, state):
     status, output, writes = cleanup(objects, "node")
     assert status == 0
     removed_files = [line for line in output.splitlines() if line.startswith(f"removed: {state}")]
-    assert sorted(removed_files) == [f"removed: {state / name}" for name in ("mode", "pinfold_state", "queue_rejections")]
+    assert sorted(removed_files) == [
+        f"removed: {state / name}" for name in ("mode", "pinfold_state", "queue_rejections")
+    ]
     assert writes == [
         ("DELETE", TOPOLOGY, {}),
         ("PATCH", "/api/v1/namespaces/ns/pods/ours", {"metadata": {"annotations": {PLACEMENT: None}}}),

@@ -238,7 +238,9 @@ def test_pods_are_kept_while_manifest_file_system_hangs(
 ) -> None:
     (tmp_path / "manifests").mkdir()
     (tmp_path / "manifests" / "a.yaml").write_text(pod_text("a", "2"))
-    monkeypatch.setattr("agent.daemon.observe.ManifestDirectory", lambda path: HangingManifests(path, disk))
+    monkeypatch.setattr(
+        "agent.daemon.observe.ManifestDirectory", lambda path, queue_label: HangingManifests(path, disk)
+    )
     inbox, options = Inbox(), LoopOptions(manifests=tmp_path / "manifests")
     with (
         started(tmp_path / "state", rules(options=options), calls=BoundedCalls(SOON, inbox.notify)) as state_manager,

@@ -22,7 +22,17 @@ amounts = st.builds(
 names = st.from_regex(r"[a-z]{1,8}", fullmatch=True)
 gpu_memory = st.none() | st.builds(GPUMemory, st.integers(1, 16), st.integers(1, 2**40))
 pods = st.builds(
-    ReportedPod, names, names, names, names, st.none() | st.booleans(), amounts, amounts, gpu_memory, actual=st.none()
+    ReportedPod,
+    names,
+    names,
+    names,
+    names,
+    st.none() | st.booleans(),
+    amounts,
+    amounts,
+    gpu_memory,
+    actual=st.none(),
+    needs_mark=st.just(False),
 )
 stamps = st.tuples(st.builds(Epoch, st.integers(0, 2**40), st.just("ab" * 8)), st.integers(0, 2**60))
 reports = st.builds(

@@ -40,10 +40,10 @@ def configure(host: Host, *, is_first: bool) -> Iterator[str]:
     had_unit = os.path.lexists(host.path(COPIES[UNIT])) and read_link(host.path(COPIES[UNIT])) != os.devnull
     was_in_use = had_unit and (bool(host.list_enablement_links()) or host.is_active(UNIT))
     yield from _take_over(host)
+    host.reload_systemd()  # first, because the unit may name the configuration file
     config, is_valid = read_config(find_config_file(host), {"node.root": str(host.root)})
-    if is_valid:
-        add_holds(host, Path(config.state.directory))
-    host.reload_systemd()
+    if is_valid and add_holds(host, Path(config.state.directory)):
+        host.reload_systemd()
     kubelet = locate_kubelet(config)
     if is_first and not was_in_use:  # an agent that has run without a configuration file keeps the defaults
         _install_config(host, kubelet)

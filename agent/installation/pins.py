@@ -44,14 +44,17 @@ def delete_pin_files(host: Host, manifests: Path, parent: PurePosixPath) -> Iter
             yield from deletions([directory / f"{stem}.slice.d/50-CPUWeight.conf"], prune=2)
 
 
-def add_holds(host: Host, state_directory: Path) -> None:
-    """Update the drop-ins of releases before 0.5.0, which let an evicted service start. Raises OSError."""
+def add_holds(host: Host, state_directory: Path) -> bool:
+    """Update the drop-ins of releases before 0.5.0, and return whether there were any. Raises OSError."""
+    is_changed = False
     for service in list_pinned_services(host.path(UNIT_DIRECTORY)):
         path = host.path(UNIT_DIRECTORY) / drop_in_path(service)
         slice_name = read_drop_in_slice(path)
         if slice_name and read_text(path) == format_drop_in(slice_name, ""):  # otherwise it is current, or edited
             hold = hold_path(state_directory, uid_of_workload_slice(slice_name))
             replace_file(FileOps(), path, format_drop_in(slice_name, str(hold)).encode(), 0o644)
+            is_changed = True
+    return is_changed
 
 
 def _written_by_pin(directory: Path, pattern: str) -> list[Path]:

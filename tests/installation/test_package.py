@@ -12,6 +12,7 @@ from agent.installation.host import PACKAGED_UNIT
 from agent.installation.package import configure
 from agent.model.cpuset import CPUSet
 from agent.node.doctor import Severity, check_reserved_cpus
+from agent.node.services import format_drop_in
 from tests.installation.hosts import ENABLEMENT, FakeHost
 from tests.support.agents import TWO_SOCKETS
 from tests.support.files import copy_fixture
@@ -188,3 +189,20 @@ def test_upgrade_adds_the_hold_to_the_drop_ins_of_earlier_pins(tmp_path: Path) -
     list(configure(host, is_first=False))
     added = set(path.read_text().splitlines()) ^ set(stored.read_text().splitlines())
     assert added == {"[Unit]", "AssertPathExists=!/var/lib/pinfold/evicted/pin.db"}
+
+
+def test_configuration_is_found_through_the_unit_as_it_is_after_the_upgrade(host, monkeypatch) -> None:
+    host.write("/srv/new.yaml", "state: {directory: /srv/state}")
+    path = host.write("/etc/systemd/system/db.service.d/zz-pinfold.conf", format_drop_in("pinfold-pin.db.slice", ""))
+    reloads = []  # the drop-in at each reload
+    read_property = FakeHost.unit_property
+
+    def read_loaded_property(self, unit, name):
+        if name == "ExecStart" and reloads:
+            return "pinfold run --config /srv/new.yaml"
+        return read_property(self, unit, name)
+
+    monkeypatch.setattr(FakeHost, "reload_systemd", lambda self: reloads.append(path.read_text()))
+    monkeypatch.setattr(FakeHost, "unit_property", read_loaded_property)
+    install(host, is_first=False)
+    assert "AssertPathExists=!/srv/state/evicted/pin.db" in reloads[-1]

@@ -242,7 +242,8 @@ def pin_workload(
     if before is None and _fetch_pod_status(clients, pod) is not None:
         _check_manifest_is_readable(path)
     limits = {**(before.containers[0].resources.limits if before else {}), **resource_limits}
-    pins_memory = clients.agent.call("status", {})["policy"]["memoryManagerPolicy"] == "Static"
+    node_before = clients.agent.call("status", {})
+    pins_memory = node_before["policy"]["memoryManagerPolicy"] == "Static"
     _check_required_resources(limits, pins_memory=pins_memory)
     if MEMORY in limits and limits[MEMORY].number <= 0:
         raise BadInputError(f"{path} has a memory limit of {limits[MEMORY]}", hint="pass --memory, or correct the file")
@@ -261,7 +262,8 @@ def pin_workload(
     needs_preview = is_new or queue or MEMORY in resource_limits
     preview = clients.agent.call("explain", {"manifest": text})["pods"][0]["json"] if needs_preview else {}
     if is_new and not preview["admitted"] and not preview.get("queue", {}).get("victims"):
-        raise PinRejectedError(f"pod default/{pod} does not fit: {preview['message']}", hint=preview["hint"] or None)
+        hint = "; ".join(filter(None, (preview["hint"], preview.get("queue", {}).get("noReclaim"))))
+        raise PinRejectedError(f"pod default/{pod} does not fit: {preview['message']}", hint=hint or None)
     may_fit = not is_admitted or holders or preview.get("admitted", True)  # otherwise the page cache would go in vain
     if MEMORY in limits and may_fit and answer.get("preparesMemory"):
         _wait_for_agent(clients, pod, "pin-memory", {"pod": pod, "bytes": limits[MEMORY].value()})
@@ -315,6 +317,7 @@ def pin_workload(
         for each in node.get("evictions", ())
         if each["reclaimer"] == f"default/{pod}" and each["decidedSeconds"] >= started
     ]
+    displaced += describe_return(node_before, node, f"default/{pod}")
     if preview.get("queue", {}).get("unchecked"):
         displaced.append(f"Warning: {preview['queue']['message']}")
     for own in decode_manifests(text.encode(), str(path)).pods:
@@ -389,14 +392,11 @@ def unpin_workload(clients: HostClients, name: str, *, container: bool) -> list[
     before = None
     with suppress(AgentNotRunningError):
         before = clients.agent.call("status", {})
-    if service:  # remove the drop-in first, because the service must not start in the slice once its CPUs are released
-        slice_name = services.read_drop_in_slice(drop_in)
-        _write_or_remove_file(drop_in, None)
-        if clients.systemd.is_listening():
-            clients.systemd.reload()
-            if slice_name and not _is_admitted(clients, pod, default=has_manifest):
-                services.remove_slice_limits(clients.systemd, slice_name)
-    _write_or_remove_file(path, None)
+    with ExitStack() as undo:
+        if service:  # first, because the service must not start in the slice once its CPUs are released
+            _remove_drop_in(clients, pod, drop_in, undo, has_manifest=has_manifest)
+        _write_or_remove_file(path, None)
+        undo.pop_all()
     try:
         clients.agent.call("look", {})
         after = clients.agent.call("status", {})
@@ -404,6 +404,8 @@ def unpin_workload(clients: HostClients, name: str, *, container: bool) -> list[
         returned = give_back_without_agent(clients.systemd, _read_other_pins(path))
         if returned:
             return [f"{subject} is unpinned", *returned]
+    except AgentError as error:
+        return [f"{subject} is unpinned", f"Warning: the agent has not confirmed that: {error}; see `pinfold status`"]
     else:
         returned = describe_return(before or after, after, f"default/{pod}")
         if not any(each["uid"] == pod_uid(pod) for each in after["pods"]):
@@ -416,6 +418,24 @@ def unpin_workload(clients: HostClients, name: str, *, container: bool) -> list[
         if service and clients.systemd.version() < _KEEPS_LIMITS_VERSION:
             lines.append("Until then, systemd may not apply the service's own limits, such as TasksMax=")
     return lines
+
+
+def _remove_drop_in(clients: HostClients, pod: str, drop_in: Path, undo: ExitStack, *, has_manifest: bool) -> None:
+    """Let the service start outside its slice, and remove the limits of a slice that has no allocation."""
+    slice_name = services.read_drop_in_slice(drop_in)
+    is_listening = clients.systemd.is_listening()
+    if is_listening:
+        undo.callback(_try_reload, clients.systemd)
+    _replace_file_with_rollback(drop_in, None, undo)
+    if is_listening:
+        clients.systemd.reload()
+        if slice_name and not _is_admitted(clients, pod, default=has_manifest):
+            services.remove_slice_limits(clients.systemd, slice_name)
+
+
+def _try_reload(systemd: SystemdBus) -> None:
+    with suppress(SystemdError):  # do not mask the error that caused the rollback
+        systemd.reload()
 
 
 def _is_admitted(clients: HostClients, pod: str, *, default: bool) -> bool:
@@ -531,7 +551,7 @@ def _set_service_slice(clients: HostClients, service: str, slice_name: str, text
     return True
 
 
-def _replace_file_with_rollback(path: Path, text: str, undo: ExitStack) -> None:
+def _replace_file_with_rollback(path: Path, text: str | None, undo: ExitStack) -> None:
     before = path.read_text(errors="replace") if path.exists() else None
     _write_or_remove_file(path, text)
     undo.callback(_write_or_remove_file, path, before)

@@ -8,6 +8,7 @@ from typing import Any
 
 from agent.commands.agent_discovery import find_config
 from agent.errors import AgentError
+from agent.model.eviction import CANCEL_REASON
 from agent.model.pod import Pod
 from agent.node.cgroups.evicted_units import read_unit_graph
 from agent.node.cgroups.systemd import SystemdBus, SystemdError
@@ -34,9 +35,8 @@ def describe_eviction(bus: SystemdBus, pod: Pod, others: Sequence[Pod]) -> list[
         dependents = graph.find_dependents([loadable_unit(service)]) - {loadable_unit(service), *effect.units}
     except SystemdError as error:
         return [f"Warning: the units that depend on {service} are unknown: {error}"]
-    protected = sorted(
-        unit for unit, other in pins.items() if other.namespaced_name in effect.pins and not may_be_evicted(other)
-    )
+    reached = sorted(unit for unit, other in pins.items() if other.namespaced_name in effect.pins)
+    protected = [unit for unit in reached if not may_be_evicted(pins[unit])]
     if effect.obstacle:
         return [f"Warning: {service} cannot be evicted: {effect.obstacle}"]
     if protected:
@@ -46,6 +46,8 @@ def describe_eviction(bus: SystemdBus, pod: Pod, others: Sequence[Pod]) -> list[
     lines = [f"An eviction also stops {', '.join(effect.units)}, until the service returns"] if effect.units else []
     if dependents:
         lines.append(f"These units depend on it too, and stop with it if they run: {', '.join(sorted(dependents))}")
+    if reached:
+        lines.append(f"It is evicted only while these pins are preemptible too: {', '.join(reached)}")
     return lines
 
 
@@ -97,5 +99,5 @@ def _describe(started: Sequence[str], later: Sequence[str], cancelled: Sequence[
     if later:
         lines.append(f"Not started yet: {', '.join(later)}; `pinfold status` shows the eviction that they wait for")
     if cancelled:
-        lines.append(f"Not started, because a unit is disabled, masked or removed: {', '.join(cancelled)}")
+        lines.append(f"Not started, because {CANCEL_REASON}: {', '.join(cancelled)}")
     return lines

@@ -13,6 +13,7 @@ from agent.commands.agent_discovery import find_config
 from agent.commands.options import add_config_options, add_socket_option, parse_config_overrides
 from agent.commands.output import print_result
 from agent.errors import AgentError, BadInputError
+from agent.model.eviction import CANCEL_REASON
 from agent.model.plurals import format_count
 from agent.model.state import EMPTY_STATE
 from agent.node.state import file_names
@@ -72,6 +73,9 @@ def _start_evicted_units(result: Mapping[str, Any], directory: Path, *, apply: b
         return {**result, "warnings": [*result.get("warnings", ()), f"{error}; start any evicted services yourself"]}
     except AgentError as error:
         return {**result, "failed": {**result["failed"], "evicted services": str(error)}}
+    if plan.cancelled:
+        warning = f"not started, because {CANCEL_REASON}: {', '.join(plan.cancelled)}"
+        result = {**result, "warnings": [*result.get("warnings", ()), warning]}
     return {**result, "started": list(plan.starts)} if plan.starts else result
 
 

@@ -1,8 +1,8 @@
 """The agent daemon. The reconcile loop makes all decisions in a single thread; `run` starts the other components.
 
 An iteration (`loop`) applies the desired rules and mode (`desired`, `rules`), observes (`observe`), decides and saves (`state`),
-writes cgroups (`enforcement`, `sandboxes`), evicts (`reclaim`), checks the cgroups (`verification`) and publishes
-(`publish`, `report`, `events`, `problems`). docs/architecture.md lists the other threads, and what each one owns.
+writes cgroups (`enforcement`, `sandboxes`), evicts (`reclaim`, `service_holds`), checks the cgroups (`verification`) and
+publishes (`publish`, `report`, `events`, `problems`). docs/architecture.md lists the other threads, and what each one owns.
 
 Where to add a feature:
 

@@ -112,7 +112,7 @@ class PinWatch:
             if service not in services.values()
         )
         self._outdated = tuple(
-            f"{service} could start while it is evicted, because its drop-in is outdated; "
+            f"{service} could start while it is evicted, or not start afterwards, because its drop-in is outdated; "
             f"run `pinfold pin {shlex.quote(service)}` while it is admitted"
             for uid, service in services.items()
             if self._state_directory is not None and may_be_evicted(pods[uid])

@@ -10,12 +10,15 @@ from __future__ import annotations
 import logging
 import math
 import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from agent.daemon.enforcement import Enforcement
+from agent.daemon.service_holds import ServiceHolds
 from agent.daemon.state import StateManager
 from agent.log import log_event
 from agent.model.eviction import Eviction, EvictionPhase, StopEffect
@@ -23,7 +26,6 @@ from agent.model.pod import Pod
 from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.stopping import WorkloadStopper
 from agent.node.state.evictions import EvictionsFile, EvictionsFileError
-from agent.node.state.holds import hold_path, set_holds
 from agent.node.state.mode import Mode
 from agent.policy.occupancy import find_waiting_pods
 from agent.policy.pods.host_workloads import is_host_workload, manifest_name, may_be_evicted, systemd_service_for_pod
@@ -36,6 +38,9 @@ from agent.process.bounded_calls import BoundedCalls
 from agent.serve.series import Counters
 
 _CHECK_SECONDS = 10.0  # how often to ask systemd about the units of waiting victims, and about obstacles
+_SLOW_SECONDS = 2.0  # after a longer reading of the units, queries and checks use its result for a while
+_REST_FACTOR = 4  # that while, in multiples of the reading's duration
+_OVERDUE_SECONDS = 120.0  # after the grace period, a stop is a problem; systemd's default timeout is 90 s
 _log = logging.getLogger("pinfold")
 
 
@@ -48,7 +53,11 @@ class HostReclaim:
         enforcement: Enforcement,
         counters: Counters,
         stopper: WorkloadStopper | None = None,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        self._clock = clock
+        self._rest_end = -math.inf
+        self._queues: ReclaimingGate | None = None  # of the current update
         self._manager = state_manager
         self._enforcement = enforcement
         self._counters = counters
@@ -57,7 +66,6 @@ class HostReclaim:
         self._calls = state_manager.calls or BoundedCalls()
         self._errors: tuple[str, ...] = ()
         self._load_errors: tuple[str, ...] = ()
-        self._has_holds = True  # whether the state directory may have holds
         self._checked_seconds = -math.inf  # when systemd was last asked without a change to carry out
         self._is_queried = False
         self.stop_effects: Mapping[str, StopEffect] = {}  # as last read
@@ -68,6 +76,8 @@ class HostReclaim:
             self._load_errors = (f"{error} ({error.hint})",)
             log_event(_log, logging.ERROR, "evictions not loaded", error=error, hint=error.hint)
         self._saved: tuple[Eviction, ...] | None = self.evictions  # None if the file's content is uncertain
+        victims = [eviction.uid for eviction in self.evictions]
+        self._holds = ServiceHolds(state_manager.directory, state_manager.file_ops, self._calls, victims)
 
     @property
     def is_busy(self) -> bool:
@@ -77,7 +87,7 @@ class HostReclaim:
 
     def problems(self) -> tuple[str, ...]:
         """Return a message for each step that has failed."""
-        return (*self._load_errors, *self._errors)
+        return (*self._load_errors, *self._holds.problems(), *self._errors)
 
     def refresh(self, *, may_evict: bool, for_explain: bool) -> None:
         """Read what a query shows about units. If `is_busy` is then true, `update` must precede the answer.
@@ -87,6 +97,8 @@ class HostReclaim:
         """
         if not may_evict:
             self.stop_effects = {}
+        elif self._is_resting:
+            return
         elif for_explain or self._manager.rejected:
             self._read_stop_effects()
         self._is_queried = any(eviction.saved_units for eviction in self.evictions)
@@ -96,36 +108,48 @@ class HostReclaim:
 
         get_queues: returns the queues if `queues.reclaim` is set. Without it, earlier evictions are still finished.
         """
-        manager, errors = self._manager, list[str]()
+        manager = self._manager
+        errors: list[str] = []
         waiting = find_waiting_pods(manager.state, manager.rejected)
-        if not waiting and not self.evictions and not self._errors and not self._has_holds:
+        if not waiting and not self.evictions and not self._errors and not self._holds.may_exist:
             return
-        is_check_due = self._is_queried or not 0 <= seen.now_seconds - self._checked_seconds < _CHECK_SECONDS
+        is_recent = 0 <= seen.now_seconds - self._checked_seconds < _CHECK_SECONDS
+        is_check_due = (self._is_queried or not is_recent) and not self._is_resting
+        self._is_queried = False
         if is_check_due:
             self._checked_seconds = seen.now_seconds
-            self._is_queried = False
             if self.evictions and not self._file.path.exists():
                 self._saved = None
-        queues = get_queues()
+        queues = self._queues = get_queues()
         self.evictions = follow_evictions(manager.state, replace(seen, evictions=self.evictions), queues)
         if queues is not None:
             self._decide(replace(seen, evictions=self.evictions), queues, waiting, errors, is_check_due=is_check_due)
         held = self._find_held(seen, errors)
-        self._set_holds(held, errors)
-        for index, eviction in enumerate(self.evictions):
-            try:
-                if eviction.is_in_progress(manager.state):
-                    self._stop_victim(index, seen.now_seconds, errors)
-                elif eviction.phase is EvictionPhase.WAITING and eviction.uid in held:
-                    self._keep_stopped(index, held, errors, is_check_due=is_check_due)
-            except CgroupError as error:
-                errors.append(f"cannot stop evicted pod {eviction.pod}: {error} ({error.hint})")
+        try:
+            self._holds.set(held)
+        except OSError as error:
+            errors.append(f"{manager.directory}: {error.strerror}; evicted services cannot be held or let go")
+        with self._resting_if_slow():
+            self._stop_victims(held, seen.now_seconds, errors, is_check_due=is_check_due)
         self._give_back(held, errors)
         self.evictions = follow_evictions(manager.state, replace(seen, evictions=self.evictions), queues)
         self._save(self.evictions, errors)
         for problem in set(errors).difference(self._errors):
             log_event(_log, logging.ERROR, "reclaim", problem=problem)
         self._errors = tuple(dict.fromkeys(errors))
+
+    @property
+    def _is_resting(self) -> bool:
+        return self._clock() < self._rest_end
+
+    @contextmanager
+    def _resting_if_slow(self) -> Iterator[None]:
+        """Keep the checks of very many units from taking up most of the loop's time."""
+        start = self._clock()
+        yield
+        duration = self._clock() - start
+        if duration > _SLOW_SECONDS:
+            self._rest_end = self._clock() + _REST_FACTOR * duration
 
     # --- the decision ---
 
@@ -139,7 +163,8 @@ class HostReclaim:
         is_check_due: bool,
     ) -> None:
         """Begin the next reclaim. systemd is asked only if there are victims, or if its last answer may prevent them."""
-        manager, known = self._manager, self.stop_effects
+        manager = self._manager
+        known = self.stop_effects
 
         def decide() -> Sequence[Eviction]:
             inputs = replace(seen, stop_effects=self.stop_effects)
@@ -154,11 +179,11 @@ class HostReclaim:
             new = decide()
         begun = []
         for eviction in new:
-            effect, plan = self.stop_effects.get(eviction.uid, StopEffect()), plans.get(eviction.uid, StopPlan())
-            if harm := effect.obstacle or self._describe_harm(eviction, plan):
+            plan = plans.get(eviction.uid, StopPlan())
+            if harm := self._describe_harm(eviction, plan):
                 errors.append(f"cannot evict pod {eviction.pod} for pod {eviction.reclaimer}: {harm}")
                 return
-            named = replace(eviction, message=effect.add_to(eviction.message))
+            named = replace(eviction, message=plan.effect.add_to(eviction.message))
             begun.append(_with_plan(named, manager.state.pods[eviction.uid].pod, plan, is_first=True))
         if begun and self._save((*self.evictions, *begun), errors):
             self.evictions += tuple(begun)
@@ -167,11 +192,12 @@ class HostReclaim:
         """Update `stop_effects`, and return the plans that they come from."""
         admitted = (record.pod for record in self._manager.state.pods.values())
         pods = [pod for pod in admitted if is_host_workload(pod.uid) and may_be_evicted(pod)]
-        try:
-            plans = self._stopper.plan_stops(pods, self._list_pins())
-        except CgroupError as error:
-            effect = StopEffect(obstacle=f"the units that depend on it are unknown: {error}")
-            plans = {pod.uid: StopPlan(effect) for pod in pods}
+        with self._resting_if_slow():
+            try:
+                plans = self._stopper.plan_stops(pods, self._list_pins())
+            except CgroupError as error:
+                effect = StopEffect(obstacle=f"the units that depend on it are unknown: {error}")
+                plans = {pod.uid: StopPlan(effect) for pod in pods}
         self.stop_effects = {uid: plan.effect for uid, plan in plans.items() if plan.effect != StopEffect()}
         return plans
 
@@ -184,7 +210,9 @@ class HostReclaim:
         """Return why a stop must not be carried out; "" if it may."""
         for pin in self._list_pins():
             name = pin.namespaced_name
-            if name in plan.stopped_pins and (name == eviction.reclaimer or not may_be_evicted(pin)):
+            if name not in plan.stopped_pins:
+                continue
+            if name == eviction.reclaimer or self._queues is None or self._queues.explain_not_preemptible(pin):
                 return f"its stop would reach pod {name}"
         return plan.effect.obstacle
 
@@ -225,16 +253,17 @@ class HostReclaim:
         errors.append(f"cannot start evicted pod {eviction.pod}: {why} (see the other problems)")
         return False
 
-    def _set_holds(self, uids: Collection[str], errors: list[str]) -> None:
-        if not uids and not self._has_holds:
-            return
-        self._has_holds = True
-        try:
-            self._calls.run("holds", partial(set_holds, self._manager.directory, uids, self._manager.file_ops))
-        except OSError as error:
-            errors.append(f"{self._manager.directory}: {error.strerror}; evicted services cannot be held or let go")
-        else:
-            self._has_holds = bool(uids)
+    def _stop_victims(
+        self, held: Mapping[str, Pod | None], now: float, errors: list[str], *, is_check_due: bool
+    ) -> None:
+        for index, eviction in enumerate(self.evictions):
+            try:
+                if eviction.is_in_progress(self._manager.state):
+                    self._stop_victim(index, now, errors)
+                elif eviction.phase is EvictionPhase.WAITING and eviction.uid in held:
+                    self._keep_stopped(index, held, errors, is_check_due=is_check_due)
+            except CgroupError as error:
+                errors.append(f"cannot stop evicted pod {eviction.pod}: {error} ({error.hint})")
 
     def _stop_victim(self, index: int, now: float, errors: list[str]) -> None:
         eviction = self.evictions[index]
@@ -242,10 +271,14 @@ class HostReclaim:
         if is_host_workload(pod.uid) and self._is_released:
             return
         if eviction.signalled_seconds and not self._stopper.has_running_units(pod):
-            if now >= eviction.signalled_seconds + eviction.grace_seconds:
+            grace_end = eviction.signalled_seconds + eviction.grace_seconds
+            if now >= grace_end:
                 self._stopper.kill(pod)
+            if now >= grace_end + _OVERDUE_SECONDS and self._stopper.has_processes(pod):
+                hint = "find the unit with `systemctl list-jobs`, and end it with `systemctl kill --signal=KILL`"
+                errors.append(f"evicted pod {eviction.pod} has not stopped, so no reclaim can proceed ({hint})")
             return
-        plan = self._stopper.plan_stops([pod], self._list_pins())[pod.uid]
+        plan = self._stopper.plan_stop(pod, self._list_pins())
         if harm := self._describe_harm(eviction, plan):  # the units have changed since the decision
             log_event(_log, logging.WARNING, "eviction cancelled", pod=eviction.pod, reason=harm)
             self._replace(index, phase=EvictionPhase.WAITING)
@@ -266,7 +299,9 @@ class HostReclaim:
         has_processes = self._stopper.has_processes(pod)
         if not has_processes and not is_check_due:
             return
-        plan = self._stopper.plan_stops([pod], self._list_pins())[pod.uid]
+        plan = self._stopper.plan_stop(pod, self._list_pins())
+        if has_processes and eviction.service in plan.requests:
+            self._holds.report_breach(pod.uid, eviction.service)
         if plan.requests and (harm := self._describe_harm(eviction, plan)):
             errors.append(f"evicted pod {eviction.pod} runs, and cannot be stopped: {harm} (stop or unpin it yourself)")
         elif (plan.requests or has_processes) and self._stop(index, pod, plan, errors):
@@ -301,8 +336,7 @@ class HostReclaim:
         returned = [
             eviction
             for eviction in self.evictions
-            if eviction.saved_units and eviction.uid not in held
-            if not os.path.lexists(hold_path(self._manager.directory, eviction.uid))
+            if eviction.saved_units and eviction.uid not in held and not self._holds.has_link(eviction.uid)
         ]
         if not returned:
             return

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from agent.formats.fields import Field
-from agent.model.eviction import Eviction, EvictionPhase, SavedUnit
+from agent.model.eviction import CANCEL_REASON, Eviction, EvictionPhase, SavedUnit
 
 
 def encode_eviction(eviction: Eviction) -> dict[str, Any]:
@@ -66,7 +66,7 @@ def describe_pending_starts(eviction: Mapping[str, Any]) -> Iterator[str]:
             "; likewise, disable any other enabled unit, or use `mask --runtime`" if pending[1:] else ""
         )
     if cancelled := [unit["name"] for unit in units if unit["cancelled"]]:
-        yield f"not started, because a unit is disabled, masked or removed: {', '.join(cancelled)}"
+        yield f"not started, because {CANCEL_REASON}: {', '.join(cancelled)}"
 
 
 def _encode_unit(unit: SavedUnit) -> dict[str, Any]:

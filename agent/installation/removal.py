@@ -36,6 +36,7 @@ from agent.installation.host import (
     deletions,
 )
 from agent.migration.unpin import unpin_cgroups
+from agent.model.eviction import CANCEL_REASON
 from agent.model.state import State
 from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.exec import PARENT
@@ -235,7 +236,7 @@ class Removal:
             raise AgentError(f"{error}; to start the evicted units, run `{format_start_command(units)}`") from error
         if plan.cancelled:
             names = ", ".join(plan.cancelled)
-            self.notes.append(f"these evicted units stay stopped, because one is disabled, masked or removed: {names}")
+            self.notes.append(f"these evicted units stay stopped, because {CANCEL_REASON}: {names}")
         if plan.starts:
             yield Step(f"start the units that an eviction has stopped: {', '.join(plan.starts)}", services.give_back)
 

@@ -10,6 +10,8 @@ from agent.model.state import State
 
 DEFAULT_GRACE_SECONDS = 30  # Kubernetes' default for terminationGracePeriodSeconds
 UNITS_PREFIX = "; it also stops "  # in `Eviction.message`, before the names of the other units
+# why a saved unit, or one that stops with it, is not started
+CANCEL_REASON = "a unit is disabled, masked or removed, or conflicts with a running one"
 
 
 class EvictionPhase(StrEnum):
@@ -49,7 +51,7 @@ class SavedUnit:
 
     name: str
     was_enabled: bool = False
-    is_cancelled: bool = False  # as last seen, it or a unit that it needs is disabled, masked or removed
+    is_cancelled: bool = False  # as last seen, CANCEL_REASON applies
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

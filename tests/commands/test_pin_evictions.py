@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from agent.accountant.service import AccountantService
+from agent.commands.release import _start_evicted_units
 from agent.daemon.queue_access import QueueAccess
 from agent.daemon.reclaim import HostReclaim
 from agent.daemon.state import LoopOptions
@@ -19,6 +20,7 @@ from agent.node.state.holds import hold_path
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.rules.options import QueueOptions
 from agent.serve.control import ControlServer
+from agent.serve.control_client import ControlClient
 from agent.serve.series import Counters
 from tests.commands.test_pin import PID, ROOT, SLICE
 from tests.commands.test_pin_sequences import VALUES, Host
@@ -27,6 +29,8 @@ from tests.daemon.queued_host import LABEL, queue
 from tests.node.cgroups.scripted_manager import RefusalError
 from tests.support.state_managers import rules, started
 from tests.support.waiting import wait_until
+
+JOB = "o", ("/org/freedesktop/systemd1/job/1",)
 
 
 class ReclaimingHost(Host):
@@ -41,10 +45,16 @@ class ReclaimingHost(Host):
         self.set_queues(queue("small", 1), queue("large", 6))
         self.stops = 0
         self.refused_calls = set()
+        self.ignored_calls = set()  # answered without a result
 
     def handle_dbus_call(self, member, body):
         if member in self.refused_calls:
             raise RefusalError("org.freedesktop.DBus.Error.AccessDenied", "Access denied")
+        if member in self.ignored_calls:
+            return "", ()
+        if member == "StartUnit" and body[0] == "db.service":
+            self.try_start()
+            return JOB
         if member == "StopUnit" and body[0] == "db.service":
             self.stops += 1
             self.stop()
@@ -53,6 +63,7 @@ class ReclaimingHost(Host):
             self.kernel.end(PID + 1)
         elif member == "StartTransientUnit" and "db.service" in dict(body[2])["Wants"][1]:
             self.try_start()
+            return JOB
         return super().handle_dbus_call(member, body)
 
     def try_start(self):
@@ -123,11 +134,92 @@ def test_nothing_is_evicted_while_systemd_does_not_tell_what_depends_on_the_vict
     host.pin("db", cpu="6", queue="small", preemptible=True)
     host.start("db")
     host.refused_calls.add("GetAll")
-    with pytest.raises(AgentError):
+    with pytest.raises(AgentError) as raised:
         host.pin("shop", cpu="4", queue="large")
+    assert "not default/db (the units that depend on it are unknown" in raised.value.hint
     assert (host.stops, host.reclaim.evictions) == (0, ())
     explained = host.host.agent.call("explain", {"pod": "db"})["pods"][0]["text"]
     assert "cannot be evicted: the units that depend on it are unknown" in " ".join(explained.split())
+
+
+def evict_db(host):
+    host.pin("db", cpu="6", queue="small", preemptible=True)
+    host.start("db")
+    host.pin("shop", cpu="4", queue="large")
+    assert not host.db["MainPID"]
+
+
+@pytest.mark.parametrize(
+    ("refused", "ignored"), [({"StartTransientUnit"}, set()), (set(), {"GetAll", "ListJobs", "StartTransientUnit"})]
+)
+def test_service_is_evicted_and_returns_beside_a_manager_with_fewer_methods(host, refused, ignored):
+    host.refused_calls, host.ignored_calls = refused, ignored
+    host.db |= {"BoundBy": [], "ConsistsOf": []}
+    evict_db(host)
+    host.unpin("shop", container=True)
+    host.settle()
+    assert host.db["MainPID"]
+
+
+def test_manager_that_lacks_the_dependencies_of_units_evicts_nothing(host):
+    host.ignored_calls.add("GetAll")
+    with pytest.raises(AgentError) as raised:
+        evict_db(host)
+    assert (host.stops, "systemd does not report BoundBy" in raised.value.hint) == (0, True)
+
+
+def test_pin_that_shrinks_an_evicted_service_says_that_it_was_started(host):
+    evict_db(host)
+    assert "Started the units that the eviction had stopped: db.service" in host.pin("db", cpu="2")
+
+
+def test_service_that_runs_in_spite_of_its_hold_is_a_problem_until_it_returns(host):
+    evict_db(host)
+    host.restart()  # as if systemd did not see the state directory
+    wait_until(lambda: any("db.service has run although it is evicted" in text for text in host.status()["problems"]))
+    assert not host.db["MainPID"]
+    host.unpin("shop", container=True)
+    host.settle()
+    assert host.reclaim.problems() == ()
+
+
+@pytest.mark.parametrize("fault", ["reload", "foreign manifest"])
+def test_unpin_that_fails_changes_nothing(host, fault):
+    host.pin("db", cpu="2")
+    if fault == "reload":
+        host.refused_calls.add("Reload")
+    else:
+        path = host.manifests / "pin-db.yaml"
+        path.write_text(path.read_text().partition("\n")[2])
+    before = host.files()
+    with pytest.raises(AgentError):
+        host.unpin()
+    assert (host.files(), host.db["Slice"]) == (before, SLICE)
+
+
+def test_unpin_that_the_agent_does_not_confirm_has_still_succeeded(host, monkeypatch):
+    host.pin("db", cpu="2")
+    call = ControlClient.call
+
+    def time_out(self, method, params):
+        if method == "look":
+            raise AgentError("timed out")
+        return call(self, method, params)
+
+    monkeypatch.setattr(ControlClient, "call", time_out)
+    first, second = host.unpin()
+    assert (first, "has not confirmed that: timed out" in second) == ("db.service is unpinned", True)
+
+
+def test_release_without_the_agent_names_the_units_that_stay_stopped(tmp_path, monkeypatch):
+    host = ReclaimingHost(tmp_path)
+    monkeypatch.setattr("agent.node.cgroups.systemd.SystemdBus", lambda: host.bus)
+    with host.manager.listening():
+        with host.running():
+            evict_db(host)
+        host.db["LoadState"] = "masked"
+        result = _start_evicted_units({"failed": {}}, tmp_path / "state", apply=True)
+    assert result["warnings"][0].endswith(": db.service")
 
 
 def test_the_drop_in_of_an_earlier_release_is_a_problem_until_the_pin_is_repeated(host):

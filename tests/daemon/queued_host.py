@@ -66,6 +66,9 @@ class Workloads:
                 plans[pod.uid] = replace(plans[pod.uid], requests=(service,), stopped=(SavedUnit(service),))
         return plans
 
+    def plan_stop(self, pod, pins) -> StopPlan:
+        return self.plan_stops([pod], pins)[pod.uid]
+
     def terminate(self, pod, plan) -> None:
         self.on_terminate()
         dies, self.dies = self.dies, ""

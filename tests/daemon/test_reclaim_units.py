@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import json
 import shutil
+from dataclasses import replace
+from itertools import product
 
 import pytest
 
+from agent.formats.queue_objects import QueueObjects
 from agent.formats.redaction import Redaction
 from agent.model.eviction import StopEffect
+from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, Preemptibility
 from agent.node.state.holds import hold_path
+from agent.policy.pods.host_workloads import may_be_evicted
+from agent.policy.reconcile.unit_graph import StopPlan
 from agent.queues.accounting.activity import Activity
 from agent.queues.output.page import render_page
-from tests.daemon.queued_host import QueuedHost, queue
+from tests.daemon.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
 
 
 @pytest.fixture
@@ -71,6 +77,70 @@ def test_deleted_files_are_written_again_and_a_damaged_one_lifts_the_holds(host)
     (host.directory / "evictions").write_text("{")
     host.restart()
     assert not is_held(host)
+
+
+@pytest.mark.parametrize("content", [None, "{"])
+def test_victim_whose_record_was_lost_while_the_agent_was_down_is_named(host, content):
+    evict(host)
+    host.restart()
+    assert host.reclaim.problems() == ()
+    path = host.directory / "evictions"
+    path.write_text(content) if content else path.unlink()
+    host.restart()
+    assert "the record of the eviction of pin.batch is lost" in host.reclaim.problems()[-1]
+
+
+def test_stop_that_hangs_becomes_a_problem(host):
+    host.workloads.kill = lambda pod: None  # systemd is still stopping the unit
+    host.put("urgent", "prod", 4)
+    host.wait(120)
+    assert host.reclaim.problems() == ()
+    host.wait(31)
+    assert "default/batch has not stopped" in host.reclaim.problems()[0]
+    host.workloads.running.clear()
+    host.wait(1)
+    assert (host.reclaim.problems(), host.sizes()) == ((), {"urgent": 4})
+
+
+def test_stop_is_cancelled_if_it_now_reaches_a_pin_that_is_preemptible_only_by_its_label(host):
+    host.put("pin.web", "", "100m", "preemptible", runs=True)  # in no queue
+    host.workloads.plan_stop = lambda pod, pins: StopPlan(stopped_pins=frozenset({"default/web"}))
+    host.write("urgent", "prod", 4)
+    host.call("look")
+    assert (host.evicted()[0][0], host.workloads.actions) == ("pin.batch", [])
+
+
+def test_filter_passes_every_pod_that_the_queues_find_preemptible(host):
+    groups = tuple(PodGroup("default", f"g{kind}", "research", preemptibility=kind) for kind in Preemptibility)
+    host.service.apply_object_changes(QueueObjects(queues=host.queues, pod_groups=groups))
+    gate = host.inputs["queues"].read_for_reclaim()
+    preemptible = []
+    for label, group in product((None, "Preemptible", *Preemptibility), (None, *groups)):
+        labels = {LABEL: "research"} | ({} if label is None else {PREEMPTIBILITY: str(label)})
+        annotations = {POD_GROUP_ANNOTATION: group.name} if group else {}
+        pod = replace(host.state.pods["pin.batch"].pod, labels=labels, annotations=annotations)
+        if not gate.explain_not_preemptible(pod):
+            preemptible.append(pod)
+    assert any(PREEMPTIBILITY not in pod.labels for pod in preemptible)
+    assert [(pod.labels, pod.annotations) for pod in preemptible if not may_be_evicted(pod)] == []
+
+
+def test_queries_do_not_repeat_a_slow_reading_of_the_units_at_once(host):
+    host.put("large", "research", 6, "preemptible")
+    host.reclaim._clock = lambda: host.now + 3 * host.workloads.readings
+    for _ in range(3):
+        host.call("status")
+    assert host.workloads.readings == 1
+    host.wait(13)
+    host.call("status")
+    assert host.workloads.readings == 2
+
+
+def test_support_bundle_hides_the_unit_that_prevents_an_eviction(host):
+    host.workloads.effects["pin.batch"] = StopEffect(obstacle=r"its stop would reach secret\x2da@b.mount, which is")
+    host.put("urgent", "prod", 4)
+    status = host.call("status")
+    assert ("secret" in json.dumps(status), "secret" in json.dumps(Redaction(b"key").status(status))) == (True, False)
 
 
 def test_eviction_is_cancelled_if_an_obstacle_has_appeared_while_the_agent_was_down(host):

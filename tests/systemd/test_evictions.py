@@ -101,7 +101,7 @@ def test_evicted_service_does_not_run_at_boot(results):
     assert (select_active(seen), seen["problems"]) == (set(), [])
 
 
-@pytest.mark.parametrize("name", ["returned", "released", "returned_after_reboot", "removed"])
+@pytest.mark.parametrize("name", ["returned", "released", "returned_after_reboot", "released_offline", "removed"])
 def test_every_unit_is_in_its_earlier_state(results, name):
     seen = step(results, name)
     assert (seen["states"], seen.get("problems", [])) == (step(results, "before")["states"], [])
@@ -116,7 +116,7 @@ def test_disabled_or_masked_unit_stays_stopped_with_its_dependents(results):
     seen = step(results, "cancelled")
     stopped = select_active(step(results, "before")) - select_active(seen)
     assert (stopped, seen["problems"]) == ({"crawler.service", "both.service", "worker@1.service"}, [])
-    assert "not started, because a unit is disabled, masked or removed: crawler.service, both.service" in seen["status"]
+    assert "conflicts with a running one: crawler.service, both.service" in seen["status"]
 
 
 def test_release_says_what_it_starts_and_the_eviction_applies_again_afterwards(results):
@@ -124,6 +124,12 @@ def test_release_says_what_it_starts_and_the_eviction_applies_again_afterwards(r
     assert "start cache.service, which an eviction has stopped" in seen["said"]
     assert seen["resumed"]["states"] == step(results, "evicted")["states"]
     assert seen["returned"]["states"] == step(results, "before")["states"]
+
+
+def test_release_without_the_agent_says_what_it_starts(results):
+    seen = step(results, "released_offline")
+    assert "start cache.service, which an eviction has stopped" in seen["said"]
+    assert (seen["resumed"]["states"], seen["resumed"]["problems"]) == (seen["states"], [])
 
 
 def test_pin_warns_if_the_stop_would_reach_the_system_the_agent_or_a_pin_that_is_not_preemptible(results):

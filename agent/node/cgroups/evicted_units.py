@@ -2,24 +2,63 @@
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-from agent.node.cgroups.systemd import SystemdBus, SystemdError, SystemdUnreachableError
+from agent.node.cgroups.systemd import (
+    NoSuchUnitError,
+    SystemdBus,
+    SystemdError,
+    SystemdPermissionError,
+    SystemdUnreachableError,
+    UnsupportedCallError,
+)
 from agent.policy.reconcile.unit_graph import AGENT_UNIT, StartPlan, Unit, UnitGraph
 
 _RUNTIME_UNITS = "run/systemd/system"
 _RUNNING_STATES = ("active", "activating", "reloading", "refreshing")
+_RETURN_PREFIX = "pinfold-return-"
+# The properties that make up each relation of a `Unit`. Versions before 249 lack some of them.
+_RELATIONS = {
+    "aliases": ("Names",),
+    "needs": ("Requires", "Requisite", "BindsTo"),
+    "needed_by": ("RequiredBy", "RequisiteOf", "BoundBy"),
+    "follows": ("PartOf", "StopPropagatedFrom"),
+    "followed_by": ("ConsistsOf", "PropagatesStopTo"),
+    "wants": ("Wants", "Upholds"),
+    "wanted_by": ("WantedBy", "UpheldBy"),
+    "triggers": ("Triggers",),
+    "triggered_by": ("TriggeredBy",),
+    "after": ("After",),
+    "conflicts": ("Conflicts", "ConflictedBy"),
+    "successors": ("OnSuccess", "OnFailure"),
+}
+_ESSENTIAL = ("Id", "ActiveState", "LoadState", "RequiredBy", "BoundBy", "ConsistsOf")
+_ACTIONS = ("SuccessAction", "FailureAction")
+_OPTIONAL = ("SubState", "UnitFileState", "Transient", "RefuseManualStop", "StopWhenUnneeded", *_ACTIONS)
+_PROPERTIES = sorted({*_ESSENTIAL, *_OPTIONAL}.union(*_RELATIONS.values()))
 
 
-def read_unit_graph(bus: SystemdBus) -> UnitGraph:
-    """Return the units as they are now. This and each access to the result raise SystemdError."""
-    return UnitGraph(partial(_read_unit, bus, bus.list_jobs()))
+def read_unit_graph(bus: SystemdBus, max_seconds: float = math.inf) -> UnitGraph:
+    """Return the units as they are now. This and each access to the result raise SystemdError.
+
+    max_seconds: after this time, no further unit is read.
+    """
+    deadline = bus.read_clock() + max_seconds
+    jobs = bus.list_jobs()
+
+    def read(name: str) -> Unit:
+        if bus.read_clock() > deadline:
+            hint = "check the load of systemd, or use --no-preemptible for a pin that thousands of units depend on"
+            raise SystemdError("systemd", f"reading the units takes more than {max_seconds:g} s", hint=hint)
+        return _read_unit(bus, jobs, name)
+
+    return UnitGraph(read)
 
 
 def is_running(state: str, job: str) -> bool:
@@ -37,38 +76,43 @@ def list_own_units() -> frozenset[str]:
 
 
 def _read_unit(bus: SystemdBus, jobs: Mapping[str, str], name: str) -> Unit:
-    values = bus.get_unit_properties(name)
+    values = bus.get_unit_properties(name, _PROPERTIES)
+    if missing := [key for key in _ESSENTIAL if key not in values]:
+        raise SystemdError(name, f"systemd does not report {', '.join(missing)}")
 
-    def get_names(*properties: str) -> frozenset[str]:  # versions before 249 lack some of these
-        return frozenset(other for key in properties for other in values.get(key, ()))
+    def get_names(relation: str) -> frozenset[str]:
+        return frozenset[str]().union(*(values.get(key, ()) for key in _RELATIONS[relation]))
 
-    state, job = values["ActiveState"], jobs.get(values["Id"], "")
+    state = values["ActiveState"]
+    job = jobs.get(values["Id"], "")
     is_loaded = values["LoadState"] == "loaded" and not _has_runtime_mask(bus, name)
     is_inactive_service = is_loaded and name.endswith(".service") and not is_running(state, job)
-    actions = (f"{key}={values[key]}" for key in ("SuccessAction", "FailureAction") if values[key] != "none")
+    actions = (f"{key}={values[key]}" for key in _ACTIONS if values.get(key, "none") != "none")
     return Unit(
         name=name,
-        aliases=get_names("Names"),
+        aliases=get_names("aliases"),
         is_loaded=is_loaded,
         is_running=is_running(state, job),
         is_starting=state != "active",
         has_hit_limit=state == "failed" and _has_hit_limit(bus, name),
-        has_finished=values["SubState"] in ("exited", "elapsed"),
+        has_finished=values.get("SubState") in ("exited", "elapsed"),
         is_enabled=is_loaded and _is_enabled(bus, name, values),
-        is_transient=values["Transient"],
+        is_transient=values.get("Transient", False),
         is_oneshot=is_inactive_service and bus.get_unit_property(name, "Service", "Type") == "oneshot",
-        refuses_stop=values["RefuseManualStop"],
-        stops_when_unneeded=values["StopWhenUnneeded"],
+        refuses_stop=values.get("RefuseManualStop", False),
+        stops_when_unneeded=values.get("StopWhenUnneeded", False),
         action=next(actions, ""),
-        needs=get_names("Requires", "Requisite", "BindsTo"),
-        needed_by=get_names("RequiredBy", "RequisiteOf", "BoundBy"),
-        follows=get_names("PartOf", "StopPropagatedFrom"),
-        followed_by=get_names("ConsistsOf", "PropagatesStopTo"),
-        wants=get_names("Wants", "Upholds"),
-        wanted_by=get_names("WantedBy", "UpheldBy"),
-        triggers=get_names("Triggers"),
-        triggered_by=get_names("TriggeredBy") | _find_accepting_socket(bus, name),
-        after=get_names("After"),
+        needs=get_names("needs"),
+        needed_by=get_names("needed_by"),
+        follows=get_names("follows"),
+        followed_by=get_names("followed_by"),
+        wants=get_names("wants"),
+        wanted_by=get_names("wanted_by"),
+        triggers=get_names("triggers"),
+        triggered_by=get_names("triggered_by") | _find_accepting_socket(bus, name),
+        after=get_names("after"),
+        conflicts=frozenset(other for other in get_names("conflicts") if not other.startswith(_RETURN_PREFIX)),
+        successors=get_names("successors"),
     )
 
 
@@ -78,7 +122,7 @@ def _has_hit_limit(bus: SystemdBus, name: str) -> bool:
 
 
 def _is_enabled(bus: SystemdBus, name: str, values: Mapping[str, Any]) -> bool:
-    if values["UnitFileState"] not in ("enabled", "enabled-runtime", "disabled", "linked", "indirect"):
+    if values.get("UnitFileState") not in ("enabled", "enabled-runtime", "disabled", "linked", "indirect"):
         return False
     try:
         return bus.get_unit_file_state(name).startswith("enabled")
@@ -105,8 +149,26 @@ def _find_accepting_socket(bus: SystemdBus, name: str) -> frozenset[str]:
 
 def start_units(bus: SystemdBus, plan: StartPlan) -> None:
     """Start the units of a plan, whatever start limits they have reached. Raises SystemdError."""
+    if not plan.starts:
+        return
     for name in plan.starts:
         bus.reset_failed(name)
-    if plan.starts:
-        helper = f"pinfold-return-{secrets.token_hex(4)}.service"
+    helper = f"{_RETURN_PREFIX}{secrets.token_hex(4)}.service"
+    try:
         bus.start_together(helper, "Start the units that pinfold has evicted", plan.starts, plan.suppressed)
+    except (SystemdPermissionError, UnsupportedCallError):  # a policy can forbid transient units
+        request_for_each(bus.start, plan.starts)
+
+
+def request_for_each(request: Callable[[str], None], units: Sequence[str]) -> None:
+    """Request the start or stop of each unit that exists. Raises the first SystemdError, after all requests."""
+    errors = []
+    for unit in units:
+        try:
+            request(unit)
+        except NoSuchUnitError:
+            pass
+        except SystemdError as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]

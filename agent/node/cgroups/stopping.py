@@ -17,17 +17,18 @@ import psutil
 from agent.model.eviction import Eviction
 from agent.model.pod import Pod
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError
-from agent.node.cgroups.evicted_units import is_running, list_own_units, read_unit_graph, start_units
+from agent.node.cgroups.evicted_units import is_running, list_own_units, read_unit_graph, request_for_each, start_units
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.slices import WorkloadSlices
-from agent.node.cgroups.systemd import NoSuchUnitError, SystemdBus, SystemdError
+from agent.node.cgroups.systemd import SystemdBus
 from agent.policy.cgroups.names import CgroupNameError
 from agent.policy.pods.host_workloads import is_host_workload, is_template, loadable_unit, systemd_service_for_pod
 from agent.policy.reconcile.unit_graph import StartPlan, StopPlan, Workload, plan_start, plan_stop
 
 _FOREIGN_PID = 0  # how the kernel lists a process of another PID namespace
 _LISTED_FAILURES = 3
+_PLAN_SECONDS = 8.0  # a decision and a stop read the units in one iteration, and the watchdog allows 30 s
 
 
 class WorkloadStopper:
@@ -56,14 +57,22 @@ class WorkloadStopper:
 
         pins: all pins, admitted or waiting.
         """
+        return self._plan_stops(pods, pins, with_inactive_pins=True)
+
+    def plan_stop(self, pod: Pod, pins: Sequence[Pod]) -> StopPlan:
+        """Return what the stop of one pod would do now. This reads no unrelated pin, so `effect.pins` can lack inactive ones."""
+        return self._plan_stops([pod], pins, with_inactive_pins=False)[pod.uid]
+
+    def _plan_stops(self, pods: Sequence[Pod], pins: Sequence[Pod], *, with_inactive_pins: bool) -> dict[str, StopPlan]:
         plans = {pod.uid: StopPlan() for pod in pods}
         pods = [pod for pod in pods if is_host_workload(pod.uid)]
         if not pods or self._slices is None or self._slices.bus is None:
             return plans
         names = {self._slices.slice_path(pin.uid).name: pin.namespaced_name for pin in pins}
         services = {systemd_service_for_pod(pin): pin.namespaced_name for pin in pins if systemd_service_for_pod(pin)}
-        graph = read_unit_graph(self._slices.bus)
-        graph.read_requirements(map(loadable_unit, services))
+        graph = read_unit_graph(self._slices.bus, _PLAN_SECONDS)
+        if with_inactive_pins:
+            graph.read_requirements(map(loadable_unit, services))
         names |= services
         own_units = list_own_units()
         for pod in pods:
@@ -75,7 +84,7 @@ class WorkloadStopper:
     def terminate(self, pod: Pod, plan: StopPlan) -> None:
         """Tell the pod's workloads to stop."""
         if (bus := self._bus_for(pod)) is not None:
-            _stop_units(bus, plan.requests)
+            request_for_each(bus.stop, plan.requests)
             return
         # A process whose parent exits gets another one, so all parents are read before the first signal.
         pids = set(self._list_pids(self._find_cgroup(pod))) - {_FOREIGN_PID}
@@ -165,20 +174,6 @@ class WorkloadStopper:
             if group is not None and self._hierarchy is not None:
                 return self._hierarchy.list_pids(group)
         return ()
-
-
-def _stop_units(bus: SystemdBus, units: Sequence[str]) -> None:
-    """Request the stop of each unit. Raises the first SystemdError, after all requests."""
-    errors = []
-    for unit in units:
-        try:
-            bus.stop(unit)
-        except NoSuchUnitError:
-            pass
-        except SystemdError as error:
-            errors.append(error)
-    if errors:
-        raise errors[0]
 
 
 def _kill_cgroup(directory: Path) -> bool:

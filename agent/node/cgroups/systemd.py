@@ -35,6 +35,7 @@ MAX_ANSWER = 1 << 20  # bytes read for one call, including interleaved signals
 
 _NAME, _PATH = "org.freedesktop.systemd1", "/org/freedesktop/systemd1"
 _MANAGER, _PROPERTIES = f"{_NAME}.Manager", "org.freedesktop.DBus.Properties"
+_TRANSIENT_SIGNATURE = "ssa(sv)a(sa(sv))"
 
 
 class SystemdError(CgroupError):
@@ -65,6 +66,10 @@ class UnknownPropertyError(SystemdError):
     """This version of systemd does not have the requested property."""
 
 
+class UnsupportedCallError(SystemdError):
+    """The manager has answered, but does not implement the method."""
+
+
 class SystemdPermissionError(SystemdError):
     """systemd rejected the request for lack of permission."""
 
@@ -75,6 +80,7 @@ _KINDS: dict[str, type[SystemdError]] = {
     f"{_NAME}.NoSuchUnit": NoSuchUnitError,
     f"{_NAME}.UnitExists": UnitExistsError,
     "org.freedesktop.DBus.Error.UnknownProperty": UnknownPropertyError,
+    "org.freedesktop.DBus.Error.UnknownMethod": UnsupportedCallError,
     "org.freedesktop.DBus.Error.AccessDenied": SystemdPermissionError,
     "org.freedesktop.DBus.Error.InteractiveAuthorizationRequired": SystemdPermissionError,
     "org.freedesktop.DBus.Error.NoReply": SystemdUnreachableError,
@@ -104,6 +110,10 @@ class SystemdBus:
     def is_listening(self) -> bool:
         """Return whether systemd's private socket or the system bus socket exists."""
         return any(path.is_socket() for path in self._sockets)
+
+    def read_clock(self) -> float:
+        """Return the monotonic seconds by which calls time out."""
+        return self._clock()
 
     def reset_backoff(self) -> None:
         """End the backoff that follows a timeout, so that an administrator's request reaches systemd immediately."""
@@ -158,18 +168,27 @@ class SystemdBus:
         (_, value), *_ = self._call(unit, _PROPERTIES, "Get", "ss", body, _encode_unit_path(unit))
         return value
 
-    def get_unit_properties(self, unit: str) -> dict[str, Any]:
-        """Return the properties that all types of units have. Raises SystemdError."""
-        (values,) = self._call(unit, _PROPERTIES, "GetAll", "s", (f"{_NAME}.Unit",), _encode_unit_path(unit))
-        return {name: value for name, (_, value) in values.items()}
+    def get_unit_properties(self, unit: str, names: Sequence[str]) -> dict[str, Any]:
+        """Return these properties of the interface "Unit", except those that systemd lacks. Raises SystemdError."""
+        with suppress(UnsupportedCallError):
+            variants = self._fetch(unit, _PROPERTIES, "GetAll", "s", (f"{_NAME}.Unit",), _encode_unit_path(unit))
+            return {name: variants[name][1] for name in names if name in variants}
+        values = {}
+        for name in names:
+            with suppress(UnknownPropertyError):
+                values[name] = self.get_unit_property(unit, "Unit", name)
+        return values
 
     def get_unit_file_state(self, unit: str) -> str:
         """Return what `systemctl is-enabled` prints. The unit's own property can be outdated. Raises SystemdError."""
-        return str(self._call(unit, _MANAGER, "GetUnitFileState", "s", (unit,))[0])
+        return str(self._fetch(unit, _MANAGER, "GetUnitFileState", "s", (unit,)))
 
     def list_jobs(self) -> dict[str, str]:
         """Return the type of each unit's queued job, such as "start". Raises SystemdError."""
-        (jobs,) = self._call("the manager", _MANAGER, "ListJobs", "", ())
+        try:
+            jobs = self._fetch("the manager", _MANAGER, "ListJobs", "", ())
+        except UnsupportedCallError:  # the units' states still show each job that has begun
+            return {}
         return {unit: kind for _, unit, kind, *_ in jobs}
 
     def list_unit_names(self, patterns: Sequence[str]) -> list[str]:
@@ -206,7 +225,8 @@ class SystemdBus:
             ("Wants", ("as", list(units))),
             ("Conflicts", ("as", list(suppressed))),
         ]
-        self._start_transient_unit(name, properties, "replace")  # a unit may still be stopping; a shutdown stays
+        mode = "replace"  # a unit may still be stopping; a shutdown stays
+        self._fetch(name, _MANAGER, "StartTransientUnit", _TRANSIENT_SIGNATURE, (name, mode, properties, []))
 
     def reset_failed(self, unit: str) -> None:
         """Clear the failure and the start limit of a unit. Raises SystemdError."""
@@ -226,13 +246,22 @@ class SystemdBus:
         """Request that a unit and all its processes be stopped. Raises SystemdError."""
         self._call(unit, _MANAGER, "StopUnit", "ss", (unit, "replace"))
 
-    def _start_transient_unit(self, unit: str, properties: Sequence[Any], mode: str = "fail") -> None:
-        self._call(unit, _MANAGER, "StartTransientUnit", "ssa(sv)a(sa(sv))", (unit, mode, properties, []))
+    def _start_transient_unit(self, unit: str, properties: Sequence[Any]) -> None:
+        self._call(unit, _MANAGER, "StartTransientUnit", _TRANSIENT_SIGNATURE, (unit, "fail", properties, []))
 
     def _get_manager_property(self, name: str) -> str:
         """Return a property of the systemd manager."""
         (_, value), *_ = self._call("the manager", _PROPERTIES, "Get", "ss", (_MANAGER, name))
         return str(value)
+
+    def _fetch(
+        self, subject: str, interface: str, member: str, signature: str, body: tuple[Any, ...], path: str = _PATH
+    ) -> Any:
+        """Call a method that returns one value, and return that."""
+        values = self._call(subject, interface, member, signature, body, path)
+        if not values:
+            raise UnsupportedCallError(subject, f"systemd has answered {member} without a result")
+        return values[0]
 
     def _call(
         self, subject: str, interface: str, member: str, signature: str, body: tuple[Any, ...], path: str = _PATH

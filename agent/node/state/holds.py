@@ -22,7 +22,16 @@ from agent.node.state.files import FileOps, sync_directory
 
 def hold_path(state_directory: Path, uid: str) -> Path:
     """Return the path that exists while the service of this pin must not start."""
-    return state_directory.absolute() / file_names.HOLDS / uid
+    # systemd ignores an assertion whose path contains "..".
+    directory = state_directory.resolve() if ".." in state_directory.parts else state_directory.absolute()
+    return directory / file_names.HOLDS / uid
+
+
+def list_holds(state_directory: Path) -> set[str]:
+    """Return the UIDs of the pins that are held."""
+    with suppress(OSError):
+        return {path.name for path in (state_directory / file_names.HOLDS).iterdir() if path.exists()}
+    return set()
 
 
 def set_holds(state_directory: Path, uids: Collection[str], files: FileOps) -> None:

@@ -58,10 +58,14 @@ def systemd_service_for_pod(pod: Pod) -> str:
 
 
 def may_be_evicted(pod: Pod) -> bool:
-    """Return whether the pod's label, or a PodGroup that it names, can make it a victim of reclaim."""
+    """Return False if no queue or PodGroup can make this pod preemptible.
+
+    This only saves work and words. True allows no stop; `ReclaimingGate.explain_not_preemptible` decides that.
+    """
     label = pod.labels.get(PREEMPTIBILITY_LABEL)
-    has_group = POD_GROUP_ANNOTATION in pod.annotations
-    return label == Preemptibility.PREEMPTIBLE or (has_group and label != Preemptibility.NON_PREEMPTIBLE)
+    if label is None:
+        return POD_GROUP_ANNOTATION in pod.annotations
+    return label == Preemptibility.PREEMPTIBLE
 
 
 def manifest_name(pod: str) -> str:

@@ -48,6 +48,8 @@ class Unit:
     triggers: Names = frozenset()
     triggered_by: Names = frozenset()
     after: Names = frozenset()
+    conflicts: Names = frozenset()  # Conflicts= on either side: its start stops them
+    successors: Names = frozenset()  # OnSuccess=, OnFailure=: its stop can start them
     is_oneshot: bool = False  # known only for an inactive service
 
 
@@ -124,7 +126,7 @@ class StartPlan:
 
     starts: tuple[str, ...] = ()
     suppressed: tuple[str, ...] = ()  # inactive units that the start must not pull in
-    cancelled: tuple[str, ...] = ()  # disabled, masked or removed since, or dependent on such a unit
+    cancelled: tuple[str, ...] = ()  # see CANCEL_REASON
     deferred: tuple[tuple[str, str], ...] = ()  # a unit, and the UID of another victim that it must wait for
 
 
@@ -277,6 +279,7 @@ def plan_start(graph: UnitGraph, evictions: Sequence[Eviction], held: Mapping[st
     missing = {name for name in required if not graph[name].is_loaded and not graph[name].is_running}
     # Without the eviction, `systemctl disable --now` would have stopped the dependents too. Their start would undo it.
     excluded = graph.find_dependents(name for name in retired if not graph[name].is_running)
+    excluded |= graph.find_dependents(_find_displaced(graph, names))
     excluded |= _find_closure(missing, graph.get_needers)
     excluded |= graph.find_dependents(name for name in names if name in missing)
     excluded |= _find_closure((name for name in names if graph[name].triggers & missing), graph.get_needers)
@@ -311,6 +314,19 @@ def hand_over(evictions: Sequence[Eviction], returned: Collection[Eviction], pla
                     after = after.with_units(units, source.idle_units)
         result.append(after)
     return tuple(result)
+
+
+def _find_displaced(graph: UnitGraph, names: Sequence[str]) -> list[str]:
+    """Return the units whose start would stop a unit that someone has started meanwhile.
+
+    Without the eviction, that start would have stopped them. A target, such as shutdown.target, does not count.
+    """
+    own = set(names).union(*(graph[name].successors for name in names))
+
+    def is_rival(name: str) -> bool:
+        return name not in own and not name.endswith(".target") and graph[name].is_running
+
+    return [name for name in names if any(map(is_rival, graph[name].conflicts))]
 
 
 def _find_blocked(graph: UnitGraph, service: str, names: Sequence[str]) -> set[str]:

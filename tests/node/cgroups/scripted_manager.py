@@ -38,7 +38,8 @@ def describe_unit(name: str, state: str, load_state: str = "loaded") -> dict[str
     texts = {"Id": name, "ActiveState": state, "SubState": "", "LoadState": load_state, "UnitFileState": "static"}
     texts |= {"Type": "simple", "SuccessAction": "none", "FailureAction": "none"}
     flags = ("Transient", "RefuseManualStop", "StopWhenUnneeded", "Accept")
-    return {key: ("s", text) for key, text in texts.items()} | dict.fromkeys(flags, ("b", False))
+    lists = dict.fromkeys(("RequiredBy", "BoundBy", "ConsistsOf"), ("as", []))
+    return {key: ("s", text) for key, text in texts.items()} | dict.fromkeys(flags, ("b", False)) | lists
 
 
 @dataclass

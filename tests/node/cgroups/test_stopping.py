@@ -325,3 +325,17 @@ def test_only_a_running_service_is_remembered_for_a_later_start(host, state):
     is_running = state in ("active", "activating", "reloading")
     (plan,) = host.stopper.plan_stops([SERVICE], [SERVICE]).values()
     assert [unit.name for unit in plan.stopped] == ["db.service"] * is_running
+
+
+def test_stop_of_one_pin_reads_no_unrelated_pin(host):
+    others = [Pod(f"pin.{name}", name, annotations={UNIT_ANNOTATION: f"{name}.service"}) for name in "abc"]
+    host.stopper.plan_stop(SERVICE, [SERVICE, *others])
+    assert len(host.asked("GetAll")) == 1
+
+
+def test_reading_of_the_units_ends_before_the_watchdog_would_fire(host):
+    pins = [Pod(f"pin.{name}", name, annotations={UNIT_ANNOTATION: f"{name}.service"}) for name in "abcdefghij"]
+    slow = SystemdBus(host.manager.root, clock=lambda: 2.0 * len(host.manager.calls))
+    with pytest.raises(CgroupError, match="reading the units takes more than 8 s"):
+        WorkloadStopper(host.hierarchy, host.commands, host.build_slices(slow)).plan_stops(pins, pins)
+    assert len(host.manager.calls) < 7

@@ -32,3 +32,7 @@ def test_hold_ends_with_the_program_or_the_state(tmp_path, monkeypatch, deleted)
     assert hold_path(tmp_path / "state", "pin.a").exists()
     shutil.rmtree(tmp_path / deleted)
     assert not hold_path(tmp_path / "state", "pin.a").exists()
+
+
+def test_path_has_no_parent_reference_because_systemd_would_ignore_it(tmp_path):
+    assert hold_path(tmp_path / "a/../state", "pin.a") == tmp_path.resolve() / "state/evicted/pin.a"

@@ -90,3 +90,20 @@ def test_start_does_not_pull_in_a_wanted_unit_that_was_inactive_or_has_been_disa
     eviction = replace(EVICTION, units=(SavedUnit(DB), SavedUnit("old.service", True)), idle_units=("debug.service",))
     plan = plan_start(graph, [eviction], {})
     assert (plan.starts, plan.suppressed) == ((DB,), ("debug.service", "old.service"))
+
+
+@pytest.mark.parametrize(
+    ("rival", "is_cancelled"),
+    [
+        (running("new.service"), True),
+        (Unit(name="new.service"), False),
+        (running("shutdown.target"), False),
+        (running("fallback.service"), False),
+    ],
+)
+def test_return_does_not_stop_a_conflicting_unit_unless_the_eviction_has_started_that(rival, is_cancelled):
+    db = Unit(name=DB, conflicts=frozenset({rival.name}), successors=frozenset({"fallback.service"}))
+    graph = build_graph(db, rival, Unit(name="api.service", **NEEDS_DB))
+    names = (DB, "api.service")
+    plan = plan_start(graph, [replace(EVICTION, units=tuple(map(SavedUnit, names)))], {})
+    assert (plan.cancelled, plan.starts) == (((names, ())) if is_cancelled else ((), names))

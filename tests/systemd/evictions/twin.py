@@ -166,6 +166,16 @@ def returned_after_reboot():
     return give_back()
 
 
+def released_offline():
+    evict()
+    systemctl("stop", "pinfold")
+    seen = {"said": host.pinfold("release", "--apply"), "states": host.wait_for_systemd(NAMES)}
+    systemctl("start", "pinfold")
+    host.request("urgent", 0)
+    host.CLIENTS.agent.call("pause", {"on": False})
+    return {**seen, "resumed": snapshot()}
+
+
 def unpinned():
     evict()
     said = host.unpin("cache")
@@ -208,7 +218,7 @@ def random_graphs():
 
 BOOTS = (
     (before, evicted, started_by_others, returned, cancelled, released, obstacles, protected_pin, before_reboot),
-    (rebooted, returned_after_reboot, unpinned, rolled_back, removed, random_graphs),
+    (rebooted, returned_after_reboot, released_offline, unpinned, rolled_back, removed, random_graphs),
 )
 
 

@@ -1,0 +1,52 @@
+"""Keeps the holds of evicted services (`agent.node.state.holds`) up to date, and reports those that have failed."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection
+from functools import partial
+from pathlib import Path
+
+from agent.node.state.files import FileOps
+from agent.node.state.holds import hold_path, list_holds, set_holds
+from agent.process.bounded_calls import BoundedCalls
+
+
+class ServiceHolds:
+    """The holds in a state directory.
+
+    recorded: the UIDs of the victims in the file `evictions`.
+    """
+
+    def __init__(self, directory: Path, files: FileOps, calls: BoundedCalls, recorded: Collection[str]) -> None:
+        self._directory = directory
+        self._files = files
+        self._calls = calls
+        self._lost = sorted(list_holds(directory).difference(recorded))
+        self._breaches: dict[str, str] = {}  # by UID
+        self.may_exist = True
+
+    def set(self, uids: Collection[str]) -> None:
+        """Hold the services of these pins, and no others. Raises OSError."""
+        self._breaches = {uid: problem for uid, problem in self._breaches.items() if uid in uids}
+        if uids or self.may_exist:
+            self.may_exist = True
+            self._calls.run("holds", partial(set_holds, self._directory, uids, self._files))
+            self.may_exist = bool(uids)
+
+    def has_link(self, uid: str) -> bool:
+        """Return whether the pin's hold is still in place."""
+        return hold_path(self._directory, uid).is_symlink()
+
+    def report_breach(self, uid: str, service: str) -> None:
+        """List a problem, until the end of the hold, for a service that has run in spite of it."""
+        self._breaches[uid] = (
+            f"{service} has run although it is evicted (check that `systemctl cat {shlex.quote(service)}` names "
+            f"{hold_path(self._directory, uid)}, and that systemd sees this path, also at boot)"
+        )
+
+    def problems(self) -> list[str]:
+        """Return a message for each hold that had no eviction at the agent's start, or that has not worked."""
+        hint = "start its service and the units that depend on it yourself, and then restart the agent"
+        lost = [f"the record of the eviction of {uid} is lost ({hint})" for uid in self._lost]
+        return [*lost, *self._breaches.values()]

@@ -10,6 +10,7 @@ from pathlib import Path
 from agent.accountant.service import AccountantService
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.queue_access import QueueAccess
+from agent.daemon.queue_review import QueueReview
 from agent.daemon.reclaim import HostReclaim
 from agent.formats.queue_objects import QueueObjects
 from agent.model.eviction import SavedUnit, StopEffect
@@ -123,7 +124,12 @@ class QueuedHost(Simulation):
         def read():
             return self.service.host_queues(LABEL, self.manager.managers.resize_rule)
 
-        self.inputs["queues"] = QueueAccess(LABEL, read, read, read if self.reclaims else lambda: None)
+        def read_reviewed():
+            return review.apply_to(read())
+
+        review = QueueReview(self.manager, "queues.objects")
+        for_reclaim = read if self.reclaims else lambda: None
+        self.inputs["queues"] = QueueAccess(LABEL, read_reviewed, read_reviewed, for_reclaim, review=review)
         self.reclaim = self.outputs["reclaim"] = HostReclaim(self.manager, enforcement, self.counters, self.workloads)
         return enforcement
 

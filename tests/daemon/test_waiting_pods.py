@@ -78,7 +78,7 @@ def test_pin_whose_stop_would_do_harm_is_no_victim(start, effect, reason):
     host = start(queue("prod", 5), queue("research", 1))
     host.put("pin.cache", "research", 5, MARKED)
     host.put("pin.billing", "prod", 1)
-    host.observed["stop_effects"] = {"pin.cache": effect}
+    host.workloads.effects = {"pin.cache": effect}
     host.put("pin.shop", "prod", 3, MARKED)
     assert host.evicted() == []
     assert all(
@@ -88,7 +88,7 @@ def test_pin_whose_stop_would_do_harm_is_no_victim(start, effect, reason):
 
 def test_preview_names_the_units_that_stop_with_a_victim(start):
     host = start()
-    host.observed["stop_effects"] = {"pin.cache": StopEffect(("portal.service",), frozenset({"default/helper"}))}
+    host.workloads.effects = {"pin.cache": StopEffect(("portal.service",), frozenset({"default/helper"}))}
     host.put("pin.cache", "research", 5, MARKED)
     host.put("pin.helper", "research", 1, MARKED)
     found = preview(host, "shop", "prod", 4)
@@ -168,14 +168,14 @@ def test_unlabeled_pod_over_its_quota_stays_when_reclaim_is_turned_on(start):
 
 def test_queues_reclaim_names_only_the_victims_of_the_agent(start):
     host = start()
-    host.observed["stop_effects"] = {"pin.batch": StopEffect(obstacle="batch.service refuses a stop")}
+    host.workloads.effects = {"pin.batch": StopEffect(obstacle="batch.service refuses a stop")}
     host.put("pin.batch", "research", 5, MARKED, runs=True)
     host.put("urgent", "prod", 4)
     queries = QueueQueries(host.service, find_local_wait=host.views.describe_wait)
     answer = queries.find_reclaim_victims({"job": "default/urgent"}).encoded()
     assert (answer["victims"], answer["possible"], "refuses a stop" in answer["reason"]) == ([], False, True)
-    host.observed.clear()
-    host.notify()
+    host.workloads.effects = {}
+    host.wait(11)
     answer = queries.find_reclaim_victims({"job": "default/urgent"}).encoded()
     assert ([victim["job"] for victim in answer["victims"]], answer["possible"]) == (["default/batch"], True)
 

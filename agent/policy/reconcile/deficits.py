@@ -109,6 +109,14 @@ class NodeHoldings:
                 add(cpus, 0, is_fallback=True)
         return sorted(places.values(), key=lambda place: place.is_fallback)
 
+    def list_request_deficits(self, requests: Mapping[str, int]) -> list[Deficit]:
+        """Return what these requests lack of the node's allocatable resources. Every place has these deficits."""
+        needs = []
+        for resource, size in requests.items():
+            if size and resource in self._node.allocatable and resource != "ephemeral-storage":
+                needs.append((size, self._get_requests(resource)))
+        return _to_deficits(needs)
+
     def locate(self, uid: str) -> Hashable:
         """Return a value that is equal for two pods whose allocations are of the same size, on the same NUMA nodes."""
         grants, manager = self._state.grants, self._managers.cpu
@@ -157,10 +165,7 @@ class NodeHoldings:
         manager = self._managers.cpu
         if exclusive_cpus and manager is not None and not manager.isolated:
             needs.append((exclusive_cpus + self._managers.min_shared_cpus, self._shared_pool))
-        for resource, size in (_count_requests(pod) | {"pods": 1}).items():
-            if size and resource in self._node.allocatable and resource != "ephemeral-storage":
-                needs.append((size, self._get_requests(resource)))
-        return _to_deficits(needs)
+        return _to_deficits(needs) + self.list_request_deficits(_count_requests(pod) | {"pods": 1})
 
     def _cpus_on(self, nodes: NodeMask) -> CPUSet:
         masks = self._managers.machine.topology.numa_masks

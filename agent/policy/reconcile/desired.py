@@ -65,20 +65,23 @@ def with_uids(
     for each in wanted:
         if not each.pod.uid:
             key = each.pod.namespaced_name
-            uid = (
-                state.manifest_uids.get(key)
-                or _reuse_uid_if_pod_unchanged(remembered.pop(key, None), each.pod)
-                or next(fresh, "")
-            )
-            each = replace(each, pod=replace(each.pod, uid=uid))
+            uid = state.manifest_uids.get(key)
+            if not uid and (same := _continue_waiting(remembered.pop(key, None), each.pod)) is not None:
+                each = replace(each, pod=same)
+            elif uid := uid or next(fresh, ""):
+                each = replace(each, pod=replace(each.pod, uid=uid))
         result.append(each)
     return result
 
 
-def _reuse_uid_if_pod_unchanged(previous: Pod | None, pod: Pod) -> str:
-    if previous is not None and previous.as_asked == replace(pod, uid=previous.uid).as_asked:
-        return previous.uid
-    return ""
+def _continue_waiting(previous: Pod | None, pod: Pod) -> Pod | None:
+    """Return the pod with the UID under which it was rejected; None if it was not, or asks for something else now."""
+    if previous is None or not previous.uid:
+        return None
+    pod = replace(pod, uid=previous.uid)
+    if pod == previous:
+        return previous  # results for a waiting pod are cached by its identity
+    return pod if pod.as_asked == previous.as_asked else None
 
 
 def speakers(state: State, wanted: Iterable[DesiredPod]) -> dict[str, DesiredPod]:

@@ -6,8 +6,9 @@ a start therefore count the restored pods, and each admission counts for the nex
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from agent.model.derived import find_changed_keys
 from agent.model.occupancy import PendingPod
@@ -24,7 +25,9 @@ from agent.queues.accounting.node_report import charge_of_reported, to_claim
 from agent.queues.accounting.resize_check import CheckBasis, check_claim, manifest_growth
 from agent.queues.host.branches import Candidate
 from agent.queues.host.claims import capacity_without, to_verdict, totals_without
+from agent.queues.host.memory import PodMemory
 from agent.queues.host.reclaim_rules import HostReclaimRules
+from agent.queues.rules.capacity import job_over_capacity
 from agent.queues.rules.charge import PodCharge, Totals, quantities_of
 from agent.queues.rules.fair_share import with_fair_shares
 from agent.queues.rules.options import QueueOptions
@@ -33,6 +36,8 @@ from agent.queues.rules.quantities import minus, plus
 from agent.queues.rules.reclaim import Reclaimer
 from agent.queues.rules.resize_admission import BoundKind
 from agent.queues.rules.workloads import is_preemptible, pod_group_of, priority_of
+
+_RECENT_STATES = 4  # a search alternates between the real state and a few trials
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -46,10 +51,11 @@ class HostQueues:
     configured_total: ResourceQuantities | None
     observed: frozenset[str]  # the host's pods that the API server knows; `basis` has their charges
     resize_rule: ResizeRule  # the host's, so that its pods count as in its reports
-    # the pods of the last call, and the totals with them; most calls differ by one pod
+    # the pods of the last calls, newest first, and the totals with them; most calls differ by one pod
     _last: list[tuple[Mapping[str, PodRecord], Totals]] = field(default_factory=list)
-    # by object identity; keeping the pod prevents the reuse of its ID
-    _charges: dict[tuple[int, int], tuple[Pod, PodCharge]] = field(default_factory=dict)
+    _usage: dict[str, tuple[Totals, Hashable]] = field(default_factory=dict)  # by queue, for the last totals
+    _charges: PodMemory[PodCharge] = field(default_factory=PodMemory)
+    _verdicts: PodMemory[QueueVerdict] = field(default_factory=PodMemory)  # on pods that are not admitted
 
     @classmethod
     def of(
@@ -63,6 +69,12 @@ class HostQueues:
             label, basis, accountant.queue_options(), capacity_without(accountant, node), total, observed, resize_rule
         )
 
+    def following(self, earlier: HostQueues) -> HostQueues:
+        """Return these queues with the results of an earlier copy, as far as they are still valid."""
+        if self.label != earlier.label or not _has_same_objects(self.basis, earlier.basis):
+            return self
+        return replace(self, _charges=PodMemory(earlier._charges), _verdicts=PodMemory(earlier._verdicts))
+
     @property
     def rules(self) -> str:
         """See `ReclaimingGate.rules`."""
@@ -75,6 +87,26 @@ class HostQueues:
 
     def check(self, state: State, pod: Pod, held: Pod | None = None) -> QueueVerdict:
         """See `QueueGate.check`."""
+        if held is not None or pod.uid in state.pods:
+            return self._check(state, pod, held)
+        usage = self._describe_usage(state, self._charge(pod).queue)
+        return self._verdicts.get(pod, usage, partial(self._check, state, pod, None))
+
+    def _describe_usage(self, state: State, queue: str) -> Hashable:
+        """Return all that a check of a new pod reads about the other pods of its queue and the ancestors."""
+        totals = self._totals_with(state)
+        known = self._usage.get(queue)
+        if known is None or known[0] is not totals:
+            usage = []
+            for name, charge in self.basis.with_totals(totals).charges(queue).items():
+                own = totals.of(name)
+                usage.append(
+                    (charge.allocated, charge.allocated_non_preemptible, own.allocated, own.allocated_non_preemptible)
+                )
+            known = self._usage[queue] = totals, tuple(usage)
+        return known[1]
+
+    def _check(self, state: State, pod: Pod, held: Pod | None) -> QueueVerdict:
         claim = self._describe_claim(pod, held)
         if not claim.queue and not claim.pod_group:
             return QueueVerdict()
@@ -84,24 +116,34 @@ class HostQueues:
         delta = None if held is None else manifest_growth(self.basis, held, pod)
         answer, why = check_claim(self.basis.with_totals(totals), to_claim(claim), delta, is_new=held is None)
         verdict = to_verdict(self.basis, claim, answer, why)
-        # Without a `rejection`, the pod's GPUs have exceeded a limit or a quota.
-        may_be_quota = answer.rejection is None or answer.rejection.bound_kind is BoundKind.QUOTA
-        if claim.needs_mark and not answer.allowed and not answer.preemptible and may_be_quota:
-            return replace(verdict, message=f"{verdict.message}; the quota applies because {self._explain_mark(pod)}")
-        return verdict
+        if not claim.needs_mark or answer.allowed or answer.preemptible:
+            return verdict
+        if answer.rejection is None:
+            is_limit = self._exceeds_gpu_limit(totals, self._charge(pod))
+        else:
+            is_limit = answer.rejection.bound_kind is not BoundKind.QUOTA
+        if is_limit:
+            return verdict
+        return replace(verdict, message=f"{verdict.message}; the quota applies because {self._explain_mark(pod)}")
+
+    def _exceeds_gpu_limit(self, totals: Totals, charge: PodCharge) -> bool:
+        path = [queue.name for queue in totals.tree.path(charge.queue) if queue.has_resources]
+        gpus = ResourceQuantities(gpu=charge.requested.quantities().gpu)
+        found = job_over_capacity(totals.shares(path), charge.queue, gpus, preemptible=True, options=self.options)
+        return bool(found.message)
 
     def order(self, node: NodeCapacity, state: State, waiting: Sequence[Pod]) -> Iterator[Pod]:
         """See `QueueGate.order`. Within a queue, the pod with the higher priority is first."""
         if len(waiting) < 2:
             return iter(waiting)
         shares, total = self._divide(node, state, waiting)
-        charges = [(pod, self._charge(pod, None)) for pod in sorted(waiting, key=lambda pod: -self._priority(pod))]
+        charges = [(pod, self._charge(pod)) for pod in sorted(waiting, key=lambda pod: -self._priority(pod))]
         jobs = [(pod, charge.queue, charge.requested.quantities()) for pod, charge in charges]
         return jobs_in_order(jobs, shares, total, self.options)
 
     def explain_not_preemptible(self, pod: Pod) -> str:
         """See `ReclaimingGate.explain_not_preemptible`."""
-        charge = self._charge(pod, pod)
+        charge = self._charge(pod, is_admitted=True)
         if not charge.queue:
             return "it is in no queue"
         if charge.queue not in self.basis.totals.tree.queues or charge.queue in self.basis.unknown.queues:
@@ -132,7 +174,7 @@ class HostQueues:
         return HostReclaimRules(shares, total, self.options, self.basis.now, ranked, self._as_reclaimer)
 
     def _as_reclaimer(self, pod: Pod) -> Reclaimer:
-        charge = self._charge(pod, None)
+        charge = self._charge(pod)
         return Reclaimer(charge.queue, charge.requested.quantities(), charge.preemptible)
 
     def _divide(
@@ -144,13 +186,17 @@ class HostQueues:
         if (unqueued := totals.unknown().get("")) is not None:
             total = minus(total, unqueued.allocated.quantities())
         for pod in waiting:
-            totals.add(self._charge(pod, None))
+            totals.add(self._charge(pod))
         total = self.configured_total or total
         return with_fair_shares(totals.tree, totals.shares(), total, self.options), total
 
     def _totals_with(self, state: State) -> Totals:
         """Return the totals including the pods of `state`. The result must not be changed."""
-        pods, totals = self._last[0] if self._last else ({}, self.basis.totals)
+        recent = tuple(self._last)
+        for pods, totals in recent:
+            if pods is state.pods:
+                return totals
+        pods, totals = recent[0] if recent else ({}, self.basis.totals)
         if changed := find_changed_keys(pods, state.pods):
             totals = totals.copy()
             for uid in changed:
@@ -158,7 +204,7 @@ class HostQueues:
                     self._apply_record(pods[uid], totals.remove)
                 if uid in state.pods:
                     self._apply_record(state.pods[uid], totals.add)
-            self._last[:] = [(state.pods, totals)]
+            self._last[:] = [(state.pods, totals), *recent[: _RECENT_STATES - 1]]
         return totals
 
     def _apply_record(self, record: PodRecord, change: Callable[[PodCharge], None]) -> None:
@@ -167,13 +213,14 @@ class HostQueues:
 
     def _charge_of_record(self, record: PodRecord) -> PodCharge:
         pod = charged_pod(record, self.resize_rule)
-        return self._charge(pod, pod, is_manifest=not admitted_by_kubelet(record.source))
+        return self._charge(pod, is_admitted=True, is_manifest=not admitted_by_kubelet(record.source))
 
-    def _charge(self, pod: Pod, held: Pod | None, *, is_manifest: bool = True) -> PodCharge:
-        if (known := self._charges.get(key := (id(pod), id(held)))) is None:
-            claim = to_claim(self._describe_claim(pod, held, is_manifest=is_manifest))
-            known = self._charges[key] = pod, charge_of_reported(claim, self.basis.directory)
-        return known[1]
+    def _charge(self, pod: Pod, *, is_admitted: bool = False, is_manifest: bool = True) -> PodCharge:
+        def compute() -> PodCharge:
+            claim = self._describe_claim(pod, pod if is_admitted else None, is_manifest=is_manifest)
+            return charge_of_reported(to_claim(claim), self.basis.directory)
+
+        return self._charges.get(pod, (is_admitted, is_manifest), compute)
 
     def _describe_claim(self, pod: Pod, held: Pod | None, *, is_manifest: bool = True) -> PendingPod:
         return describe_claim(pod, held, self._label_of(pod), needs_mark=self.basis.options.reclaim and is_manifest)
@@ -187,3 +234,10 @@ class HostQueues:
             return priority_of(group.priority_class, self.basis.directory)
         named = pod.labels.get(PRIORITY_CLASS_LABEL) or pod.priority_class_name
         return priority_of(named, self.basis.directory) if pod.priority is None else pod.priority
+
+
+def _has_same_objects(one: CheckBasis, other: CheckBasis) -> bool:
+    """Return whether two checks of a pod can differ only through the queues' usage."""
+    if one.directory is not other.directory or one.totals.tree is not other.totals.tree:
+        return False
+    return replace(one, totals=other.totals, status_watch=other.status_watch, now=other.now) == other

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from agent.model.pod import Pod
+from agent.model.pod import CPU, MEMORY, Pod
 from agent.model.queue import UNLIMITED, QueueShares, ResourceQuantities
 from agent.policy.reconcile.deficits import Deficit, Holdings, RoomNeeded
 from agent.policy.reconcile.queue_gate import Victim, VictimChoice
@@ -16,7 +16,15 @@ from agent.queues.rules.charge import charge_shares
 from agent.queues.rules.derivation import QueueStep
 from agent.queues.rules.options import QueueOptions
 from agent.queues.rules.quantities import fits, plus, summed
-from agent.queues.rules.reclaim import QueueLevel, Reclaimer, can_reclaim, explain, keeps_victim, level_queues
+from agent.queues.rules.reclaim import (
+    QueueLevel,
+    Reclaimer,
+    can_reclaim,
+    explain,
+    keeps_victim,
+    level_queues,
+    reclaimable,
+)
 from agent.queues.rules.tree import ancestry
 from agent.queues.scheduler.jobs import Job
 from agent.queues.scheduler.reclaim_search import may_stop
@@ -64,7 +72,7 @@ class HostReclaimRules:
             self._by_queue.setdefault(candidate.queue, []).append(candidate)
         self._effort = _TOTAL_EFFORT
         self._reaches: dict[str, _Reach] = {}
-        self._branches: dict[tuple[str, str, bool], Branch] = {}
+        self._branches: dict[Hashable, Branch | None] = {}
         self._below: dict[tuple[str, int], Holdings] = {}
 
     def find_obstacle(self, reclaimer: Pod, beside: Sequence[Pod] = ()) -> str:
@@ -76,6 +84,8 @@ class HostReclaimRules:
             shares = {share.queue.name: share for share in ancestry(shares, own.queue)}
             charge_shares(shares, own.queue, summed(self._as_reclaimer(pod).resources for pod in beside))
         refusal = can_reclaim(shares, own, self._options).refusal
+        if refusal is None and not own.preemptible:  # no victim helps with the quota of an ancestor
+            refusal = reclaimable(shares, own, (), self._options).refusal
         return "" if refusal is None else _describe_failure(refusal)
 
     def explain_protection(self, reclaimer: Pod) -> Mapping[str, str]:
@@ -100,8 +110,12 @@ class HostReclaimRules:
         if not any(branch.candidates for branch in branches):
             return VictimChoice(obstacle="no pod may be evicted")
         limits = self._find_limit_deficits(own)
-        places = [place._replace(deficits=(*place.deficits, *limits)) for place in room.holdings.list_places(room.pod)]
         judge = ReclaimJudge(self._shares, self._total, self._options, own, branches, self._by_queue)
+        # Most pods that keep waiting fail here, which is much quicker than listing their places.
+        requests = {CPU: int(own.resources.cpu), MEMORY: int(own.resources.memory)}
+        if not all(map(judge.could_cover, (*limits, *room.holdings.list_request_deficits(requests)))):
+            return VictimChoice(obstacle=_TOO_LITTLE)
+        places = [place._replace(deficits=(*place.deficits, *limits)) for place in room.holdings.list_places(room.pod)]
         if not any(all(map(judge.could_cover, place.deficits)) for place in places):
             return VictimChoice(obstacle=_TOO_LITTLE)
         if hold := room.find_hold():
@@ -148,14 +162,16 @@ class HostReclaimRules:
 
     def _find_branch(self, own: Reclaimer, name: str) -> Branch | None:
         """Return the branch with this name; None if its pods are no candidates for this reclaimer."""
-        if not keeps_victim(self._shares, own, name, self._options).allowed:
-            return None
         reach = self._get_reach(own.queue)
-        is_under_quota = self._is_under_quota(own, reach.levels[name])
-        key = (own.queue, name, is_under_quota)
+        level, candidates = reach.levels[name], reach.candidates[name]
+        is_under_quota = self._is_under_quota(own, level)
+        requested = tuple(map(bool, own.resources))
+        key = (own.queue, name, is_under_quota, requested)  # all that `keeps_victim` reads of the reclaimer
         if key not in self._branches:
-            level, candidates = reach.levels[name], reach.candidates[name]
-            self._branches[key] = Branch.of(level, candidates, self._options, is_under_quota=is_under_quota)
+            branch = None
+            if keeps_victim(self._shares, own, name, self._options).allowed:
+                branch = Branch.of(level, candidates, self._options, is_under_quota=is_under_quota)
+            self._branches[key] = branch
         return self._branches[key]
 
     def _find_limit_deficits(self, own: Reclaimer) -> list[Deficit]:

@@ -374,7 +374,7 @@ class AccountantService:
         with self._lock:
             if self._host is None or self._host[0] != self._changes or self._host[1].resize_rule is not resize_rule:
                 queues = HostQueues.of(self._accountant, queue_label, self._total, self._clock(), resize_rule)
-                self._host = self._changes, queues
+                self._host = self._changes, queues if self._host is None else queues.following(self._host[1])
             return self._host[1]
 
     def review_manifest_resize(self, old: Pod, new: Pod) -> ReviewResult:

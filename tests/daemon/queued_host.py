@@ -27,7 +27,7 @@ LABEL, PREEMPTIBILITY = "kai.scheduler/queue", "kai.scheduler/preemptibility"
 
 def queue(name: str, quota: float = -1, limit: float = -1, *, gib: float = -1, **fields) -> Queue:
     """Build a queue with a CPU quota and limit in cores, and a memory limit."""
-    deserved, most = (each * 1000 if each > 0 else each for each in (quota, limit))
+    deserved, most = (each * 1000.0 if each > 0 else float(each) for each in (quota, limit))
     return Queue(
         name,
         deserved=ResourceQuantities(deserved, -1, -1),

@@ -11,9 +11,10 @@ from agent.accountant.queries import QueueQueries
 from agent.formats.queue_objects import QueueObjects
 from agent.model.eviction import StopEffect
 from agent.model.pod import CPU_PREFERENCES
-from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, Preemptibility
+from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, Preemptibility, ResourceQuantities
 from agent.model.state import PodPhase
-from tests.daemon.queued_host import PREEMPTIBILITY, QueuedHost, queue
+from agent.queues.host.gate import HostQueues
+from tests.daemon.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
 
 MARKED = "preemptible"
 TEAMS = queue("prod", 4, priority=200), queue("research", 3)
@@ -166,6 +167,21 @@ def test_unlabeled_pod_over_its_quota_stays_when_reclaim_is_turned_on(start):
     assert reason in explained(host, "db")["json"]["queue"]["noReclaim"]
 
 
+def test_quota_of_an_ancestor_is_named_as_the_obstacle_to_a_reclaim(start):
+    host = start(queue("top", 1), queue("a", 4, parent="top"), queue("b", 0))
+    host.put("borrower", "b", 6, MARKED)
+    host.put("db", "a", 2)
+    assert "(queue top, cpu" in explained(host, "db")["json"]["queue"]["noReclaim"]
+
+
+@pytest.mark.parametrize("bound", ["limit", "deserved"])
+def test_label_is_named_for_a_gpu_quota_but_not_for_a_gpu_limit(start, bound):
+    host = start(replace(queue("a"), **{bound: ResourceQuantities(-1.0, -1.0, 0.0)}))
+    host.put("train", "a", 1, metadata={"annotations": {"gpu-fraction": "0.5"}})
+    message = shown(host, "train")["message"]
+    assert ("gpu" in message, PREEMPTIBILITY in message) == (True, bound == "deserved")
+
+
 def test_queues_reclaim_names_only_the_victims_of_the_agent(start):
     host = start()
     host.workloads.effects = {"pin.batch": StopEffect(obstacle="batch.service refuses a stop")}
@@ -178,6 +194,17 @@ def test_queues_reclaim_names_only_the_victims_of_the_agent(start):
     host.wait(11)
     answer = queries.find_reclaim_victims({"job": "default/urgent"}).encoded()
     assert ([victim["job"] for victim in answer["victims"]], answer["possible"]) == (["default/batch"], True)
+
+
+@pytest.mark.parametrize(("label", "victims"), [("", []), (MARKED, ["default/train"])])
+def test_simulation_for_a_hypothetical_job_evicts_only_preemptible_pods(start, label, victims):
+    host = start(reclaim=False)
+    host.put("train", "research", 6, label)
+    host.reclaims = True
+    host.restart()
+    queries = QueueQueries(host.service, find_local_wait=host.views.describe_wait)
+    answer = queries.find_reclaim_victims({"queue": "prod", "resources": {"cpu": 4000}}).encoded()
+    assert [victim["job"] for victim in answer["victims"]] == victims
 
 
 # --- the order within a queue ---
@@ -253,6 +280,79 @@ def test_held_pod_starts_when_the_limit_is_raised(start):
     assert list(host.reasons()) == ["large"]
 
 
+def test_pod_that_requests_nothing_is_never_held_back(start):
+    host = start(queue("a", 4, 4))
+    host.put("own", "a", 1)
+    host.put("large", "a", 4)
+    host.put("later", "a", 1)
+    host.put("urgent", "a", 1, priority=1000)  # `large` now lacks room even without its predecessor
+    host.put("probe", "a", 0, gib=0)
+    assert host.reasons() == {"large": "OverQueue", "later": "RoomReserved"}
+
+
+@pytest.mark.parametrize(("name", "has_priority"), [("later", True), ("pin.later", False)])
+def test_held_pod_is_told_which_running_pods_the_first_one_waits_for(start, name, has_priority):
+    host = start(queue("a", 4, 4))
+    host.put("service", "a", 1)
+    host.put("large", "a", 4)
+    host.put(name, "a", 1)
+    hint = shown(host, "later")["hint"]
+    assert hint.startswith("default/large waits for running pods to end (default/service);")
+    assert (hint, "priority" in hint) == (explained(host, "later")["json"]["hint"], has_priority)
+
+
+def test_held_pod_that_has_lost_its_room_is_told_that(start):
+    host = start(queue("a", 5, 5), reclaim=False)
+    host.put("own", "a", 2)
+    host.put("large", "a", 4)
+    host.put("later", "a", 3)
+    assert shown(host, "later")["reason"] == "RoomReserved"
+    host.put("other", "", 3)
+    assert shown(host, "later")["reason"] == explained(host, "later")["json"]["reason"] != "RoomReserved"
+
+
+def test_waiting_pods_of_a_queue_share_the_work_of_finding_its_first_one(start, monkeypatch):
+    host = start(queue("top", 1), queue("a", 4, parent="top"), queue("b", 4))
+    host.write("borrower", "b", 6, MARKED)
+    host.run()
+    for number in range(6):  # only the saturation of `top` keeps them from reclaiming
+        host.write(f"wait{number}", "a", 3, MARKED)
+    host.run()
+    prepare, calls = HostQueues.prepare_reclaim, []
+    monkeypatch.setattr(HostQueues, "prepare_reclaim", lambda *arguments: calls.append(1) or prepare(*arguments))
+    host.daemon._run_iteration(resync=True)
+    assert (len(host.reasons()), len(calls)) == (6, 2)
+
+
+def test_verdicts_on_waiting_pods_are_reused_only_while_they_are_true(start):
+    host = start(queue("top", 4, 4), queue("a", parent="top"), queue("b", parent="top"), reclaim=False)
+    host.put("large", "a", 5, metadata={"uid": None})
+    pod = host.manager.rejected["default/large"].pod
+
+    def check():
+        return host.service.host_queues(LABEL).check(host.state, host.manager.rejected["default/large"].pod)
+
+    before = check()
+    host.put("other", "", 1)
+    assert (host.manager.rejected["default/large"].pod is pod, check() is before) == (True, True)
+    host.put("sibling", "b", 2)
+    assert "allocated 2 cores" in check().message
+    host.set_queues(queue("top", 9, 9), queue("a", parent="top"), queue("b", parent="top"))
+    assert check().allowed
+
+
+def test_pod_with_an_invalid_preference_takes_no_fair_share(start):
+    host = start(queue("a", 1), queue("b", 0), queue("c", 0))
+    for number in range(5):
+        host.write(f"borrower{number}", "b", 1, MARKED)
+    host.put("own", "a", 1, MARKED)
+    host.put("invalid", "c", 6, MARKED, metadata={"annotations": {CPU_PREFERENCES: "no-such-cores"}})
+    host.put("large", "a", 4, MARKED)
+    host.put("later", "a", 1, MARKED)
+    assert host.reasons()["later"] == "RoomReserved"
+    assert "invalid" not in host.reports[-1].pending
+
+
 # --- advice ---
 
 
@@ -264,6 +364,15 @@ def test_rejection_follows_the_free_cpus(start, in_queue):
     rejection = shown(host, "large")
     assert ("available=1" in rejection["message"], "at most 1 CPU" in rejection["hint"]) == (True, True)
     assert [pod.message for pod in host.reports[-1].pending.values()] == [rejection["message"]] * bool(in_queue)
+
+
+def test_rejection_for_room_follows_the_limit_of_the_queue(start):
+    host = start(queue("a", 5, 5), reclaim=False)
+    host.put("first", "", 3)
+    host.put("large", "a", 5)
+    host.set_queues(queue("a", 2, 2))
+    assert shown(host, "large")["message"] == explained(host, "large")["json"]["message"]
+    assert "at most 4 CPUs" not in shown(host, "large")["hint"]
 
 
 def test_deferred_resize_follows_the_free_cpus(start):
@@ -308,6 +417,13 @@ def test_pin_leaves_the_shared_pool_only_if_it_has_never_started(start, has_star
     host.put("pin.db", "", 2)
     assert ("pin.db" in host.granted()) != has_started
     assert ("cannot leave the shared pool" in json.dumps(host.call("status")["problems"])) == has_started
+
+
+def test_invalid_preference_of_a_running_pin_is_a_problem(start):
+    host = start()
+    host.put("pin.db", "prod", 2)
+    host.put("pin.db", "prod", 2, metadata={"annotations": {CPU_PREFERENCES: "no-such-cores"}})
+    assert any("default/db keeps running unchanged" in text for text in host.call("status")["problems"])
 
 
 @pytest.mark.parametrize(

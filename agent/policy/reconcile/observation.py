@@ -17,11 +17,13 @@ from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.grants import Reservation
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
+from agent.policy.pods.cpu_preferences import InvalidPreferenceError
 from agent.policy.reconcile.queue_gate import QueueGate, ReclaimingGate
 
 ContainerKey = tuple[str, str]  # pod UID, container name
 NO_RESIZE = Resize()
 DUPLICATE_UID = "DuplicateUID"
+INVALID_PREFERENCE = InvalidPreferenceError.reason
 WAITING = "Waiting"  # the reason for a pod whose predecessor has not terminated yet
 Admission = tuple[str, float]  # a pod's UID, and when it was admitted
 
@@ -90,7 +92,7 @@ class Refused:
 
         Only such a pod evicts others, displaces an abandoned pin, holds back later pods, and is requested from its queue.
         """
-        return not self.lacks_unit and self.reason not in (INVALID_POD, DUPLICATE_UID, WAITING)
+        return not self.lacks_unit and self.reason not in (INVALID_POD, INVALID_PREFERENCE, DUPLICATE_UID, WAITING)
 
     def after(self, last: Refused | None) -> Refused:
         """Return a copy of this rejection that also records the reasons of the previous rejection, `last`.

@@ -3,6 +3,7 @@
 The first pod waits for its predecessors: the pods of its queue that ran when it began to hold back others. A later pod starts
 only if the first one can still start, by a reclaim if necessary, once they have ended. That covers the queue's limits and quotas,
 and the node's room. A pod that could not start even then holds nothing back, and the next pod takes its place.
+A pod that requests nothing is never held back.
 """
 
 from __future__ import annotations
@@ -10,17 +11,19 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from agent.model.pod import Pod, ResourceList
 from agent.model.quantity import ZERO
 from agent.model.queue import POD_GROUP_ANNOTATION
 from agent.model.state import PodRecord, State
+from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.observation import Admission, Refused
 from agent.policy.reconcile.queue_gate import QueueGate, ReclaimRules, is_queued
 from agent.policy.reconcile.trial import Trial
-from agent.policy.reconcile.victims import VictimFinder
+from agent.policy.reconcile.victims import VictimFinder, join_names
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +34,7 @@ class Hold:
     queue: str
     ending: frozenset[str]  # the UIDs of the predecessors that still run, and of the victims that it would then need
     future: State  # the state without them
+    awaited: Sequence[str]  # the names of those predecessors; none if it waits for its reclaim or a resume instead
     overtakers: tuple[Pod, ...]  # the queue's other pods
     rules: ReclaimRules | None  # those for the node without the queue's pods, if it needs victims
     # later pods that take too much of the queue, with their requests; larger ones need no check
@@ -46,10 +50,24 @@ class Hold:
         """Why a later pod waits."""
         return f"the pod would take room that {self.first.namespaced_name} needs, which is ahead of it in queue {self.queue}"
 
-    @property
-    def hint(self) -> str:
-        """What to do about it."""
-        return f"wait until {self.first.namespaced_name} is admitted, delete it, or give this pod a higher priority"
+    def advise(self, pod: Pod) -> str:
+        """Return what to do about a later pod that waits. A predecessor may be a service that never ends."""
+        name = self.first.namespaced_name
+        choices = "or delete it" if is_host_workload(pod.uid) else "delete it, or give this pod a higher priority"
+        if not self.awaited:
+            return f"wait until {name} is admitted, {choices}"
+        return (
+            f"{name} waits for running pods to end ({join_names(self.awaited)}); wait until it is admitted, {choices}"
+        )
+
+
+class _EmptiedQueue(NamedTuple):
+    """The node without one queue's running pods. All waiting pods of the queue share it, and its finder's limit of effort."""
+
+    before: State
+    pods: frozenset[Admission]
+    after: State
+    finder: VictimFinder | None
 
 
 class WaitingLines:
@@ -66,6 +84,7 @@ class WaitingLines:
         self._lines: dict[str, deque[Refused]] = {}
         self._names: dict[Hashable, str] = {}
         self._holds: dict[str, tuple[State, Hold]] = {}  # by queue, for the last state
+        self._emptied: dict[str, _EmptiedQueue] = {}  # likewise
         self.predecessors: dict[str, frozenset[Admission] | None] = {}  # by name: new values for `Refused`
 
     def add(self, rejection: Refused) -> None:
@@ -93,7 +112,10 @@ class WaitingLines:
 
         admitted: the state with the pod; None if it has no room yet, and would reclaim.
         """
-        if (hold := self.find_hold(state, pod)) is None or self.takes_queue_room(state, pod):
+        hold = self.find_hold(state, pod)
+        if hold is None or not any(pod_requests(pod, SizingOptions()).values()):
+            return None
+        if self.takes_queue_room(state, pod):
             return hold
         trial = self._trial
         future = trial.admit(hold.future, pod) if admitted is None else trial.release(admitted, hold.ending)
@@ -123,14 +145,8 @@ class WaitingLines:
 
     def _find_first(self, state: State, queue: str, line: deque[Refused]) -> Hold | None:
         """Drop the pods from the front of the line that could not start without the queue's running pods either."""
-        trial, reclaim = self._trial, self._trial.seen.reclaim
-        own = {
-            (uid, record.admitted_seconds)
-            for uid, record in state.pods.items()
-            if not admitted_by_kubelet(record.source) and self._find_queue(state, record.pod) == queue
-        }
-        emptied = trial.release(state, [uid for uid, _ in own])
-        finder = None if reclaim is None else VictimFinder(trial, reclaim, emptied, self._waiting)
+        trial = self._trial
+        _, own, emptied, finder = self._empty_queue(state, queue)
         while line:
             first = line[0]
             victims: Collection[str] | None = None
@@ -141,14 +157,36 @@ class WaitingLines:
             if victims is None:
                 self.predecessors[line.popleft().pod.namespaced_name] = None
                 continue
-            predecessors = frozenset(own) if first.predecessors is None else first.predecessors & own
+            predecessors = own if first.predecessors is None else first.predecessors & own
             self.predecessors[first.pod.namespaced_name] = predecessors
             line[0] = replace(first, predecessors=predecessors)
             ending = frozenset((*victims, *(uid for uid, _ in predecessors)))
             overtakers = tuple(state.pods[uid].pod for uid, _ in sorted(own - predecessors))
             rules = finder.rules if finder is not None and victims else None
-            return Hold(first.pod, queue, ending, trial.release(state, ending), overtakers, rules)
+            awaited = self._name_awaited(state, first.pod, predecessors)
+            return Hold(first.pod, queue, ending, trial.release(state, ending), awaited, overtakers, rules)
         return None
+
+    def _empty_queue(self, state: State, queue: str) -> _EmptiedQueue:
+        known = self._emptied.get(queue)
+        if known is not None and known.before is state:
+            return known
+        own = set()
+        for uid, record in state.pods.items():
+            if not admitted_by_kubelet(record.source) and self._find_queue(state, record.pod) == queue:
+                own.add((uid, record.admitted_seconds))
+        trial, reclaim = self._trial, self._trial.seen.reclaim
+        emptied = trial.release(state, [uid for uid, _ in own])
+        finder = None if reclaim is None else VictimFinder(trial, reclaim, emptied, self._waiting)
+        self._emptied[queue] = _EmptiedQueue(state, frozenset(own), emptied, finder)
+        return self._emptied[queue]
+
+    def _name_awaited(self, state: State, first: Pod, predecessors: Collection[Admission]) -> list[str]:
+        seen = self._trial.seen
+        reclaimers = [eviction.reclaimer for eviction in seen.evictions if eviction.is_in_progress(state)]
+        if seen.paused or first.namespaced_name in reclaimers:
+            return []
+        return sorted(state.pods[uid].pod.namespaced_name for uid, _ in predecessors)
 
     def _find_queue(self, state: State, pod: Pod) -> str:
         label = self._queues.label

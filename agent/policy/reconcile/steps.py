@@ -161,12 +161,12 @@ class Reconciliation:
         devices = devices_for_admission(pod, self.seen.devices) if self.managers.aligned else None
         return devices if devices is not None and asks_for_a_place(self.managers, pod) else None
 
-    def admit(self, pod: Pod, source: str) -> AdmissionResult:
+    def admit(self, pod: Pod, source: str, *, needs_hint: bool = True) -> AdmissionResult:
         """Decide whether a pod can be admitted now. The node capacity check is skipped if a kubelet has admitted the pod."""
         node = None if admitted_by_kubelet(source) else self.node
         devices = self.devices_of(pod)
         verdict = admit_pod(self.managers, node, self.state, pod, self.seen.hugepages, devices, self.amounts)
-        if self.advises:
+        if self.advises and needs_hint:
             verdict = advised(self.managers, node, self.state, pod, verdict, devices, self.amounts)
         given = verdict.admitted and holds(verdict.grants, pod.uid)
         return paused(verdict) if given and self.seen.paused else verdict
@@ -617,8 +617,14 @@ def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping
 def _start_lines(run: Reconciliation, wanted: Sequence[DesiredPod]) -> WaitingLines | None:
     if run.seen.queues is None:
         return None
-    manifests = (desired.pod for desired in wanted if not admitted_by_kubelet(desired.source))
-    waiting = [pod for pod in manifests if pod.uid not in run.state.pods and pod.uid not in run.seen.without_unit]
+    waiting = []
+    for desired in wanted:
+        pod = desired.pod
+        if admitted_by_kubelet(desired.source) or pod.uid in run.state.pods or pod.uid in run.seen.without_unit:
+            continue
+        rejection = run.rejected.get(pod.namespaced_name)
+        if rejection is None or rejection.claims_room or rejection.pod != pod:
+            waiting.append(pod)
     return WaitingLines(run.trial, run.seen.queues, waiting)
 
 
@@ -683,7 +689,7 @@ def try_admit(run: Reconciliation, desired: DesiredPod, lines: WaitingLines | No
             run.put(replace(record, unplaced=mark))
             run.say(DecisionKind.WAITING, pod, mark.reason, mark.message)
             return
-    verdict = run.admit(pod, desired.source)
+    verdict = run.admit(pod, desired.source, needs_hint=not _stays_over_queue(run, desired, previous_rejection))
     is_checked = not admitted_by_kubelet(desired.source) and verdict.reason != INVALID_POD
     queue = run.ask_queue(pod) if is_checked else QueueVerdict()
     if queue.allowed is False or (queue.allowed is None and verdict.admitted):
@@ -702,6 +708,13 @@ def try_admit(run: Reconciliation, desired: DesiredPod, lines: WaitingLines | No
         _record_rejection(run, previous_rejection, rejection, verdict=verdict)
 
 
+def _stays_over_queue(run: Reconciliation, desired: DesiredPod, rejection: Refused | None) -> bool:
+    """Return whether a manifest pod's queue rejects it again. The node's own hint is not shown then."""
+    if rejection is None or rejection.reason != OVER_QUEUE or admitted_by_kubelet(desired.source):
+        return False
+    return rejection.pod == desired.pod and run.ask_queue(desired.pod).allowed is False
+
+
 def _find_reservation(
     run: Reconciliation, record: PodRecord, verdict: AdmissionResult, lines: WaitingLines | None
 ) -> Refused | None:
@@ -716,7 +729,7 @@ def _find_reservation(
         return Refused(pod, ROOM_RESERVED, message)
     if lines is not None and (hold := lines.find_violated_hold(run.state, pod, after)) is not None:
         basis = None if lines.takes_queue_room(run.state, pod) else hold.key
-        return Refused(pod, ROOM_RESERVED, hold.message, hold.hint, basis=basis)
+        return Refused(pod, ROOM_RESERVED, hold.message, hold.advise(pod), basis=basis)
     return None
 
 

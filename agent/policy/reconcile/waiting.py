@@ -16,7 +16,7 @@ from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.edits import describe_rejected_edit
-from agent.policy.reconcile.observation import Observation, Refused
+from agent.policy.reconcile.observation import INVALID_PREFERENCE, Observation, Refused
 from agent.policy.reconcile.overtaking import WaitingLines, line_up
 from agent.policy.reconcile.preview import LocalWait, WaitPreview
 from agent.policy.reconcile.queue_gate import (
@@ -132,7 +132,7 @@ class WaitingPods:
             name: rejection.message + (f" ({rejection.hint})" if rejection.hint else "")
             for name, rejection in self.seen.rejected.items()
             if is_host_workload(rejection.pod.uid) and rejection.pod.uid in self.state.pods
-            if rejection.claims_room and rejection.reason != AWAITING_QUEUE
+            if rejection.reason == INVALID_PREFERENCE or (rejection.claims_room and rejection.reason != AWAITING_QUEUE)
         }
         for uid, record in self.state.pods.items():
             if record.resize.state is ResizeState.INFEASIBLE and is_host_workload(uid):
@@ -146,14 +146,21 @@ class WaitingPods:
         )
 
     def _repeat(self, run: Reconciliation, rejection: Refused) -> Refused:
-        """Return the rejection that the pod would get now. Other waits are decided in every reconciliation."""
+        """Return the rejection that the pod would get now. Other waits are decided in every reconciliation.
+
+        Without advice, a message that is still true is kept, although another reason may now come first.
+        """
         pod, pods = rejection.pod, self.state.pods
-        if not rejection.claims_room or pod.uid in pods or rejection.reason == ROOM_RESERVED or rejection.basis is pods:
+        if not rejection.claims_room or pod.uid in pods or rejection.reason == AWAITING_QUEUE:
             return rejection
-        if rejection.reason in (OVER_QUEUE, AWAITING_QUEUE):
+        if not run.advises and (rejection.basis is pods or rejection.reason == ROOM_RESERVED):
+            return rejection
+        if run.advises or rejection.reason == OVER_QUEUE:
             queue = run.ask_queue(pod)
-            is_rejected = queue.allowed is False and rejection.reason == OVER_QUEUE
-            return replace(rejection, message=queue.message, hint=queue.hint) if is_rejected else rejection
+            if queue.allowed is False:
+                return replace(rejection, reason=OVER_QUEUE, message=queue.message, hint=queue.hint)
+        if rejection.basis is pods or rejection.reason == OVER_QUEUE:
+            return rejection
         verdict = run.admit(pod, "manifests")
         if verdict.admitted:
             return rejection
@@ -188,7 +195,7 @@ def _preview(trial: Trial, finder: VictimFinder | None, lines: WaitingLines, sta
     admitted = trial.admit(state, pod)
     if admitted is not None and seen.queues.check(state, pod).allowed is not False:
         hold = lines.find_violated_hold(state, pod, admitted)
-        return WaitPreview() if hold is None else WaitPreview(held_back=hold.message, advice=hold.hint)
+        return WaitPreview() if hold is None else WaitPreview(held_back=hold.message, advice=hold.advise(pod))
     if finder is None:
         is_short = admitted is None and is_queued(pod, seen.queues.label)
         return WaitPreview(obstacle=f"{_NO_RECLAIM}: queues.reclaim is not set") if is_short else WaitPreview()

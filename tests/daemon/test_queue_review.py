@@ -50,6 +50,18 @@ def test_rejected_pod_resize_and_edit_wait_for_a_valid_queue(start):
     assert json.loads((host.directory / "queue_rejections").read_text())["pods"] == []
 
 
+def test_pods_that_are_held_back_do_not_exceed_the_limit_of_a_vanished_queue(start):
+    host = start(TEAM)
+    for name, cpus in (("own", 2), ("large", 4), ("later", 2), ("last", 2)):
+        host.put(name, "team", cpus)
+    assert host.reasons()["last"] == "RoomReserved"
+    host.edit(VANISHED)
+    assert host.sizes() == {"own": 2}
+    host.delete("large")
+    host.edit(TEAM)
+    assert (host.sizes(), host.problems()) == ({"own": 2, "later": 2}, "")
+
+
 def test_rejection_ends_with_its_pod(start):
     host = start(TEAM)
     host.put("big", "team", 5)

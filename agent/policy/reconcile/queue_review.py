@@ -21,6 +21,7 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.desired import goes_on
 from agent.policy.reconcile.observation import DesiredPod, Refused
 from agent.policy.reconcile.queue_gate import (
+    ROOM_RESERVED,
     QueueGate,
     QueueVerdict,
     charged_pod,
@@ -74,6 +75,9 @@ def check_waiting_pods(
             verdicts[name] = QueueVerdict(None)
         elif record is None:
             verdicts[name] = gate.check(state, pod)
+            if rejection is not None and rejection.reason == ROOM_RESERVED:
+                # Each held pod fits its queue, but all together may not.
+                verdicts[name] = replace(verdicts[name], allowed=False)
         elif not (goes_on(record, manifest) and is_in_same_queue(record.pod, pod, gate.label)):
             verdicts[name] = gate.check(state, replace(pod, uid=record.pod.uid))
         elif rejection is not None or record.resize.desired is not None:

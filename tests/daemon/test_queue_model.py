@@ -19,6 +19,7 @@ from agent.node.machine.capture import open_sysroot
 from agent.policy.admission.pod import admit_pod
 from agent.policy.grants import remove
 from agent.policy.pods.charge import pod_with_effective_resources
+from agent.policy.reconcile.queue_gate import ROOM_RESERVED
 from agent.queues.rules.reclaim import Reclaimer, Strategy, Victims
 from agent.queues.rules.reclaim_decision import decide_reclaim
 from tests.daemon.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
@@ -230,6 +231,12 @@ class Model:
                 is_allowed = self.is_allowed(pod, [uid], view.shares, host.options.queues)
                 assert not (is_allowed and self.fits_without(pod, [uid])), (pod.uid, uid)
 
+    def check_holds_can_end(self) -> None:
+        """A pod is held back only while its queue has a running pod, whose end the first one waits for."""
+        busy = {record.pod.labels.get(LABEL) for record in self.host.state.pods.values()}
+        for rejection in self.host.manager.rejected.values():
+            assert rejection.reason != ROOM_RESERVED or rejection.pod.labels[LABEL] in busy, rejection.message
+
     def check_end(self) -> None:
         """Without new input, evictions end, also across restarts. No service stays stopped after its admission."""
         host = self.host
@@ -241,6 +248,7 @@ class Model:
             if len(self.reclaims) == before and not host.reclaim.is_busy:
                 assert not self.promised
                 self.check_nothing_is_missed()
+                self.check_holds_can_end()
                 assert not [
                     each for each in host.reclaim.evictions if each.phase == "waiting" and each.uid in host.state.pods
                 ]
@@ -270,8 +278,8 @@ def run(folder: Path, captured: Path | None, seeds: range) -> int:
 @pytest.mark.parametrize(
     "seeds",
     [
-        range(4),
-        pytest.param(range(4, 30), marks=pytest.mark.long),
+        range(1),
+        pytest.param(range(1, 30), marks=pytest.mark.long),
         pytest.param(range(30, 600), marks=pytest.mark.exhaustive),
     ],
     ids=str,

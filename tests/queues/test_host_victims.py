@@ -277,8 +277,8 @@ def compare(seeds: range, *, is_crowded: bool = False) -> dict[str, list[int]]:
 @pytest.mark.parametrize(
     "seeds",
     [
-        range(20),
-        pytest.param(range(20, 150), marks=pytest.mark.long),
+        range(6),
+        pytest.param(range(6, 150), marks=pytest.mark.long),
         pytest.param(range(150, 1000), marks=pytest.mark.exhaustive),
     ],
     ids=str,

@@ -22,7 +22,7 @@ from agent.errors import AgentError, BadInputError
 from agent.formats.manifests import decode_manifests
 from agent.formats.status import select_problems
 from agent.formats.table import describe_granted
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import MAX_CPUS, CPUSet
 from agent.model.plurals import format_count, format_cpus
 from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Pod, QOSClass
 from agent.model.problems import ProblemKind
@@ -94,6 +94,8 @@ def _parse_quantity(context: click.Context, option: click.Parameter, text: str |
         raise click.BadParameter(str(error)) from error
     if option.name == MEMORY and amount.value() < _MIN_MEMORY_BYTES:
         raise click.BadParameter(f"{text} is less than 6Mi; use a suffix, as in 512Mi or 4Gi")
+    if option.name == CPU and amount.number > MAX_CPUS:
+        raise click.BadParameter(f"{text} is more CPUs than any machine has; for an amount of memory, use --memory")
     if amount.number <= 0:
         raise click.BadParameter(f"{text} is not positive")
     return amount
@@ -320,6 +322,10 @@ def pin_workload(
     displaced += describe_return(node_before, node, f"default/{pod}")
     if preview.get("queue", {}).get("unchecked"):
         displaced.append(f"Warning: {preview['queue']['message']}")
+    if queue and not answer.get("hasAccountant", True):
+        displaced.append(
+            f"Warning: queue {queue} only labels the reports, and limits nothing; set queues.enabled or reports.accountant"
+        )
     for own in decode_manifests(text.encode(), str(path)).pods:
         displaced += describe_eviction(clients.systemd, own.pod, _read_other_pins(path))
     return [*_format_pin_result(service or f"container {name}", service, unit, status), *displaced, *conflicts]

@@ -78,6 +78,7 @@ class ControlMethods:
     get_evictions: Callable[[], Sequence[Eviction]] = tuple
     refresh_evictions: Callable[[bool], None] = lambda for_explain: None
     queue_label: str = QUEUE_LABEL
+    has_accountant: bool = True
     get_waiting: Callable[[], WaitingPods] | None = None
 
     def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -203,6 +204,7 @@ class ControlMethods:
             "slice": require_workload_slices(self.enforcement).slice_path(str(params.get("uid", ""))).name,
             "abandoned": list(self._find_abandoned_pins()) if "uid" in params else [],
             "queueLabel": self.queue_label,
+            "hasAccountant": self.has_accountant,
             "affinities": self.host.list_remembered_affinities() if self.host is not None else {},
             "hold": str(hold_path(self.state_manager.directory, str(params.get("uid", "")))),
             "preparesMemory": True,  # the method `pin-memory` exists

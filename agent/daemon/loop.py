@@ -177,6 +177,7 @@ class Daemon:
             get_evictions=self._get_evictions,
             refresh_evictions=self._refresh_evictions,
             queue_label=inputs.queues.label,
+            has_accountant=inputs.queues.has_accountant,
             get_waiting=self._follow_waiting_pods,
         )
         self._queries = ControlQueries(

@@ -46,7 +46,7 @@ class QueueAccess:
     read_for_preview: Callable[[], QueueGate | None] = lambda: None  # its `check` may wait for a separate accountant
     read_for_reclaim: Callable[[], ReclaimingGate | None] = lambda: None
     is_remote: bool = False  # the node's reports ask a separate accountant
-    reports_pending: bool = True  # whether they list the waiting pods, which needs their schema 2
+    has_accountant: bool = True  # without one, the reports list no waiting pods, and so keep their schema 1
     review: QueueReview | None = None
     get_object_problems: Callable[[], Sequence[str]] = tuple  # the mistakes in `queues.objects`
 
@@ -61,7 +61,7 @@ class QueueAccess:
 
         A separate accountant learns from a pod's reason that its rejection stands, also after the agent has restarted.
         """
-        if not self.reports_pending:
+        if not self.has_accountant:
             return {}
         if self.review is None:
             return waiting
@@ -116,7 +116,7 @@ def build_queue_access(
         for_reclaim = read_unchanged if config.queues.reclaim else lambda: None
         return QueueAccess(label, read, read, for_reclaim, review=review, get_object_problems=embedded.object_problems)
     if config.reports.accountant is None:
-        return QueueAccess(label, reports_pending=False)
+        return QueueAccess(label, has_accountant=False)
     from agent.kube.accountant_client import AccountantClient
 
     client = next(each.sender for each in sinks if isinstance(each.sender, AccountantClient))

@@ -11,7 +11,8 @@ Every function is pure: the caller reads and writes. A module belongs to one of 
 | stored files | state.py, kubelet_files/, decision_record.py, evictions.py, redaction.py |
 | what the agent serves | podresources.py, node_messages.py, occupancy.py, node_resource_topology.py, heartbeat.py |
 | other programs' protocols | nri.py, pagination.py, admission_review.py, access_review.py, lease.py, unit_files.py |
-| queue objects | queue_objects.py, queue_pods.py, queue_usage.py, kai_settings.py, other_schedulers.py, invalid_objects.py, queue_warnings.py |
+| queue objects | queue_objects.py, queue_pods.py, queue_usage.py, kai_settings.py, other_schedulers.py |
+| mistakes in queue objects | invalid_objects.py, queue_warnings.py |
 | jobs | workload_manifests.py, pod_constraints.py |
 | results of commands | status.py, explanation.py, replicas.py, queue_finding.py, interference.py, topology_json.py |
 | terminal text | terminal_text.py, table.py, safe_text.py, and `*_text.py` for each command |

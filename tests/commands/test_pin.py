@@ -25,6 +25,7 @@ from agent.daemon.confined_units import ConfinedUnits
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.host_isolation import HostIsolation
 from agent.daemon.host_workloads import PinWatch
+from agent.daemon.queue_access import QueueAccess
 from agent.daemon.state import LoopOptions
 from agent.errors import AgentError
 from agent.kube.sources.manifests import ManifestDirectory
@@ -281,6 +282,12 @@ def test_the_queue_and_preemptibility_become_labels_and_keep_their_values(pinned
     written = yaml.safe_load((pinned.manifests / "pin-db.yaml").read_text())["metadata"].get("labels", {})
     assert written == {key: each for key, each in labels.items() if each}
     assert pinned.pods()["db"]["enforcement"] == "applied"
+
+
+def test_a_queue_that_nothing_enforces_gets_a_warning(machine):
+    with machine.agent(queues=QueueAccess(has_accountant=False)):
+        assert machine.pin(cpu="1", queue="prod")[-1].startswith("Warning: queue prod only labels the reports")
+        assert not any("Warning" in line for line in machine.pin(queue=""))
 
 
 @pytest.mark.parametrize("queue", ["team a", "-a", "a/b", "a\n", "é", "a" * 64])
@@ -1011,6 +1018,7 @@ def test_an_invalid_size_is_a_usage_error(tmp_path, option):
 @pytest.mark.parametrize(
     ("arguments", "advice"),
     [
+        (["db", "--cpu=4Gi"], "4Gi is more CPUs than any machine has; for an amount of memory, use --memory"),
         (["db", "--cpu=0,1"], "not a list of CPU IDs; for 2 CPUs, write 2"),
         (["db", "--cpu=4-7"], "for 4 CPUs, write 4"),
         (["--container", "", "--cpu=1"], "the container name is empty"),

@@ -15,6 +15,7 @@ import click
 import pytest
 
 from agent.cli import cli
+from agent.daemon.queue_access import QueueAccess
 from tests.commands.test_pin import Node
 from tests.mistakes import inputs
 from tests.mistakes.changes import make_command_mistakes
@@ -48,8 +49,6 @@ EXCEPTIONS = {
 PIN_EXCEPTIONS = {
     r"pin --container .*: db: value": "the container does not exist yet, so any name is valid; the output repeats it",
     r".*: value typo: [0-9]+[MG]$": "it is a valid amount of nearly the same size",
-    r".*: [0-9]+: value quantity": "the rejection has the amount as a number of CPUs, and says how many fit",
-    r".*: (prod|research): value": "this agent has no queues; test_queue_objects.py has pods in an unknown queue",
 }
 
 
@@ -142,5 +141,5 @@ def test_mistake_in_a_value_of_pin_or_unpin_is_named(long_tier, tmp_path, monkey
             renamed = [re.sub("^[^.]+", "db", word) if word == name else word for word in arguments]  # the only unit
             mistakes = make_command_mistakes(renamed)
             cases += [(renamed, mistake) for mistake in mistakes if re.search(_VALUE, str(mistake))]
-    with machine.manager.listening(), machine.agent():
+    with machine.manager.listening(), machine.agent(queues=QueueAccess(has_accountant=False)):
         check_mistakes(cases, judge, PIN_EXCEPTIONS, sample_size=3, tier=long_tier)

@@ -83,7 +83,7 @@ def runtime(tmp_path: Path) -> Iterator[FakeRuntime]:
     runtime.close()
 
 
-@pytest.mark.parametrize("cut", [0, 1, 7, 4096])
+@pytest.mark.parametrize("cut", [0, pytest.param(1, marks=pytest.mark.long), 7, 4096])
 def test_client_registers_and_forwards_events(runtime: FakeRuntime, recorder: Recorder, cut: int) -> None:
     runtime.cut = cut
     listed = messages.SynchronizeRequest.FromString(base64.b64decode(RECORDED["calls"]["synchronize"]["request"]))

@@ -74,6 +74,7 @@ def test_negative_quota_other_than_minus_one_is_not_unlimited() -> None:
     assert tree.queues["a"].deserved.cpu == -5.0
 
 
+@pytest.mark.long
 def test_very_deep_tree_does_not_hit_recursion_limit() -> None:
     tree, problems = build(queue(f"q{depth}", f"q{depth - 1}" if depth else "") for depth in reversed(range(20_000)))
     assert not problems

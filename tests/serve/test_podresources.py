@@ -125,6 +125,7 @@ def test_update_is_visible_to_the_next_call(start: Start, path: Path) -> None:
         assert names(stub) == ["a", "b"]
 
 
+@pytest.mark.long
 def test_response_is_consistent_during_concurrent_updates(start: Start, path: Path) -> None:
     states = [pods(*(f"{letter}{number}" for number in range(50))) for letter in "abc"]
     server = start(answers=states[0])

@@ -21,7 +21,7 @@ from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.observation import Admission, Refused
-from agent.policy.reconcile.queue_gate import QueueGate, ReclaimRules, is_queued
+from agent.policy.reconcile.queue_gate import ROOM_RESERVED, QueueGate, ReclaimRules, is_queued
 from agent.policy.reconcile.trial import Trial
 from agent.policy.reconcile.victims import VictimFinder, join_names
 
@@ -123,8 +123,15 @@ class WaitingLines:
 
     def describe_violated_hold(self, state: State, pod: Pod) -> str:
         """Return why a pod that has no room may not reclaim before another pod of its queue; "" if it may."""
+        if reason := self.describe_known_hold(pod):
+            return reason
         hold = self.find_violated_hold(state, pod)
         return "" if hold is None else hold.message
+
+    def describe_known_hold(self, pod: Pod) -> str:
+        """Return why the last reconciliation has held this pod back; "" if it has not."""
+        known = self._trial.seen.rejected.get(pod.namespaced_name)
+        return known.message if known is not None and known.reason == ROOM_RESERVED and known.pod is pod else ""
 
     def takes_queue_room(self, state: State, pod: Pod) -> bool:
         """Return whether a pod would take what the first one needs of its queue's limit, quota or fair share."""

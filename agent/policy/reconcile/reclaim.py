@@ -45,6 +45,8 @@ def decide_evictions(
     trial = Trial(managers, node, replace(seen, queues=queues, reclaim=queues))
     finder = VictimFinder(trial, queues, state, waiting)
     for pod, lines in line_up(trial, queues, state, waiting):
+        if lines.describe_known_hold(pod):
+            continue
         if victims := finder.find(pod, partial(lines.describe_violated_hold, state, pod)).victims:
             return _describe_evictions(state, seen, queues, pod, victims)
     return ()

@@ -600,7 +600,7 @@ def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping
             _record_rejection(run, last, Refused(pod, WAITING, message), DecisionKind.WAITING)
             continue
         if last is not None and not retry and last.pod == pod and _still_applies(run, last, lines):
-            run.refused[key] = replace(last, basis=run.state.pods) if last.reason == OVER_QUEUE else last
+            run.refused[key] = _update_queue_rejection(run, last) if last.reason == OVER_QUEUE else last
         else:
             try_admit(run, each, lines)
         if pod.uid in run.state.pods:
@@ -631,14 +631,19 @@ def _start_lines(run: Reconciliation, wanted: Sequence[DesiredPod]) -> WaitingLi
 def _still_applies(run: Reconciliation, rejection: Refused, lines: WaitingLines | None) -> bool:
     """Return whether a pod would be rejected for the same reason again, given that no resources were released."""
     if rejection.reason == OVER_QUEUE:
-        verdict = run.ask_queue(rejection.pod)
-        return verdict.allowed is False and verdict.message == rejection.message
+        return run.ask_queue(rejection.pod).allowed is False
     if rejection.reason == ROOM_RESERVED and lines is not None:
         hold = lines.find_hold(run.state, rejection.pod)
         if hold is None or hold.message != rejection.message:
             return False
         return hold.key == rejection.basis or lines.takes_queue_room(run.state, rejection.pod)
     return rejection.reason not in (WAITING, AWAITING_QUEUE, ROOM_RESERVED, HUGEPAGES_IN_USE)
+
+
+def _update_queue_rejection(run: Reconciliation, rejection: Refused) -> Refused:
+    """Return a rejection that still applies, with the queue's current amounts."""
+    verdict = run.ask_queue(rejection.pod)
+    return replace(rejection, message=verdict.message, hint=verdict.hint, basis=run.state.pods)
 
 
 def _in_queue_order(run: Reconciliation, wanted: Sequence[DesiredPod]) -> Iterator[DesiredPod]:

@@ -73,11 +73,12 @@ def check_waiting_pods(
             continue
         if rejection is not None and rejection.reason == INVALID_POD:
             verdicts[name] = QueueVerdict(None)
+        elif record is None and rejection is not None and rejection.reason == ROOM_RESERVED:
+            # Each held pod fits its queue, but all together may not. A rejection that already stands needs no check.
+            stands = isinstance(gate, StandingRejections) and name in gate.rejected
+            verdicts[name] = QueueVerdict(False) if stands else replace(gate.check(state, pod), allowed=False)
         elif record is None:
             verdicts[name] = gate.check(state, pod)
-            if rejection is not None and rejection.reason == ROOM_RESERVED:
-                # Each held pod fits its queue, but all together may not.
-                verdicts[name] = replace(verdicts[name], allowed=False)
         elif not (goes_on(record, manifest) and is_in_same_queue(record.pod, pod, gate.label)):
             verdicts[name] = gate.check(state, replace(pod, uid=record.pod.uid))
         elif rejection is not None or record.resize.desired is not None:

@@ -25,6 +25,7 @@ from tests.daemon.queued_host import LABEL, QueuedHost, queue
 from tests.node.machine.sysfs_tree import regular, write_tree
 
 _MARKED = "preemptible"
+_NO_UID = {"uid": None}  # as in most manifests
 _CPUS = 255  # for pods
 
 
@@ -36,7 +37,7 @@ def _start_host(machine: Path, running: int, *queues: Any) -> Iterator[QueuedHos
         host.memory_unit = 1 << 20
         host.configure(node={"maxPods": 1000})
         for number in range(running):
-            host.write(f"run{number}", "ab"[number % 2], 1, _MARKED, gib=64 + number)
+            host.write(f"run{number}", "ab"[number % 2], 1, _MARKED, gib=64 + number, metadata=_NO_UID)
         host.start()
         try:
             yield host
@@ -66,7 +67,7 @@ def measure_searches(machine: Path, candidates: int, rounds: int) -> dict[str, l
 
 
 def measure_new_pods(machine: Path, waiting: int, rounds: int, obstacle: str) -> list[float]:
-    """Time all iterations that a new pod in no queue causes.
+    """Time all iterations that a small new pod causes in the queue of the waiting pods, which is the slowest case.
 
     obstacle: why the others wait. With "room", they may reclaim, but the other queues are not far enough over their quotas.
     """
@@ -80,14 +81,14 @@ def measure_new_pods(machine: Path, waiting: int, rounds: int, obstacle: str) ->
             host.put("first", "prod", room - 5)  # release 0.4.0 lets a few of the others overtake it
         least = 6 if obstacle == "order" else room + 10
         for number in range(waiting):
-            host.write(f"wait{number}", "prod", least + number % 20, gib=64 + number)
+            host.write(f"wait{number}", "prod", least + number % 20, gib=64 + number, metadata=_NO_UID)
         host.run()
         for number in range(rounds):
-            host.write(f"new{number}", "", "100m")
+            host.write(f"new{number}", "prod", "100m", metadata=_NO_UID)
             began = time.process_time()
             host.run()
             seconds.append(time.process_time() - began)
-            assert f"new{number}" in host.state.pods, "the new pod waits"
+            assert f"default/new{number}" in host.state.manifest_uids, "the new pod waits"
     return seconds
 
 

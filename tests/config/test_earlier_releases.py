@@ -19,6 +19,15 @@ CONFIGURATIONS = [
     for path in sorted(STORED.glob("*.yaml"))
     for text in path.read_text().split("---\n")
 ]
+QUEUE = """
+apiVersion: scheduling.run.ai/v2
+kind: Queue
+metadata: {name: team}
+spec:
+  resources:
+    cpu: {quota: 4000, limit: 8000, overQuotaWeight: 1}
+    memory: {quota: -1, limit: -1, overQuotaWeight: 1}
+"""
 
 
 def without_the_host(values, directory):
@@ -29,6 +38,9 @@ def without_the_host(values, directory):
         "enforcement": {"backend": "none", "nri": None, "runtimeEndpoint": "", "unplaced": "share"},
         "queues": {"api": {"port": 0}},
     }
+    if values.get("queues", {}).get("enabled"):  # an accountant without a Queue limits nothing, which is a problem
+        (directory / "queues.yaml").write_text(QUEUE)
+        replaced["queues"]["objects"] = [str(directory / "queues.yaml")]
     kept = {key: value for key, value in values.items() if key not in own}
     return kept | {key: values.get(key, {}) | value for key, value in replaced.items()}
 

@@ -158,6 +158,7 @@ def test_pod_is_unplaced_when_device_numa_node_is_full(tmp_path: Path) -> None:
         node.resources.pods = [holding("a", device(GPU, f"gpu-{where}", numa=where))]
         pod = node.until("a", lambda pod: "cannot be allocated" in pod["unplaced"])
         assert not has_exclusive_cpus(pod)
+        assert f"container main has 1 {GPU} on NUMA node {where}" in pod["unplaced"]
         started = {"name": "main", "state": {"running": {}}}
         node.pods["a"] = {**node.pods["a"], "status": {"phase": "Running", "containerStatuses": [started]}}
         wait_until(lambda: ("Unplaced", "a") in node.events)

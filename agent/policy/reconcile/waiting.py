@@ -96,7 +96,7 @@ class WaitingPods:
             return state
         pods = dict(state.pods)
         for uid in uids:  # one by one, so that a pod that would fit now changes nothing for the others
-            run = replace(self._start_run(advises=False), uids=[uid])
+            run = replace(self._start_run(advises=True), uids=[uid])
             try_resizes(run, retry=True)
             place(run, retry=True)
             if run.state.grants == state.grants and _describe_wait(run.state.pods[uid]) == _describe_wait(pods[uid]):

@@ -48,7 +48,7 @@ test-root: packages ## As root: test with real cgroups and containerd
 	$(PYTEST) -n 3 --dist=loadfile --long -m real $(addprefix --ignore=,tests/e2e tests/node_vm $(TOOLS))
 
 test-tools: packages ## As root: test with systemd, Helm, kubectl, Prometheus, buildah and a browser
-	$(PYTEST) --long -m real $(TOOLS)
+	$(PYTEST) -n 3 --dist=loadfile --long -m real $(TOOLS)
 
 test-e2e: packages ## As root: test the image and the manifests in a cluster
 	$(PYTEST) --long tests/e2e

@@ -160,7 +160,7 @@ def test_agent_and_cleanup_tolerate_the_startup_taint_whatever_the_values_say(re
 
 
 def test_invalid_agent_config_does_not_affect_the_cleanup_pod(rendered):
-    wrong = rendered({"config": {"reservedSystemCPUs": "x", "enforcement": {"nri": None}}})
+    wrong = rendered({"config": {"reservedSystemCPUs": "9999", "enforcement": {"nri": None}}})
     assert pod(wrong, "pinfold-cleanup") == pod(rendered({}), "pinfold-cleanup")
 
 

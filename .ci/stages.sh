@@ -24,7 +24,7 @@ stage_lint() {
 # Runs a command in a cgroup with a CPU weight. A nice value would not protect a stage from the cluster's nodes, which have
 # cgroups of their own. The cluster's stage is the longest, but needs less than one core, in bursts. It therefore goes first.
 # A starved virtual machine needs more CPU time in total, because its timers fire at the same rate.
-declare -A WEIGHTS=([cluster]=20480 [vm]=5120 [tests]=1536)
+declare -A WEIGHTS=([cluster]=15360 [vm]=5120 [tests]=1536)
 weighted() { # a key of WEIGHTS, the command
     local group
     group=/sys/fs/cgroup/cpu$(awk -F: '$2 ~ /(^|,)cpu(,|$)/ { print $3 }' /proc/self/cgroup)
@@ -75,7 +75,7 @@ stage_slow() {
 
 stage_root() { make test-root; }
 
-stage_tools() { rotating weighted vm make test-tools; }
+stage_tools() { rotating weighted tests make test-tools; }
 
 # Its many short commands must not queue behind the cluster's nodes.
 stage_cluster() { TMPDIR=$work rotating weighted cluster nice -n -10 make test-e2e; }

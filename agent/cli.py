@@ -39,6 +39,7 @@ _COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = {
             "agent.commands.scheduler_extender",
             "Let kube-scheduler choose nodes that can pin a pod.",
         ),
+        "device-plugin": ("agent.commands.device_plugin", "Advertise the agent's free CPUs to the kubelet."),
     },
     "Pinning host workloads": {
         "pin": ("agent.commands.pin:pin", "Pin a systemd service or container to exclusive CPUs."),

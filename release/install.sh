@@ -103,8 +103,10 @@ if [ ! -f /etc/systemd/system/pinfold.service ] && [ ! -e /etc/pinfold/config.ya
     (umask 022 && mkdir -p /etc/pinfold && printf '%s\n' "$config" > /etc/pinfold/config.yaml)
 fi
 mkdir -p /etc/systemd/system
-sed "s#/opt/pinfold/#$prefix/#g" "$units/pinfold.service" > /etc/systemd/system/pinfold.service.new
-mv /etc/systemd/system/pinfold.service.new /etc/systemd/system/pinfold.service
+for unit in pinfold.service pinfold-device-plugin.service; do
+    sed "s#/opt/pinfold/#$prefix/#g" "$units/$unit" > "/etc/systemd/system/$unit.new"
+    mv "/etc/systemd/system/$unit.new" "/etc/systemd/system/$unit"
+done
 install -D -m 0644 "$units/sysusers.d/pinfold.conf" /etc/sysusers.d/pinfold.conf
 install -D -m 0644 "$units/tmpfiles.d/pinfold.conf" /etc/tmpfiles.d/pinfold.conf
 if command -v systemd-sysusers > /dev/null; then
@@ -120,4 +122,4 @@ fi
 
 /usr/local/bin/pinfold --version
 echo "Next: review /etc/pinfold/config.yaml, run 'pinfold config check' and 'pinfold doctor', then 'systemctl enable --now pinfold'"
-echo "(after an upgrade, 'systemctl restart pinfold'). Nothing has been started."
+echo "(after an upgrade, 'systemctl restart pinfold', and 'systemctl try-restart pinfold-device-plugin'). Nothing has been started."

@@ -46,13 +46,10 @@ def declared_for_tests() -> list[str]:
 
 
 def format_test_requirements(names: Iterable[str]) -> str:
-    """Return a requirements file for the checkout and the locked versions of these packages.
-
-    It has no hashes, because pip then refuses to install a directory.
-    """
+    """Return a requirements file with the locked versions of these packages, without their hashes."""
     entries = locked(*declared())
     pins = [entries[name].partition(" \\\n")[0] for name in names]
-    return HEADER + "".join(f"{line}\n" for line in ["-e .", *pins])
+    return HEADER + "".join(f"{line}\n" for line in pins)
 
 
 def _read_pyproject() -> dict[str, Any]:

@@ -9,30 +9,36 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Generator, Iterator
+from contextlib import ExitStack, nullcontext
+from functools import partial
 from pathlib import Path
 
+import execnet
 import pytest
 from hypothesis import HealthCheck, settings
+from xdist.workermanage import WorkerController
 
+from agent.node.machine.capture import open_sample_machine
 from agent.process.worker import Worker
 from agent.serve.loop import ServingLoop
 from tests import rotation
 from tests.support import delays, forked
 from tests.support.collection import StaggeredCollection
-from tests.support.examples import draw_independently
-from tests.support.reports import BriefReports, shows_only_outcomes
+from tests.support.examples import draw_independently, is_property, skip_preparations
+from tests.support.reports import BatchedReader, BriefReports, shows_only_outcomes
 from tests.support.scratch import is_scratch, scratch_directory
 from tests.support.shared import SHARED
 
-YOUNG_OBJECTS = 20_000  # allocations between two garbage collections; Python's default is 700
+YOUNG_OBJECTS = 100_000  # allocations between two garbage collections; Python's default is 700
 MAX_WORKERS = 8  # each one collects all tests, and needs 0.5 GiB of memory
 SLOW_MODULE = re.compile(r"^pytestmark = \[?pytest\.mark\.(long|real|shared)\b", re.MULTILINE)
 EXHAUSTIVE_TIMEOUT_SECONDS = 3600  # its variants do up to a hundred times the work
 
 # No deadlines: the machines that run this are shared, and a slow moment is not a defect.
 settings.register_profile(
-    "quick", max_examples=30, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
+    "long", max_examples=30, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
 )
+settings.register_profile("quick", settings.get_profile("long"), max_examples=10)
 settings.register_profile(
     "exhaustive",
     max_examples=2000,
@@ -48,18 +54,42 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+def _name_tier(config: pytest.Config) -> str:
+    if config.getoption("--exhaustive"):
+        return "exhaustive"
+    return "long" if config.getoption("--long") else "quick"
+
+
 @pytest.hookimpl(tryfirst=True)  # before pytest-timeout reads its option
 def pytest_configure(config: pytest.Config) -> None:
-    settings.load_profile("exhaustive" if config.getoption("--exhaustive") else "quick")
+    settings.load_profile(_name_tier(config))
     if config.getoption("--exhaustive") and config.option.timeout is None:
         config.option.timeout = EXHAUSTIVE_TIMEOUT_SECONDS
     if worker := getattr(config, "workerinput", None):
         config.pluginmanager.register(
             StaggeredCollection(int(worker["workerid"].removeprefix("gw")), worker["workercount"])
         )
+        forked.SERVER.lender = worker.get("fork_servers")
+    elif config.getoption("dist", "no") != "no" and config.getoption("tx") and is_scratch(Path(tempfile.gettempdir())):
+        config.pluginmanager.register(SharedForkServers())
     config.add_cleanup(forked.SERVER.close)
     if delays.selected_seed():
         _delay_workers(config)
+
+
+class SharedForkServers:
+    """Lets the parallel workers use the controller's fork servers, each of which takes a second to start."""
+
+    def __init__(self) -> None:
+        self._path = Path(tempfile.gettempdir(), "fork-servers")
+
+    def pytest_sessionstart(self, session: pytest.Session) -> None:
+        stack = ExitStack()
+        stack.enter_context(forked.SERVER.lend(self._path))
+        session.config.add_cleanup(stack.close)
+
+    def pytest_configure_node(self, node: WorkerController) -> None:
+        node.workerinput["fork_servers"] = str(self._path)
 
 
 def _delay_workers(config: pytest.Config) -> None:
@@ -84,7 +114,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)  # before -m is evaluated
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark `real` and `shared` tests as `long`, and deselect the tiers that were not requested."""
+    """Mark `real` and `shared` tests as `long`, and deselect the tiers that were not requested.
+
+    With `--long`, the properties are `long` too, because they then draw more examples.
+    """
     try:
         checks = rotation.selected_checks(config)
     except rotation.RotationError as error:
@@ -94,6 +127,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if item.get_closest_marker("shared") and not SHARED.is_dir():
             item.add_marker(pytest.mark.skip(reason=f"test vectors not found: {SHARED}"))
         if item.get_closest_marker("real") or item.get_closest_marker("shared"):
+            item.add_marker(pytest.mark.long)
+        if config.getoption("--long") and is_property(item):
             item.add_marker(pytest.mark.long)
         (selected if _is_requested(item, checks) else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
@@ -130,10 +165,16 @@ def pytest_cmdline_main(config: pytest.Config) -> Generator[None, int, int]:
 def pytest_sessionstart(session: pytest.Session) -> None:
     if hasattr(session.config, "workerinput") and shows_only_outcomes(session.config):
         session.config.pluginmanager.register(BriefReports())
-    if not session.config.getoption("--exhaustive"):
-        patch = pytest.MonkeyPatch()
+    patch = pytest.MonkeyPatch()
+    session.config.add_cleanup(patch.undo)
+    if _name_tier(session.config) != "exhaustive":
         draw_independently(patch)
-        session.config.add_cleanup(patch.undo)
+    if _name_tier(session.config) == "quick":
+        skip_preparations(patch)
+
+
+def pytest_xdist_newgateway(gateway: execnet.Gateway) -> None:
+    gateway._io._read = BatchedReader(gateway._io.infile).read  # execnet has no setting for this
 
 
 def pytest_xdist_auto_num_workers() -> int:
@@ -186,6 +227,18 @@ def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     yield path
     if is_scratch(path):  # frees its memory
         shutil.rmtree(path, ignore_errors=True)
+
+
+@pytest.fixture
+def unpacked_sample(monkeypatch: pytest.MonkeyPatch, sample_root: Path) -> None:
+    """Keep `explain --sample` from unpacking the sample machine for each command of the test."""
+    monkeypatch.setattr("agent.commands.explain_offline.open_sample_machine", partial(nullcontext, sample_root))
+
+
+@pytest.fixture(scope="session")
+def sample_root() -> Iterator[Path]:
+    with open_sample_machine() as root:
+        yield root
 
 
 @pytest.fixture

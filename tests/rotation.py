@@ -39,14 +39,16 @@ class Check:
 CLEANUP = ("agent/commands/cleanup.py", "charts/pinfold/templates/cleanup")
 DEVICE_PLUGIN = (
     "agent/daemon/tokens.py",
+    "agent/device_plugin/",
     "agent/kube/token_withdrawal.py",
     "agent/policy/reconcile/cpu_tokens.py",
-    "agent/serve/device_plugin.py",
+    "charts/pinfold/templates/device-plugin",
+    "tests/e2e/device_outages.py",
     "tests/e2e/test_devices.py",
 )
-# Each group has about a quarter of the cluster's time. A check `vm:NAME` is the rest of that stage of .ci/run, or all of it.
+# Each group has about a quarter of the time. A check `vm:NAME` is that stage of .ci/run; most of `vm:kubelet` always runs.
 CHECKS = {
-    "device-upgrade": Check("1", DEVICE_PLUGIN),
+    "device-upgrade": Check("1", (*DEVICE_PLUGIN, "agent/migration/plugin_bridge.py")),
     "unpinned-restart": Check(
         "1", ("agent/daemon/late_starts.py", "agent/policy/reconcile/late_starts.py", "tests/e2e/test_agent_down.py")
     ),
@@ -89,6 +91,7 @@ CHECKS = {
             "tests/e2e/test_lifecycle.py",
         ),
     ),
+    "device-outages": Check("2", DEVICE_PLUGIN),
     "image": Check(
         "2", ("examples/kubernetes/Containerfile", "hatch_build.py", "requirements.lock", "tests/release/test_image.py")
     ),
@@ -106,6 +109,8 @@ CHECKS = {
         "2",
         (
             "agent/commands/host_services.py",
+            "agent/daemon/enforcement",
+            "agent/node/cgroups/",
             "agent/node/host_services.py",
             "agent/node/service_manager.py",
             "systemd/",
@@ -134,13 +139,17 @@ CHECKS = {
         (
             "agent/commands/uninstall.py",
             "agent/installation/",
+            "agent/node/evicted_services.py",
             "debian/",
             "docs/guides/install.md",
             "docs/guides/upgrade.md",
+            "hatch_build.py",
             "release/deb",
+            "tests/node_vm/inside_host_twin.py",
             "tests/node_vm/inside_isolcpus.py",
             "tests/node_vm/inside_package.py",
             "tests/node_vm/test_isolcpus.py",
+            "tests/twin/host.py",
         ),
     ),
     "combined-rounds": Check("4", ("tests/e2e/expected_totals.py", "tests/e2e/test_combined.py")),
@@ -188,8 +197,12 @@ CHECKS = {
             "agent/commands/exec.py",
             "agent/commands/pin.py",
             "agent/commands/release.py",
+            "agent/daemon/host_workloads.py",
+            "agent/node/cgroups/",
             "agent/node/exec_process.py",
+            "agent/node/service_affinity.py",
             "agent/node/services.py",
+            "agent/policy/pods/host_workloads.py",
             "docs/guides/standalone.md",
             "tests/node_vm/inside_services.py",
             "tests/node_vm/test_services.py",

@@ -13,6 +13,7 @@ from typing import BinaryIO, TypeVar
 
 from agent.errors import BadInputError
 from agent.file_sizes import FileTooLargeError, check_file_size
+from agent.file_types import is_dir
 from agent.formats.documents import (
     DocumentError,
     InvisibleCharacterError,
@@ -330,7 +331,7 @@ class ObjectFiles:
         yield from files
         if self.deep:
             for each in inside:
-                if each.is_dir() and not each.is_symlink():
+                if is_dir(each) and not each.is_symlink():
                     yield from self._list_directory(each)
 
 

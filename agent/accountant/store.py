@@ -28,6 +28,7 @@ from types import TracebackType
 from typing import Self
 
 from agent.errors import AgentError
+from agent.file_types import exists
 from agent.log import log_event
 from agent.process.worker import Worker
 from agent.queues.accounting.ledger import Ledger, Reservation
@@ -113,7 +114,7 @@ class AccountantStore:
         """Load the ledger and return it with the status of its journal file. Raises StoreError on an I/O error."""
         found, damage, kept = dict[str, Reservation](), list[str](), JournalStatus.NONE
         try:
-            if self._journal.exists():
+            if exists(self._journal):
                 with self._journal.open("rb") as stream:
                     data = stream.read(_MAX_JOURNAL + 1)
                 content = read_journal(data[:_MAX_JOURNAL])

@@ -13,6 +13,7 @@ from pathlib import Path
 from agent.commands.environment import SOCKET_VARIABLE
 from agent.commands.output import print_line
 from agent.errors import AgentError
+from agent.file_types import exists
 from agent.serve.control_client import CONTROL_SOCKET
 
 PODRESOURCES_SOCKET = Path("/run/pinfold/pod-resources/kubelet.sock")
@@ -67,7 +68,7 @@ def find_accountant() -> str | None:
 
     with contextlib.suppress(AgentError, OSError):
         beside_control = _get_config_path(control.parent)
-        config = load(beside_control if beside_control.exists() else None).config
+        config = load(beside_control if exists(beside_control) else None).config
         queues, remote = config.queues, config.reports.accountant
         if Path(config.control.socket).resolve() != control.resolve():
             return None  # the configuration of another agent
@@ -87,7 +88,7 @@ def _socket_may_exist(path: Path) -> bool:
     If access is denied, return True, so that the connection attempt fails with a hint about permissions.
     """
     try:
-        return path.exists()
+        return exists(path)
     except PermissionError:
         return True
 

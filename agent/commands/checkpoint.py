@@ -21,6 +21,7 @@ from agent.config.load import load
 from agent.daemon.confined_units import avoid_local_units
 from agent.daemon.rules import build_local_rules
 from agent.errors import BadInputError
+from agent.file_types import exists, is_file
 from agent.formats.kubelet_files.checksum import CheckpointError
 from agent.formats.kubelet_files.handover import (
     CPU_FILE,
@@ -119,7 +120,7 @@ def _expand_directories(paths: tuple[Path, ...]) -> Iterator[Path]:
         if not path.is_dir():
             yield path
             continue
-        inside = [path / name for name in FILE_NAMES if (path / name).is_file()]
+        inside = [path / name for name in FILE_NAMES if is_file(path / name)]
         if not inside:
             raise BadInputError(f"{path}: no state files found", hint=f"expected one of: {', '.join(FILE_NAMES)}")
         yield from inside
@@ -214,7 +215,7 @@ def _repair_offline(config: Path | None, flags: tuple[str, ...], root: Path | No
     managers = avoid_local_units(rules.managers, values) if root is None else rules.managers
     directory = Path(values.state.directory)
     # check for the state file first, because opening a StateStore creates the directory
-    if not any((directory / name).exists() for name in (NAME, f"{NAME}.previous")):
+    if not any(exists(directory / name) for name in (NAME, f"{NAME}.previous")):
         raise BadInputError(
             f"{directory}: no state to repair",
             hint="the agent creates the state on its first start; to use another directory, add --set state.directory=DIRECTORY",

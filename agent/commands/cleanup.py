@@ -14,11 +14,15 @@ from agent.commands.output import print_line
 from agent.commands.release import format_release_changes
 from agent.commands.undo import explain_failure
 from agent.config.load import load
+from agent.config.schema import Config, DevicePluginSection
+from agent.device_plugin.directory import PluginDirectory
 from agent.errors import AgentError, BadInputError
+from agent.installation.host import Host, delete
 from agent.kube.access import AccessError
 from agent.kube.cleanup import (
     AGENTS,
     CLEANUP,
+    DEVICE_PLUGINS,
     are_pods_queued,
     delete_daemonset,
     find_creation_failure,
@@ -129,11 +133,20 @@ def clean_node(timeout: float, config: Path | None, flags: tuple[str, ...]) -> i
                 with suppress(FileNotFoundError):
                     (directory / name).unlink()
                     print_line(f"removed: {directory / name}")
+            _remove_device_plugin_files(values)
             for report in remove_node_reports(server, node_name(values), _warn_of_kept_annotations):
                 print_line(f"removed: {report}")
     _warn_of_pods_with_tokens(server, node_name(values))
     print_line(f"node {node_name(values)} is released: {format_count(len(result['changes']), 'cgroup')} changed")
     return 0
+
+
+def _remove_device_plugin_files(config: Config) -> None:
+    """Remove the sockets and the saved tokens. A terminating plugin process then stops waiting for a successor."""
+    directory = Host(Path(config.node.root)).path((config.devicePlugin or DevicePluginSection()).directory)
+    for path in PluginDirectory(directory).list_own_paths():
+        delete(path)
+        print_line(f"removed: {path}")
 
 
 def _warn_of_kept_annotations(error: Exception) -> None:
@@ -179,7 +192,11 @@ def _require_agent_uninstalled(server: HTTPClient) -> None:
     show_default=True,
     help="Timeout in seconds.",
 )
-@click.option("--delete-agents", is_flag=True, help="Delete the agent DaemonSets of that namespace first.")
+@click.option(
+    "--delete-agents",
+    is_flag=True,
+    help="Delete that namespace's agent and device plugin DaemonSets first.",
+)
 @add_config_options
 def wait(namespace: str, timeout: float, delete_agents: bool, config: Path | None, flags: tuple[str, ...]) -> int:
     """Wait until the cleanup DaemonSets have unpinned the containers on all nodes. The exit status is 1 on timeout.
@@ -228,9 +245,10 @@ def _delete_agents(server: HTTPClient, cleanups: list[Object], namespace: str) -
     while time.monotonic() < deadline and not are_pods_queued(cleanups, list_cleanup_pods(server, namespace)):
         time.sleep(_POLL_SECONDS)
         cleanups = _list_in_namespace(server, CLEANUP, namespace)
-    for each in _list_in_namespace(server, AGENTS, namespace):
-        delete_daemonset(server, each)
-        print_line(f"deleted: DaemonSet {namespace}/{each['metadata']['name']}")
+    for selector in (DEVICE_PLUGINS, AGENTS):  # the cleanup of the nodes begins once the latter are gone
+        for daemonset in _list_in_namespace(server, selector, namespace):
+            delete_daemonset(server, daemonset)
+            print_line(f"deleted: DaemonSet {namespace}/{daemonset['metadata']['name']}")
 
 
 def _require_pods_admitted(server: HTTPClient, cleanups: list[Object]) -> None:

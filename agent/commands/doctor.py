@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 
 from agent.commands.agent_discovery import find_config
+from agent.commands.doctor_tokens import check_token_setup, describe_token_source, read_token_setup
 from agent.commands.options import add_config_options, parse_config_overrides
 from agent.commands.output import add_output_option, print_result
 from agent.config.kubelet.locate import SETTINGS_HINT, Kubelet
@@ -29,6 +30,7 @@ from agent.formats.terminal_text import labelled
 from agent.kube.client import StatusError
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
+from agent.model.podresources import DeviceNodes
 from agent.model.problems import ProblemKind
 from agent.model.state import EMPTY_STATE
 from agent.node import doctor as doctor_checks
@@ -52,7 +54,13 @@ from agent.process.own_pod import MIGRATE, hint_for_deployment
 from agent.serve.control_client import ControlClient
 from agent.setup.ignored import find_ignored_settings
 from agent.setup.ineffective import find_ineffective_settings
-from agent.setup.kubelet.devices import check_device_alignment, read_allocatable_devices
+from agent.setup.kubelet.devices import (
+    check_device_alignment,
+    check_plugin_registration,
+    list_local_resources,
+    needs_device_plugin,
+    read_allocatable_devices,
+)
 from agent.setup.kubelet.policy import KubeletConflictError, detect_kubelet_policy
 from agent.setup.kubelet.reservation import check_kubelet_reservation
 from agent.setup.kubelet.settings import (
@@ -62,6 +70,7 @@ from agent.setup.kubelet.settings import (
     kubelet_warnings,
 )
 from agent.setup.managers import manager_config
+from agent.setup.resource_claims import check_claimable_devices
 from agent.setup.sources import probe_sources
 
 _TONES = {Severity.OK: Tone.GOOD, Severity.WARNING: Tone.WARNING, Severity.FAILURE: Tone.BAD}
@@ -197,8 +206,30 @@ def _check_devices(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
     else:
         local = [f"{len(masks)} {name}" for name, masks in allocatable.items() if any(masks)]
         yield CheckResult("devices", Severity.OK, f"NUMA-local devices: {', '.join(local) or 'none'}")
-    for problem in check_device_alignment(config, kubelet, allocatable):
-        yield CheckResult("devices", Severity.WARNING, str(problem), problem.hint)
+    yield from _check_alignment(config, kubelet, allocatable)
+    yield from check_claimable_devices(config, read_machine(config))
+
+
+def _check_alignment(config: Config, kubelet: Kubelet, allocatable: DeviceNodes) -> Iterator[CheckResult]:
+    """Name each missing part of the setup that keeps CPUs beside devices, or say that none is missing."""
+    local = list_local_resources(allocatable)
+    has_plugin = config.devicePlugin is not None
+    problems = list(check_device_alignment(config, kubelet, allocatable))
+    if local and has_plugin:
+        problems += check_plugin_registration(config, kubelet)
+    warnings = [CheckResult("devices", Severity.WARNING, str(problem), problem.hint) for problem in problems]
+    summary = "each device resource is on one NUMA node, so the device plugin is not needed"
+    if local and (has_plugin or needs_device_plugin(allocatable)):
+        setup = read_token_setup(config, local)
+        warnings += check_token_setup(setup, has_plugin=has_plugin)
+        if not warnings:
+            summary = (
+                f"the device plugin is registered, the kubelet has topologyManagerPolicy: {config.topologyManagerPolicy}, "
+                f"and {describe_token_source(setup)}"
+            )
+    yield from warnings
+    if local and not warnings and config.cpuManagerPolicy == "static":  # the machine check reports any other policy
+        yield CheckResult("devices", Severity.OK, f"alignment is set up: {summary}")
 
 
 def _check_placement_exporter(config: Config, root: Path, kubelet: Kubelet) -> Iterator[CheckResult]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -28,12 +29,15 @@ from agent.formats.pod_templates import (
     describe_skipped_objects,
 )
 from agent.formats.table import Tone, toned
-from agent.model.plurals import format_count
+from agent.model.plurals import format_count, replace_cores_with_cpus
 from agent.model.pod import Pod
 from agent.model.queue import QUEUE_LABEL
 from agent.node.machine.devices import locate_device
+from agent.policy.admission.device_preferences import find_uncounted_preferences, lint_device_preferences
 from agent.policy.admission.lint import LintFinding, LintSeverity, lint_pod
+from agent.policy.cpumanager.options import FULL_PCPUS_ONLY
 from agent.policy.feature_gates import FeatureGates
+from agent.policy.go_text import parse_bool
 from agent.policy.pods.cpu_preferences import valid_preferences
 from agent.policy.reconcile.preview import ResizeOutcome
 from agent.policy.reconcile.queue_gate import is_queued
@@ -137,7 +141,8 @@ def command(
 
 def _format_explanation(result: Mapping[str, Any], form: str) -> list[str]:
     """Return the lines of an explanation, and colour the verdict, such as "admitted", at the end of the first line."""
-    first, *rest = result.get(form, result["text"]).split("\n")  # older agents send no brief text
+    text = result.get(form, result["text"])  # older agents send no brief text
+    first, *rest = replace_cores_with_cpus(text).split("\n")
     subject, comma, verdict = first.rpartition(", ")
     return [subject + comma + toned(verdict, _choose_tone(result["json"])), *rest]
 
@@ -294,9 +299,20 @@ def _collect_lint_findings(
     template: PodTemplate, gates: FeatureGates, scope: TopologyScope | None, config: Config
 ) -> tuple[LintFinding, ...]:
     findings = lint_pod(template.desired.pod, gates, scope, removes_pod_quota=removes_pod_quotas(config))
+    findings += _lint_device_preferences(template.desired.pod, gates, config)
     advice = "to check the complete pod, pass one that the controller has created"
     notes = [LintFinding("controller", LintSeverity.NOTE, template.path, text, advice) for text in template.assumptions]
     return (*template.desired.findings, *template.prefix_finding_paths(findings), *notes)
+
+
+def _lint_device_preferences(pod: Pod, gates: FeatureGates, config: Config) -> tuple[LintFinding, ...]:
+    if "topologyManagerPolicy" in config.model_fields_set and config.topologyManagerPolicy == TopologyPolicyName.NONE:
+        return ()
+    has_full_pcpus_only = False
+    with suppress(ValueError):  # `pinfold config check` reports an invalid value
+        has_full_pcpus_only = parse_bool(config.cpuManagerPolicyOptions.get(FULL_PCPUS_ONLY, "false"))
+    uncounted = find_uncounted_preferences(valid_preferences(pod), has_full_pcpus_only=has_full_pcpus_only)
+    return tuple(lint_device_preferences(pod, gates, uncounted))
 
 
 def _format_lint_result(location: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Iterator[str]:

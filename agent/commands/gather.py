@@ -27,6 +27,7 @@ from agent.commands.output import print_line
 from agent.config.load import load
 from agent.config.schema import Config
 from agent.errors import AgentError
+from agent.file_types import exists
 from agent.formats.redaction import Redaction
 from agent.formats.state import MAX_BYTES as MAX_STATE_BYTES
 from agent.formats.state import decode, encode
@@ -162,7 +163,7 @@ class _BundleCollector:
 
     def _read_decision_records(self, name: str) -> Iterator[bytes]:
         path = Path(self.config.state.directory) / name
-        if not path.exists():
+        if not exists(path):
             return
         with path.open("rb") as stream:
             for line in stream:

@@ -21,6 +21,7 @@ from agent.config.schema import Config
 from agent.config.yaml_file import read_yaml
 from agent.daemon.rules import build_local_rules
 from agent.errors import BadInputError
+from agent.file_types import exists
 from agent.formats.kubelet_files.cpu_manager import ContainerKey
 from agent.formats.kubelet_files.handover import (
     CPU_FILE,
@@ -261,7 +262,7 @@ def _list_imported_files(state_directory: Path, drop_in: Path | None, kubelet_di
 def _save_settings(drop_in: Path, settings: Mapping[str, Any]) -> None:
     if settings:
         drop_in.parent.mkdir(parents=True, exist_ok=True)
-        earlier = read_yaml(drop_in)[0] if drop_in.exists() else {}
+        earlier = read_yaml(drop_in)[0] if exists(drop_in) else {}
         write_file_atomically(drop_in, format_settings_yaml({**earlier, **settings}).encode(), 0o644)
 
 

@@ -19,6 +19,7 @@ from agent.commands.options import add_socket_option
 from agent.commands.output import print_line
 from agent.commands.pin_evictions import describe_eviction, describe_return, give_back_without_agent
 from agent.errors import AgentError, BadInputError
+from agent.file_types import exists
 from agent.formats.manifests import decode_manifests
 from agent.formats.status import select_problems
 from agent.formats.table import describe_granted
@@ -238,7 +239,8 @@ def pin_workload(
     answer = clients.agent.call("pin-slice", {"uid": pod_uid(pod)})
     unit, abandoned = str(answer["slice"]), answer.get("abandoned", ())  # older agents do not send this field
     if service:
-        services.check_pinnable(clients.systemd, service, unit)
+        with clients.systemd.reuse_connection():
+            services.check_pinnable(clients.systemd, service, unit)
     path = _resolve_manifest_path(clients, pod)
     before = _read_pinned_pod(path, service)
     if before is None and _fetch_pod_status(clients, pod) is not None:
@@ -274,8 +276,9 @@ def pin_workload(
     def set_slice(undo: ExitStack) -> bool:
         is_reloaded = bool(service) and _set_service_slice(clients, service, unit, drop_in, undo)
         if is_reloaded:  # that may have loaded settings that were not in effect before
-            services.check_pinnable(clients.systemd, service, unit)
-            _check_settings(clients, service, unit, path, text, knowledge)
+            with clients.systemd.reuse_connection():
+                services.check_pinnable(clients.systemd, service, unit)
+                _check_settings(clients, service, unit, path, text, knowledge)
         return is_reloaded
 
     if not is_admitted and (holders or not preview["admitted"]):
@@ -347,12 +350,13 @@ def _check_settings(
     own = [each.pod for each in decode_manifests(manifest.encode(), str(path)).pods]
     others = _read_other_pins(path)
     size = Size.of(own)
-    services.check_limits(clients.systemd, service, slice_name, size, Size.of([*own, *others]))
-    if service:
-        check_own_cpus(clients.systemd, service, slice_name, clients.cgroups, clients.affinities, knowledge)
-        if size.memory_bytes:
-            services.check_memory_usage(clients.systemd, service, slice_name, size.memory_bytes, clients.cgroups)
-        services.check_realtime_policy(clients.systemd, service, clients.forbids_realtime)
+    with clients.systemd.reuse_connection():
+        services.check_limits(clients.systemd, service, slice_name, size, Size.of([*own, *others]))
+        if service:
+            check_own_cpus(clients.systemd, service, slice_name, clients.cgroups, clients.affinities, knowledge)
+            if size.memory_bytes:
+                services.check_memory_usage(clients.systemd, service, slice_name, size.memory_bytes, clients.cgroups)
+            services.check_realtime_policy(clients.systemd, service, clients.forbids_realtime)
 
 
 def _read_other_pins(path: Path) -> list[Pod]:
@@ -388,7 +392,7 @@ def unpin_workload(clients: HostClients, name: str, *, container: bool) -> list[
         service = services.resolve_service_alias(clients.systemd, service)
     pod, subject = pod_name(service or name), service or f"container {name}"
     path, drop_in = _resolve_manifest_path(clients, pod), clients.units / services.drop_in_path(service)
-    has_drop_in = bool(service) and drop_in.exists()
+    has_drop_in = bool(service) and exists(drop_in)
     has_manifest = _read_pinned_pod(path, service) is not None
     if not has_manifest and not has_drop_in:
         raise BadInputError(
@@ -475,7 +479,7 @@ def _read_pinned_pod(path: Path, service: str) -> Pod | None:
 
     Raises BadInputError if the manifest belongs to another workload.
     """
-    pods = decode_manifests(path.read_bytes(), str(path)).pods if path.exists() else ()
+    pods = decode_manifests(path.read_bytes(), str(path)).pods if exists(path) else ()
     if pods and (owner := systemd_service_for_pod(pods[0].pod)) != service:
         hint = "pass --container for a container and omit it for a service; if both have the same name, rename the container"
         raise BadInputError(f"{path} belongs to {owner or 'a container'}", hint=hint)
@@ -484,7 +488,7 @@ def _read_pinned_pod(path: Path, service: str) -> Pod | None:
 
 def _check_manifest_is_readable(path: Path) -> None:
     """Raise BadInputError if an edit has broken a manifest, because the options that it holds would be lost."""
-    if path.exists() and (problems := decode_manifests(path.read_bytes(), str(path)).problems):
+    if exists(path) and (problems := decode_manifests(path.read_bytes(), str(path)).problems):
         hint = "correct the file, or delete it and run `pinfold pin` with all of the workload's options"
         raise BadInputError(str(problems[0]), hint=hint)
 
@@ -558,7 +562,7 @@ def _set_service_slice(clients: HostClients, service: str, slice_name: str, text
 
 
 def _replace_file_with_rollback(path: Path, text: str | None, undo: ExitStack) -> None:
-    before = path.read_text(errors="replace") if path.exists() else None
+    before = path.read_text(errors="replace") if exists(path) else None
     _write_or_remove_file(path, text)
     undo.callback(_write_or_remove_file, path, before)
 

@@ -21,6 +21,7 @@ from agent.accountant.server import QueueServer
 from agent.commands.options import add_config_options, parse_config_overrides
 from agent.config.load import ConfigError, load
 from agent.config.schema import Config, QueuesSection, ServerSource
+from agent.file_types import is_file
 from agent.kube.access_reviews import AccessReviewClient
 from agent.log import configure_logging, log_event
 from agent.node.service_manager import from_environment
@@ -148,7 +149,7 @@ def _build_leader_forwarder(section: QueuesSection, candidate: LeaseCandidate) -
         return None
     values = forward.model_dump(exclude={"address", "drainSeconds"})
     for key, name in values.items():
-        if key.endswith("File") and name and not Path(name).is_file():
+        if key.endswith("File") and name and not is_file(Path(name)):
             raise ConfigError(
                 f"queues.lease.forward.{key}: {name}: no such file", hint="mount the file, or correct the path"
             )

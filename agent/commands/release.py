@@ -13,6 +13,7 @@ from agent.commands.agent_discovery import find_config
 from agent.commands.options import add_config_options, add_socket_option, parse_config_overrides
 from agent.commands.output import print_result
 from agent.errors import AgentError, BadInputError
+from agent.file_types import is_dir
 from agent.model.eviction import CANCEL_REASON
 from agent.model.plurals import format_count
 from agent.model.state import EMPTY_STATE
@@ -93,7 +94,7 @@ def _release_without_agent(config: Path | None, flags: tuple[str, ...], *, apply
     state = EMPTY_STATE
     with suppress(BadInputError):
         state = read_state(directory)
-    if not apply or not directory.is_dir():
+    if not apply or not is_dir(directory):
         return _start_evicted_units(unpin_node(values, state, apply=apply), directory, apply=False)
     with StateStore(directory):  # lock the state, so that no agent starts in the meantime
         ModeFile(directory / file_names.MODE).save_from_cli(Mode.RELEASED)

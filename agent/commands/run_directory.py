@@ -35,6 +35,7 @@ from agent.config.schema import HTTPSection
 from agent.config.yaml_file import ConfigError, read_yaml
 from agent.daemon.run import run
 from agent.errors import AgentError, BadInputError
+from agent.file_types import exists, is_dir
 from agent.formats.terminal_text import unwrapped
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
@@ -251,7 +252,7 @@ def _claim_directory(directory: Path) -> Iterator[Callable[[], None]]:
         try:
             manifests.mkdir(parents=True, exist_ok=True)
             lock.enter_context(_lock_directory(manifests, directory))  # the agent itself locks state.directory
-            if (directory / "state").is_dir():  # an agent that was started in another way has only this lock
+            if is_dir(directory / "state"):  # an agent that was started in another way has only this lock
                 with _lock_directory(directory / "state", directory):
                     pass
             settings = SavedFile.read(directory / SETTINGS_NAME)
@@ -297,8 +298,8 @@ def _undo_start(settings: SavedFile, created: list[Path], created_directories: l
 def _start_agent(
     directory: Path, config: Path | None, overrides: dict[str, Any], on_started: Callable[[], None], *, sample: bool
 ) -> None:
-    has_sample = (directory / SAMPLE_NAME).is_dir()
-    if sample and not has_sample and (directory / "state").exists():
+    has_sample = is_dir(directory / SAMPLE_NAME)
+    if sample and not has_sample and exists(directory / "state"):
         raise BadInputError(
             f"{directory}: an agent has already run here without --sample",
             hint="delete the directory, or choose another one",

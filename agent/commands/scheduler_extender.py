@@ -16,6 +16,7 @@ from agent.config.schema import Config
 from agent.extender.api import extender_routes
 from agent.extender.cluster import LiveCluster
 from agent.extender.metrics import ExtenderMetrics
+from agent.file_types import exists
 from agent.kube.access import AccessConfigError, ConnectionSettings
 from agent.kube.kubeconfig import read_kubeconfig
 from agent.log import configure_logging, log_event
@@ -94,7 +95,7 @@ def _find_api_server() -> ConnectionSettings:
     """Return the first existing file of $KUBECONFIG, or the in-cluster configuration. Raises BadInputError."""
     if paths := [Path(each) for each in os.environ.get("KUBECONFIG", "").split(os.pathsep) if each]:
         try:
-            return read_kubeconfig(next(filter(Path.exists, paths), paths[0]))
+            return read_kubeconfig(next(filter(exists, paths), paths[0]))
         except AccessConfigError as error:
             raise AccessConfigError(str(error), hint="set KUBECONFIG to a complete kubeconfig file") from error
     if "KUBERNETES_SERVICE_HOST" not in os.environ:

@@ -20,6 +20,7 @@ from agent.formats.interference import (
     has_interference,
     summarize_measurement,
 )
+from agent.formats.resource_claims import describe_claimed_devices
 from agent.formats.table import (
     POD_MARKS,
     Cell,
@@ -34,7 +35,7 @@ from agent.formats.table import (
 from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet, union
 from agent.model.isolation import Isolation
-from agent.model.plurals import format_count, format_cpus
+from agent.model.plurals import format_count, format_cpus, replace_cores_with_cpus
 from agent.serve.control_client import ControlClient
 
 WATCH_SECONDS = 1.0
@@ -199,7 +200,7 @@ def format_node_status(
     if isolation := status.get("hostIsolation"):
         yield _format_host_isolation(isolation)
     for problem in status["problems"]:
-        yield toned("problem", Tone.WARNING) + f"  {problem}"
+        yield toned("problem", Tone.WARNING) + f"  {replace_cores_with_cpus(problem)}"
     yield ""
     yield from format_numa_table(status["numa"], wide=wide, width=width)
     listed = set(map(_format_namespaced_name, status["pods"]))
@@ -343,10 +344,12 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
         name = _format_namespaced_name(pod)
         for mark, word in {**POD_MARKS, "resizeMessage": f"resize {pod['resize']}"}.items():
             if pod.get(mark):
-                yield f"{name} " + toned(word, Tone.WARNING) + f": {pod[mark]}"
+                yield f"{name} " + toned(word, Tone.WARNING) + f": {replace_cores_with_cpus(pod[mark])}"
         if granted := pod.get("cpuPreferences"):
             idle = union(CPUSet.parse(each.get("idleCpus", "")) for each in pod["containers"])
             yield f"{name} has the CPU preferences {describe_granted(granted, idle)}"
+        if claimed := pod.get("claimedDevices"):
+            yield f"{name} has claimed {describe_claimed_devices(claimed)}"
         if unmet := pod.get("unmetPreferences"):
             yield f"{name} " + toned("preferences not met", Tone.WARNING) + f": {unmet}"
         if pod.get("resizeHint"):
@@ -360,9 +363,10 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
         if has_interference(pod):
             yield f"{name} " + toned("disturbed", Tone.WARNING) + f": `pinfold explain {name}` shows the cause"
     for pod in status["refused"]:
-        yield f"{_format_namespaced_name(pod)} " + toned("rejected", Tone.BAD) + f": {pod['reason']}: {pod['message']}"
+        message = replace_cores_with_cpus(pod["message"])
+        yield f"{_format_namespaced_name(pod)} " + toned("rejected", Tone.BAD) + f": {pod['reason']}: {message}"
         if pod["hint"]:
-            yield f"  hint: {pod['hint']}"
+            yield f"  hint: {replace_cores_with_cpus(pod['hint'])}"
     listed = set(map(_format_namespaced_name, (*status["pods"], *status["refused"])))
     evictions = [each for each in status.get("evictions", ()) if listed & {each["pod"], each["reclaimer"]}]
     for index, each in enumerate(evictions):
@@ -370,7 +374,8 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
             continue
         verb = {"stopping": "is being evicted", "waiting": "evicted"}.get(each["phase"], "was evicted")
         tone = Tone.PLAIN if each["phase"] == "finished" else Tone.WARNING
-        yield f"{each['pod']} " + toned(verb, tone) + f" for {each['reclaimer']}: {each['message']}"
+        message = replace_cores_with_cpus(each["message"])
+        yield f"{each['pod']} " + toned(verb, tone) + f" for {each['reclaimer']}: {message}"
         yield from (f"  {line}" for line in describe_pending_starts(each))
     if status["refused"]:
         yield "rejected pods are retried automatically when resources are released"

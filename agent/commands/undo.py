@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from agent.errors import AgentError
+from agent.file_types import is_file
 from agent.node.state.files import FileOps, replace_file
 
 
@@ -25,13 +26,13 @@ class SavedFile:
     def read(cls, path: Path) -> SavedFile:
         """Raises OSError if the file exists but cannot be read."""
         missing_parents = tuple(parent for parent in path.parents if not parent.exists())
-        if not path.is_file():
+        if not is_file(path):
             return cls(path, None, 0, missing_parents)
         return cls(path, path.read_bytes(), stat.S_IMODE(path.stat().st_mode), missing_parents)
 
     def restore(self) -> None:
         """Restore the file, and remove the directories that were created for it if they are empty. Raises OSError."""
-        current = self.path.read_bytes() if self.path.is_file() else None
+        current = self.path.read_bytes() if is_file(self.path) else None
         if self.content is None:
             if current is not None:
                 self.path.unlink()

@@ -11,6 +11,7 @@ import click
 from agent.commands.options import add_config_options, parse_config_overrides
 from agent.commands.output import print_line, print_result
 from agent.errors import AgentError, BadInputError
+from agent.file_types import exists
 from agent.installation.host import Host
 from agent.installation.removal import Removal
 from agent.installation.settings import find_config_file, read_config
@@ -47,7 +48,7 @@ def command(
     """
     if own_pod_name() is not None:
         raise BadInputError("this agent runs in a pod", hint="use `helm uninstall`; see `pinfold docs upgrade`")
-    if config is not None and not config.exists():
+    if config is not None and not exists(config):
         raise BadInputError(f"{config}: no such file", hint="omit --config to use the installed configuration")
     if os.geteuid() != 0:
         raise AgentError("only root can read the state and change the host", hint="run the command as root")

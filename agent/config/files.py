@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from agent.config.yaml_file import ConfigError
+from agent.file_types import exists, is_dir
 
 DROP_IN_DIRECTORY = "config.d"
 TRIAL_SETTINGS = f"{DROP_IN_DIRECTORY}/directory.yaml"  # written by `pinfold run --directory`
@@ -32,9 +33,9 @@ def find_config_files(path: Path | None, default: Path, substitute: Path | None 
     main = path if path is not None else default
     directory = main.parent / DROP_IN_DIRECTORY
     try:
-        first = [substitute or main] if substitute is not None or path is not None or main.exists() else []
+        first = [substitute or main] if substitute is not None or path is not None or exists(main) else []
         # not glob(), which treats an unreadable directory as empty
-        entries = sorted(directory.iterdir()) if directory.is_dir() else []
+        entries = sorted(directory.iterdir()) if is_dir(directory) else []
         drop_ins = [each for each in entries if each.name.endswith(".yaml")]
         others = [each for each in entries if not each.name.endswith(".yaml") and _looks_like_config(each.name)]
         if main == default:

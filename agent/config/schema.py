@@ -374,8 +374,8 @@ class UpstreamSection(Section):
     timeoutSeconds: Annotated[float, Field(gt=0, le=60)] = 2.0
     """The timeout of a call to the upstream server."""
     waitSeconds: Annotated[float, Field(ge=0, le=300)] = 2.0
-    """How long a pod that requests devices waits for the kubelet to report them, once the kubelet has seen the pod. With 0,
-    its CPUs and memory are allocated immediately."""
+    """How long a pod that requests devices waits for the kubelet to report them, once the kubelet has seen the pod, or for
+    the API server to report its resource claims. With 0, its CPUs and memory are allocated immediately."""
 
 
 class DevicePluginSection(Section):
@@ -385,7 +385,10 @@ class DevicePluginSection(Section):
     """
 
     directory: PathText = "/var/lib/kubelet/device-plugins"
-    """The kubelet's device plugin directory, which does not depend on its `--root-dir`."""
+    """The kubelet's device plugin directory, which does not depend on its `--root-dir`.
+
+    Under systemd, also pass another directory to `pinfold device-plugin --directory`.
+    """
 
 
 class PodResourcesSection(Section):

@@ -118,6 +118,9 @@ class PodSources:
                 if each.pod.uid in wanted:
                     if each.terminal:
                         ended[each.pod.uid] = each
+                    elif each.claims and _count_named_claims(each) > _count_named_claims(wanted[each.pod.uid]):
+                        # the kubelet's copy of the pod's status may lack the names of generated claims
+                        wanted[each.pod.uid] = replace(wanted[each.pod.uid], claims=each.claims)
                 elif not (ignores_static_pods and is_static_pod(each.pod)):
                     wanted[each.pod.uid] = each
             instances.update(view.instances)
@@ -189,6 +192,10 @@ class PodSources:
             log_event(_log, logging.ERROR if view.fault else logging.WARNING, "pod source", source=name, problem=text)
         else:
             log_event(_log, logging.INFO, "pod source recovered", source=name)
+
+
+def _count_named_claims(desired: DesiredPod) -> int:
+    return sum(bool(reference.claim) for reference in desired.claims)
 
 
 def _find_watch(views: Mapping[str, SourceView]) -> SourceView | None:
@@ -344,6 +351,8 @@ class InputCollector:
             each.pod for each in scope.wanted if each.source == "manifests" and each.pod.namespaced_name not in admitted
         ]
         now = self._unix_clock()
+        is_kubelet_silent = any(not source_traits(name).is_watch for name in listed.unreachable)
+        devices = self._devices.get_pod_devices(now, listed.finishing, is_kubelet_silent=is_kubelet_silent)
         return Observation(
             wanted,
             unreachable,
@@ -354,11 +363,7 @@ class InputCollector:
             sources=listed.names if self.manifests is None else listed.names | {"manifests"},
             cgroups_seen=self._enforcement.hierarchy is not None,
             paused=is_paused,
-            devices=self._devices.get_pod_devices(
-                now,
-                listed.finishing,
-                is_kubelet_silent=any(not source_traits(name).is_watch for name in listed.unreachable),
-            ),
+            devices=self._devices.add_claims(devices, listed.wanted),
             scope=scope,
             abandoned=self.pins.abandoned(),
             without_unit=self.pins.without_unit(),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -51,16 +52,20 @@ class QueueReview:
         self._calls = state_manager.calls or BoundedCalls()
         self._file = QueueRejectionsFile(state_manager.directory, state_manager.file_ops)
         self._saved: frozenset[str] | None = None  # None if the file's content is uncertain
+        self._load_error = ""  # set while the unusable file is still in place
+        self._is_record_lost = False  # until all pods that may have been rejected are known
         self.problems: tuple[Problem, ...] = ()
         try:
             self._saved = self._file.load()
         except QueueRejectionsError as error:
-            log_event(_log, logging.WARNING, "queue rejections not read", error=error, hint=error.hint)
+            self._load_error = f"{error} ({error.hint})"
+            self._is_record_lost = True
+            log_event(_log, logging.ERROR, "queue rejections not read", error=error, hint=error.hint)
         self.rejected = self._saved or frozenset()  # by "namespace/name"
 
     def apply_to(self, gate: QueueGate) -> QueueGate:
         """Return the queues in which the earlier rejections stand."""
-        return StandingRejections(gate, self.rejected)
+        return StandingRejections(gate, self.rejected, self._is_record_lost)
 
     def update(self, gate: QueueGate | None, listing: ManifestListing) -> None:
         """Review the result of a reconciliation.
@@ -83,10 +88,21 @@ class QueueReview:
             assert gate is not None
             problems += describe_running_pods(pods, gate.check(state, pods[-1]), self._source)
         problems += describe_waiting_pods(waiting, self._source)
-        self.rejected = update_rejections(self.rejected, waiting, is_complete=not listing.problems)
-        if why := self._save():
-            problems.append(Problem(why, ProblemKind.QUEUES))
+        before = self.rejected.union(waiting) if self._is_record_lost else self.rejected
+        self.rejected = update_rejections(before, waiting, is_complete=not listing.problems)
+        if not listing.problems:
+            self._is_record_lost = False
+        save_error = self._save()
+        of_file = [Problem(text, ProblemKind.QUEUES) for text in (self._describe_damage(), save_error) if text]
+        problems = [*of_file, *problems]
         self.problems = tuple(Problem(visible(problem), problem.kind, problem.pods) for problem in problems)
+
+    def _describe_damage(self) -> str:
+        """Return the problem of an unusable file, or "". It lasts until that file is deleted, also across restarts."""
+        path, kept = self._file.path, self._file.damaged_path
+        if self._load_error or not os.path.lexists(kept):
+            return self._load_error
+        return f"{path} could not be used, and is kept as {kept.name} ({QueueRejectionsError.hint}, and delete {kept})"
 
     def _save(self) -> str:
         """Save the rejections if they have changed. Return the problem, or ""."""
@@ -94,6 +110,9 @@ class QueueReview:
             return ""
         self._saved = None
         try:
+            if self._load_error:
+                self._calls.run("queue rejections", self._file.set_aside)
+                self._load_error = ""
             self._calls.run("queue rejections", partial(self._file.save, self.rejected))
         except OSError as error:
             advice = "check the disk; a restart would forget which pods the queues have rejected"

@@ -34,6 +34,7 @@ from agent.policy.reconcile.observation import Observation
 from agent.policy.reconcile.queue_gate import ReclaimingGate
 from agent.policy.reconcile.reclaim import decide_evictions
 from agent.policy.reconcile.unit_graph import StopPlan, hand_over
+from agent.policy.reconcile.victims import describe_harm, index_pods
 from agent.process.bounded_calls import BoundedCalls
 from agent.serve.series import Counters
 
@@ -180,9 +181,6 @@ class HostReclaim:
         begun = []
         for eviction in new:
             plan = plans.get(eviction.uid, StopPlan())
-            if harm := self._describe_harm(eviction, plan):
-                errors.append(f"cannot evict pod {eviction.pod} for pod {eviction.reclaimer}: {harm}")
-                return
             named = replace(eviction, message=plan.effect.add_to(eviction.message))
             begun.append(_with_plan(named, manager.state.pods[eviction.uid].pod, plan, is_first=True))
         if begun and self._save((*self.evictions, *begun), errors):
@@ -206,17 +204,13 @@ class HostReclaim:
         waiting = [rejection.pod for rejection in self._manager.rejected.values()]
         return [pod for pod in (*admitted, *waiting) if is_host_workload(pod.uid)]
 
-    def _describe_harm(self, eviction: Eviction, plan: StopPlan) -> str:
-        """Return why a stop must not be carried out; "" if it may."""
-        for pin in self._list_pins():
-            name = pin.namespaced_name
-            if name not in plan.stopped_pins:
-                continue
-            if name == eviction.reclaimer or self._queues is None or self._queues.explain_not_preemptible(pin):
-                return f"its stop would reach pod {name}"
-        return plan.effect.obstacle
-
     # --- the stop ---
+
+    def _check_stop(self, eviction: Eviction, plan: StopPlan) -> str:
+        """Repeat the decision's check for the pins that would stop now. Return the harm, or ""."""
+        admitted = (record.pod for record in self._manager.state.pods.values())
+        pods = index_pods(admitted, (rejection.pod for rejection in self._manager.rejected.values()))
+        return describe_harm(replace(plan.effect, pins=plan.stopped_pins), pods, self._queues, eviction.reclaimer)
 
     def _find_held(self, seen: Observation, errors: list[str]) -> dict[str, Pod | None]:
         """Return the evicted pins that may not run, by UID. The pod is None if its manifest cannot be read."""
@@ -279,7 +273,7 @@ class HostReclaim:
                 errors.append(f"evicted pod {eviction.pod} has not stopped, so no reclaim can proceed ({hint})")
             return
         plan = self._stopper.plan_stop(pod, self._list_pins())
-        if harm := self._describe_harm(eviction, plan):  # the units have changed since the decision
+        if harm := self._check_stop(eviction, plan):  # the units have changed since the decision
             log_event(_log, logging.WARNING, "eviction cancelled", pod=eviction.pod, reason=harm)
             self._replace(index, phase=EvictionPhase.WAITING)
         elif self._stop(index, pod, plan, errors) and not eviction.signalled_seconds:
@@ -302,7 +296,7 @@ class HostReclaim:
         plan = self._stopper.plan_stop(pod, self._list_pins())
         if has_processes and eviction.service in plan.requests:
             self._holds.report_breach(pod.uid, eviction.service)
-        if plan.requests and (harm := self._describe_harm(eviction, plan)):
+        if plan.requests and (harm := self._check_stop(eviction, plan)):
             errors.append(f"evicted pod {eviction.pod} runs, and cannot be stopped: {harm} (stop or unpin it yourself)")
         elif (plan.requests or has_processes) and self._stop(index, pod, plan, errors):
             hint = "wait for its admission, or unpin it"

@@ -164,7 +164,7 @@ def run(
             sources=sources,
             rules=rules,
             check_config=files.check,
-            devices=_build_device_watch(config, state_manager, serving, watch, gate),
+            devices=_build_device_watch(config, state_manager, serving, watch, gate, inbox, stack),
             gate=gate,
             units=units if enforcement.hierarchy is not None else None,
             meter=InterferenceMeter(enforcement, Path(config.node.root), Path(config.enforcement.cgroupRoot)),
@@ -345,15 +345,31 @@ def _build_start_gate(
 
 
 def _build_device_watch(
-    config: Config, state_manager: StateManager, servers: AgentServers, watch: KubeletWatch, gate: StartGate | None
+    config: Config,
+    state_manager: StateManager,
+    servers: AgentServers,
+    watch: KubeletWatch,
+    gate: StartGate | None,
+    inbox: Inbox,
+    stack: ExitStack,
 ) -> DeviceWatch:
+    def get_starting_pods() -> frozenset[str]:
+        return gate.created if gate is not None else frozenset()
+
+    claims = None
+    if config.sources.has_kubelet_source:
+        from agent.daemon.resource_claims import ClaimWatch
+
+        claims = ClaimWatch(config, inbox.notify, get_starting_pods)
+        stack.callback(claims.stop)
     section = config.upstream
     options = DeviceOptions(
         wait_seconds=section.waitSeconds if section is not None else 0.0,
         has_tokens=config.devicePlugin is not None,
         why_not_read=NOT_READ if section is None and config.sources.has_kubelet_source else "",
         get_kubelet_topology=lambda: kubelet_topology(watch.kubelet),
-        get_starting_pods=lambda: gate.created if gate is not None else frozenset(),
+        get_starting_pods=get_starting_pods,
+        claims=claims,
     )
     return DeviceWatch(state_manager, servers.devices, options)
 

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 
+from agent.file_types import is_symlink
 from agent.node.state.files import FileOps
 from agent.node.state.holds import hold_path, list_holds, set_holds
 from agent.process.bounded_calls import BoundedCalls
@@ -36,7 +37,7 @@ class ServiceHolds:
 
     def has_link(self, uid: str) -> bool:
         """Return whether the pin's hold is still in place."""
-        return hold_path(self._directory, uid).is_symlink()
+        return is_symlink(hold_path(self._directory, uid))
 
     def report_breach(self, uid: str, service: str) -> None:
         """List a problem, until the end of the hold, for a service that has run in spite of it."""

@@ -1,4 +1,4 @@
-"""Runs the device plugin: advertises the CPU tokens of each published view, and withdraws them before the agent stops."""
+"""Passes the CPU tokens of each published view to the device plugin."""
 
 from __future__ import annotations
 
@@ -9,27 +9,34 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent.config.schema import Config, DevicePluginSection
+from agent.device_plugin.directory import DEFAULT_DIRECTORY, PluginDirectory
 from agent.errors import AgentError
 from agent.log import log_event
 from agent.model.occupancy import Pinning
 from agent.model.problems import Problem, ProblemKind
 from agent.policy.reconcile.cpu_tokens import CPUToken, decide_tokens
+from agent.process.own_pod import own_pod_name
 from agent.serve.loop import ServingLoop
 from agent.serve.node_view import NodeView
 from agent.setup.sources import node_name, resolve_apiserver_connection
 
 if TYPE_CHECKING:
-    from agent.serve.device_plugin import DevicePlugin
+    from agent.device_plugin.in_agent import AgentPlugin
 
 _log = logging.getLogger("pinfold")
 _REQUEST_SECONDS = 2.0
+_STRAY_PROCESS = (
+    "`pinfold device-plugin` runs although devicePlugin is not set; "
+    "run `systemctl disable --now pinfold-device-plugin`, or set devicePlugin"
+)
 
 
 class TokenAdvertiser:
     """Used only by the reconcile loop.
 
-    The plugin also runs without `devicePlugin` once a pod has tokens. Five minutes after a plugin has gone, the kubelet can no
-    longer restart the containers that use it.
+    Without `devicePlugin`, only assigned tokens are healthy, and they are served in two cases. A pod has tokens: five minutes
+    after a plugin has gone, the kubelet can no longer restart its containers. Or a plugin process runs: it would repeat
+    the last list forever.
 
     on_change: called when `problems` has changed.
     """
@@ -38,23 +45,29 @@ class TokenAdvertiser:
         self._config = config
         self._loop = loop
         self._on_change = on_change
-        self._plugin: DevicePlugin | None = None
+        self._directory = PluginDirectory(Path((config.devicePlugin or DevicePluginSection()).directory))
+        self._default_on_node = PluginDirectory(Path(config.node.root, DEFAULT_DIRECTORY.lstrip("/")))
+        self._plugin: AgentPlugin | None = None
         self._tokens: tuple[CPUToken, ...] = ()
 
     def problems(self) -> tuple[str, ...]:
-        """Return why the plugin is not registered, if it should be."""
-        message = "" if self._plugin is None else self._plugin.problem
-        return (Problem(message, ProblemKind.CPU_TOKENS),) if message else ()
+        """Return why the kubelet does not get the current tokens, if it should."""
+        if self._plugin is None:
+            return ()
+        messages = [self._plugin.problem]
+        if self._config.devicePlugin is None and self._plugin.has_process and own_pod_name() is None:
+            messages.append(_STRAY_PROCESS)  # the chart removes its process itself
+        return tuple(Problem(message, ProblemKind.CPU_TOKENS) for message in messages if message)
 
     def advertise(self, view: NodeView) -> None:
-        """Advertise the tokens of this view. Starts the plugin when it is first needed."""
+        """Advertise the tokens of this view. Starts the server when it is first needed."""
         if self._plugin is None:
-            if self._config.devicePlugin is None and not view.devices.tokens:
+            directory = self._choose_directory(view)
+            if directory is None:
                 return
-            from agent.serve.device_plugin import DevicePlugin
+            from agent.device_plugin.in_agent import AgentPlugin
 
-            section = self._config.devicePlugin or DevicePluginSection()
-            self._plugin = DevicePlugin(self._loop, Path(section.directory), self._on_change)
+            self._plugin = AgentPlugin(self._loop, directory, self._on_change)
             self._plugin.start()
         is_pinning = view.pinning is not Pinning.OFF
         tokens = decide_tokens(view.managers, view.state, view.devices, self._tokens, is_pinning=is_pinning)
@@ -62,12 +75,20 @@ class TokenAdvertiser:
             self._tokens = tokens
             self._plugin.publish(tokens)
 
+    def _choose_directory(self, view: NodeView) -> PluginDirectory | None:
+        """Return where to serve the tokens; None if nothing needs them. At boot, a process can start after the agent."""
+        if self._config.devicePlugin is not None:
+            return self._directory
+        if self._config.sources.has_kubelet_source and self._default_on_node.has_process():
+            return self._default_on_node
+        return self._directory if view.devices.tokens else None
+
     def stop(self) -> None:
-        """Stop the plugin. New pods with tokens then stay pending, if the agent may update its Node's status."""
+        """Stop serving. If the agent is the plugin itself, first keep new pods with tokens from being bound to the node."""
         if (plugin := self._plugin) is None:
             return
         try:
-            if self._config.devicePlugin is not None and not plugin.problem:
+            if plugin.begin_stopping() and self._config.devicePlugin is not None:
                 from agent.kube.client import HTTPClient
                 from agent.kube.token_withdrawal import withdraw_tokens
 

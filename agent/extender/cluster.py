@@ -282,6 +282,9 @@ class LiveCluster:
                     with self.locked() as placement:
                         placement.forget_binding(pod.uid)
                 raise
+        if pod.shape.has_claims:
+            text = "the claimed devices cannot be foreseen, so the pod may be misaligned"
+            log_event(_log, logging.INFO, text, pod=f"{namespace}/{name}", node=node)
         if not has_agent and not pod.may_share and pod.exclusive_cpus:
             self._events.enqueue(build_not_pinned_event(pod, node))
 

@@ -21,10 +21,12 @@ from agent.fleet.workloads import Workload
 from agent.formats.decision_record import with_core_facts
 from agent.model.cpuset import CPUSet, node_mask
 from agent.model.pod import Container, Pod, ResourceRequirements, add
-from agent.model.podresources import CPU_TOKENS
+from agent.model.podresources import CPU_TOKENS, PodDevices
 from agent.model.queue import ClusterNode
+from agent.model.resource_claims import is_driver_name
 from agent.model.state import EMPTY_STATE, nodes_of
 from agent.policy.admission.advice import name_devices
+from agent.policy.admission.device_preferences import advise_on_rejection
 from agent.policy.admission.pod import admit_pod
 from agent.policy.admission.sharing import find_sharing_reasons, main_sharing_reason
 from agent.policy.allocation.result import AdmissionResult
@@ -33,7 +35,7 @@ from agent.policy.managers import why_nothing_is_pinned
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.node_fit import NodeCapacity, OutOfResource, check_node_fit
 from agent.policy.pods.requests import SizingOptions, pod_requests
-from agent.policy.reconcile.device_choice import predict_admission
+from agent.policy.reconcile.device_choice import Prediction, predict_admission
 from agent.policy.reconcile.devices import asks_for_a_place
 from agent.policy.refusal import describe_cause
 from agent.queues.scheduler.node_fit import NodeFacts, NodeNeeds, why_not
@@ -117,11 +119,11 @@ def _simulate_replica_admissions(workload: Workload, node: ClusterNode, agent: F
         predicted = predict_admission(managers, state, pod, inputs.devices, admit)
         verdict, caveats = predicted.verdict, (*estimate, *filter(None, [predicted.caveat]))
         if not verdict.admitted:
-            message = "; ".join((describe_cause(verdict.message), *name_devices(verdict, predicted.devices)))
+            message = _describe_rejection(inputs, pod, predicted)
             yield NodeFit(node.name, FitVerdict.NO, f"{verdict.reason}: {message}", caveats)
             return
         if (lack := _find_insufficient_resource(node, inputs, pod)) is not None:
-            yield NodeFit(node.name, FitVerdict.NO, f"{lack.reason}: {lack}")
+            yield _build_insufficient_result(node, inputs, lack)
             return
         caveats += tuple(_list_fit_caveats(workload, pod, agent, inputs))
         fit = _build_admitted_result(node.name, inputs, pod, verdict, caveats, cpu_ids_known=not estimate)
@@ -135,6 +137,18 @@ def _simulate_replica_admissions(workload: Workload, node: ClusterNode, agent: F
             pod_count=inputs.pod_count + 1,
             devices=predicted.inventory,
         )
+
+
+def _describe_rejection(inputs: AdmissionInputs, pod: Pod, predicted: Prediction) -> str:
+    state = replace(EMPTY_STATE, grants=inputs.free)
+
+    def admit(trial_pod: Pod, devices: PodDevices | None) -> AdmissionResult:
+        return admit_pod(inputs.managers, None, state, trial_pod, inputs.hugepages, devices)
+
+    parts = [describe_cause(predicted.verdict.message), *name_devices(predicted.verdict, predicted.devices)]
+    if remedy := advise_on_rejection(inputs.managers, pod, predicted.devices, admit):
+        parts.append(remedy)
+    return "; ".join(parts)
 
 
 def _find_ineligibility_reason(pod: Pod, node: ClusterNode) -> str:
@@ -211,10 +225,22 @@ def _find_insufficient_resource(node: ClusterNode, inputs: AdmissionInputs, pod:
     return None
 
 
+def _build_insufficient_result(node: ClusterNode, inputs: AdmissionInputs, lack: OutOfResource) -> NodeFit:
+    """Return the result for a lacking resource. A Node does not list the extended resources that a DRA driver provides."""
+    drivers = ", ".join(sorted(filter(is_driver_name, inputs.devices.allocatable)))
+    is_unlisted = lack.resource not in node.allocatable or not node.allocatable[lack.resource].number
+    if drivers and is_unlisted and "/" in lack.resource and lack.resource != CPU_TOKENS:
+        reason = f"the Node has no {lack.resource}; a DRA driver ({drivers}) may provide it, which cannot be foreseen"
+        return NodeFit(node.name, FitVerdict.UNKNOWN, reason)
+    return NodeFit(node.name, FitVerdict.NO, f"{lack.reason}: {lack}")
+
+
 def _list_fit_caveats(workload: Workload, pod: Pod, agent: FleetNode, inputs: AdmissionInputs) -> Iterator[str]:
     """Yield the caveats of a successful fit: reasons why the pod might still not be pinned on this node."""
     if workload.unevaluated:
         yield f"scheduling constraints not evaluated: {', '.join(workload.unevaluated)}"
+    if "resource claims" in workload.unevaluated:
+        yield "the scheduler's choice of claimed devices cannot be foreseen, so the pod may get other CPUs"
     requested = {name for name, amount in pod_requests(pod, SizingOptions()).items() if "/" in name and amount}
     if devices := sorted(requested - {CPU_TOKENS, *inputs.devices.allocatable}):
         yield f"the NUMA nodes of {', '.join(devices)} are unknown until the kubelet assigns these devices"

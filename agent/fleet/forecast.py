@@ -27,6 +27,7 @@ from agent.fleet.shapes import Needs, Shape, find_needs
 from agent.model.cpuset import node_mask, union
 from agent.model.device_counts import CountedDevices, count_by_nodes
 from agent.model.pod import MEMORY, Pod
+from agent.model.resource_claims import is_driver_name
 from agent.model.state import PodProblem, PodRecord, nodes_of
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.memorymanager.tables import charged_blocks
@@ -35,6 +36,7 @@ from agent.policy.reconcile.devices import requested_tokens
 from agent.policy.refusal import TopologyAffinityError
 
 AWAITS_REPORT = "pinfold: the node's next report is needed"
+AWAITS_CLAIMS = f"{AWAITS_REPORT}, because the CPUs of a pod with resource claims cannot be foreseen"
 PREEMPTING = "pinfold: the room is kept for a preempting pod"
 _NEW = "new"  # the UID of the pod to place
 _MAX_ORDERS = 32
@@ -136,7 +138,19 @@ class Forecast:
     def awaits_report(self) -> bool:
         """Whether nothing can be predicted until the agent reports again."""
         resized = ((uid, each) for uid, each in self._pods.items() if each.change is Change.RESIZED)
-        return not self._replayed or any(self._has_grown(uid, each) for uid, each in resized)
+        return self._awaits_claims or not self._replayed or any(self._has_grown(uid, each) for uid, each in resized)
+
+    @cached_property
+    def _awaits_claims(self) -> bool:
+        """Whether the agent may be placing a pod beside claimed devices, which the extender does not know."""
+        placing = list(self._new)
+        if self._ended or self._ending:
+            placing += [uid for uid, held in self._held.items() if held.is_unplaced and uid in self._pods]
+        return any(self._follows_claims(self._pods[uid].shape) for uid in placing)
+
+    def _follows_claims(self, shape: Shape) -> bool:
+        has_claimable = shape.has_claims and any(map(is_driver_name, self._inputs.devices.allocatable))
+        return has_claimable and self._report.needs_of(shape) is not None
 
     def _has_devices(self, shape: Shape) -> bool:
         return bool(list_device_requests(shape.pod, self._inputs.devices))
@@ -285,12 +299,16 @@ class Forecast:
 
         preemptors: the pods that will take the room of the terminating pods, and take precedence.
         """
+        if self._awaits_claims or (self._follows_claims(shape) and any(each.late for each in self._replayed)):
+            return Verdict(AWAITS_CLAIMS)
         if self.awaits_report:
             return Verdict(AWAITS_REPORT)
         pod = _named(shape, _NEW)
         results = [each.predict(pod) for each in self._possible]
-        if (rejected := next((each for each in results if not each.verdict.admitted), None)) is not None:
-            return Verdict(_describe_rejection(rejected))
+        for replica, result in zip(self._possible, results, strict=True):
+            if not result.verdict.admitted:
+                remedy = replica.advise(pod, result)
+                return Verdict(f"pinfold: {remedy}" if remedy else _describe_rejection(result))
         if not self._has_devices(shape) and any(_displaces(pod, each) for each in self._replayed if each.late):
             return Verdict(AWAITS_REPORT)
         if requested_tokens(pod) and self._may_have_outdated_tokens(pod, results[0]):

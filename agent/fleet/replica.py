@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from math import inf
 
 from agent.fleet.admission_inputs import ISOLATED_UID, AdmissionInputs
@@ -15,6 +16,7 @@ from agent.model.device_counts import combine_devices
 from agent.model.pod import MEMORY, Pod
 from agent.model.podresources import DeviceNodes, NodeDevices, PodDevices
 from agent.model.state import EMPTY_STATE, CPUState, Grants, MemoryState, PodPhase, PodRecord, State
+from agent.policy.admission.device_preferences import advise_on_rejection
 from agent.policy.admission.pod import admit_pod
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.grants import hold_back, holds, reserve_memory
@@ -69,15 +71,25 @@ class Replica:
 
     def predict(self, pod: Pod) -> Prediction:
         """Try a pod that is not bound yet. Unlike a bound pod, it never gets the room of a deferred resize."""
+        admit = partial(self._prepare_trials(), pod)
+        return predict_admission(self.inputs.managers, self.state, pod, self.inventory, admit, is_stored=True)
+
+    def advise(self, pod: Pod, rejected: Prediction) -> str:
+        """Return the remedy if only its CPU preferences keep a pod from the CPUs beside its devices; otherwise ""."""
+        if not pod.annotations:
+            return ""
+        return advise_on_rejection(self.inputs.managers, pod, rejected.devices, self._prepare_trials())
+
+    def _prepare_trials(self) -> Callable[[Pod, PodDevices | None], AdmissionResult]:
         managers, state = self.inputs.managers, self.state
         reserved = [
             replace(each, is_soft=False) for each in reservations_in_force(managers, state.grants, state.pods.values())
         ]
 
-        def admit(devices: PodDevices | None) -> AdmissionResult:
+        def admit(pod: Pod, devices: PodDevices | None) -> AdmissionResult:
             return admit_pod(managers, None, state, pod, self.inputs.hugepages, devices, reserved=reserved)
 
-        return predict_admission(managers, state, pod, self.inventory, admit, is_stored=True)
+        return admit
 
     def bind(self, pod: Pod, *, is_late: bool = False) -> list[Replica]:
         """Return the states after a pod's binding: one for each choice of devices that the kubelet can make.

@@ -25,6 +25,7 @@ class Shape:
 
     pod: Pod
     needs: dict[str, Needs | None] = field(default_factory=dict)  # the results of `find_needs`, by `needs_key`
+    has_claims: bool = False  # the pod has resource claims (DRA)
 
 
 class Amount(NamedTuple):
@@ -76,7 +77,10 @@ def decode_shape(document: JSONObject, *, or_devices: bool = False) -> Shape | N
                 "spec": {**containers, "resources": spec.get("resources").value},
                 "status": {"qosClass": qos},
             }
-        )
+        ),
+        has_claims=bool(
+            spec.get("resourceClaims").value or root.get("status").get("extendedResourceClaimStatus").value
+        ),
     )
 
 
@@ -86,8 +90,8 @@ def _may_have_devices(spec: Field) -> bool:
 
 
 @lru_cache(maxsize=4096)
-def _decode_shape(text: str) -> Shape:
-    return Shape(decode_pod(json.loads(text)))
+def _decode_shape(text: str, *, has_claims: bool) -> Shape:
+    return Shape(decode_pod(json.loads(text)), has_claims=has_claims)
 
 
 def find_needs(managers: Managers, shape: Shape) -> Needs | None:

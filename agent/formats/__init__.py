@@ -5,7 +5,7 @@ Every function is pure: the caller reads and writes. A module belongs to one of 
 | group | files |
 | --- | --- |
 | parsing any input | documents.py, kubectl_yaml.py, fields.py, json_text.py, invisible.py, go_durations.py |
-| pods | pods.py, resource_lists.py, pod_fields.py, pod_names.py, ignored_keys.py |
+| pods | pods.py, resource_lists.py, pod_fields.py, pod_names.py, ignored_keys.py, resource_claims.py |
 | pods, by origin | manifests.py, pod_templates.py, node_pods.py, pod_messages.py |
 | pods of custom resources | operator_pods.py, embedded_pods.py, workload_kinds.py |
 | stored files | state.py, kubelet_files/, decision_record.py, evictions.py, redaction.py |

@@ -18,6 +18,7 @@ from agent.formats.explanation import block_objects
 from agent.formats.fields import Field, integer, mapping, numbered
 from agent.formats.json_text import JSONText, compact, encode_object
 from agent.formats.pods import encode_pod
+from agent.formats.resource_claims import encode_claimed_devices
 from agent.formats.resource_lists import encode_resources
 from agent.formats.state import GrantsEncoder, decode_set, encode_grants, encode_sets
 from agent.model.cpuset import MAX_NODES, CPUSet, NodeMask, node_ids, node_mask
@@ -209,6 +210,7 @@ def _encode_admit_operation(decision: Decision, state_after: State) -> dict[str,
     second: whether this is the pod's second admission, because a kubelet has already admitted it.
     placed: true if the decision retried the allocation for a pod that was already running; otherwise absent.
     devices: the NUMA nodes of the pod's and the node's devices, if they affected the decision.
+    claimedDevices: the devices of the pod's resource claims, for information.
     reserved: the CPUs and memory that waiting resizes had reserved; absent if there were none.
     """
     record = state_after.pods.get(decision.pod.uid)
@@ -218,6 +220,8 @@ def _encode_admit_operation(decision: Decision, state_after: State) -> dict[str,
         op["placed"] = True
     if decision.devices is not None:
         op["devices"] = encode_devices(decision.devices)
+    if decision.claimed:
+        op["claimedDevices"] = encode_claimed_devices(decision.claimed)
     if decision.reserved:
         op["reserved"] = [_encode_reservation(each) for each in decision.reserved]
     return op

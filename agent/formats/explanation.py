@@ -18,6 +18,7 @@ from agent.formats.manifests import PodManifest
 from agent.formats.pod_templates import PodTemplate, find_unevaluated_constraints
 from agent.formats.queue_finding import QueueFinding
 from agent.formats.replicas import ReplicaFit, count_replicas
+from agent.formats.resource_claims import describe_claimed_devices, encode_claimed_devices
 from agent.formats.safe_text import visible
 from agent.formats.table import describe_granted
 from agent.model.cpuset import CPUSet, node_ids, union
@@ -28,8 +29,10 @@ from agent.model.machine import Machine
 from agent.model.pod import Pod
 from agent.model.podresources import CPU_TOKENS, NO_DEVICES, NodeDevices, PodDevices
 from agent.model.quantity import Quantity
+from agent.model.resource_claims import NO_CLAIMS
 from agent.model.state import Blocks, Grants, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
+from agent.policy.admission.device_preferences import find_uncounted_preferences, lint_device_preferences
 from agent.policy.admission.explain import Derivation, NUMAReport, derive
 from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, lint_limit_excess, lint_pod
 from agent.policy.admission.placements import find_allocated_limit_excess, placements, with_shared_pool
@@ -309,6 +312,9 @@ def _explain_new_pod(
     notes += queue.notes()
     notes += _format_lint_findings(desired.findings)
     notes += _collect_pod_warnings(managers, pod, template)
+    may_have_local_devices = node.unchecked_devices or (held_devices is not None and held_devices.containers)
+    if may_have_local_devices and verdict.admitted and not predicted.misaligned:  # otherwise it has the remedy already
+        notes += _warn_about_device_preferences(managers, pod, template)
     if node.unchecked_devices:
         notes.append(
             f"{', '.join(node.unchecked_devices)} is not checked: only a kubelet assigns devices, "
@@ -330,6 +336,12 @@ def _explain_new_pod(
     # cannot clash with a Pod's name
     named = pod if template is None else replace(pod, name=template.name)
     return replace(found, record=PodRecord(named, fingerprint=desired.fingerprint), inventory=predicted.inventory)
+
+
+def _warn_about_device_preferences(managers: Managers, pod: Pod, template: PodTemplate | None) -> list[str]:
+    uncounted = find_uncounted_preferences(valid_preferences(pod), managers)
+    findings = list(lint_device_preferences(pod, managers.gates, uncounted))
+    return [*_format_lint_findings(findings if template is None else template.prefix_finding_paths(findings))]
 
 
 def _check_queue(node: _NodeSnapshot, state: State, pod: Pod, verdict: AdmissionResult) -> QueueFinding:
@@ -416,12 +428,10 @@ def _explain_admitted_pod(
     if mark is not None:
         verdict = replace(verdict, reason=mark.reason, message=mark.message)
         derivation = replace(derivation, admitted=True, reason=mark.reason, message=mark.message, hint="")
-    return _build_explanation(
-        managers,
-        verdict,
-        derivation,
-        [*enforcement_notes, *_describe_resize(record), *_collect_pod_warnings(managers, pod)],
-    )
+    notes = [*enforcement_notes, *_describe_resize(record), *_collect_pod_warnings(managers, pod)]
+    if claimed := devices.claims.get(pod.uid, NO_CLAIMS).devices:
+        notes.append(f"the pod has claimed {describe_claimed_devices(encode_claimed_devices(claimed))}")
+    return _build_explanation(managers, verdict, derivation, notes)
 
 
 def _describe_resize(record: PodRecord) -> Iterator[str]:

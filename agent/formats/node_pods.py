@@ -11,7 +11,9 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 
+from agent.formats.fields import FieldError
 from agent.formats.pods import JSONObject, decode_pod
+from agent.formats.resource_claims import decode_claim_references
 from agent.model.derived import without_key
 from agent.model.pod import (
     CLAIMED_CPU,
@@ -30,6 +32,7 @@ from agent.model.pod import (
     StatusList,
 )
 from agent.model.quantity import ZERO, Quantity
+from agent.model.resource_claims import ClaimReference
 from agent.model.state import Resize, ResizeState
 from agent.policy.cgroups.read_back import limit_matches_after_rounding, request_matches_after_rounding
 from agent.policy.pods.requests import RESIZE_PENDING
@@ -61,7 +64,7 @@ class NodePod:
     unconfirmed: tuple[str, ...] = ()
     restartable: tuple[str, ...] = ()  # containers that the kubelet restarts regardless of their exit code
     running_containers: tuple[tuple[str, str], ...] = ()  # (name, ID); the ID is "" if its format is unknown
-    has_claims: bool = False  # the pod has resource claims (DRA)
+    claims: tuple[ClaimReference, ...] = ()
     is_finishing: bool = False  # its app containers have exited permanently; the terminal phase follows
 
 
@@ -94,7 +97,7 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
         running_containers=tuple(
             (each.name, container_id(each.container_id)) for each in statuses if each.name in running
         ),
-        has_claims=_has_resource_claims(obj),
+        claims=_decode_claims(obj),
         is_finishing=_is_finishing(pod, restartable),
     )
 
@@ -114,10 +117,12 @@ def without_details(finished: NodePod) -> NodePod:
     return NodePod(small, terminal=True, instances=finished.instances, phase=finished.phase)
 
 
-def _has_resource_claims(obj: JSONObject) -> bool:
-    """Return whether the pod lists resource claims, or the scheduler has created one for an extended resource (KEP-5004)."""
-    places = (("spec", "resourceClaims"), ("status", "extendedResourceClaimStatus"))
-    return any(isinstance(part := obj.get(name), dict) and part.get(key) for name, key in places)
+def _decode_claims(obj: JSONObject) -> tuple[ClaimReference, ...]:
+    """Return the pod's resource claims. Invalid ones count as unknown, because they must not keep it from being pinned."""
+    try:
+        return decode_claim_references(obj)
+    except FieldError:
+        return (ClaimReference(""),)
 
 
 def _mark_claimed_cpu(pod: Pod, obj: JSONObject) -> Pod:

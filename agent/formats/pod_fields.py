@@ -92,8 +92,8 @@ def _check_restart_policy(container_or_pod_spec: object, path: str) -> Iterator[
 
 def _check_resource_claims(spec: object) -> Iterator[LintFinding]:
     if isinstance(spec, Mapping) and spec.get("resourceClaims"):
-        message = "resource claims (DRA) are ignored, so the result omits the devices and CPUs that they request"
-        advice = "request CPUs with resources.limits.cpu; pinfold cannot run alongside dra-driver-cpu"
+        message = "the scheduler's choice of claimed devices (DRA) cannot be foreseen, so the result is for a pod without them"
+        advice = "the pod gets CPUs beside its devices if it fits there; request CPUs with resources.limits.cpu, not with a claim"
         yield LintFinding("resource-claims", LintSeverity.NOTE, "spec.resourceClaims", message, advice)
 
 

@@ -204,7 +204,7 @@ class Redaction:
 
     def _redact_operation(self, operation: Mapping[str, Any]) -> Mapping[str, Any]:
         if "pod" in operation:
-            changed = {**operation, "pod": self._redact_pod_json(operation["pod"])}
+            changed = {**operation, "pod": self._redact_pod_json(operation["pod"]), **self._redact_claims(operation)}
             if "devices" in operation:
                 changed["devices"] = {
                     **operation["devices"],
@@ -212,6 +212,14 @@ class Redaction:
                 }
             return changed
         return {**operation, "uid": self.uid(operation["uid"])} if "uid" in operation else operation
+
+    def _redact_claims(self, entry: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the field `claimedDevices`, if there is one. A device's name may contain its serial number."""
+        devices = []
+        for device in entry.get("claimedDevices", ()):
+            containers = [self.name(name, "c") for name in device["containers"]]
+            devices.append({**device, "name": REDACTED, "containers": containers})
+        return {"claimedDevices": devices} if devices else {}
 
     def _redact_pod_json(self, pod: Mapping[str, Any]) -> Mapping[str, Any]:
         meta, spec = pod["metadata"], dict(pod["spec"])
@@ -299,6 +307,7 @@ class Redaction:
             **self._redact_messages(pod),
             **({"cpuPreferences": self._redact_preferences(granted)} if granted else {}),
             **_redact_cgroup_paths(pod),
+            **self._redact_claims(pod),
             "containers": containers,
         }
 

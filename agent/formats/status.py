@@ -8,10 +8,12 @@ from typing import Any
 
 from agent.formats.explanation import block_objects, encode_core_types, encode_idle_cpus, encode_preferences
 from agent.formats.interference import encode_measurement
+from agent.formats.resource_claims import encode_claimed_devices
 from agent.model.cpuset import CPUSet, NodeMask, node_ids, union
 from agent.model.derived import without_key
 from agent.model.isolation import Isolation
 from agent.model.pod import MEMORY
+from agent.model.podresources import NO_DEVICES, NodeDevices
 from agent.model.problems import Problem, ProblemKind
 from agent.model.state import Blocks, MemoryBlock, PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.explain import asked_amounts
@@ -63,6 +65,7 @@ def encode_status(
     late_starts: Mapping[str, tuple[str, ...]] | None = None,
     verification: NodeVerification = _UNVERIFIED,
     interference: NodeInterference = _UNMEASURED,
+    devices: NodeDevices = NO_DEVICES,
 ) -> dict[str, Any]:
     """Return the node's status, with CPU lists in kernel list format and sizes in bytes.
 
@@ -79,6 +82,7 @@ def encode_status(
             _encode_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())), record, verification
         )
         | {"reservation": _encode_reservation(record, reservations)}
+        | ({"claimedDevices": encode_claimed_devices(devices.claims[uid].devices)} if uid in devices.claims else {})
         for uid, record in (state.pods.items() if pods else ())
     ]
     counts = verification.count_by_outcome(state)

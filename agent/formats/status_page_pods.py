@@ -7,6 +7,7 @@ from typing import Any
 
 from agent.formats.html_text import safe
 from agent.formats.interference import has_interference, summarize_measurement
+from agent.formats.resource_claims import describe_claimed_devices
 from agent.formats.status_page_parts import (
     PAGE_MARKS,
     format_pod_name,
@@ -18,6 +19,7 @@ from agent.formats.status_page_parts import (
 )
 from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_count
 
 PodStatus = Mapping[str, Any]  # an entry of `pods` in the status, with its interference `readings`
 
@@ -152,6 +154,9 @@ def _render_badges(pod: PodStatus) -> Iterator[str]:
             yield _render_badge("bad" if mark == "notApplied" else "warn", word, pod[mark])
     if pod["resize"] != "none":
         yield _render_badge("warn", f"resize {pod['resize']}", pod["resizeMessage"])
+    if claimed := pod.get("claimedDevices"):
+        text = format_count(len(claimed), "claimed device")
+        yield f'<span class="soft" title="{safe(describe_claimed_devices(claimed))}">{text}</span>'
     if _has_problem(pod) or pod["resize"] != "none":
         return
     if {each["enforcement"] for each in pod["containers"]} - {None} == {"applied"}:

@@ -17,7 +17,8 @@ from pathlib import Path
 
 from agent.installation.host import (
     PACKAGED_PROGRAM,
-    PACKAGED_UNIT,
+    PACKAGED_UNIT_DIRECTORY,
+    PLUGIN_UNIT,
     UNIT,
     UNIT_DIRECTORY,
     Host,
@@ -33,6 +34,7 @@ COMMAND_LINK = "/usr/local/bin/pinfold"
 # By their name below share/pinfold/systemd.
 COPIES = {
     UNIT: f"{UNIT_DIRECTORY}/{UNIT}",
+    PLUGIN_UNIT: f"{UNIT_DIRECTORY}/{PLUGIN_UNIT}",
     "sysusers.d/pinfold.conf": "/etc/sysusers.d/pinfold.conf",
     "tmpfiles.d/pinfold.conf": "/etc/tmpfiles.d/pinfold.conf",
 }
@@ -55,7 +57,7 @@ _VENV_FILES = (
 _VENV_DIRECTORIES = ("include/python3*", "include", "lib/python3*/site-packages")
 _VENV_DISTRIBUTIONS = ("pip", "setuptools")
 _ONLY_WITH_THE_PACKAGE = f"""\
-# Written by the Debian package, because pinfold.service in /etc stays after `apt remove pinfold`.
+# Written by the Debian package, because this unit in /etc stays after `apt remove pinfold`.
 [Unit]
 ConditionFileIsExecutable={PACKAGED_PROGRAM}
 """
@@ -88,13 +90,15 @@ class Environment:
 
         The environment stays, because running commands and other programs may use it. Its command becomes a link.
         """
-        unit = self.host.path(COPIES[UNIT])
-        if unit in self.list_edited_copies():
-            drop_in = unit.with_name(f"{UNIT}.d") / "debian-package.conf"
-            yield Step(f"write {drop_in}", partial(_write, drop_in, _ONLY_WITH_THE_PACKAGE))
-        else:
-            for link in self.host.list_enablement_links():
-                yield Step(f"link {link} to {PACKAGED_UNIT}", partial(replace_link, link, PACKAGED_UNIT))
+        for unit in (UNIT, PLUGIN_UNIT):
+            copy = self.host.path(COPIES[unit])
+            packaged = f"{PACKAGED_UNIT_DIRECTORY}/{unit}"
+            if copy in self.list_edited_copies():
+                drop_in = copy.with_name(f"{unit}.d") / "debian-package.conf"
+                yield Step(f"write {drop_in}", partial(_write, drop_in, _ONLY_WITH_THE_PACKAGE))
+            else:
+                for link in self.host.list_enablement_links(unit):
+                    yield Step(f"link {link} to {packaged}", partial(replace_link, link, packaged))
         yield Step(f"link {self.program} to {PACKAGED_PROGRAM}", partial(replace_link, self.program, PACKAGED_PROGRAM))
         yield from self._delete_copies_and_shared_links()
 

@@ -16,10 +16,12 @@ from agent.node.cgroups.preserve import preserve_oom_groups
 from agent.node.other_managers import find_agent_pids
 
 UNIT = "pinfold.service"
+PLUGIN_UNIT = "pinfold-device-plugin.service"
 UNIT_DIRECTORY = "/etc/systemd/system"
 CONFIG_DIRECTORY = "/etc/pinfold"
 PACKAGED_PROGRAM = "/usr/bin/pinfold"
-PACKAGED_UNIT = f"/usr/lib/systemd/system/{UNIT}"
+PACKAGED_UNIT_DIRECTORY = "/usr/lib/systemd/system"
+PACKAGED_UNIT = f"{PACKAGED_UNIT_DIRECTORY}/{UNIT}"
 # Otherwise systemd would also stop or restart every unit that requires the named one.
 ONLY_THIS_UNIT = "--job-mode=ignore-requirements"
 _TIMEOUT_SECONDS = 300.0
@@ -105,11 +107,11 @@ class Host:
         cgroups = {pid: read_text(proc / f"{pid}/cgroup") for pid in pids}
         return {pid: "kubepods" in text and UNIT not in text for pid, text in cgroups.items()}
 
-    def list_enablement_links(self) -> list[Path]:
-        """Return the links that start pinfold's unit at boot."""
+    def list_enablement_links(self, unit: str = UNIT) -> list[Path]:
+        """Return the links that start one of pinfold's units at boot."""
         units = self.path(UNIT_DIRECTORY)
         directories = (each for kind in ("wants", "requires") for each in sorted(units.glob(f"*.{kind}")))
-        return [each / UNIT for each in directories if (each / UNIT).is_symlink()]
+        return [each / unit for each in directories if (each / unit).is_symlink()]
 
 
 def deletions(paths: Iterable[Path], prune: int = 0) -> Iterator[Step]:

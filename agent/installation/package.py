@@ -18,7 +18,7 @@ from agent.errors import AgentError
 from agent.installation.affinities import preserving_affinities
 from agent.installation.environment import COMMAND_LINK, COPIES, find_environment
 from agent.installation.first_config import adapt_example
-from agent.installation.host import CONFIG_DIRECTORY, ONLY_THIS_UNIT, UNIT, Host, SystemctlError, read_link
+from agent.installation.host import CONFIG_DIRECTORY, ONLY_THIS_UNIT, PLUGIN_UNIT, UNIT, Host, SystemctlError, read_link
 from agent.installation.pins import add_holds
 from agent.installation.settings import find_config_file, read_config
 from agent.setup.foreign_state import is_state_foreign
@@ -47,13 +47,20 @@ def configure(host: Host, *, is_first: bool) -> Iterator[str]:
     kubelet = locate_kubelet(config)
     if is_first and not was_in_use:  # an agent that has run without a configuration file keeps the defaults
         _install_config(host, kubelet)
+    has_plugin = host.is_active(PLUGIN_UNIT) or bool(host.list_enablement_links(PLUGIN_UNIT))
     if any(host.list_agents().values()) or (is_valid and is_state_foreign(config, host.path(config.state.directory))):
         yield "Another agent, such as the chart's, manages this node, so pinfold.service was not started."
         yield "Run only one of them; see `pinfold docs install`."
+        if has_plugin:  # it can run beside the chart
+            yield from _start(host, PLUGIN_UNIT)
         return
-    if is_first and not had_unit and not _is_masked(host):
+    if is_first and not had_unit and not _is_masked(host, UNIT):
         host.systemctl("preset", UNIT)
-    yield from _start(host)
+    yield from _start(host, UNIT)
+    if has_plugin:
+        yield from _start(host, PLUGIN_UNIT)  # second, so that the agent takes over meanwhile
+    elif is_valid and config.devicePlugin is not None:
+        yield f"Run `systemctl enable --now {PLUGIN_UNIT}`, so that a failure of the agent cannot fail pods with devices."
     if is_valid and kubelet.is_present and not config.sources.has_kubelet_source:
         page = "migration" if _pins(kubelet) else "kubelet"
         yield f"This is a Kubernetes node. pinfold changes no container until you configure it; see `pinfold docs {page}`."
@@ -87,30 +94,32 @@ def _install_config(host: Host, kubelet: Kubelet) -> None:
     path.write_text(_POLICY_KEYS.sub("#", text) if _pins(kubelet) else text, encoding="utf-8")
 
 
-def _is_masked(host: Host) -> bool:
-    return any(read_link(host.path(f"/{top}/systemd/system/{UNIT}")) == os.devnull for top in ("etc", "run"))
+def _is_masked(host: Host, unit: str) -> bool:
+    return any(read_link(host.path(f"/{top}/systemd/system/{unit}")) == os.devnull for top in ("etc", "run"))
 
 
-def _start(host: Host) -> Iterator[str]:
-    """Restart the agent if it is running, and otherwise start it if it is enabled."""
+def _start(host: Host, unit: str) -> Iterator[str]:
+    """Restart a unit if it is running, and otherwise start it if it is enabled."""
     if not host.runs_systemd:
         return
-    action = "restart" if host.is_active(UNIT) else "start"
-    if _is_masked(host) or (action == "start" and not host.list_enablement_links()):
-        yield f"{UNIT} is masked or disabled, so it was not {action}ed."
-    elif _is_forbidden(host, action):
-        yield f"{_POLICY_RC} does not allow the {action} of {UNIT}."
+    action = "restart" if host.is_active(unit) else "start"
+    if _is_masked(host, unit) or (action == "start" and not host.list_enablement_links(unit)):
+        yield f"{unit} is masked or disabled, so it was not {action}ed."
+    elif _is_forbidden(host, unit, action):
+        yield f"{_POLICY_RC} does not allow the {action} of {unit}."
     else:
         try:
-            host.systemctl(action, ONLY_THIS_UNIT, UNIT)
+            host.systemctl(action, ONLY_THIS_UNIT, unit)
         except SystemctlError:
-            yield "The agent did not start. Run `pinfold doctor` and `journalctl -u pinfold` to see why."
+            subject = "The agent" if unit == UNIT else "The device plugin"
+            name = unit.removesuffix(".service")
+            yield f"{subject} did not start. Run `pinfold doctor` and `journalctl -u {name}` to see why."
 
 
-def _is_forbidden(host: Host, action: str) -> bool:
+def _is_forbidden(host: Host, unit: str, action: str) -> bool:
     """Ask the local policy for services, as deb-systemd-invoke(1p) does. That program cannot pass a job mode."""
     with suppress(OSError):
-        return subprocess.run([host.path(_POLICY_RC), UNIT, action], check=False).returncode == _FORBIDDEN
+        return subprocess.run([host.path(_POLICY_RC), unit, action], check=False).returncode == _FORBIDDEN
     return False
 
 

@@ -17,11 +17,13 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from agent.config.schema import Config, ManifestsSource, PodsSourceSection
+from agent.config.schema import Config, DevicePluginSection, ManifestsSource, PodsSourceSection
 from agent.daemon.backends import parse_parent_cgroup_path
 from agent.daemon.confined_units import read_confined_units
 from agent.daemon.host_isolation import restore_host
+from agent.device_plugin.directory import PluginDirectory
 from agent.errors import AgentError
+from agent.file_types import exists, is_dir
 from agent.installation import pins
 from agent.installation.affinities import preserving_affinities, read_command_affinities
 from agent.installation.environment import COPIES, find_environment
@@ -29,6 +31,7 @@ from agent.installation.host import (
     CONFIG_DIRECTORY,
     ONLY_THIS_UNIT,
     PACKAGED_UNIT,
+    PLUGIN_UNIT,
     UNIT,
     UNIT_DIRECTORY,
     Host,
@@ -117,7 +120,7 @@ class Removal:
                 "another agent, such as the chart's, manages this node; its containers, host settings and state are kept"
             )
         with ExitStack() as lock:
-            self._run_steps(self._stop_unit())
+            self._run_steps(self._stop_units())
             if not is_foreign:
                 self._lock_state(lock)
                 self._run_steps(self._restore_host())
@@ -141,17 +144,18 @@ class Removal:
         except (AgentError, OSError) as error:
             self.failed[f"inspect the host ({len(self.failed) + 1})"] = str(error)
 
-    def _stop_unit(self) -> Iterator[Step]:
-        if self.host.is_active(UNIT):
-            yield Step(f"stop {UNIT}", partial(self.host.systemctl, "stop", ONLY_THIS_UNIT, UNIT))
-        if self.host.unit_property(UNIT, "ActiveState") == "failed":
-            yield Step(f"clear the failure of {UNIT}", partial(self.host.systemctl, "reset-failed", UNIT))
-        if not self.keep_unit:
-            yield from deletions(self.host.list_enablement_links())
+    def _stop_units(self) -> Iterator[Step]:
+        for unit in (PLUGIN_UNIT, UNIT):  # the plugin hands over to the agent, which withdraws the CPU tokens
+            if self.host.is_active(unit):
+                yield Step(f"stop {unit}", partial(self.host.systemctl, "stop", ONLY_THIS_UNIT, unit))
+            if self.host.unit_property(unit, "ActiveState") == "failed":
+                yield Step(f"clear the failure of {unit}", partial(self.host.systemctl, "reset-failed", unit))
+            if not self.keep_unit:
+                yield from deletions(self.host.list_enablement_links(unit))
 
     def _lock_state(self, lock: ExitStack) -> None:
         """Keep agents from starting. An agent that does not run in the unit is stopped, or killed if it hangs."""
-        if not self.apply or not self._state_directory.is_dir():
+        if not self.apply or not is_dir(self._state_directory):
             return
         for seconds, number in ((0.0, signal.SIGTERM), (_STOP_SECONDS, signal.SIGKILL), (_STOP_SECONDS, None)):
             try:
@@ -181,7 +185,7 @@ class Removal:
             return
         config = self._with_host_paths()
         plan = restore_host(config, apply=False)
-        if plan.changes or plan.failed or (self._state_directory / file_names.HOST_ISOLATION).exists():
+        if plan.changes or plan.failed or exists(self._state_directory / file_names.HOST_ISOLATION):
             yield Step("undo host isolation", lambda: _raise_failures(restore_host(config, apply=True).failed))
         if plan.failed and (hierarchy := self._open_hierarchy()) is not None:  # the original values are lost
             yield from pins.widen_host_units(self.host, hierarchy, HOST_UNITS)
@@ -259,6 +263,8 @@ class Removal:
             )
         sockets = (self.host.path(each.path) for each in configured_sockets(self.config))
         yield from deletions(each for each in sockets if each.is_socket() and not self._is_in_runtime_directory(each))
+        plugins = self.host.path((self.config.devicePlugin or DevicePluginSection()).directory)
+        yield from deletions(PluginDirectory(plugins).list_own_paths())
         if directory == self.host.path(_DEFAULT_STATE) or not any(self.host.path(_DEFAULT_STATE).glob("*")):
             yield from deletions([self.host.path(_DEFAULT_STATE)])
         yield from deletions(map(self.host.path, _RUNTIME_DIRECTORIES))
@@ -270,8 +276,9 @@ class Removal:
         """Yield the steps that delete the program, except the files of the Debian package."""
         host, environment = self.host, find_environment(self.host)
         if self.purge:
-            overrides = (f"{each}/{UNIT}.d" for each in (UNIT_DIRECTORY, "/etc/systemd/system.control"))
-            yield from deletions(map(host.path, (CONFIG_DIRECTORY, *overrides)))
+            yield from deletions([host.path(CONFIG_DIRECTORY)])
+            for directory in (UNIT_DIRECTORY, "/etc/systemd/system.control"):
+                yield from deletions(host.path(f"{directory}/{unit}.d") for unit in (UNIT, PLUGIN_UNIT))
         deleted = set[Path | None]()  # in a plan, these files still exist
         for step in environment.remove() if environment is not None else ():
             deleted.add(step.deletes)

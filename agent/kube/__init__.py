@@ -8,6 +8,7 @@ Where to find what:
 * list and watch: `list_watch`, with `list_reader`; in a thread that detects a stall: `supervised_watch`;
   backoff: `agent.process.worker`
 * pod sources: `sources/`
+* the devices of dynamic resource allocation: `resource_claims`
 * writes to the API server: `reports` (the thread), with `topology_object` and `placements`; `events`, `evictor`,
   `token_withdrawal`, `startup_taint`
 * reports to a queue accountant: `accountant_client`

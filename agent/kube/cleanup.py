@@ -13,6 +13,7 @@ from agent.kube.paged_list import Object, list_items
 from agent.kube.report_parts import MANAGER, MAX_ANSWER, MAX_LIST, encode_body, is_pod_update_denied
 
 AGENTS = "app.kubernetes.io/name=pinfold"
+DEVICE_PLUGINS = "app.kubernetes.io/name=pinfold-device-plugin"
 CLEANUP = "app.kubernetes.io/name=pinfold-cleanup"
 
 

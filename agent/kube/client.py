@@ -26,6 +26,7 @@ from urllib3.response import HTTPResponse
 from urllib3.util import make_headers, parse_url
 
 from agent import __version__
+from agent.file_types import is_file
 from agent.kube.access import AccessError, ConnectionSettings, create_tls_client_context, proxy_url
 from agent.kube.credentials import Credentials
 
@@ -350,7 +351,7 @@ class HTTPClient:
         """Create the TLS context for one connection. It is not cached, because the certificate files may be rotated."""
         access = self._access
         for path in (access.ca_file, access.client_certificate, access.client_key):
-            if path is not None and not path.is_file():
+            if path is not None and not is_file(path):
                 raise AccessError(
                     f"{path}: no such file", hint="check the file paths under `sources` in the configuration"
                 )

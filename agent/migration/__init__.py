@@ -7,6 +7,7 @@
 | settings.py | which settings each side needs from the other | both |
 | controller.py | does either when the kubelet restarts with other policies | `pinfold checkpoint migrate` |
 | unpin.py | removes pinfold's cgroup settings while no agent runs | an export, `release`, `cleanup`, `uninstall` |
+| plugin_bridge.py | waits for the temporary device plugins in an upgrade from 0.4.0 | a hook of the chart |
 
 The conversion of the files is in `agent.formats.kubelet_files.handover`, and the controller's decision in
 `agent.policy.migration`; both are pure. The commands are in `agent.commands`: handover.py, handover_export.py and migrate.py.

@@ -12,6 +12,7 @@ from agent.config.kubelet.locate import Kubelet
 from agent.config.schema import Config
 from agent.daemon.rules import read_machine
 from agent.errors import AgentError, BadInputError
+from agent.file_types import exists
 from agent.formats.kubelet_files.handover import (
     ALLOCATED_FILE,
     add_isolated_cpus_to_shared_pool,
@@ -91,7 +92,7 @@ def select_files_to_export(
     """
     theirs = any(admitted_by_kubelet(record.source) for record in state.pods.values())
     if ALLOCATED_FILE in files and (
-        theirs or (target_directory is not None and (target_directory / ALLOCATED_FILE).exists())
+        theirs or (target_directory is not None and exists(target_directory / ALLOCATED_FILE))
     ):
         report(f"skipped: {ALLOCATED_FILE}, which the kubelet maintains itself")
         return {name: data for name, data in files.items() if name != ALLOCATED_FILE}
@@ -142,7 +143,7 @@ def _file_content_equals(path: Path, data: bytes) -> bool:
 
 def _is_safe_to_overwrite(path: Path) -> bool:
     """Return whether a checkpoint file is missing or has the none policy, so that writing it loses no allocations."""
-    return not path.exists() or has_none_policy(path.name, read_state_file(path))
+    return not exists(path) or has_none_policy(path.name, read_state_file(path))
 
 
 def reset_cgroups_for_kubelet(config: Config, state: State, kubelet: Kubelet, report: Report, *, apply_: bool) -> None:

@@ -14,6 +14,7 @@ from agent.config.kubelet.locate import Kubelet
 from agent.config.schema import Config
 from agent.daemon.state import NodeRules
 from agent.errors import AgentError, BadInputError
+from agent.file_types import is_file
 from agent.formats.kubelet_files.handover import (
     ALLOCATED_FILE,
     CPU_FILE,
@@ -69,7 +70,7 @@ def read_kubelet_state(config: Config, directory: Path) -> KubeletCheckpointStat
 def read_kubelet_checkpoints(directory: Path) -> dict[str, bytes]:
     """Return the contents of the checkpoints in a directory, by file name. An empty file counts as missing."""
     paths = (directory / name for name in (*MANAGER_FILES, ALLOCATED_FILE))
-    return {path.name: data for path in paths if path.is_file() and (data := read_state_file(path)).strip()}
+    return {path.name: data for path in paths if is_file(path) and (data := read_state_file(path)).strip()}
 
 
 def list_import_notes(imported: Imported, managers: Managers) -> Iterator[str]:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import re
+
 from agent.model.cpuset import CPUSet
+
+_CORES = re.compile(r"(?<=[0-9] )core(s?)\b")
 
 
 def format_count(count: int, singular: str, plural: str = "") -> str:
@@ -16,3 +20,8 @@ def format_count(count: int, singular: str, plural: str = "") -> str:
 def format_cpus(cpus: CPUSet) -> str:
     """Format a set of CPU IDs: "CPU 1", "CPUs 0-3" or "no CPU"."""
     return f"CPU{'s' if len(cpus) > 1 else ''} {cpus}" if cpus else "no CPU"
+
+
+def replace_cores_with_cpus(text: str) -> str:
+    """Write "4 CPUs" for "4 cores". Messages in JSON keep KAI-Scheduler's word, which elsewhere means a physical core."""
+    return _CORES.sub(r"CPU\1", text) if " core" in text else text

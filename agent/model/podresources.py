@@ -11,10 +11,9 @@ from typing import TypeAlias
 
 from agent.model.cpuset import CPUSet, NodeMask
 from agent.model.pod import ContainerKind
+from agent.model.resource_claims import PodClaims
 from agent.model.state import Blocks
-
-# the resource of pinfold's own device plugin; see agent.policy.reconcile.cpu_tokens
-CPU_TOKENS = "pinfold.dev/exclusive-cpus"
+from agent.model.token_resource import CPU_TOKENS as CPU_TOKENS
 
 # resource -> the NUMA node mask of each device, ascending; 0 if its plugin reports no topology. See `CountedDevices`.
 DeviceNodes: TypeAlias = Mapping[str, Sequence[NodeMask]]
@@ -30,7 +29,7 @@ class PodDevices:
 
 @dataclass(frozen=True, slots=True)
 class NodeDevices:
-    """The devices on this node, as last reported by the kubelet. CPU tokens do not count as devices."""
+    """The devices on this node, as last reported by the kubelet and the API server. CPU tokens do not count as devices."""
 
     pods: Mapping[str, Mapping[str, DeviceNodes]] = field(default_factory=dict)  # by UID; only pods with devices
     allocatable: DeviceNodes | None = None  # all devices, allocated or not; None if unknown
@@ -48,6 +47,8 @@ class NodeDevices:
     has_tokens: bool = False  # whether the agent advertises CPU tokens
     kubelet_policy: str = ""  # the kubelet's topologyManagerPolicy; "" if unknown
     kubelet_scope: str = ""
+    claims: Mapping[str, PodClaims] = field(default_factory=dict)  # by UID; only pods with resource claims (DRA)
+    claimable: DeviceNodes = field(default_factory=dict)  # the NUMA-local devices of the ResourceSlices, by driver
 
     def of(self, uid: str) -> PodDevices | None:
         """Return a pod's devices, or None if it has none or they are not known yet."""

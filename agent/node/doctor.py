@@ -17,6 +17,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from agent.errors import AgentError
+from agent.file_types import exists
 from agent.formats.status import select_problems
 from agent.formats.table import POD_MARKS
 from agent.model.cpuset import CPUSet, union
@@ -388,7 +389,7 @@ def check_system_clock(root: Path, now_seconds: float, state_files: Iterable[Pat
 
 def _path_exists(path: Path) -> bool:
     try:
-        return path.exists()
+        return exists(path)
     except OSError:
         return False
 

@@ -13,6 +13,7 @@ _WEIGHTS = (("cpu.shares", 1024), ("cpu.weight", 39))  # what the kubelet sets f
 _MAX_DEPTH = 6
 _NO_PODS = (".scope", ".service", ".mount", ".socket")
 _pod_cgroups: dict[tuple[str, str], str] = {}
+_other_pod_uids: list[str] = []
 
 
 def raise_own_cpu_weight(root: str = "/sys/fs/cgroup") -> None:
@@ -20,8 +21,18 @@ def raise_own_cpu_weight(root: str = "/sys/fs/cgroup") -> None:
 
     The kubelet resets the weight of the class whenever it starts a pod, and systemd both at a reload, so call it again then.
     """
-    if not (uid := os.environ.get("PINFOLD_POD_UID")):
-        return
+    if own_uid := os.environ.get("PINFOLD_POD_UID"):
+        for uid in (own_uid, *_other_pod_uids):
+            _raise_pod_weight(root, uid)
+
+
+def share_cpu_weight(pod_uids: frozenset[str], root: str = "/sys/fs/cgroup") -> None:
+    """Treat these pods like this process's own, now and in each later call, instead of the previous ones."""
+    _other_pod_uids[:] = pod_uids
+    raise_own_cpu_weight(root)
+
+
+def _raise_pod_weight(root: str, uid: str) -> None:
     if (root, uid) not in _pod_cgroups:
         _pod_cgroups[root, uid] = _find_pod_cgroup(f"{root}/cpu" if os.path.isdir(f"{root}/cpu") else root, uid)
     if pod := _pod_cgroups[root, uid]:

@@ -26,7 +26,7 @@ from agent.proto import meta_v1_pb2 as agent_dot_proto_dot_meta__v1__pb2
 from agent.proto import quantity_pb2 as agent_dot_proto_dot_quantity__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19\x61gent/proto/core_v1.proto\x12\x12k8s.io.api.core.v1\x1a\x19\x61gent/proto/meta_v1.proto\x1a\x1a\x61gent/proto/quantity.proto\"\xa3\x01\n\x03Pod\x12\x42\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMeta\x12)\n\x04spec\x18\x02 \x01(\x0b\x32\x1b.k8s.io.api.core.v1.PodSpec\x12-\n\x06status\x18\x03 \x01(\x0b\x32\x1d.k8s.io.api.core.v1.PodStatus\"\x8a\x06\n\x07PodSpec\x12\x31\n\ncontainers\x18\x02 \x03(\x0b\x32\x1d.k8s.io.api.core.v1.Container\x12\x15\n\rrestartPolicy\x18\x03 \x01(\t\x12\x43\n\x0cnodeSelector\x18\x07 \x03(\x0b\x32-.k8s.io.api.core.v1.PodSpec.NodeSelectorEntry\x12\x10\n\x08nodeName\x18\n \x01(\t\x12\x15\n\rschedulerName\x18\x13 \x01(\t\x12\x35\n\x0einitContainers\x18\x14 \x03(\x0b\x32\x1d.k8s.io.api.core.v1.Container\x12\x19\n\x11priorityClassName\x18\x18 \x01(\t\x12\x15\n\x08priority\x18\x19 \x01(\x05H\x00\x88\x01\x01\x12;\n\x08overhead\x18  \x03(\x0b\x32).k8s.io.api.core.v1.PodSpec.OverheadEntry\x12\x43\n\x13\x65phemeralContainers\x18\" \x03(\x0b\x32&.k8s.io.api.core.v1.EphemeralContainer\x12>\n\x0fschedulingGates\x18& \x03(\x0b\x32%.k8s.io.api.core.v1.PodSchedulingGate\x12<\n\x0eresourceClaims\x18\' \x03(\x0b\x32$.k8s.io.api.core.v1.PodResourceClaim\x12;\n\tresources\x18( \x01(\x0b\x32(.k8s.io.api.core.v1.ResourceRequirements\x1a\x33\n\x11NodeSelectorEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a_\n\rOverheadEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12=\n\x05value\x18\x02 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity:\x02\x38\x01\x42\x0b\n\t_priority\" \n\x10PodResourceClaim\x12\x0c\n\x04name\x18\x01 \x01(\t\";\n\x1ePodExtendedResourceClaimStatus\x12\x19\n\x11resourceClaimName\x18\x02 \x01(\t\"!\n\x11PodSchedulingGate\x12\x0c\n\x04name\x18\x01 \x01(\t\"m\n\tContainer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12;\n\tresources\x18\x08 \x01(\x0b\x32(.k8s.io.api.core.v1.ResourceRequirements\x12\x15\n\rrestartPolicy\x18\x18 \x01(\t\"d\n\x12\x45phemeralContainer\x12N\n\x18\x65phemeralContainerCommon\x18\x01 \x01(\x0b\x32,.k8s.io.api.core.v1.EphemeralContainerCommon\"(\n\x18\x45phemeralContainerCommon\x12\x0c\n\x04name\x18\x01 \x01(\t\"\xe6\x02\n\x14ResourceRequirements\x12\x44\n\x06limits\x18\x01 \x03(\x0b\x32\x34.k8s.io.api.core.v1.ResourceRequirements.LimitsEntry\x12H\n\x08requests\x18\x02 \x03(\x0b\x32\x36.k8s.io.api.core.v1.ResourceRequirements.RequestsEntry\x1a]\n\x0bLimitsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12=\n\x05value\x18\x02 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity:\x02\x38\x01\x1a_\n\rRequestsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12=\n\x05value\x18\x02 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity:\x02\x38\x01\"\x8a\x06\n\tPodStatus\x12\r\n\x05phase\x18\x01 \x01(\t\x12\x34\n\nconditions\x18\x02 \x03(\x0b\x32 .k8s.io.api.core.v1.PodCondition\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12>\n\x11\x63ontainerStatuses\x18\x08 \x03(\x0b\x32#.k8s.io.api.core.v1.ContainerStatus\x12\x10\n\x08qosClass\x18\t \x01(\t\x12\x42\n\x15initContainerStatuses\x18\n \x03(\x0b\x32#.k8s.io.api.core.v1.ContainerStatus\x12G\n\x1a\x65phemeralContainerStatuses\x18\r \x03(\x0b\x32#.k8s.io.api.core.v1.ContainerStatus\x12Q\n\x12\x61llocatedResources\x18\x13 \x03(\x0b\x32\x35.k8s.io.api.core.v1.PodStatus.AllocatedResourcesEntry\x12;\n\tresources\x18\x14 \x01(\x0b\x32(.k8s.io.api.core.v1.ResourceRequirements\x12W\n\x1b\x65xtendedResourceClaimStatus\x18\x12 \x01(\x0b\x32\x32.k8s.io.api.core.v1.PodExtendedResourceClaimStatus\x12\x64\n$nodeAllocatableResourceClaimStatuses\x18\x15 \x03(\x0b\x32\x36.k8s.io.api.core.v1.NodeAllocatableResourceClaimStatus\x1ai\n\x17\x41llocatedResourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12=\n\x05value\x18\x02 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity:\x02\x38\x01\"\xb1\x01\n\"NodeAllocatableResourceClaimStatus\x12\x43\n\x07mapping\x18\x04 \x03(\x0b\x32\x32.k8s.io.api.core.v1.NodeAllocatableMappedResources\x12\x46\n\x08overhead\x18\x05 \x03(\x0b\x32\x34.k8s.io.api.core.v1.NodeAllocatableOverheadResources\".\n\x1eNodeAllocatableMappedResources\x12\x0c\n\x04name\x18\x01 \x01(\t\"0\n NodeAllocatableOverheadResources\x12\x0c\n\x04name\x18\x01 \x01(\t\"i\n\x0cPodCondition\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0e\n\x06status\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x0f\n\x07message\x18\x06 \x01(\t\x12\x1a\n\x12observedGeneration\x18\x07 \x01(\x03\"\xaf\x03\n\x0f\x43ontainerStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x31\n\x05state\x18\x02 \x01(\x0b\x32\".k8s.io.api.core.v1.ContainerState\x12\r\n\x05ready\x18\x04 \x01(\x08\x12\x14\n\x0crestartCount\x18\x05 \x01(\x05\x12\x13\n\x0b\x63ontainerID\x18\x08 \x01(\t\x12\x14\n\x07started\x18\t \x01(\x08H\x00\x88\x01\x01\x12W\n\x12\x61llocatedResources\x18\n \x03(\x0b\x32;.k8s.io.api.core.v1.ContainerStatus.AllocatedResourcesEntry\x12;\n\tresources\x18\x0b \x01(\x0b\x32(.k8s.io.api.core.v1.ResourceRequirements\x1ai\n\x17\x41llocatedResourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12=\n\x05value\x18\x02 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity:\x02\x38\x01\x42\n\n\x08_started\"\xca\x01\n\x0e\x43ontainerState\x12:\n\x07waiting\x18\x01 \x01(\x0b\x32).k8s.io.api.core.v1.ContainerStateWaiting\x12:\n\x07running\x18\x02 \x01(\x0b\x32).k8s.io.api.core.v1.ContainerStateRunning\x12@\n\nterminated\x18\x03 \x01(\x0b\x32,.k8s.io.api.core.v1.ContainerStateTerminated\"\x17\n\x15\x43ontainerStateWaiting\"\x17\n\x15\x43ontainerStateRunning\">\n\x18\x43ontainerStateTerminated\x12\x15\n\x08\x65xitCode\x18\x01 \x01(\x05H\x00\x88\x01\x01\x42\x0b\n\t_exitCodeb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19\x61gent/proto/core_v1.proto\x12\x12k8s.io.api.core.v1\x1a\x19\x61gent/proto/meta_v1.proto\x1a\x1a\x61gent/proto/quantity.proto\"\xa3\x01\n\x03Pod\x12\x42\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMeta\x12)\n\x04spec\x18\x02 \x01(\x0b\x32\x1b.k8s.io.api.core.v1.PodSpec\x12-\n\x06status\x18\x03 \x01(\x0b\x32\x1d.k8s.io.api.core.v1.PodStatus\"\x8a\x06\n\x07PodSpec\x12\x31\n\ncontainers\x18\x02 \x03(\x0b\x32\x1d.k8s.io.api.core.v1.Container\x12\x15\n\rrestartPolicy\x18\x03 \x01(\t\x12\x43\n\x0cnodeSelector\x18\x07 \x03(\x0b\x32-.k8s.io.api.core.v1.PodSpec.NodeSelectorEntry\x12\x10\n\x08nodeName\x18\n \x01(\t\x12\x15\n\rschedulerName\x18\x13 \x01(\t\x12\x35\n\x0einitContainers\x18\x14 \x03(\x0b\x32\x1d.k8s.io.api.core.v1.Container\x12\x19\n\x11priorityClassName\x18\x18 \x01(\t\x12\x15\n\x08priority\x18\x19 \x01(\x05H\x00\x88\x01\x01\x12;\n\x08overhead\x18  \x03(\x0b\x32).k8s.io.api.core.v1.PodSpec.OverheadEntry\x12\x43\n\x13\x65phemeralContainers\x18\" \x03(\x0b\x32&.k8s.io.api.core.v1.EphemeralContainer\x12>\n\x0fschedulingGates\x18& \x03(\x0b\x32%.k8s.io.api.core.v1.PodSchedulingGate\x12<\n\x0eresourceClaims\x18\' \x03(\x0b\x32$.k8s.io.api.core.v1.PodResourceClaim\x12;\n\tresources\x18( \x01(\x0b\x32(.k8s.io.api.core.v1.ResourceRequirements\x1a\x33\n\x11NodeSelectorEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a_\n\rOverheadEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12=\n\x05value\x18\x02 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity:\x02\x38\x01\x42\x0b\n\t_priority\";\n\x10PodResourceClaim\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x19\n\x11resourceClaimName\x18\x03 \x01(\t\"A\n\x16PodResourceClaimStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x19\n\x11resourceClaimName\x18\x02 \x01(\t\"\x8a\x01\n\x1ePodExtendedResourceClaimStatus\x12M\n\x0frequestMappings\x18\x01 \x03(\x0b\x32\x34.k8s.io.api.core.v1.ContainerExtendedResourceRequest\x12\x19\n\x11resourceClaimName\x18\x02 \x01(\t\"d\n ContainerExtendedResourceRequest\x12\x15\n\rcontainerName\x18\x01 \x01(\t\x12\x14\n\x0cresourceName\x18\x02 \x01(\t\x12\x13\n\x0brequestName\x18\x03 \x01(\t\".\n\rResourceClaim\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07request\x18\x02 \x01(\t\"!\n\x11PodSchedulingGate\x12\x0c\n\x04name\x18\x01 \x01(\t\"m\n\tContainer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12;\n\tresources\x18\x08 \x01(\x0b\x32(.k8s.io.api.core.v1.ResourceRequirements\x12\x15\n\rrestartPolicy\x18\x18 \x01(\t\"d\n\x12\x45phemeralContainer\x12N\n\x18\x65phemeralContainerCommon\x18\x01 \x01(\x0b\x32,.k8s.io.api.core.v1.EphemeralContainerCommon\"(\n\x18\x45phemeralContainerCommon\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x99\x03\n\x14ResourceRequirements\x12\x44\n\x06limits\x18\x01 \x03(\x0b\x32\x34.k8s.io.api.core.v1.ResourceRequirements.LimitsEntry\x12H\n\x08requests\x18\x02 \x03(\x0b\x32\x36.k8s.io.api.core.v1.ResourceRequirements.RequestsEntry\x12\x31\n\x06\x63laims\x18\x03 \x03(\x0b\x32!.k8s.io.api.core.v1.ResourceClaim\x1a]\n\x0bLimitsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12=\n\x05value\x18\x02 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity:\x02\x38\x01\x1a_\n\rRequestsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12=\n\x05value\x18\x02 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity:\x02\x38\x01\"\xd5\x06\n\tPodStatus\x12\r\n\x05phase\x18\x01 \x01(\t\x12\x34\n\nconditions\x18\x02 \x03(\x0b\x32 .k8s.io.api.core.v1.PodCondition\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12>\n\x11\x63ontainerStatuses\x18\x08 \x03(\x0b\x32#.k8s.io.api.core.v1.ContainerStatus\x12\x10\n\x08qosClass\x18\t \x01(\t\x12\x42\n\x15initContainerStatuses\x18\n \x03(\x0b\x32#.k8s.io.api.core.v1.ContainerStatus\x12G\n\x1a\x65phemeralContainerStatuses\x18\r \x03(\x0b\x32#.k8s.io.api.core.v1.ContainerStatus\x12I\n\x15resourceClaimStatuses\x18\x0f \x03(\x0b\x32*.k8s.io.api.core.v1.PodResourceClaimStatus\x12Q\n\x12\x61llocatedResources\x18\x13 \x03(\x0b\x32\x35.k8s.io.api.core.v1.PodStatus.AllocatedResourcesEntry\x12;\n\tresources\x18\x14 \x01(\x0b\x32(.k8s.io.api.core.v1.ResourceRequirements\x12W\n\x1b\x65xtendedResourceClaimStatus\x18\x12 \x01(\x0b\x32\x32.k8s.io.api.core.v1.PodExtendedResourceClaimStatus\x12\x64\n$nodeAllocatableResourceClaimStatuses\x18\x15 \x03(\x0b\x32\x36.k8s.io.api.core.v1.NodeAllocatableResourceClaimStatus\x1ai\n\x17\x41llocatedResourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12=\n\x05value\x18\x02 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity:\x02\x38\x01\"\xb1\x01\n\"NodeAllocatableResourceClaimStatus\x12\x43\n\x07mapping\x18\x04 \x03(\x0b\x32\x32.k8s.io.api.core.v1.NodeAllocatableMappedResources\x12\x46\n\x08overhead\x18\x05 \x03(\x0b\x32\x34.k8s.io.api.core.v1.NodeAllocatableOverheadResources\".\n\x1eNodeAllocatableMappedResources\x12\x0c\n\x04name\x18\x01 \x01(\t\"0\n NodeAllocatableOverheadResources\x12\x0c\n\x04name\x18\x01 \x01(\t\"i\n\x0cPodCondition\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x0e\n\x06status\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x0f\n\x07message\x18\x06 \x01(\t\x12\x1a\n\x12observedGeneration\x18\x07 \x01(\x03\"\xaf\x03\n\x0f\x43ontainerStatus\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x31\n\x05state\x18\x02 \x01(\x0b\x32\".k8s.io.api.core.v1.ContainerState\x12\r\n\x05ready\x18\x04 \x01(\x08\x12\x14\n\x0crestartCount\x18\x05 \x01(\x05\x12\x13\n\x0b\x63ontainerID\x18\x08 \x01(\t\x12\x14\n\x07started\x18\t \x01(\x08H\x00\x88\x01\x01\x12W\n\x12\x61llocatedResources\x18\n \x03(\x0b\x32;.k8s.io.api.core.v1.ContainerStatus.AllocatedResourcesEntry\x12;\n\tresources\x18\x0b \x01(\x0b\x32(.k8s.io.api.core.v1.ResourceRequirements\x1ai\n\x17\x41llocatedResourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12=\n\x05value\x18\x02 \x01(\x0b\x32..k8s.io.apimachinery.pkg.api.resource.Quantity:\x02\x38\x01\x42\n\n\x08_started\"\xca\x01\n\x0e\x43ontainerState\x12:\n\x07waiting\x18\x01 \x01(\x0b\x32).k8s.io.api.core.v1.ContainerStateWaiting\x12:\n\x07running\x18\x02 \x01(\x0b\x32).k8s.io.api.core.v1.ContainerStateRunning\x12@\n\nterminated\x18\x03 \x01(\x0b\x32,.k8s.io.api.core.v1.ContainerStateTerminated\"\x17\n\x15\x43ontainerStateWaiting\"\x17\n\x15\x43ontainerStateRunning\">\n\x18\x43ontainerStateTerminated\x12\x15\n\x08\x65xitCode\x18\x01 \x01(\x05H\x00\x88\x01\x01\x42\x0b\n\t_exitCodeb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -54,45 +54,51 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PODSPEC_OVERHEADENTRY']._serialized_start=941
   _globals['_PODSPEC_OVERHEADENTRY']._serialized_end=1036
   _globals['_PODRESOURCECLAIM']._serialized_start=1051
-  _globals['_PODRESOURCECLAIM']._serialized_end=1083
-  _globals['_PODEXTENDEDRESOURCECLAIMSTATUS']._serialized_start=1085
-  _globals['_PODEXTENDEDRESOURCECLAIMSTATUS']._serialized_end=1144
-  _globals['_PODSCHEDULINGGATE']._serialized_start=1146
-  _globals['_PODSCHEDULINGGATE']._serialized_end=1179
-  _globals['_CONTAINER']._serialized_start=1181
-  _globals['_CONTAINER']._serialized_end=1290
-  _globals['_EPHEMERALCONTAINER']._serialized_start=1292
-  _globals['_EPHEMERALCONTAINER']._serialized_end=1392
-  _globals['_EPHEMERALCONTAINERCOMMON']._serialized_start=1394
-  _globals['_EPHEMERALCONTAINERCOMMON']._serialized_end=1434
-  _globals['_RESOURCEREQUIREMENTS']._serialized_start=1437
-  _globals['_RESOURCEREQUIREMENTS']._serialized_end=1795
-  _globals['_RESOURCEREQUIREMENTS_LIMITSENTRY']._serialized_start=1605
-  _globals['_RESOURCEREQUIREMENTS_LIMITSENTRY']._serialized_end=1698
-  _globals['_RESOURCEREQUIREMENTS_REQUESTSENTRY']._serialized_start=1700
-  _globals['_RESOURCEREQUIREMENTS_REQUESTSENTRY']._serialized_end=1795
-  _globals['_PODSTATUS']._serialized_start=1798
-  _globals['_PODSTATUS']._serialized_end=2576
-  _globals['_PODSTATUS_ALLOCATEDRESOURCESENTRY']._serialized_start=2471
-  _globals['_PODSTATUS_ALLOCATEDRESOURCESENTRY']._serialized_end=2576
-  _globals['_NODEALLOCATABLERESOURCECLAIMSTATUS']._serialized_start=2579
-  _globals['_NODEALLOCATABLERESOURCECLAIMSTATUS']._serialized_end=2756
-  _globals['_NODEALLOCATABLEMAPPEDRESOURCES']._serialized_start=2758
-  _globals['_NODEALLOCATABLEMAPPEDRESOURCES']._serialized_end=2804
-  _globals['_NODEALLOCATABLEOVERHEADRESOURCES']._serialized_start=2806
-  _globals['_NODEALLOCATABLEOVERHEADRESOURCES']._serialized_end=2854
-  _globals['_PODCONDITION']._serialized_start=2856
-  _globals['_PODCONDITION']._serialized_end=2961
-  _globals['_CONTAINERSTATUS']._serialized_start=2964
-  _globals['_CONTAINERSTATUS']._serialized_end=3395
-  _globals['_CONTAINERSTATUS_ALLOCATEDRESOURCESENTRY']._serialized_start=2471
-  _globals['_CONTAINERSTATUS_ALLOCATEDRESOURCESENTRY']._serialized_end=2576
-  _globals['_CONTAINERSTATE']._serialized_start=3398
-  _globals['_CONTAINERSTATE']._serialized_end=3600
-  _globals['_CONTAINERSTATEWAITING']._serialized_start=3602
-  _globals['_CONTAINERSTATEWAITING']._serialized_end=3625
-  _globals['_CONTAINERSTATERUNNING']._serialized_start=3627
-  _globals['_CONTAINERSTATERUNNING']._serialized_end=3650
-  _globals['_CONTAINERSTATETERMINATED']._serialized_start=3652
-  _globals['_CONTAINERSTATETERMINATED']._serialized_end=3714
+  _globals['_PODRESOURCECLAIM']._serialized_end=1110
+  _globals['_PODRESOURCECLAIMSTATUS']._serialized_start=1112
+  _globals['_PODRESOURCECLAIMSTATUS']._serialized_end=1177
+  _globals['_PODEXTENDEDRESOURCECLAIMSTATUS']._serialized_start=1180
+  _globals['_PODEXTENDEDRESOURCECLAIMSTATUS']._serialized_end=1318
+  _globals['_CONTAINEREXTENDEDRESOURCEREQUEST']._serialized_start=1320
+  _globals['_CONTAINEREXTENDEDRESOURCEREQUEST']._serialized_end=1420
+  _globals['_RESOURCECLAIM']._serialized_start=1422
+  _globals['_RESOURCECLAIM']._serialized_end=1468
+  _globals['_PODSCHEDULINGGATE']._serialized_start=1470
+  _globals['_PODSCHEDULINGGATE']._serialized_end=1503
+  _globals['_CONTAINER']._serialized_start=1505
+  _globals['_CONTAINER']._serialized_end=1614
+  _globals['_EPHEMERALCONTAINER']._serialized_start=1616
+  _globals['_EPHEMERALCONTAINER']._serialized_end=1716
+  _globals['_EPHEMERALCONTAINERCOMMON']._serialized_start=1718
+  _globals['_EPHEMERALCONTAINERCOMMON']._serialized_end=1758
+  _globals['_RESOURCEREQUIREMENTS']._serialized_start=1761
+  _globals['_RESOURCEREQUIREMENTS']._serialized_end=2170
+  _globals['_RESOURCEREQUIREMENTS_LIMITSENTRY']._serialized_start=1980
+  _globals['_RESOURCEREQUIREMENTS_LIMITSENTRY']._serialized_end=2073
+  _globals['_RESOURCEREQUIREMENTS_REQUESTSENTRY']._serialized_start=2075
+  _globals['_RESOURCEREQUIREMENTS_REQUESTSENTRY']._serialized_end=2170
+  _globals['_PODSTATUS']._serialized_start=2173
+  _globals['_PODSTATUS']._serialized_end=3026
+  _globals['_PODSTATUS_ALLOCATEDRESOURCESENTRY']._serialized_start=2921
+  _globals['_PODSTATUS_ALLOCATEDRESOURCESENTRY']._serialized_end=3026
+  _globals['_NODEALLOCATABLERESOURCECLAIMSTATUS']._serialized_start=3029
+  _globals['_NODEALLOCATABLERESOURCECLAIMSTATUS']._serialized_end=3206
+  _globals['_NODEALLOCATABLEMAPPEDRESOURCES']._serialized_start=3208
+  _globals['_NODEALLOCATABLEMAPPEDRESOURCES']._serialized_end=3254
+  _globals['_NODEALLOCATABLEOVERHEADRESOURCES']._serialized_start=3256
+  _globals['_NODEALLOCATABLEOVERHEADRESOURCES']._serialized_end=3304
+  _globals['_PODCONDITION']._serialized_start=3306
+  _globals['_PODCONDITION']._serialized_end=3411
+  _globals['_CONTAINERSTATUS']._serialized_start=3414
+  _globals['_CONTAINERSTATUS']._serialized_end=3845
+  _globals['_CONTAINERSTATUS_ALLOCATEDRESOURCESENTRY']._serialized_start=2921
+  _globals['_CONTAINERSTATUS_ALLOCATEDRESOURCESENTRY']._serialized_end=3026
+  _globals['_CONTAINERSTATE']._serialized_start=3848
+  _globals['_CONTAINERSTATE']._serialized_end=4050
+  _globals['_CONTAINERSTATEWAITING']._serialized_start=4052
+  _globals['_CONTAINERSTATEWAITING']._serialized_end=4075
+  _globals['_CONTAINERSTATERUNNING']._serialized_start=4077
+  _globals['_CONTAINERSTATERUNNING']._serialized_end=4100
+  _globals['_CONTAINERSTATETERMINATED']._serialized_start=4102
+  _globals['_CONTAINERSTATETERMINATED']._serialized_end=4164
 # @@protoc_insertion_point(module_scope)

@@ -164,38 +164,114 @@ class PodResourceClaim(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
+    RESOURCECLAIMNAME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    resourceClaimName: _builtins.str
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
+        resourceClaimName: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "resourceClaimName", b"resourceClaimName"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PodResourceClaim: _TypeAlias = PodResourceClaim  # noqa: Y015
 
 @_typing.final
-class PodExtendedResourceClaimStatus(_message.Message):
+class PodResourceClaimStatus(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    NAME_FIELD_NUMBER: _builtins.int
     RESOURCECLAIMNAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     resourceClaimName: _builtins.str
     def __init__(
         self,
         *,
+        name: _builtins.str = ...,
         resourceClaimName: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["resourceClaimName", b"resourceClaimName"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "resourceClaimName", b"resourceClaimName"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PodResourceClaimStatus: _TypeAlias = PodResourceClaimStatus  # noqa: Y015
+
+@_typing.final
+class PodExtendedResourceClaimStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUESTMAPPINGS_FIELD_NUMBER: _builtins.int
+    RESOURCECLAIMNAME_FIELD_NUMBER: _builtins.int
+    resourceClaimName: _builtins.str
+    @_builtins.property
+    def requestMappings(self) -> _containers.RepeatedCompositeFieldContainer[Global___ContainerExtendedResourceRequest]: ...
+    def __init__(
+        self,
+        *,
+        requestMappings: _abc.Iterable[Global___ContainerExtendedResourceRequest] | None = ...,
+        resourceClaimName: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["requestMappings", b"requestMappings", "resourceClaimName", b"resourceClaimName"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PodExtendedResourceClaimStatus: _TypeAlias = PodExtendedResourceClaimStatus  # noqa: Y015
+
+@_typing.final
+class ContainerExtendedResourceRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTAINERNAME_FIELD_NUMBER: _builtins.int
+    RESOURCENAME_FIELD_NUMBER: _builtins.int
+    REQUESTNAME_FIELD_NUMBER: _builtins.int
+    containerName: _builtins.str
+    resourceName: _builtins.str
+    requestName: _builtins.str
+    def __init__(
+        self,
+        *,
+        containerName: _builtins.str = ...,
+        resourceName: _builtins.str = ...,
+        requestName: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["containerName", b"containerName", "requestName", b"requestName", "resourceName", b"resourceName"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ContainerExtendedResourceRequest: _TypeAlias = ContainerExtendedResourceRequest  # noqa: Y015
+
+@_typing.final
+class ResourceClaim(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    request: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        request: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "request", b"request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResourceClaim: _TypeAlias = ResourceClaim  # noqa: Y015
 
 @_typing.final
 class PodSchedulingGate(_message.Message):
@@ -331,19 +407,23 @@ class ResourceRequirements(_message.Message):
 
     LIMITS_FIELD_NUMBER: _builtins.int
     REQUESTS_FIELD_NUMBER: _builtins.int
+    CLAIMS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def limits(self) -> _containers.MessageMap[_builtins.str, _quantity_pb2.Quantity]: ...
     @_builtins.property
     def requests(self) -> _containers.MessageMap[_builtins.str, _quantity_pb2.Quantity]: ...
+    @_builtins.property
+    def claims(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResourceClaim]: ...
     def __init__(
         self,
         *,
         limits: _abc.Mapping[_builtins.str, _quantity_pb2.Quantity] | None = ...,
         requests: _abc.Mapping[_builtins.str, _quantity_pb2.Quantity] | None = ...,
+        claims: _abc.Iterable[Global___ResourceClaim] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits", "requests", b"requests"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claims", b"claims", "limits", b"limits", "requests", b"requests"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -382,6 +462,7 @@ class PodStatus(_message.Message):
     QOSCLASS_FIELD_NUMBER: _builtins.int
     INITCONTAINERSTATUSES_FIELD_NUMBER: _builtins.int
     EPHEMERALCONTAINERSTATUSES_FIELD_NUMBER: _builtins.int
+    RESOURCECLAIMSTATUSES_FIELD_NUMBER: _builtins.int
     ALLOCATEDRESOURCES_FIELD_NUMBER: _builtins.int
     RESOURCES_FIELD_NUMBER: _builtins.int
     EXTENDEDRESOURCECLAIMSTATUS_FIELD_NUMBER: _builtins.int
@@ -398,6 +479,8 @@ class PodStatus(_message.Message):
     def initContainerStatuses(self) -> _containers.RepeatedCompositeFieldContainer[Global___ContainerStatus]: ...
     @_builtins.property
     def ephemeralContainerStatuses(self) -> _containers.RepeatedCompositeFieldContainer[Global___ContainerStatus]: ...
+    @_builtins.property
+    def resourceClaimStatuses(self) -> _containers.RepeatedCompositeFieldContainer[Global___PodResourceClaimStatus]: ...
     @_builtins.property
     def allocatedResources(self) -> _containers.MessageMap[_builtins.str, _quantity_pb2.Quantity]: ...
     @_builtins.property
@@ -417,6 +500,7 @@ class PodStatus(_message.Message):
         qosClass: _builtins.str = ...,
         initContainerStatuses: _abc.Iterable[Global___ContainerStatus] | None = ...,
         ephemeralContainerStatuses: _abc.Iterable[Global___ContainerStatus] | None = ...,
+        resourceClaimStatuses: _abc.Iterable[Global___PodResourceClaimStatus] | None = ...,
         allocatedResources: _abc.Mapping[_builtins.str, _quantity_pb2.Quantity] | None = ...,
         resources: Global___ResourceRequirements | None = ...,
         extendedResourceClaimStatus: Global___PodExtendedResourceClaimStatus | None = ...,
@@ -424,7 +508,7 @@ class PodStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["extendedResourceClaimStatus", b"extendedResourceClaimStatus", "resources", b"resources"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocatedResources", b"allocatedResources", "conditions", b"conditions", "containerStatuses", b"containerStatuses", "ephemeralContainerStatuses", b"ephemeralContainerStatuses", "extendedResourceClaimStatus", b"extendedResourceClaimStatus", "initContainerStatuses", b"initContainerStatuses", "message", b"message", "nodeAllocatableResourceClaimStatuses", b"nodeAllocatableResourceClaimStatuses", "phase", b"phase", "qosClass", b"qosClass", "reason", b"reason", "resources", b"resources"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocatedResources", b"allocatedResources", "conditions", b"conditions", "containerStatuses", b"containerStatuses", "ephemeralContainerStatuses", b"ephemeralContainerStatuses", "extendedResourceClaimStatus", b"extendedResourceClaimStatus", "initContainerStatuses", b"initContainerStatuses", "message", b"message", "nodeAllocatableResourceClaimStatuses", b"nodeAllocatableResourceClaimStatuses", "phase", b"phase", "qosClass", b"qosClass", "reason", b"reason", "resourceClaimStatuses", b"resourceClaimStatuses", "resources", b"resources"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

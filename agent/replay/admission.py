@@ -127,7 +127,8 @@ def _replay_admit(node: _SimulatedNode, op: JSONObject) -> dict[str, Any]:
     node.reserved = decode_reservations(op.get("reserved", []), "reserved")
     if op.get("placed"):
         node.pods.pop(pod.uid, None)
-    return _admit_simulated_pod(node, pod, devices, kubelet_admitted=bool(op.get("second")))
+    outcome = _admit_simulated_pod(node, pod, devices, kubelet_admitted=bool(op.get("second")))
+    return {**outcome, "claimedDevices": op["claimedDevices"]} if "claimedDevices" in op else outcome
 
 
 def _admit_simulated_pod(

@@ -15,6 +15,7 @@ from agent.formats.resource_lists import decode_resources, encode_resources
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import NO_DEVICES, NodeDevices
 from agent.model.queue import QUEUE_LABEL
+from agent.model.resource_claims import ClaimedDevice, PodClaims
 from agent.model.state import State
 from agent.policy.managers import Managers, start
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
@@ -75,12 +76,19 @@ def encode_snapshot(node: AdmissionSnapshot) -> dict[str, Any]:
             "allocatable": None if devices.allocatable is None else encode_device_nodes(devices.allocatable),
             "asked": None if devices.asked is None else sorted(devices.asked),
             "tokens": {uid: sorted(ids) for uid, ids in devices.tokens.items()},
+            "claimable": encode_device_nodes(devices.claimable),
+            "claims": {uid: [claims.devices, sorted(claims.resources)] for uid, claims in devices.claims.items()},
             "plain": {name: getattr(devices, name) for name in _PLAIN_DEVICE_FIELDS},
         },
     }
 
 
 _PLAIN_DEVICE_FIELDS = ("answering", "wait_seconds", "error", "has_tokens", "kubelet_policy", "kubelet_scope")
+
+
+def _decode_claims(devices: Iterable[tuple[str, str, int | None, list[str]]], resources: Iterable[str]) -> PodClaims:
+    claimed = (ClaimedDevice(driver, name, node, tuple(containers)) for driver, name, node, containers in devices)
+    return PodClaims(tuple(claimed), frozenset(resources))
 
 
 def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
@@ -110,6 +118,8 @@ def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
             else decode_device_nodes(devices["allocatable"], "devices"),
             asked=None if devices["asked"] is None else frozenset(devices["asked"]),
             tokens={uid: frozenset(ids) for uid, ids in devices["tokens"].items()},
+            claimable=decode_device_nodes(devices.get("claimable", {}), "claimable"),
+            claims={uid: _decode_claims(*fields) for uid, fields in devices.get("claims", {}).items()},
             **devices["plain"],
         ),
         fields.get("queueLabel", QUEUE_LABEL),

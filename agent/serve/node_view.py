@@ -73,6 +73,7 @@ class NodeView(AgentRuntimeStatus):
             late_starts=self.late_starts,
             verification=self.verification,
             interference=interference or NodeInterference(),
+            devices=self.devices,
         )
         return {**status, "evictions": list(map(encode_eviction, self.evictions)), "drift": list(self.drift)}
 

@@ -110,7 +110,7 @@ migration:
   enabled: false
 
 # Advertises each NUMA node's free CPUs to the kubelet, so that it chooses GPUs and NICs beside them. The kubelet needs pinfold's
-# topology policy and scope. In namespaces with the label pinfold/align-devices=true, pods with devices get the request.
+# topology policy and scope. Each node gets a second pod. In namespaces with the label pinfold/align-devices=true, pods with devices get the request.
 # Read `pinfold docs devices` before you enable or disable it.
 devicePlugin:
   enabled: false

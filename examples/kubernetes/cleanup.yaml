@@ -154,6 +154,7 @@ spec:
             - {name: systemd-transient, mountPath: "/run/systemd/transient", mountPropagation: HostToContainer}
             - {name: containerd, mountPath: "/run/containerd", mountPropagation: HostToContainer}
             - {name: kubelet-0, mountPath: "/var/lib/kubelet/pod-resources", mountPropagation: HostToContainer, readOnly: true}
+            - {name: device-plugins, mountPath: "/var/lib/kubelet/device-plugins", mountPropagation: HostToContainer}
       containers:
         - name: done
           command: [sleep, infinity]
@@ -178,6 +179,7 @@ spec:
         - {name: systemd-transient, hostPath: {path: /run/systemd/transient, type: DirectoryOrCreate}} # drop-ins of containers
         - {name: containerd, hostPath: {path: "/run/containerd", type: Directory}}
         - {name: kubelet-0, hostPath: {path: "/var/lib/kubelet/pod-resources", type: DirectoryOrCreate}}
+        - {name: device-plugins, hostPath: {path: "/var/lib/kubelet/device-plugins", type: DirectoryOrCreate}}
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

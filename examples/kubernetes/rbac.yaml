@@ -12,6 +12,8 @@ rules:
   - {apiGroups: [""], resources: [nodes], verbs: [patch]} # reports.kubernetes: removes the startup taint
   - {apiGroups: [""], resources: [nodes/pods, nodes/configz], verbs: [get]} # sources.kubelet
   - {apiGroups: [""], resources: [pods], verbs: [list, watch]} # sources.apiserver
+  - {apiGroups: [resource.k8s.io], resources: [resourceclaims], verbs: [get]} # the devices that pods claim,
+  - {apiGroups: [resource.k8s.io], resources: [resourceslices], verbs: [list, watch]} # and their NUMA nodes
   - {apiGroups: [""], resources: [pods], verbs: [list, patch]} # reports.kubernetes: annotations
   - {apiGroups: [""], resources: [events], verbs: [create]} # reports.kubernetes.events
   - {apiGroups: [topology.node.k8s.io], resources: [noderesourcetopologies], verbs: [create, patch, get, delete]}

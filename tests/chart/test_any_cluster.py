@@ -42,7 +42,10 @@ def test_a_pod_either_requests_nothing_or_does_not_preempt(rendered):
     }
     assert [name for name, amounts in requests.items() if amounts != {"0"}] == ["Deployment/pinfold-queues"]
     classes = {name: objects.get(f"PriorityClass/{spec['priorityClassName']}", {}) for name, spec in specs.items()}
-    assert [name for name, each in classes.items() if each.get("preemptionPolicy") != "Never"] == ["DaemonSet/pinfold"]
+    assert [name for name, each in classes.items() if each.get("preemptionPolicy") != "Never"] == [
+        "DaemonSet/pinfold",
+        "DaemonSet/pinfold-device-plugin",
+    ]
 
 
 def test_unmounts_reach_every_container_and_no_read_only_mount_has_volumes_below_it(rendered):

@@ -16,6 +16,7 @@ from agent.config.kubelet.locate import Kubelet
 from agent.config.schema import Config
 from agent.daemon.rules import build_local_rules
 from agent.node.host.settings import HOST_MOUNTS
+from agent.policy.reconcile.token_requests import ADDED_ANNOTATION, NAMESPACE_LABEL, POLICY_NAME
 from agent.policy.startup_taint import STARTUP_TAINT
 from agent.setup.kubelet.devices import upstream_socket
 from release.chart import CHART, ROOT, WITH_ACCOUNTANT, render
@@ -136,7 +137,8 @@ def test_null_value_removes_a_default_setting(rendered):
     )
     assert pod(objects)["spec"]["nodeSelector"] == {"kubernetes.io/os": "linux"}
     assert "ports" not in pod(objects)["spec"]["containers"][0]
-    assert granted_permissions(objects) == {"get nodes", "list pods", "watch pods"}
+    for_claims = {"get resourceclaims", "list resourceslices", "watch resourceslices"}
+    assert granted_permissions(objects) == {"get nodes", "list pods", "watch pods", *for_claims}
 
 
 def test_status_reporting_requires_noderesourcetopology_reporting(rendered):
@@ -288,7 +290,33 @@ def test_device_plugin_is_off_by_default_and_its_policy_needs_the_api(rendered):
     directory = config(objects := rendered(enabled)).devicePlugin.directory
     assert host_path(pod(objects), directory) == host_path(pod(rendered({})), directory) == directory
     assert directory == "/var/lib/kubelet/device-plugins"
-    assert granted_permissions(objects) - granted_permissions(rendered({})) == {"patch nodes/status"}
+    reads = {"get mutatingadmissionpolicies", "get mutatingadmissionpolicybindings", "list namespaces"}
+    assert granted_permissions(objects) - granted_permissions(rendered({})) == {"patch nodes/status", *reads}
+    (rule,) = (rule for rule in objects["ClusterRole/pinfold"]["rules"] if "resourceNames" in rule)
+    assert rule["resourceNames"] == [POLICY_NAME]
+    installed = rendered(enabled, flag)
+    assert ADDED_ANNOTATION in str(installed[f"MutatingAdmissionPolicy/{POLICY_NAME}"])
+    match = installed[f"MutatingAdmissionPolicyBinding/{POLICY_NAME}"]["spec"]["matchResources"]
+    assert match == {"namespaceSelector": {"matchLabels": {NAMESPACE_LABEL: "true"}}}
+
+
+def test_device_plugin_runs_only_in_its_pools_without_privileges_and_ignores_the_configuration(rendered):
+    def plugins(**config):
+        objects = rendered({"pools": {"gpu": {"config": {"devicePlugin": {"directory": "/plugins"}, **config}}}})
+        return {name: found for name, found in objects.items() if "device-plugin" in name}
+
+    ((name, daemonset),) = plugins().items()
+    assert (name, plugins(topologyManagerPolicy="restricted")[name]) == (
+        "DaemonSet/pinfold-device-plugin-pool-gpu",
+        daemonset,
+    )
+    assert daemonset["spec"]["updateStrategy"]["rollingUpdate"] == {"maxUnavailable": 0, "maxSurge": 1}
+    spec = daemonset["spec"]["template"]["spec"]
+    (container,) = spec["containers"]
+    assert [volume["hostPath"]["path"] for volume in spec["volumes"]] == ["/plugins"]
+    assert "--directory=/plugins" in container["args"]
+    assert (spec["automountServiceAccountToken"], "hostPID" in spec) == (False, False)
+    assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
 
 
 SCHEDULER = {"scheduler": {"enabled": True}}

@@ -6,6 +6,7 @@ import pytest
 
 from agent.cli import main
 from agent.formats.state import encode
+from agent.kube.cleanup import DEVICE_PLUGINS
 from agent.policy.host_isolation import IsolationTarget
 from tests.kube.servers import served
 from tests.node.host.scripted_host import ScriptedHost, goal
@@ -42,6 +43,8 @@ def cleanup(state, capsys):
     def run(objects, *words):
         def answer(asked, to):
             found = objects.get(asked.path, {} if asked.method != "GET" else None)
+            if asked.query.get("labelSelector") == DEVICE_PLUGINS:
+                found = [make_object("pinfold-device-plugin")]
             if isinstance(found, list):
                 at = int(asked.query.get("continue", 0))
                 more = str(at + 1) if at + 1 < len(found) else ""
@@ -83,6 +86,17 @@ def test_cleanup_removes_only_pinfold_state_and_reports(cleanup, state):
         ("PATCH", "/api/v1/namespaces/ns/pods/ours", {"metadata": {"annotations": {PLACEMENT: None}}}),
     ]
     assert {path.name for path in state.iterdir()} - {"pinfold_state.pid"} == {"report_epoch"}
+
+
+def test_cleanup_removes_only_its_own_files_from_the_device_plugin_directory(cleanup, tmp_path):
+    ScriptedHost(tmp_path)
+    plugins = tmp_path / "var/lib/kubelet/device-plugins"
+    (plugins / "pinfold").mkdir(parents=True)
+    others = {"kubelet.sock", "kubelet_internal_checkpoint", "pinfold-of-mine.sock"}
+    for name in (*others, "pinfold/tokens", "pinfold-0a1b2c.sock", "pinfold.sock"):
+        (plugins / name).touch()
+    assert cleanup({DAEMONSETS: [], PODS: []}, "node", "--set", f"node.root={tmp_path}")[0] == 0
+    assert {path.name for path in plugins.iterdir()} == others
 
 
 def test_pod_that_a_webhook_protects_does_not_stop_the_cleanup(cleanup):
@@ -172,7 +186,7 @@ def test_wait_command_deletes_the_agents_only_for_helm_and_gives_the_schedulers_
     found, output, writes = cleanup(objects, "wait", "--namespace=ns", "--timeout=0", "--delete-agents")
     assert (found, [path for _, path, _ in writes]) == (
         code,
-        ["/apis/apps/v1/namespaces/ns/daemonsets/pinfold"] * deleted,
+        [f"/apis/apps/v1/namespaces/ns/daemonsets/{name}" for name in ("pinfold-device-plugin", "pinfold")] * deleted,
     )
     assert (failure["message"] if deleted else "helm template --no-hooks") in output
     assert output.count("deleted: DaemonSet ns/pinfold\n") == deleted

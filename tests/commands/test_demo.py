@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import subprocess
-import sys
 from collections import Counter
 from pathlib import Path
 
@@ -17,6 +15,7 @@ from agent.cli import cli
 from agent.commands.run_directory import find_writable_cgroup_hierarchy
 from agent.model.cpuset import CPUSet
 from tests.docs.pages import ROOT, fenced
+from tests.support.forked import run_pinfold
 from tests.support.marks import real_as_root
 
 pytestmark = [pytest.mark.skipif(os.cpu_count() == 1, reason="needs a CPU that is not reserved")]
@@ -26,8 +25,7 @@ pytestmark = [pytest.mark.skipif(os.cpu_count() == 1, reason="needs a CPU that i
 def output(tmp_path_factory: pytest.TempPathFactory) -> str:
     """The demo's standard output. The demo must leave no temporary files."""
     temporary: Path = tmp_path_factory.mktemp("t")
-    command, environment = [sys.executable, "-m", "agent", "demo"], {**os.environ, "TMPDIR": str(temporary)}
-    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=280, check=False)
+    result = run_pinfold("demo", environment={**os.environ, "TMPDIR": str(temporary)})
     assert result.returncode == 0, result.stderr
     assert list(temporary.iterdir()) == []
     return result.stdout

@@ -4,25 +4,25 @@ from __future__ import annotations
 
 import copy
 import json
-import queue
-import threading
 from collections import Counter
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
-import grpc
 import pytest
 from click.testing import CliRunner
 
 from agent.cli import cli
 from agent.model.podresources import CPU_TOKENS
 from agent.proto import deviceplugin_v1beta1_pb2 as api
-from agent.proto import deviceplugin_v1beta1_pb2_grpc as rpc
 from tests.daemon.test_devices import ALL, GPU, NODES, Node, cpus, has_exclusive_cpus, pod_with_device
+from tests.device_plugin.kubelet import DeviceManager
+from tests.device_plugin.node import Node as PluginNode
 from tests.kube.servers import pod as listed
 from tests.kube.servers import served
 from tests.serve.kubelets import Kubelet, device, holding, serving
-from tests.support.agents import running
-from tests.support.grpc_servers import fake_grpc_server
+from tests.support.agents import TWO_SOCKETS, running
+from tests.support.files import copy_fixture
 from tests.support.waiting import wait_for_value, wait_until
 
 
@@ -116,51 +116,6 @@ def test_disabled_upstream_is_reported_for_pods_with_devices(tmp_path):
         assert node.resources.asked == 0
 
 
-class DeviceManager(rpc.RegistrationServicer):
-    """A fake of the kubelet's side. Like the real one, it deletes all sockets when it starts, and connects before it responds."""
-
-    def __init__(self, directory):
-        self.directory, self.devices, self.plugin = directory, [], None
-        self.registrations, self.hang, self._stack = queue.Queue(), False, ExitStack()
-
-    def Register(self, request, context):  # noqa: N802
-        self.registrations.put(request)
-        if self.hang:
-            wait_until(lambda: not context.is_active())
-            return api.Empty()
-        options = (("grpc.use_local_subchannel_pool", 1),)
-        channel = self._stack.enter_context(grpc.insecure_channel(f"unix:{self.directory / request.endpoint}", options))
-        self.plugin = rpc.DevicePluginStub(channel)
-        self.plugin.GetDevicePluginOptions(api.Empty(), timeout=10)
-        threading.Thread(target=self._watch, args=(self.plugin.ListAndWatch(api.Empty()),), daemon=True).start()
-        return api.Empty()
-
-    def _watch(self, stream):
-        try:
-            for response in stream:
-                self.devices = list(response.devices)
-        except grpc.RpcError:
-            self.devices = []
-
-    def healthy(self):
-        return Counter(node.ID for each in self.devices if each.health == "Healthy" for node in each.topology.nodes)
-
-    @contextmanager
-    def running(self):
-        self.directory.mkdir(exist_ok=True)
-        for path in self.directory.iterdir():
-            path.unlink()
-        server = fake_grpc_server(2)
-        rpc.add_RegistrationServicer_to_server(self, server)
-        server.add_insecure_port(f"unix:{self.directory}/kubelet.sock")
-        server.start()
-        try:
-            with self._stack:
-                yield
-        finally:
-            server.stop(None).wait()
-
-
 def admit_once_devices_are_known(node):
     """Admit a pod with 4 CPUs. It leaves room beside the devices only after the agent has read them."""
     node.pods["trigger"] = listed("trigger", 1, "500m")  # a change of pods triggers a poll
@@ -215,6 +170,34 @@ def test_cpus_of_a_pod_are_advertised_once_its_containers_have_exited_permanentl
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("starts_later", [False, True], ids=["before the agent", "after the agent"])
+def test_process_that_runs_without_the_setting_advertises_no_free_tokens(tmp_path, starts_later):
+    with ExitStack() as stack:
+        root = Path(stack.enter_context(TemporaryDirectory(dir="/tmp")))  # below tmp_path, a socket's path is too long
+        copy_fixture(TWO_SOCKETS, root)
+        path = root / "var/lib/kubelet/device-plugins"
+        path.mkdir(parents=True)
+        plugin = PluginNode(path, stack)
+        stack.enter_context(plugin.kubelet.running())
+        process = plugin.start_process()
+        plugin.start_agent()
+        plugin.update()
+        wait_until(plugin.directory.saved_tokens.exists)
+        plugin.stop_agent()
+        if starts_later:
+            process.kill()
+            wait_until(lambda: plugin.kubelet.outages)
+        paths = {"root": str(root), "kubeletRoot": str(tmp_path / "kubelet")}
+        with default_agent(tmp_path, node=paths) as node, serving(node.resources, node.path):
+            if starts_later:
+                plugin.start_process()
+                wait_until(plugin.kubelet.healthy)
+            node.pods["trigger"] = listed("trigger", 1, "500m")  # a change of pods triggers a poll
+            wait_for_value(plugin.kubelet.healthy, {})
+            node.agent.until(lambda status: any("runs although devicePlugin" in text for text in status["problems"]))
+
+
+@pytest.mark.long
 def test_plugin_registers_again_after_the_kubelet_has_hung(tmp_path):
     manager = DeviceManager(tmp_path / "plugins")
     manager.hang, configz = True, {"topologyManagerPolicy": "best-effort", "topologyManagerScope": "pod"}
@@ -229,6 +212,6 @@ def test_plugin_registers_again_after_the_kubelet_has_hung(tmp_path):
         manager.hang = False
         wait_for_value(manager.healthy, {0: 15, 1: 12})
         node.agent.until(lambda status: not status["problems"])
-        (warning,) = doctor(node)
+        warning = doctor(node)[0]
         assert "topologyManagerScope: pod, so" in warning
         assert "-> set topologyManagerPolicy: best-effort and topologyManagerScope: container in the kubelet" in warning

@@ -114,7 +114,7 @@ def test_shared_cgroups_shrink_before_a_pod_gets_its_cpus(node):
     assert all(any(str(each) in path for path in written[:first_own]) for each in node.others)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in (2, 3))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2, 3))])
 def test_resync_finds_nothing_to_write_after_changes_of_the_shared_pool(node, seed):
     draw, groups = random.Random(seed), {}
     for step in range(15):

@@ -12,6 +12,7 @@ import pytest
 
 from agent.node.machine.hotplug import HotplugError, KernelEventSource
 from tests.support.agents import TWO_SOCKETS, Agent, pod_text, running
+from tests.support.uevents import only_own_uevents
 
 pytestmark = pytest.mark.real
 CPUS = "sys/devices/system/cpu"
@@ -35,6 +36,12 @@ class Machine:
 
     def until_online(self, cpus: str) -> Mapping[str, Any]:
         return self.agent.until(lambda status: status["cpus"]["online"] == cpus)
+
+
+@pytest.fixture(autouse=True)
+def _take_turns() -> Iterator[None]:
+    with only_own_uevents():
+        yield
 
 
 @pytest.fixture

@@ -43,7 +43,7 @@ CONFIGURATIONS = [
     managers(MACHINE, memory_policy="Static", topology_policy="best-effort", scope=scope, cpu_policy=policy)
     for scope, policy in (("pod", "static"), ("container", "static"), ("container", "none"))
 ]
-SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 40))]
+SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))]
 
 
 @dataclass(frozen=True)

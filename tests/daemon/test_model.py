@@ -350,7 +350,7 @@ def run(number: int, examples: int, *machine) -> None:
 
 @pytest.mark.parametrize(
     ("number", "examples"),
-    [(0, 8), pytest.param(1, 52, marks=pytest.mark.long), pytest.param(2, 2000, marks=pytest.mark.exhaustive)],
+    [(0, 4), pytest.param(1, 56, marks=pytest.mark.long), pytest.param(2, 2000, marks=pytest.mark.exhaustive)],
 )
 def test_loop_keeps_its_invariants(number: int, examples: int) -> None:
     run(number, examples)

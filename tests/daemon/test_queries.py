@@ -14,6 +14,7 @@ from agent.daemon.inbox import RequestCancelledError
 from agent.formats.pod_templates import decode_templates
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import NodeDevices
+from agent.model.resource_claims import ClaimedDevice, PodClaims
 from agent.node.state.mode import Mode
 from agent.policy.managers import start
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
@@ -118,6 +119,8 @@ def test_snapshot_keeps_everything_that_an_explanation_depends_on():
     devices = replace(
         devices, tokens={"a": frozenset({"0-1"})}, has_tokens=True, kubelet_policy="none", kubelet_scope="pod"
     )
+    claims = PodClaims((ClaimedDevice("nic.example.com", "nic-0", 1, ("app",)),), frozenset(["example.com/nic"]))
+    devices = replace(devices, claims={"a": claims}, claimable={"nic.example.com": (2,)})
     worker = Worker(start(machine, managers.config), named("a", guaranteed("2")))
     hugepages = FreeHugepages(FreeHugepagesRule.REFUSE, {0: {"hugepages-2Mi": 1 << 21}})
     node = AdmissionSnapshot(worker.managers, worker.capacity, worker.state, hugepages, True, devices)

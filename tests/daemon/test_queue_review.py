@@ -144,7 +144,7 @@ def test_validate_quota_concerns_only_resizes(start):
     assert (host.sizes(), host.reasons()) == ({"db": 5}, {"big": "OverQueue"})
 
 
-def test_rejections_that_cannot_be_saved_or_read_do_not_stop_the_agent(start):
+def test_rejections_that_cannot_be_saved_do_not_stop_the_agent(start):
     host = start(TEAM)
     host.disk.fault = "full"
     host.put("big", "team", 5)
@@ -152,10 +152,36 @@ def test_rejections_that_cannot_be_saved_or_read_do_not_stop_the_agent(start):
     host.disk.fault = ""
     host.edit(VANISHED)
     assert (host.reasons(), "queue_rejections" in host.problems()) == ({"big": "OverQueue"}, False)
-    host.save(TEAM)
+
+
+@pytest.mark.parametrize("content", ["{", "", '{"schema": 2, "pods": []}', '{"schema": 1, "pods": [1]}', None])
+def test_unusable_file_is_kept_and_is_a_problem_and_no_rejection_is_lost(start, content):
+    host = start(TEAM)
+    host.put("big", "team", 5)
+    path, kept = host.directory / "queue_rejections", host.directory / "queue_rejections.damaged"
+    path.unlink()
+    path.mkdir() if content is None else path.write_text(content)
+    host.save(VANISHED)
+    for _ in range(2):
+        host.restart()
+        assert host.reasons() == {"big": "OverQueue"}
+        assert f"{path} could not be used" in host.problems()
+        assert f"delete {kept}" in host.problems()
+    assert kept.is_dir() if content is None else kept.read_text() == content
+    host.put("new", "team", 1)  # queues.failOpen applies again
+    kept.rename(host.folder / "removed")
+    host.call("look")
+    assert (host.sizes(), "queue_rejections" in host.problems()) == ({"new": 1}, False)
+
+
+def test_unusable_file_that_cannot_be_kept_is_not_overwritten(start):
+    host = start(TEAM)
     (host.directory / "queue_rejections").write_text("{")
+    (host.directory / "queue_rejections.damaged/in-the-way").mkdir(parents=True)
     host.restart()
-    assert json.loads((host.directory / "queue_rejections").read_text())["pods"] == ["default/big"]
+    host.put("big", "team", 5)
+    assert "queue_rejections cannot be used: Expecting" in host.problems()
+    assert (host.directory / "queue_rejections").read_text() == "{"
 
 
 def test_only_an_unread_file_with_objects_is_a_problem(start):

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from agent.cli import main
+from agent.commands.status import _format_status_lines
 from agent.formats.redaction import Redaction
 from agent.model.queue import ZERO
 from agent.model.state import PodPhase, ResizeState
@@ -17,6 +18,7 @@ from agent.policy.reconcile.observation import Observation
 from agent.policy.reconcile.reclaim import decide_evictions
 from agent.queues.accounting.activity import Activity
 from agent.queues.output.page import render_page
+from agent.queues.output.text import accountant_lines
 from tests.daemon.queued_host import LABEL, QueuedHost, queue
 
 MARKED = "preemptible"
@@ -78,6 +80,25 @@ def test_eviction_is_shown_with_its_rule(evicting):
     assert (shown["pod"], shown["reclaimer"], shown["rule"]) == ("default/batch", "default/urgent", FAIR_SHARE)
     assert all(rule in host.call("explain", pod=name)["pods"][0]["text"] for name in ("batch", "urgent"))
     assert rule in render_page(host.service.get_shard_view(), Activity(evictions=host.reclaim.evictions))
+
+
+def test_text_of_status_counts_cpus_and_json_keeps_the_schedulers_word(evicting):
+    evicting.put("large", "research", 4)
+    status = evicting.call("status")
+    text = "\n".join(_format_status_lines(status, "text", include_node_summary=True))
+    assert ("exceeds quota 3 CPUs" in text, " cores" in text) == (True, False)
+    assert "exceeds quota 3 cores" in json.dumps(status)
+
+
+@pytest.mark.parametrize("accepts_remote_reports", [False, True])
+def test_new_host_calls_its_queues_incomplete_only_if_other_nodes_can_report(tmp_path, accepts_remote_reports):
+    host = QueuedHost(tmp_path, *TEAMS)
+    host.options = replace(host.options, untrusted_reports=accepts_remote_reports)
+    host.start()
+    view = host.service.get_shard_view()
+    host.kill()
+    assert any(line.startswith("incomplete") for line in accountant_lines(view)) == accepts_remote_reports
+    assert ("waiting for nodes" in render_page(view, Activity())) == accepts_remote_reports
 
 
 def test_reclaimed_room_is_kept_but_the_rest_is_not(evicting):

@@ -110,6 +110,27 @@ def test_stop_is_cancelled_if_it_now_reaches_a_pin_that_is_preemptible_only_by_i
     assert (host.evicted()[0][0], host.workloads.actions) == ("pin.batch", [])
 
 
+def test_stop_is_cancelled_if_it_now_reaches_the_reclaimer(host):
+    host.workloads.plan_stop = lambda pod, pins: StopPlan(stopped_pins=frozenset({"default/shop"}))
+    host.write("pin.shop", "prod", 4, "preemptible")
+    host.call("look")
+    assert (host.evicted()[0][0], host.workloads.actions) == ("pin.batch", [])
+
+
+def test_search_and_stop_both_judge_a_reached_pin_as_it_was_admitted(host):
+    host.put("pin.web", "research", "100m", "preemptible", runs=True)
+    host.put("pin.web", "research", 4, "non-preemptible")  # beyond the quota
+    assert host.reasons() == {"pin.web": "OverQueue"}
+    reached = frozenset({"default/web"})
+    plan = StopPlan(StopEffect(pins=reached), stopped_pins=reached)
+    host.workloads.plan_stops = lambda pods, pins: {
+        pod.uid: plan if pod.name == "batch" else StopPlan() for pod in pods
+    }
+    host.put("urgent", "prod", 4)
+    host.wait(30)
+    assert (host.reclaim.problems(), "urgent" in host.sizes()) == ((), True)
+
+
 def test_filter_passes_every_pod_that_the_queues_find_preemptible(host):
     groups = tuple(PodGroup("default", f"g{kind}", "research", preemptibility=kind) for kind in Preemptibility)
     host.service.apply_object_changes(QueueObjects(queues=host.queues, pod_groups=groups))

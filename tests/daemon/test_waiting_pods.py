@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 from dataclasses import replace
 
 import pytest
@@ -15,6 +16,7 @@ from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, Preemptibility, Re
 from agent.model.state import PodPhase
 from agent.queues.host.gate import HostQueues
 from tests.daemon.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
+from tests.node.machine.sysfs_tree import regular, write_tree
 
 MARKED = "preemptible"
 TEAMS = queue("prod", 4, priority=200), queue("research", 3)
@@ -64,6 +66,18 @@ def test_priority_rule_takes_only_what_the_other_rules_cannot_provide(start):
     assert sorted(uid for uid, _, _ in host.evicted()) == ["ci3", "research3", "research4"]
 
 
+@pytest.mark.parametrize("preferences", ["one-l3-cache", pytest.param("whole-cores", marks=pytest.mark.long)])
+def test_pod_with_preferences_gets_its_victims_although_the_preferred_ones_are_scattered(start, tmp_path, preferences):
+    tree = regular(nodes=1, caches=4, cores=4, threads=2, memory_kib=64 << 20)
+    write_tree(tmp_path / "machine", tree)
+    host = start(queue("prod", 8), queue("research", 23), captured=tmp_path / "machine")
+    for number, priority in enumerate(random.Random(1).sample(range(31), 31)):
+        host.write(f"job{number}", "research", 1, MARKED, priority=priority)
+        host.daemon.run_once()  # together, they would get their CPUs in the order of their priorities
+    host.put("db", "prod", 8, metadata={"annotations": {CPU_PREFERENCES: preferences}})
+    assert (len(host.evicted()), "db" in host.sizes()) == (8, True)
+
+
 @pytest.mark.parametrize(
     ("effect", "reason"),
     [
@@ -71,7 +85,7 @@ def test_priority_rule_takes_only_what_the_other_rules_cannot_provide(start):
             StopEffect(pins=frozenset({"default/billing"})),
             "its stop would reach default/billing, which is not preemptible",
         ),
-        (StopEffect(pins=frozenset({"default/shop"})), "its stop would reach the waiting pod"),
+        (StopEffect(pins=frozenset({"default/shop"})), "its stop would reach the reclaimer"),
         (StopEffect(obstacle="cache.service refuses a stop"), "cache.service refuses a stop"),
     ],
 )

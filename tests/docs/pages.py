@@ -67,11 +67,16 @@ def command_lines(page: Path) -> Iterator[str]:
 @cache
 def literals(module: Path) -> tuple[str, ...]:
     """Return a module's string literals and docstrings, with `X` for each f-string field."""
-    texts = []
-    for node in ast.walk(ast.parse(module.read_text(encoding="utf-8"))):
-        if isinstance(node, ast.Constant) and isinstance(node.value, str):
+    texts, nodes = [], [ast.parse(module.read_text(encoding="utf-8"))]
+    for node in nodes:  # faster than `ast.walk`
+        kind = type(node)
+        if kind is ast.Constant and isinstance(node.value, str):
             texts.append(node.value)
-        elif isinstance(node, ast.JoinedStr):
+        elif kind is ast.JoinedStr:
             parts = (part.value if isinstance(part, ast.Constant) else "X" for part in node.values)
             texts.append("".join(map(str, parts)))
+        if kind is list:
+            nodes += node
+        elif kind not in (ast.Name, ast.Constant):
+            nodes += [getattr(node, name) for name in getattr(node, "_fields", ())]
     return tuple(texts)

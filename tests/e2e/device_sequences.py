@@ -147,9 +147,10 @@ class Driver:
 
     def outcome(self, name: str) -> str:
         """Wait for the decision about a pod: aligned, misaligned, misaligned silently, shared, unplaced or rejected."""
-        return wait_until(lambda: self._outcome(name), f"a decision about {name}", **FAST)
+        return wait_until(lambda: self.current_outcome(name), f"a decision about {name}", **FAST)
 
-    def _outcome(self, name: str) -> str:
+    def current_outcome(self, name: str) -> str:
+        """Return the decision about a pod; "" if there is none yet."""
         pod = self._request("GET", f"{PODS}/{name}")
         if pod["status"]["phase"] == "Failed":
             return "rejected"

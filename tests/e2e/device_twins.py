@@ -6,11 +6,8 @@ import base64
 import json
 import random
 import sys
-from collections import Counter
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import count
 
 from tests.e2e.cluster import Cluster
 from tests.e2e.device_sequences import Arrival, Driver
@@ -132,31 +129,6 @@ def churn(driver: Driver, rounds: int, seed: int = 1) -> Snapshot:
     driver.clear()
     state = numa.node.run("sh", "-c", f"kill -0 {kubelet} && echo never exited", check=False).strip()
     return {"kubelet": {"state": state, "healthy devices": "constant" if len(amounts) == 1 else str(amounts)}}
-
-
-def stream(driver: Driver, meanwhile: Callable[[], object] = lambda: None) -> Snapshot:
-    """Short pods with a device pass through the scheduler without a pause, until `meanwhile` has returned."""
-    numbers, outcomes = count(), Counter[str]()
-
-    def replace_decided_pods(*, is_last):
-        pods = {name: each["status"] for name, each in driver.pods().items()}
-        decided = {name: each for name, each in pods.items() if "startTime" in each or each["phase"] == "Failed"}
-        outcomes.update(each.get("reason", "admitted") for each in decided.values())
-        driver.delete(*decided, wait=False)
-        if not is_last and len(pods) - len(decided) < 4:
-            driver.schedule(driver.numa.pod(f"short-{next(numbers)}", 2, {VF: 1}))
-        return is_last and not pods
-
-    with ThreadPoolExecutor(1) as pool:
-        done = pool.submit(meanwhile)
-        wait_until(
-            lambda: replace_decided_pods(is_last=done.done() and outcomes.total() > 0),
-            driver.pods,
-            timeout=POLLING["timeout"],
-            interval=0.2,
-        )
-        done.result()
-    return {"short pods": {"outcomes": ", ".join(sorted(outcomes))}}
 
 
 def _patched(manifest, *operations):

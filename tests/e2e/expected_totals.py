@@ -50,6 +50,7 @@ class APIPod:
         self.has_whole_cores = "core" in self.preferences
         self.is_guaranteed = status["qosClass"] == "Guaranteed"
         requests = spec["containers"][0]["resources"]["requests"]
+        self.names_claim = "claims" in spec["containers"][0]["resources"]
         self.gpus, self.desired = int(requests.get(GPU, 0)), number(requests["cpu"])
         (container,) = status.get("containerStatuses", [{}])
         self.allocated = number(container.get("allocatedResources", requests)["cpu"])
@@ -133,6 +134,18 @@ def check_status(worker: Worker) -> None:
             assert worker.free_cpus(min(nodes), in_whole_cores=pod.has_whole_cores) < pod.exclusive - len(cpus), entry
         else:
             assert len(cpus) == pod.exclusive, entry
+
+
+def check_claims(worker: Worker, claimed: Mapping[str, Sequence[int]]) -> None:
+    """The status shows each pod's claimed devices, and calls it misaligned exactly if it is allocated elsewhere.
+
+    claimed: the NUMA nodes of the claimed devices, by pod.
+    """
+    for name, entry in worker.entries.items():
+        assert [device["numa"] for device in entry.get("claimedDevices", ())] == claimed.get(name, []), entry
+        nodes = {node for node, own in enumerate(NUMA_CPUS) if worker.cpus(name) & own}
+        nodes.update(node for block in entry["containers"][0]["memory"] for node in block["numa"])
+        assert bool(entry["misaligned"]) == (name in claimed and not nodes <= set(claimed[name])), entry
 
 
 def check_podresources_and_annotations(worker: Worker) -> None:

@@ -52,7 +52,9 @@ first_process() { # [a node's directory]: its id on the host; fails if the node 
     return 1
 }
 
-save_first_process() { pgrep -P "$(<"$home/unshare.pid")" >"$home/init.pid"; }
+save_first_process() { # until the subshell has become unshare, its child is one of the commands that prepare the cgroups
+    pgrep -P "$(<"$home/unshare.pid")" >"$home/init.pid" && first_process
+}
 
 on_node() { # replaces the shell, so that a timeout kills the command
     local pid

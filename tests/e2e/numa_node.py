@@ -125,12 +125,15 @@ class NUMANode:
 
     @contextmanager
     def agent_down(self) -> Iterator[None]:
-        self.cluster.kubectl("label", "node", self.name, "pinfold/enabled-")
+        """Remove the agent's pod, but not that of the device plugin."""
+        patch = ("-n", "kube-system", "patch", DAEMONSET, "--field-manager=helm", "-p")
+        selector = '{"spec": {"template": {"spec": {"nodeSelector": {"no-such-label": %s}}}}}'
+        self.cluster.kubectl(*patch, selector % '"true"')
         try:
             self.cluster.wait("delete", "pod", *AGENT, f"--field-selector=spec.nodeName={self.name}")
             yield
         finally:
-            self.cluster.kubectl("label", "node", self.name, "pinfold/enabled=true")
+            self.cluster.kubectl(*patch, selector % "null")
             self.wait_for_agent()
 
     def restart_kubelet(self) -> None:
@@ -158,11 +161,15 @@ def start_device_plugin(node: Node, *resources: str) -> str:
     return node.run("sh", "-c", f"setsid {plugin} > {log} 2>&1 < /dev/null & echo $!", cwd=REPOSITORY).strip()
 
 
+def start_simulated_devices(node: Node) -> None:
+    start_device_plugin(node, *(f"{name}={count},{count}" for name, count in DEVICES_PER_NUMA_NODE.items()))
+
+
 @contextmanager
 def bare_numa_worker(cluster: Cluster, kubelet: str, name: str) -> Iterator[NUMANode]:
     """Temporarily add the worker, and leave the chart as it is."""
     with cluster.worker(name, f'reservedSystemCPUs: "{RESERVED}"\n{kubelet}', MACHINE) as worker:
-        start_device_plugin(worker, *(f"{name}={count},{count}" for name, count in DEVICES_PER_NUMA_NODE.items()))
+        start_simulated_devices(worker)
         numa = NUMANode(cluster, worker)
         numa.wait_for_devices()
         yield numa

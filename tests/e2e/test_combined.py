@@ -1,4 +1,4 @@
-"""The scheduler, the accountant and the device plugin together, on two workers that are shown two NUMA nodes.
+"""The scheduler, the accountant, the device plugin and claims together, on two workers that are shown two NUMA nodes.
 
 Each round makes a seeded mix of changes at once, during a restart. When the cluster is quiet, every interface must agree with
 `expected_totals`. PINFOLD_COMBINED_SEEDS selects other seeds, such as "2,3".
@@ -22,6 +22,7 @@ import pytest
 from agent.errors import AgentError
 from agent.model.pod import CPU_PREFERENCES
 from tests import rotation
+from tests.e2e import claims
 from tests.e2e import expected_totals as expected
 from tests.e2e.api import API, PODS
 from tests.e2e.cluster import NODE
@@ -38,6 +39,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test bui
 SEEDS = [int(each) for each in os.environ.get("PINFOLD_COMBINED_SEEDS", "5").split(",")]
 WORKERS = ("node3", "node4")
 LIMITS = {"small": 24, "large": 64}  # CPUs, by queue
+CLAIMABLE = (1, 30)  # by NUMA node; the scheduler takes them in this order, and never runs out
 PRIORITIES = (10, 10, 20, 30)
 OWN_PODS = "/api/v1/namespaces/kube-system/pods"
 TOPOLOGIES = "/apis/topology.node.k8s.io/v1alpha2/noderesourcetopologies"
@@ -104,6 +106,8 @@ def workers(machine, guide):
                 wait(starts)
                 stack.callback(machine.upgrade, {})  # it runs first, so its rollouts overlap the removal of the workers
         found = [each.result() for each in starts]
+        for numa in found:
+            claims.start_driver(machine, numa.node, CLAIMABLE)
         machine.kubectl("label", "node", *WORKERS, "pinfold/enabled=true", "pinfold/pool=numa")
         machine.kubectl("label", "namespace", "default", "pinfold/align-devices=true")
         wait_until(lambda: added_tokens(found[0], found[0].pod("probe", 2, {GPU: 1})), "the token policy", **POLLING)
@@ -117,6 +121,7 @@ class Mix:
         self._cluster, self._workers, self._request = cluster, workers, API(cluster).request
         self._chance, self._names = random.Random(seed), (f"mix-{seed}-{number}" for number in count())
         self._preferences = cycle(("", "whole-cores", "", "one-thread-per-core,one-l3-cache", "one-l3-cache"))
+        self._claims = cycle(("container", "", "pod", ""))  # who names a claim
         self._began = time.monotonic()
         self._address = cluster.get(*SYSTEM, "service/pinfold-queues")["spec"]["clusterIP"]
         self._ca = cluster.directory / "queues-ca.crt"
@@ -170,7 +175,7 @@ class Mix:
             return True
 
         try:
-            wait_until(agrees, "the cluster does not agree with its pods", **POLLING)
+            wait_until(agrees, lambda: f"the cluster does not agree with its pods: {errors[0]!r:.600}", **POLLING)
         except AssertionError as timeout:
             print(self._cluster.kubectl("get", "pods,events", "-o", "wide"))
             raise timeout from errors[0]
@@ -179,18 +184,22 @@ class Mix:
         pods = self._list_pods()
         assert not (changing := [name for name, each in pods.items() if not each.is_settled]), changing
         own = self._request("GET", OWN_PODS)["items"]
-        assert len(own) == 1 + len(WORKERS) + 2, "the agents, the scheduler and the accountant"
+        assert len(own) == 2 * (1 + len(WORKERS)) + 2, (
+            "the agents, the device plugins, the scheduler and the accountant"
+        )
         for each in own:
             conditions = {condition["type"]: condition["status"] for condition in each["status"].get("conditions", ())}
             assert (conditions.get("Ready"), "deletionTimestamp" in each["metadata"]) == ("True", False), each[
                 "metadata"
             ]["name"]
         workers = []
+        claimed = claims.list_claimed_nodes(API(self._cluster))
         for numa in self._workers:
             running = {name: each for name, each in pods.items() if (each.node, each.phase) == (numa.name, "Running")}
             topology = self._request("GET", f"{TOPOLOGIES}/{numa.name}")
             workers.append(Worker(numa.name, running, numa.status(), numa.served_pods(), numa.kubelet_pods(), topology))
             expected.check_status(workers[-1])
+            expected.check_claims(workers[-1], claimed)
             expected.check_podresources_and_annotations(workers[-1])
             expected.check_topology_object(workers[-1])
         for each in pods.values():
@@ -202,6 +211,8 @@ class Mix:
         self._pods, self._unplaced = pods, {name for each in workers for name in each.unplaced}
         self.seen.update(gpus=sum(each.gpus for each in pods.values() if each.node))
         self.seen.update(preferences=sum(bool(each.preferences) for each in pods.values() if each.node))
+        claiming = [entry for each in workers for entry in each.entries.values() if entry.get("claimedDevices")]
+        self.seen.update("claims elsewhere" if entry["misaligned"] else "claims aligned" for entry in claiming)
         self.seen.update(degraded=sum(bool(entry["degraded"]) for each in workers for entry in each.entries.values()))
 
     def _compare_queues(self, pods) -> None:
@@ -214,7 +225,9 @@ class Mix:
             totals = expected.queue_totals(pods, name)
             assert {key: found.get((name, *key), 0) for key in totals} == totals, name
             room = max(limit - totals["allocated", "cpu"], 0)
-            for each in [each for each in pods if each.queue == name and each.phase == "Running"][:1]:
+            for each in [
+                each for each in pods if each.queue == name and each.phase == "Running" and not each.names_claim
+            ][:1]:
                 assert "exceeds limit" in self._patch_cpus(each, each.effective + room + 1, "?dryRun=All")
                 assert self._patch_cpus(each, each.effective + room, "?dryRun=All") == ""
                 self.seen["limits checked"] += 1
@@ -240,8 +253,12 @@ class Mix:
         manifest["metadata"]["annotations"] = {"pod-group-name": group}
         if kind == "limits" and cpus.isdecimal() and (preferences := next(self._preferences)):
             manifest["metadata"]["annotations"][CPU_PREFERENCES] = preferences
+        if owner := next(self._claims):
+            manifest = claims.with_claim(manifest)
+        if owner == "pod":
+            del manifest["spec"]["containers"][0]["resources"]["claims"]
         self._request("POST", PODS, manifest)
-        self._log(f"create {name} in {group} with priority {priority}: {resources}")
+        self._log(f"create {name} in {group} with priority {priority}: {resources} {owner and 'and a claim'}")
         return {name: priority}
 
     def _resize(self, found: APIPod) -> bool:
@@ -250,6 +267,8 @@ class Mix:
         cpus += cpus % 2 if found.has_whole_cores else 0
         error = self._patch_cpus(found, cpus)
         self._log(f"resize {found.name} from {found.desired} to {cpus} {error}")
+        if found.names_claim and "only cpu and memory resources are mutable" in error:
+            return False  # a limit of the API server
         assert not error or "not found" in error or (cpus > found.desired and "resize.queues.pinfold.dev" in error)
         self.seen["resizes rejected" if error else "resized"] += 1
         return not error and cpus > found.desired
@@ -271,6 +290,8 @@ class Mix:
         self._log(f"restart the {component}" + f" of {numa.name}" * (component in ("agent", "kubelet")))
         if component == "kubelet":
             numa.restart_kubelet()
+            self._cluster.wait("delete", f"resourceslice/{numa.name}")  # the kubelet may do that after the registration
+            claims.publish_devices(self._cluster, numa.node, CLAIMABLE)
         else:
             selector = f"labelSelector=app.kubernetes.io/name={COMPONENTS[component]}"
             node = numa.name if component == "agent" else NODE
@@ -291,4 +312,4 @@ def test_all_interfaces_agree_with_the_pods_after_changes_and_restarts(cluster, 
     mix.run_round("c" * 12)
     for changes, restart in random.Random(seed).sample(rounds, len(rounds)):
         mix.run_round(changes, restart)
-    assert {"gpus", "preferences", "resized", "limits checked"} <= (+mix.seen).keys()
+    assert {"gpus", "claims aligned", "preferences", "resized", "limits checked"} <= (+mix.seen).keys()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 import time
 
 import pytest
 
 from benchmarks.cluster.bench_devices import compare
 from tests import rotation
+from tests.e2e import device_outages
 from tests.e2e.cluster import AGENT, CHART, NODE
 from tests.e2e.device_sequences import (
     KUBELET,
@@ -21,7 +23,7 @@ from tests.e2e.device_sequences import (
     sequence,
     with_plugin,
 )
-from tests.e2e.device_twins import changed_pods, churn, preemption, priorities_and_webhook, stream
+from tests.e2e.device_twins import changed_pods, churn, preemption, priorities_and_webhook
 from tests.e2e.node import POLLING
 from tests.e2e.numa_node import DAEMONSET, GPU, TOKENS, VF, numa_worker, start_device_plugin
 from tests.e2e.releases import import_release
@@ -53,7 +55,7 @@ def twin(machine, scenarios):
         driver = Driver(numa, is_static=True)
         found = {"seeds": run_seeds(driver, SEEDS)}
         wait_until(lambda: {GPU, VF} <= numa.allocatable().keys(), "the Node's devices", **POLLING)
-        return found | {name: run(driver) for name, run in scenarios.items()} | {"rollout": stream(driver)}
+        return found | {name: run(driver) for name, run in scenarios.items()}
 
 
 @pytest.fixture(scope="module")
@@ -63,7 +65,7 @@ def static(twin):
 
 @pytest.fixture(scope="module")
 def numa(machine, static):
-    with numa_worker(machine, KUBELET) as numa:
+    with numa_worker(machine, KUBELET + device_outages.VERBOSE_KUBELET) as numa:
         yield numa
 
 
@@ -122,7 +124,7 @@ class TestWithoutThePlugin:
         driver.create(Arrival("second", 4, {VF: 1}, []))
         assert driver.outcome("second") == "unplaced"
         assert named in numa.agent_pods()["second"]["unplaced"]
-        (check,) = bash_blocks("devices.md", "1. Check the node")
+        (check,) = bash_blocks("devices.md", "2. Check the node")
         guide.run([check.replace("daemonset/pinfold", DAEMONSET).strip() + " || true"])  # the machine is simulated
         assert f"NUMA-local devices: 8 {GPU}, 16 {VF}" in guide.output("doctor")
         assert "devicePlugin.enabled" in guide.output("doctor")
@@ -140,7 +142,7 @@ class TestWithThePlugin:
     @staticmethod
     def _agent(numa, guide):
         numa.install(topologyManagerPolicy=POLICY)
-        (enable,) = bash_blocks("devices.md", "2. Let the kubelet see where CPUs are free")
+        (enable,) = bash_blocks("devices.md", "1. Set up a GPU pool")
         guide.run([enable.replace("NAMESPACE", "default")])
         with with_plugin(numa):
             yield
@@ -208,11 +210,30 @@ class TestWithThePlugin:
         assert driver.one_at_a_time([Arrival("between", 12, {VF: 1}, [])]) == {"aligned": 1}
         with numa.agent_down():
             assert_survives_a_kubelet_restart()
+            assert numa.free_tokens() == [10, 16]
         wait_for_value(numa.free_tokens, [10, 16], **POLLING)
         assert numa.agent_pods()["router"]["containers"][-1]["cpus"] == cpus
         driver.create(Arrival("next", 12, {VF: 1}, []))
         assert driver.outcome("next") == "aligned"
-        assert "warning  devices" not in numa.pinfold("doctor", check=False)
+        findings = numa.pinfold("doctor", check=False)
+        assert "warning  devices" not in findings
+        assert "alignment is set up" in findings
+
+    def test_doctor_names_a_missing_label_and_the_pods_that_are_older_than_it(self, cluster, numa, driver):
+        def warnings():
+            findings = json.JSONDecoder().raw_decode(numa.pinfold("doctor", "-o", "json", check=False))[0]["findings"]
+            return " ".join(finding["text"] for finding in findings if finding["level"] == "warning")
+
+        cluster.kubectl("label", "namespace", "default", "pinfold/align-devices-")
+        try:
+            wait_until(lambda: not added_tokens(numa, numa.pod("probe", 2, {GPU: 1})), "the policy", **POLLING)
+            driver.create(Arrival("early", 2, {GPU: 1}, []))
+            driver.outcome("early")
+            assert "(default/early): the namespace lacks the label" in warnings()
+        finally:
+            cluster.kubectl("label", "namespace", "default", "pinfold/align-devices=true")
+            wait_until(lambda: added_tokens(numa, numa.pod("probe", 2, {GPU: 1})), "the policy", **POLLING)
+        assert "(default/early): created before the label" in warnings()
 
     @pytest.mark.parametrize(("is_forced", "outcome"), [(False, "aligned"), (True, "rejected")])
     def test_kubelet_learns_of_freed_cpus_in_advance_unless_the_deletion_is_forced(
@@ -268,20 +289,24 @@ class TestWithThePlugin:
         assert added(main, initContainers=[sized("setup", "4", {GPU: "1"})]) == {"main": "2", "setup": "2"}
         assert added(sized("main", "2", {GPU: "1", TOKENS: "1"}), sized("other", "2")) == {"main": "1"}
 
-    def test_kubelet_rejects_no_pod_during_a_rollout(self, twin, numa, driver, pytestconfig):
-        """It is last, because an agent without cgroups keeps the pods that were deleted during its restart for 20 s."""
+    def test_no_job_fails_while_the_agent_is_killed_or_replaced(self, numa, driver):
+        """It is late, because an agent without cgroups keeps the pods that were deleted during its restart for 20 s."""
+        driver.wait_for_tokens()
+        device_outages.kill_and_roll_out(numa, int(os.environ.get("PINFOLD_OUTAGE_ROUNDS", "1")))
+        assert device_outages.read_peak_mebibytes(numa) <= 45
 
-        def roll_out():
-            for _ in range(6 if rotation.is_selected(pytestconfig, "device-churn") else 1):
-                wait_for_value(lambda: numa.allocatable()[TOKENS], "128", **POLLING)
-                wait_until(lambda: sum(numa.free_cpus()) >= 22, "the release of deleted pods", **POLLING)
-                pid = numa.status()["agent"]["pid"]
-                numa.cluster.kubectl("-n", "kube-system", "rollout", "restart", DAEMONSET)
-                numa.wait_for_agent()
-                assert numa.status()["agent"]["pid"] != pid
+    @pytest.mark.exhaustive("device-outages")
+    def test_no_job_fails_while_the_plugin_is_replaced_or_the_agent_is_frozen(self, numa):
+        device_outages.replace_plugin(numa)
+        device_outages.freeze_agent(numa)
 
-        assert twin["rollout"] == {"short pods": {"outcomes": "admitted"}}
-        assert unexplained("rollout", twin["rollout"], stream(driver, roll_out)) == []
+    @pytest.mark.exhaustive("device-upgrade")
+    def test_no_job_fails_in_an_upgrade_from_0_4_0_and_a_rollback(self, cluster, numa):
+        # An agent of 0.4.0 without cgroups would withhold the tokens of the previous test's pods for 20 s.
+        wait_for_value(numa.free_cpus, [14, 16], **POLLING)
+        device_outages.upgrade_from_and_roll_back_to(
+            numa, import_release(cluster, "0.4.0", "charts") / "charts/pinfold"
+        )
 
     @pytest.mark.exhaustive("device-upgrade")
     def test_pods_of_0_3_0_survive_upgrade_and_rollback_and_restart_long_after_the_plugin_is_off(self, cluster, numa):
@@ -322,3 +347,14 @@ class TestWithThePlugin:
         cluster.wait("condition=Ready", "pod/late")
         assert numa.free_tokens() == [0, 0]
         assert "default/late, default/new, default/shrunk" in cluster.helm("uninstall", "pinfold", check=False)
+        assert device_outages.list_plugin_pids(numa) == []
+        assert numa.node.run("find", "/var/lib/kubelet/device-plugins", "-name", "pinfold*") == ""
+
+    @pytest.mark.exhaustive("device-outages")
+    def test_pod_survives_a_reboot_without_an_agent_if_the_plugin_starts_before_the_kubelet(self, cluster, numa):
+        numa.install(plugin=True, topologyManagerPolicy=POLICY)
+        cluster.start(numa.pod("survivor", 2, {TOKENS: 2}, runs=True))
+        with numa.agent_down():
+            device_outages.reboot_without_agent(numa)
+            cluster.wait("jsonpath={.status.containerStatuses[0].restartCount}=1", "pod/survivor")
+            cluster.wait("condition=Ready", "pod/survivor")

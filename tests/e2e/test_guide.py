@@ -96,6 +96,8 @@ def test_the_service_account_has_the_documented_permissions_and_no_others(cluste
         "pods [] [] [list watch patch]",
         "noderesourcetopologies.topology.node.k8s.io [] [] [create patch get delete]",
         "events [] [] [create]",
+        "resourceclaims.resource.k8s.io [] [] [get]",
+        "resourceslices.resource.k8s.io [] [] [list watch]",
     }
     assert permissions("pinfold") - permissions("default") == expected
 

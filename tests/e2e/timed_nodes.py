@@ -17,11 +17,14 @@ import grpc
 
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
+from agent.serve.control_client import ControlClient
+from tests.e2e import claims
 from tests.e2e.api import API, PODS
 from tests.e2e.cluster import NODE, Cluster
 from tests.e2e.guide import INSTALLATION, Guide
 from tests.e2e.node import POLLING, TIMEOUT_SECONDS, Node, allowed_cpus
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
+from tests.node.machine.sysfs_tree import regular, write_tree
 from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY, memory_directory
 
@@ -31,6 +34,7 @@ _STATIC = "cpuManagerPolicy: static\ntopologyManagerPolicy: best-effort\n"
 _SHARED = {"requests": {"cpu": "0", "memory": "8Mi"}}
 _OFTEN = {"timeout": TIMEOUT_SECONDS, "interval": 0.05}
 _QUIET_SECONDS, _QUIET_CPUS = 0.3, 0.1  # an idle worker uses about 0.03 CPUs
+_SHOWN_MACHINE = "/run/pinfold/machine"
 _numbers = count()
 
 
@@ -107,6 +111,27 @@ class TimedNode:
         time.sleep(0.15)
         return 1000 * (max(at for at, _ in outputs) - began)
 
+    def time_start_with_claim(self) -> float:
+        """Create a pinned pod that claims a device, and time until it has printed a line. The scheduler binds it."""
+        name = f"pod-{next(_numbers)}"
+        self._api.request("POST", claims.CLAIMS, claims.claim(name, 1))
+        manifest = pod(name, ONE_CPU, nodeSelector={"kubernetes.io/hostname": self.node.name})
+        with self._running_alone():
+            tasks, began = self._count_tasks(), time.time()
+            created = self._api.request("POST", PODS, claims.with_claim(manifest, resourceClaimName=name))
+            at, line = self._first_output(created["metadata"])
+        assert_pinned(allowed_cpus(line))
+        if self.role == PINFOLD:
+            entries = ControlClient(self._root / "run/pinfold/control.sock").call("status", {})["pods"]
+            (entry,) = (entry for entry in entries if entry["name"] == name)
+            assert (len(entry["claimedDevices"]), entry["misaligned"]) == (1, ""), entry
+        self._api.request("DELETE", f"{PODS}/{name}?gracePeriodSeconds=0")
+        self._api.request("DELETE", f"{claims.CLAIMS}/{name}")
+        wait_for_value(self._count_tasks, tasks, **_OFTEN)
+        claims.wait_for_claims(self._api, 0)
+        self.wait_until_quiet()
+        return 1000 * (at - began)
+
     def time_successions(self, count: int) -> list[float]:
         """Time the starts of pinned pods, each a second after the forced deletion of the last, which may still be running."""
         tasks, took = self._count_tasks(), []
@@ -180,14 +205,24 @@ def cluster_with_chart() -> Iterator[Cluster]:
 
 
 @contextmanager
-def timed_nodes(cluster: Cluster, roles) -> Iterator[list[TimedNode]]:
-    """Temporarily add one worker for each role, in this order."""
+def timed_nodes(cluster: Cluster, roles, *, with_claims: bool = False) -> Iterator[list[TimedNode]]:
+    """Temporarily add one worker for each role, in this order.
+
+    with_claims: add a DRA driver. The agent reads claims only on several NUMA nodes, so it is shown one for each of two CPUs.
+    """
     with ExitStack() as stack:
         api, nodes = API(cluster), []
+        if with_claims:
+            cluster.upgrade({"config": {"node": {"root": _SHOWN_MACHINE}}})
+            stack.callback(cluster.upgrade, {})
         for number, role in enumerate(roles, 2):
             node = stack.enter_context(
                 cluster.worker(f"node{number}", _SETTINGS + ("" if role == PINFOLD else _STATIC))
             )
+            if with_claims:
+                machine = write_tree(node.directory / "machine", regular(packages=2, cores=1))
+                node.run("sh", "-c", f"mkdir -p /run/pinfold && cp -r {machine} {_SHOWN_MACHINE}")
+                claims.start_driver(cluster, node, (0, 1))
             if role == PINFOLD:
                 cluster.kubectl("label", "node", node.name, "pinfold/enabled=true")
                 node.wait_until_pinning()

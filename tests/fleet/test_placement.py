@@ -471,21 +471,22 @@ WITH_PREFERENCES = [  # for the seeds from 1000 on
     for machine in [discover(RawCPU(cpu, cpu % 12, cpu % 12 // 6, cpu % 12 // 6, cpu % 12 // 3) for cpu in range(24))]
     for policy, scope in (("none", "container"), ("best-effort", "pod"), ("single-numa-node", "container"))
 ]
-QUICK_SEEDS = (0, 3, 7, 8, 10, 113, 1001, 1002)  # each topology policy with each scope and memory policy
+QUICK_SEEDS = (0, 3, 7, 8, 10, 1001, 1002)  # each topology policy with each scope and memory policy
 
 
 @pytest.mark.parametrize(
-    "seed",
+    ("seed", "steps"),
     [
-        pytest.param(seed, marks=() if seed in QUICK_SEEDS else pytest.mark.long)
-        for seed in (*range(60), 113, *range(1000, 1006))
+        *((seed, 60) for seed in QUICK_SEEDS),
+        (113, 120),
+        *(pytest.param(seed, 120, marks=pytest.mark.long) for seed in (*range(60), *range(1000, 1006))),
     ],
 )
-def test_no_pod_is_rejected_or_overlooked_although_the_agent_and_its_reports_lag(seed):
+def test_no_pod_is_rejected_or_overlooked_although_the_agent_and_its_reports_lag(seed, steps):
     choices = WITH_PREFERENCES if seed >= 1000 else CONFIGURATIONS
     rng, cluster = random.Random(seed), Cluster(managers=choices[seed % len(choices)])
     worker, live, reports, admitted = cluster.worker, {}, [], 0
-    for number in range(120):
+    for number in range(steps):
         pod, draw = random_pod(rng, f"p{number}"), rng.random()
         if seed >= 1000:
             pod = replace(pod, annotations={CPU_PREFERENCES: rng.choice(["", "whole-cores", "one-l3-cache"])})

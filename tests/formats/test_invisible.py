@@ -54,8 +54,16 @@ def variants_with_character(text: str, character: str) -> list[tuple[int, str]]:
     return [(number, each) for number, each in found if not each.startswith("\ufeff")]  # a byte order mark
 
 
-@pytest.mark.parametrize("character", CHARACTERS, ids=ascii)
-@pytest.mark.parametrize("text", [POD, POD.replace("\n", "\r\n"), JSON], ids=["yaml", "crlf", "json"])
+def combine_texts_and_characters():
+    """Yield every combination. The default suite has each character in one kind of text, and two in all kinds."""
+    texts = {"yaml": POD, "crlf": POD.replace("\n", "\r\n"), "json": JSON}
+    for turn, (kind, text) in enumerate(texts.items()):
+        for index, character in enumerate(CHARACTERS):
+            is_quick = index % len(texts) == turn or character in "\u00a0\ufeff"
+            yield pytest.param(text, character, id=f"{kind}-{character!a}", marks=() if is_quick else pytest.mark.long)
+
+
+@pytest.mark.parametrize(("text", "character"), list(combine_texts_and_characters()))
 def test_invisible_character_in_manifest_is_reported_with_line_number(text: str, character: str) -> None:
     for line, each in variants_with_character(text, character):
         found = decode_manifests(each.replace("\n", "\r\n" if "\r" in text else "\n").encode(), "web.yaml")

@@ -179,6 +179,7 @@ def test_redacts_container_names_in_recorded_devices() -> None:
     held = {"example.com/gpu": [[1]]}
     devices = {"containers": {"auditor": held}, "allocatable": {"example.com/gpu": [[0], [1]]}}
     op = {"op": "admit", "pod": pod, "second": True, "devices": devices}
+    op["claimedDevices"] = [{"driver": "gpu.example.com", "name": "payroll", "numa": 1, "containers": ["auditor"]}]
     hidden = redaction().record({"kind": "admission", "input": {"ops": [op]}, "want": {"ops": [{"admitted": True}]}})
     assert [secret for secret in SECRETS if secret in json.dumps(hidden)] == []
     (admit,) = hidden["input"]["ops"]

@@ -8,11 +8,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from agent.formats.state import encode
-from agent.installation.host import PACKAGED_UNIT, UNIT, Host, SystemctlError
+from agent.installation.host import PACKAGED_UNIT, PLUGIN_UNIT, UNIT, Host, SystemctlError
 from tests.support.states import small_state
 
 SYSTEMD = Path(__file__).resolve().parents[2] / "systemd"
 ENABLEMENT = f"/etc/systemd/system/multi-user.target.wants/{UNIT}"
+PLUGIN_ENABLEMENT = f"/etc/systemd/system/multi-user.target.wants/{PLUGIN_UNIT}"
 
 
 @dataclass(frozen=True)
@@ -43,7 +44,7 @@ class FakeHost(Host):
         if verb in ("start", "restart", "stop"):
             self.unit["ActiveState"] = "inactive" if verb == "stop" else "active"
         if verb != "daemon-reload":
-            self.jobs.append(verb)
+            self.jobs.append(f"{verb} the plugin" if arguments[-1] == PLUGIN_UNIT else verb)
         return ""
 
     def write(self, name: str, text: str = "") -> Path:
@@ -82,7 +83,8 @@ class FakeHost(Host):
         self.link(f"{prefix}/bin/python3", "/usr/bin/python3")
         self.pip_install(prefix, "pinfold", ["PyYAML>=6.0", 'pytest; extra == "dev"'], shared)
         self.pip_install(prefix, "PyYAML")
-        self.write(f"/etc/systemd/system/{UNIT}", (SYSTEMD / UNIT).read_text().replace("/opt/pinfold", prefix))
+        for unit in (UNIT, PLUGIN_UNIT):
+            self.write(f"/etc/systemd/system/{unit}", (SYSTEMD / unit).read_text().replace("/opt/pinfold", prefix))
         for name in ("sysusers.d", "tmpfiles.d"):
             self.write(f"/etc/{name}/pinfold.conf", (SYSTEMD / name / "pinfold.conf").read_text())
         self.link(ENABLEMENT, f"/etc/systemd/system/{UNIT}")

@@ -13,7 +13,7 @@ from agent.installation.package import configure
 from agent.model.cpuset import CPUSet
 from agent.node.doctor import Severity, check_reserved_cpus
 from agent.node.services import format_drop_in
-from tests.installation.hosts import ENABLEMENT, FakeHost
+from tests.installation.hosts import ENABLEMENT, PLUGIN_ENABLEMENT, FakeHost
 from tests.support.agents import TWO_SOCKETS
 from tests.support.files import copy_fixture
 
@@ -138,6 +138,13 @@ def test_unit_is_not_enabled_on_a_node_of_the_chart(host: FakeHost, trace) -> No
     assert host.jobs == []
 
 
+def test_upgrade_starts_the_device_plugin_that_runs_beside_the_chart(host: FakeHost) -> None:
+    host.run_chart_agent()
+    host.link(PLUGIN_ENABLEMENT, "/usr/lib/systemd/system/pinfold-device-plugin.service")
+    assert "manages this node" in install(host, is_first=False)
+    assert host.jobs == ["start the plugin"]
+
+
 @pytest.mark.parametrize("prefix", ["/opt/pinfold", "/srv/tools/pinfold"])
 def test_takeover_leaves_only_links_that_lead_to_the_package(host: FakeHost, prefix: str) -> None:
     host.install_bundle(prefix)
@@ -152,6 +159,17 @@ def test_takeover_leaves_only_links_that_lead_to_the_package(host: FakeHost, pre
         "/usr/local/bin/pinfold": f"{prefix}/bin/pinfold",
     }
     assert (files[f"{prefix}/bin/pinfold"], host.jobs) == ("/usr/bin/pinfold", ["restart"])
+
+
+def test_device_plugin_is_started_after_the_agent_if_it_is_enabled_and_is_advised_otherwise(host: FakeHost) -> None:
+    host.install_bundle()
+    host.write(CONFIG, "{devicePlugin: {}, sources: {kubelet: {url: 'http://127.0.0.1:1'}}}")
+    host.link(PLUGIN_ENABLEMENT, "/etc/systemd/system/pinfold-device-plugin.service")
+    advice = "systemctl enable --now pinfold-device-plugin"
+    assert (advice in install(host), host.jobs) == (False, ["restart", "start the plugin"])
+    assert host.files()[PLUGIN_ENABLEMENT] == "/usr/lib/systemd/system/pinfold-device-plugin.service"
+    host.path(PLUGIN_ENABLEMENT).unlink()
+    assert (advice in install(host, is_first=False), host.jobs[2:]) == (True, ["restart"])
 
 
 def test_takeover_keeps_an_edited_unit_and_says_so(host: FakeHost) -> None:

@@ -7,13 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from agent.installation.host import PLUGIN_UNIT
 from agent.installation.package import configure
 from agent.installation.removal import Removal
 from agent.installation.settings import find_config_file, read_config
 from agent.node import host_services
 from agent.node.services import PIN_MARK
 from agent.node.state.store import StateLockedError, StateStore
-from tests.installation.hosts import ENABLEMENT, FakeHost
+from tests.installation.hosts import ENABLEMENT, PLUGIN_ENABLEMENT, FakeHost
 from tests.support.agents import running
 
 CONFIG = "/etc/pinfold/config.yaml"
@@ -35,6 +36,7 @@ PINS = {
 }
 NODE = {
     "/etc/systemd/system/system.slice.d/50-pinfold.conf": f"{host_services.MARK}\n",
+    "/var/lib/kubelet/device-plugins/pinfold/tokens": "",
     "/var/lib/pinfold/mode": "paused\n",
     "/run/pinfold/pod-resources/kubelet.sock": "",
 }
@@ -59,6 +61,7 @@ def test_purge_leaves_only_the_files_of_others(tmp_path: Path, prefix: str) -> N
     expected = host_with(tmp_path / "without", OTHERS).files().keys()
     host = host_with(tmp_path / "with", OTHERS, PINS, NODE, {CONFIG: "", "/var/lib/pinfold/pinfold_state": "damaged"})
     host.install_bundle(prefix)
+    host.link(PLUGIN_ENABLEMENT, f"/etc/systemd/system/{PLUGIN_UNIT}")
     assert remove(host, purge=True).failed == {}
     assert (host.files().keys(), host.jobs) == (expected, ["stop"])
     assert not host.path(prefix).exists()

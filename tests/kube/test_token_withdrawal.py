@@ -1,4 +1,4 @@
-"""The plugin stops only while the Node shows no tokens and no bound pod waits for the kubelet."""
+"""The plugin stops only while the Node shows no tokens, long before the kubelet restores them, and after bound pods."""
 
 from __future__ import annotations
 
@@ -16,30 +16,46 @@ BOUND = {"metadata": {}, "spec": SPEC, "status": {}}
 WITHOUT_TOKENS = {"metadata": {}, "spec": {"containers": [{}]}, "status": {}}
 
 
-@pytest.mark.parametrize(
-    ("rounds", "waits"),
-    [
-        pytest.param([("0", [ADMITTED, WITHOUT_TOKENS])], 1, id="idle"),
-        pytest.param([("128", []), ("0", [])], 2, id="the kubelet restores the amount"),
-        pytest.param([("0", [BOUND]), ("0", [BOUND]), ("0", [ADMITTED])], 3, id="a pod is on its way"),
-        pytest.param([("0", [BOUND])] * 9, 6, id="the kubelet hangs"),
-    ],
-)
-def test_plugin_stops_after_the_node_has_stopped_attracting_pods(rounds, waits):
-    steps = []
+class Cluster:
+    """A Node whose kubelet restores the tokens every ten seconds, and admits a pod at a given time. Time is simulated."""
 
-    def answer(asked, to):
+    def __init__(self, first_update, admitted_at):
+        self.now, self.next_update, self.admitted_at = 0.0, first_update, admitted_at
+        self.amount, self.at_stop = "128", None
+
+    def sleep(self, seconds):
+        self.now += seconds
+        if self.now >= self.next_update:
+            self.amount = "128"
+            self.next_update += 10
+
+    def stop(self):
+        self.at_stop = {"amount": self.amount, "time": self.now, "until update": self.next_update - self.now}
+
+    def answer(self, asked, to):
         if asked.method == "PATCH":
-            assert (asked.path, asked.body) == (
-                "/api/v1/nodes/n1/status",
-                {"status": {"allocatable": {CPU_TOKENS: "0"}}},
-            )
-            steps.append("hide")
-            return to.json({})
-        amount, pods = rounds[steps.count("wait") - 1]
-        return to.json({"items": pods, "status": {"allocatable": {CPU_TOKENS: amount}}})
+            assert asked.path == "/api/v1/nodes/n1/status"
+            self.amount = asked.body["status"]["allocatable"][CPU_TOKENS]
+        pods = [WITHOUT_TOKENS, ADMITTED if self.now >= self.admitted_at else BOUND]
+        to.json({"items": pods, "status": {"allocatable": {CPU_TOKENS: self.amount}}})
 
-    with served(answer) as server:
-        client = HTTPClient(ConnectionSettings(server.url))
-        withdraw_tokens(client, "n1", lambda: steps.append("stop"), lambda _: steps.append("wait"))
-    assert steps == ["hide", "wait"] * waits + ["stop", "hide"]
+    def withdraw(self):
+        with served(self.answer) as server:
+            withdraw_tokens(HTTPClient(ConnectionSettings(server.url)), "n1", self.stop, self.sleep, lambda: self.now)
+        return self.at_stop
+
+
+@pytest.mark.parametrize("first_update", [0.1, 1.05, 2.01, 10.4])
+def test_plugin_stops_soon_after_an_update_by_the_kubelet(first_update):
+    stopped = Cluster(first_update, admitted_at=0).withdraw()
+    assert stopped["amount"] == "0"
+    assert stopped["until update"] > 8
+
+
+def test_plugin_waits_for_a_pod_that_is_on_its_way():
+    assert 4 <= Cluster(first_update=0.5, admitted_at=4).withdraw()["time"] < 5
+
+
+def test_plugin_stops_before_systemd_kills_the_agent_if_the_kubelet_hangs():
+    stopped = Cluster(first_update=1000, admitted_at=1000).withdraw()
+    assert (stopped["amount"], stopped["time"] < 14) == ("0", True)

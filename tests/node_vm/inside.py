@@ -17,7 +17,6 @@ from typing import Any
 from tests.node_vm.guest import (
     CGROUP,
     cgroup_settings,
-    exhaustive,
     guide_blocks,
     install_unit,
     properties,
@@ -258,12 +257,10 @@ def restart() -> Any:
     }
 
 
-@exhaustive("vm:node")
 def reload() -> Any:
     return {**sh("systemctl", "reload", "pinfold"), **show("ActiveState")}
 
 
-@exhaustive("vm:node")
 def host_services() -> Any:
     """Confine the host's services to the reserved CPUs and undo that, recording the affinities at each stage."""
 
@@ -326,17 +323,14 @@ def _restarted(kill: int) -> Any:
     return {"before": before, "after": after, "pods": allocations() == held, **show("ActiveState", "NRestarts")}
 
 
-@exhaustive("vm:node")
 def killed() -> Any:
     return _restarted(signal.SIGKILL)
 
 
-@exhaustive("vm:node")
 def watchdog() -> Any:
     return _restarted(signal.SIGSTOP)
 
 
-@exhaustive("vm:node")
 def beside() -> Any:
     """Simulate a kubelet with the systemd cgroup driver: its slices, its scopes and its /pods endpoint."""
 

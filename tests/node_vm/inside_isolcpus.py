@@ -13,7 +13,6 @@ from typing import Any
 from tests.node_vm import inside_host_twin, inside_package
 from tests.node_vm.guest import (
     CGROUP,
-    exhaustive,
     install_program,
     install_unit,
     properties,
@@ -83,7 +82,6 @@ def daemon_reload() -> Any:
     return {"weight": int((SLICE / "cpu.weight").read_text()), **properties(SLICE.name, "CPUWeight")}
 
 
-@exhaustive("vm:isolcpus")
 def uninstall() -> Any:
     """Remove pinfold from a node whose kubelet does not answer, while one of its containers has a cpuset."""
     Path("/etc/pinfold/config.yaml").write_text(CONFIG + BESIDE)

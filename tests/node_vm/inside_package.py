@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from pathlib import Path
 from typing import Any
 
-from tests.node_vm.guest import CGROUP, JOB, exhaustive, guide_blocks, properties, run_block, sh, status, until
+from tests.node_vm.guest import CGROUP, JOB, guide_blocks, properties, run_block, sh, status, until
 from tests.node_vm.inside import allocations, manifest, pod, scope_of
 
 UNITS = Path("/etc/systemd/system")
@@ -20,7 +21,11 @@ SERVICES = {
     "other.service": f"[Service]\nExecStart={SLEEP}\n",
     "by-hand.service": f"[Service]\nExecStart={SLEEP}\nCPUAffinity=0\n",
     "batch.service": f"[Unit]\nRequires=pinfold.service\n[Service]\nExecStart=pinfold exec batch main -- {SLEEP}\n",
+    "indexer.service": f"[Service]\nExecStart={SLEEP}\n",
+    "search.service": f"[Unit]\nRequires=indexer.service\nAfter=indexer.service\n[Service]\nExecStart={SLEEP}\n",
 }
+EVICTED = ("indexer", "search")
+PINFOLD_0_4_0 = "PYTHONPATH=/root/0.4.0 /usr/lib/pinfold/bin/python3 -m agent"
 # The files of apt, dpkg and the journal, and the backups that every change of a group leaves.
 NOT_COMPARED = re.compile(
     r"/(root|tmp|var/(tmp|log|cache|lib/(apt|dpkg))|run/(log|lock|udev|systemd/(?!system\.control)))|/etc/(group|gshadow)-"
@@ -88,6 +93,7 @@ def agent() -> dict[str, Any]:
         "files": {str(path): path.read_text() for path in files if path.is_file()},
         "workloads": workloads(),
         "host": host_settings(),
+        "problems": status()["problems"],
     }
 
 
@@ -103,6 +109,10 @@ def affinity_of_unit_pinned_by_hand() -> list[int]:
     return sorted(os.sched_getaffinity(int(properties("by-hand", "MainPID")["MainPID"])))
 
 
+def read_evicted_states() -> list[str]:
+    return sh("systemctl", "is-active", *EVICTED)["said"].split()
+
+
 def allow_for_emulation() -> None:
     """Prepare the next installation of the package for slow CPUs."""
     if (JOB / "bytecode.tar").exists():  # the real program takes minutes here; tests/systemd runs it
@@ -111,19 +121,18 @@ def allow_for_emulation() -> None:
     (UNITS / "pinfold.service.d/emulated.conf").write_text("[Service]\nTimeoutStartSec=600\nTimeoutStopSec=5\n")
 
 
-@exhaustive("vm:isolcpus")
 def package_before() -> Any:
     Path("/etc/apt/apt.conf.d/yes").write_text('APT::Get::Assume-Yes "true";\n')
     for name, text in SERVICES.items():
         (UNITS / name).parent.mkdir(exist_ok=True)
         (UNITS / name).write_text(text)
-    sh("systemctl", "start", "db", "orphan", "other", "by-hand")
+    sh("systemctl", "start", "db", "orphan", "other", "by-hand", *EVICTED)
     FILES.update(list_files())
     allow_for_emulation()
+    run_block(guide_blocks("queues")[0].replace("$PWD/", "").replace("try/", "/etc/pinfold/"))
     return {**describe_units(), "host": host_settings()}
 
 
-@exhaustive("vm:isolcpus")
 def package_install() -> Any:
     Path("/root/pinfold_first.deb").symlink_to(next(JOB.glob("pinfold_*.deb")))
     ran = [run_block(each, seconds=900) for each in guide_blocks("2. Install the package")]
@@ -131,7 +140,6 @@ def package_install() -> Any:
     return seen | properties("pinfold", "ActiveState", "UnitFileState")
 
 
-@exhaustive("vm:isolcpus")
 def package_pin() -> Any:
     """Make every kind of change that a removal must undo."""
     CONFIG.write_text(CONFIG.read_text().replace("#hostIsolation", "hostIsolation"))
@@ -141,9 +149,11 @@ def package_pin() -> Any:
         "pinfold pin db --cpu 1 --memory 128Mi",
         "pinfold pin orphan --cpu 500m --memory 64Mi",
         "pinfold pin --container box --cpu 1 --memory 64Mi",
+        "tar -xf /job/0.4.0.tar",
+        f"{PINFOLD_0_4_0} pin indexer --cpu 1 --memory 64Mi --queue research --preemptible",
         "pinfold host-services --apply",
         "systemctl daemon-reload",
-        "systemctl restart db orphan batch",
+        "systemctl restart db orphan batch indexer",
         f"systemd-run --unit=box --slice=pinfold-pin.box.slice {SLEEP}",
     )
     ran = [run_block(command) for command in commands]
@@ -155,7 +165,6 @@ def package_pin() -> Any:
     return {"ran": ran, **agent()}
 
 
-@exhaustive("vm:isolcpus")
 def package_upgrade() -> Any:
     Path("/root/pinfold_first.deb").unlink()
     Path("/root/pinfold_newer.deb").symlink_to(JOB / "newer.deb")
@@ -164,7 +173,18 @@ def package_upgrade() -> Any:
     return {"ran": ran, **agent(), "version": sh("dpkg-query", "-Wf", "${Version}", "pinfold")["said"]}
 
 
-@exhaustive("vm:isolcpus")
+def package_evict() -> Any:
+    """Request two CPUs, which are free only without the service that 0.4.0 has pinned."""
+    metadata = {"name": "urgent", "labels": {"kai.scheduler/queue": "prod"}}
+    container = {"name": "main", "image": "none", "resources": {"limits": {"cpu": "2", "memory": "64Mi"}}}
+    urgent = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"containers": [container]}}
+    Path("/etc/pinfold/urgent.json").write_text(json.dumps(urgent))
+    Path("/etc/pinfold/urgent.json").rename("/etc/pinfold/manifests/urgent.json")
+    until(lambda: pod("urgent"), "the reclaim")
+    codes = [sh("systemctl", "start", name)["code"] for name in EVICTED]
+    return {"codes": codes, "states": read_evicted_states(), **properties("indexer", "AssertResult")}
+
+
 def package_remove() -> Any:
     # systemd would thaw or continue a suspended agent. With this signal, the agent does not stop until it is killed.
     (UNITS / "pinfold.service.d/hung.conf").write_text("[Service]\nKillSignal=SIGCONT\n")
@@ -175,10 +195,12 @@ def package_remove() -> Any:
     Path("/etc/pinfold/manifests/pin-orphan.yaml").unlink()
     ran = [run_block(guide_blocks("Remove the Debian package")[0])]
     left = sorted(os.path.relpath(path, "/etc/pinfold") for path in Path("/etc/pinfold").rglob("*"))
-    return {"ran": ran, "workloads": workloads(), "host": host_settings(), "pinfold": left}
+    seen = {"ran": ran, "workloads": workloads(), "host": host_settings(), "pinfold": left}
+    seen["evicted"] = read_evicted_states()
+    ran += [sh("systemctl", "daemon-reload"), sh("systemctl", "restart", *EVICTED)]
+    return seen | {"restarted": read_evicted_states(), **properties("indexer", "DropInPaths", "Slice")}
 
 
-@exhaustive("vm:isolcpus")
 def package_purge() -> Any:
     ran = [run_block(guide_blocks("Remove the Debian package")[1])]
     by_hand = affinity_of_unit_pinned_by_hand()
@@ -190,4 +212,4 @@ def package_purge() -> Any:
     return seen
 
 
-STEPS = (package_before, package_install, package_pin, package_upgrade, package_remove, package_purge)
+STEPS = (package_before, package_install, package_pin, package_upgrade, package_evict, package_remove, package_purge)

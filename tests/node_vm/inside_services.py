@@ -17,7 +17,6 @@ from tests.node_vm.guest import (
     JOB,
     QUIET_GO,
     TIMEOUT_SECONDS,
-    exhaustive,
     guide_blocks,
     install_unit,
     properties,
@@ -282,7 +281,6 @@ def resize() -> Any:
     return guide("2. Resize the service") | {"redis": service(REDIS), "limits": limits(slice_of("redis_server"))}
 
 
-@exhaustive("vm:services")
 def rejections() -> Any:
     before = files()
     ran = {
@@ -329,7 +327,6 @@ def shrink_while_stopped() -> Any:
     return ran | {"left": left, "pods": pods()}
 
 
-@exhaustive("vm:services")
 def socket_per_connection() -> Any:
     sh("systemctl", "start", "echo.socket")
     hints = {name: pinfold("pin", name, "--cpu=1", "--memory=64Mi")["hint"] for name in ("echo.socket", "echo@main")}
@@ -485,7 +482,6 @@ def unpin() -> Any:
     return ran | {"redis": service(REDIS), "files": files()}
 
 
-@exhaustive("vm:services")
 def release_without_agent() -> Any:
     """Pin Redis again, restart it while the agent is stopped, and release the node."""
     sh("pinfold", "pin", REDIS, "--cpu", "2", "--memory", "256Mi")
@@ -504,7 +500,6 @@ def command() -> Any:
     }
 
 
-@exhaustive("vm:services")
 def supervised_command() -> Any:
     """Stop one unit that runs `pinfold exec`, and kill every process of another."""
     script = "setsid sleep {0} & sleep {0}; true"

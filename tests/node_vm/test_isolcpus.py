@@ -15,12 +15,13 @@ import pytest
 
 from release.deb import make
 from tests.node_vm.scenario import Seen, run_scenario, step
+from tests.release.earlier import extract_release
 from tests.systemd.cache import PYTHON, run
-from tests.systemd.document import select
+from tests.systemd.document import GUIDES, sections, select
 from tests.twin import host
 from tests.twin.compare import unexplained
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.long, pytest.mark.exhaustive("vm:isolcpus"), pytest.mark.timeout(1800)]
 
 
 @pytest.fixture(scope="module")
@@ -31,13 +32,14 @@ def package(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Path
 @pytest.fixture(scope="module")
 def everything(pinfold_job: Path, package: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
     directory = tmp_path_factory.mktemp("isolcpus")
-    files = repack(package, directory)
+    files = [*repack(package, directory), pack_release("0.4.0", directory)]
     guides = select(
         {
             "install.md": ("2. Install the package",),
             "upgrade.md": ("Upgrade the Debian package", "Remove the Debian package"),
         }
     )
+    guides["queues"] = sections(GUIDES / "teams.md")["1. Define the queues"]
     return run_scenario("inside_isolcpus", pinfold_job, directory, files, boots=["isolcpus=4-7"], guides=guides)
 
 
@@ -65,6 +67,16 @@ def repack(package: Path, directory: Path) -> list[Path]:
         for cache in tree.rglob("__pycache__"):
             archive.add(cache, cache.relative_to(tree))
     return [first, newer, bytecode]
+
+
+def pack_release(version: str, directory: Path) -> Path:
+    """Return an archive with the code of an earlier release, and its bytecode."""
+    tree = extract_release(version, directory / version, "agent", "pinfold")
+    assert compileall.compile_dir(tree, quiet=1)
+    path = directory / f"{version}.tar"
+    with tarfile.open(path, "w") as archive:
+        archive.add(tree, version)
+    return path
 
 
 def failures(seen: Seen) -> list[Seen]:
@@ -108,14 +120,12 @@ def test_ordinary_services_differ_only_as_the_manual_states(everything: Seen, ev
     assert failures(seen) == []
 
 
-@pytest.mark.exhaustive("vm:isolcpus")
 def test_apt_install_leaves_an_enabled_and_ready_agent(everything: Seen) -> None:
     seen = step(everything, "package_install")
     assert failures(seen) == []
     assert (seen["ActiveState"], seen["UnitFileState"], seen["ready"]) == ("active", "enabled", True)
 
 
-@pytest.mark.exhaustive("vm:isolcpus")
 def test_packaged_agent_pins_services_and_isolates_the_host(everything: Seen) -> None:
     seen = step(everything, "package_pin")
     assert failures(seen) == []
@@ -125,17 +135,24 @@ def test_packaged_agent_pins_services_and_isolates_the_host(everything: Seen) ->
     assert seen["host"] != step(everything, "package_before")["host"]
 
 
-@pytest.mark.exhaustive("vm:isolcpus")
 def test_apt_upgrade_restarts_only_the_agent_and_moves_nothing(everything: Seen) -> None:
     before, seen = step(everything, "package_pin"), step(everything, "package_upgrade")
     assert failures(seen) == []
     assert seen["version"].endswith(".1")
     assert (seen["ActiveState"], seen["MainPID"] != before["MainPID"]) == ("active", True)
-    for kept in ("workloads", "host", "pods", "files"):
+    for kept in ("workloads", "host", "pods"):
         assert seen[kept] == before[kept]
+    changed = {path for path, _ in seen["files"].items() ^ before["files"].items()}
+    assert changed == {"/etc/systemd/system/indexer.service.d/zz-pinfold.conf"}
 
 
-@pytest.mark.exhaustive("vm:isolcpus")
+def test_service_that_0_4_0_has_pinned_cannot_start_while_it_is_evicted_after_the_upgrade(everything: Seen) -> None:
+    outdated = "indexer.service could start while it is evicted"
+    assert outdated in "\n".join(step(everything, "package_pin")["problems"])
+    assert outdated not in "\n".join(step(everything, "package_upgrade")["problems"])
+    assert step(everything, "package_evict") == {"codes": [1, 1], "states": ["inactive"] * 2, "AssertResult": "no"}
+
+
 def test_apt_remove_unpins_everything_and_stops_no_process(everything: Seen) -> None:
     """The agent hangs, its configuration is invalid, its state is damaged, and one pin has lost its manifest."""
     before, seen = step(everything, "package_pin")["workloads"], step(everything, "package_remove")
@@ -147,11 +164,20 @@ def test_apt_remove_unpins_everything_and_stops_no_process(everything: Seen) -> 
         name: {"pid": each["pid"], **unlimited, **own_limit.get(name, {})} for name, each in before.items()
     }
     assert seen["host"] == step(everything, "package_before")["host"]
-    assert seen["pinfold"] == ["config.d", "config.yaml", "manifests", "manifests/batch.json"]
+    assert seen["pinfold"] == [
+        *("config.d", "config.d/queues.yaml", "config.yaml"),
+        *("manifests", "manifests/batch.json", "manifests/urgent.json", "teams.yaml"),
+    ]
     assert "batch.service uses `pinfold exec`" in seen["ran"][0]["said"]
 
 
-@pytest.mark.exhaustive("vm:isolcpus")
+def test_apt_remove_starts_an_evicted_service_and_its_dependents_and_leaves_no_hold(everything: Seen) -> None:
+    seen = step(everything, "package_remove")
+    assert "start the units that an eviction has stopped: indexer.service, search.service" in seen["ran"][0]["said"]
+    assert seen["evicted"] == seen["restarted"] == ["active", "active"]
+    assert (seen["DropInPaths"], seen["Slice"]) == ("", "system.slice")  # only a drop-in could hold it at a boot
+
+
 def test_apt_purge_leaves_files_and_units_as_before(everything: Seen) -> None:
     before, seen = step(everything, "package_before"), step(everything, "package_purge")
     assert failures(seen) == []
@@ -167,7 +193,6 @@ def test_apt_purge_leaves_files_and_units_as_before(everything: Seen) -> None:
     }
 
 
-@pytest.mark.exhaustive("vm:isolcpus")
 @pytest.mark.parametrize("name", ["package_install", "package_purge"])
 def test_running_unit_keeps_its_affinity_when_the_cpuset_controller_changes(everything: Seen, name: str) -> None:
     assert step(everything, name)["by hand"] == [0]
@@ -193,7 +218,6 @@ def test_slice_cpu_weight_is_proportional_to_allocatable_cpus(everything: Seen) 
     assert step(everything, "daemon_reload") == {"weight": 196, "CPUWeight": "196"}
 
 
-@pytest.mark.exhaustive("vm:isolcpus")
 def test_uninstall_unpins_the_containers_of_the_kubelet_and_of_exec(everything: Seen) -> None:
     seen = step(everything, "uninstall")
     assert (seen["code"], seen["state"]) == (0, False), seen["said"]

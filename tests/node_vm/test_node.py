@@ -11,18 +11,16 @@ from pathlib import Path
 import pytest
 
 from agent.model.cpuset import CPUSet
-from tests import rotation
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.document import bash_blocks
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]  # not `real`: .ci/run has a step of its own for it
+pytestmark = [pytest.mark.long, pytest.mark.exhaustive("vm:node"), pytest.mark.timeout(3600)]
 
 
 @pytest.fixture(scope="module")
-def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Seen:
+def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
     guides = {"host services": bash_blocks("host-isolation.md", "Confine services to the reserved CPUs")}
-    boots = ("", "") if rotation.is_selected(pytestconfig, "vm:node") else ("",)
-    return run_scenario("inside", pinfold_job, tmp_path_factory.mktemp("node"), boots=boots, guides=guides)
+    return run_scenario("inside", pinfold_job, tmp_path_factory.mktemp("node"), guides=guides)
 
 
 def cpus(text: str) -> CPUSet:
@@ -116,13 +114,11 @@ def test_exec_processes_and_allocations_survive_an_agent_restart(everything: See
     assert seen["repairs"] == []
 
 
-@pytest.mark.exhaustive("vm:node")
 def test_reload_succeeds_and_the_unit_stays_active(everything: Seen) -> None:
     seen = step(everything, "reload")
     assert (seen["code"], seen["ActiveState"]) == (0, "active")
 
 
-@pytest.mark.exhaustive("vm:node")
 def test_host_services_are_confined_to_reserved_cpus_and_restored(everything: Seen) -> None:
     seen = step(everything, "host_services")
     assert [each for each in seen["ran"] if each["code"] != 0] == []
@@ -148,7 +144,6 @@ def test_offline_cpu_is_removed_from_shared_container_affinity(everything: Seen)
     assert cpus(seen["during"]) == cpus(seen["before"]) - cpus(seen["cpu"])
 
 
-@pytest.mark.exhaustive("vm:node")
 @pytest.mark.parametrize("name", ["killed", "watchdog"])
 def test_agent_restarts_without_moving_containers(everything: Seen, name: str) -> None:
     seen = step(everything, name)
@@ -157,7 +152,6 @@ def test_agent_restarts_without_moving_containers(everything: Seen, name: str) -
     assert (seen["ActiveState"], int(seen["NRestarts"]) > 0) == ("active", True)
 
 
-@pytest.mark.exhaustive("vm:node")
 def test_pins_kubelet_containers_under_the_systemd_cgroup_driver(everything: Seen) -> None:
     seen = step(everything, "beside")
     assert seen["code"] == 0
@@ -173,7 +167,6 @@ def test_pins_kubelet_containers_under_the_systemd_cgroup_driver(everything: See
     assert seen["problems"] == []
 
 
-@pytest.mark.exhaustive("vm:node")
 def test_a_reboot_keeps_the_state(everything: Seen) -> None:
     before, after = step(everything, "before_reboot"), step(everything, "after_reboot")
     held = [[(pod["uid"], pod["name"], pod["containers"]) for pod in each["pods"]] for each in (before, after)]

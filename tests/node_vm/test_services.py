@@ -13,7 +13,7 @@ from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.cache import REPOSITORY
 from tests.systemd.document import sections
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.long, pytest.mark.exhaustive("vm:services"), pytest.mark.timeout(3600)]
 
 GUIDE = REPOSITORY / "docs/guides/standalone.md"
 CPUS = "Cpus_allowed_list"
@@ -117,7 +117,6 @@ def test_an_oom_kill_and_a_failed_unit_are_shown_until_they_are_fixed(everything
     assert (seen["restart"]["code"], seen["later"]) == (0, [])
 
 
-@pytest.mark.exhaustive("vm:services")
 def test_a_rejected_request_changes_nothing(everything: Seen) -> None:
     seen = step(everything, "rejections")
     assert {name: ran["code"] for name, ran in seen["ran"].items()} == {"unknown": 2, "affinity": 2, "too large": 1}
@@ -146,7 +145,6 @@ def test_status_reports_service_affinity_narrower_than_the_allocation(everything
     assert setting in pod["enforcementReason"]
 
 
-@pytest.mark.exhaustive("vm:services")
 def test_all_instances_of_a_socket_with_accept_share_one_pin(everything: Seen) -> None:
     seen = step(everything, "socket_per_connection")
     assert all("echo@.service" in hint for hint in seen["hints"].values()), seen["hints"]
@@ -255,7 +253,6 @@ def test_release_command_resets_the_persisted_cpusets(everything: Seen) -> None:
     assert seen["redis"][CPUS] == "1-3"
 
 
-@pytest.mark.exhaustive("vm:services")
 def test_service_cpus_can_be_released_while_the_agent_is_stopped(everything: Seen) -> None:
     seen = step(everything, "release_without_agent")
     assert (seen["code"], seen["before"][CPUS]) == (0, seen["allocated"]), seen["said"]
@@ -274,7 +271,6 @@ def test_unpinning_leaves_no_file_behind(everything: Seen) -> None:
     assert (seen["files"], seen["redis"]["cgroup"]) == ({}, "0::/system.slice/redis-server.service")
 
 
-@pytest.mark.exhaustive("vm:services")
 def test_exec_command_terminates_with_its_unit(everything: Seen) -> None:
     seen = step(everything, "supervised_command")
     assert (seen["stopped"], len(seen["other"]), seen["killed"]) == ([], 2, [])

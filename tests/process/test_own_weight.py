@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from agent.policy.cgroups.settings import shares_of, weight_of
-from agent.process.own_weight import raise_own_cpu_weight
+from agent.process.own_weight import raise_own_cpu_weight, share_cpu_weight
 
 UID = "0a1b-2c3d"
 V1, V2 = ("cpu.shares", 2, shares_of(1000)), ("cpu.weight", 1, weight_of(shares_of(1000)))
@@ -50,3 +50,14 @@ def test_entry_point_raises_the_weight_before_it_imports_the_commands():
     )
     found = subprocess.check_output([sys.executable, "-c", code], text=True)
     assert found == "['agent', 'agent.__main__', 'agent.process', 'agent.process.own_weight']\n"
+
+
+def test_pods_of_the_device_plugin_get_the_weight_while_they_are_connected(tmp_path, monkeypatch):
+    weight = tmp_path / "kubepods/burstable/podplugin/cpu.weight"
+    weight.parent.mkdir(parents=True)
+    monkeypatch.setenv("PINFOLD_POD_UID", UID)
+    for pod_uids, expected in (({"plugin"}, "39\n"), (set(), "1\n")):
+        share_cpu_weight(frozenset(pod_uids), str(tmp_path))
+        weight.write_text("1\n")  # as after a reload of systemd
+        raise_own_cpu_weight(str(tmp_path))
+        assert weight.read_text() == expected

@@ -264,6 +264,7 @@ def test_client_gives_up_after_timeout(tmp_path: Path) -> None:
     assert refusal.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
+@pytest.mark.hypothesis
 @pytest.mark.parametrize("method", ["Status", "Explain"])
 def test_malformed_requests_do_not_stop_the_service(served: Served, method: str) -> None:
     with grpc.insecure_channel(f"unix:{served.socket}") as channel:

@@ -7,11 +7,34 @@ from functools import cache
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given, is_hypothesis_test, settings
 from hypothesis import strategies as st
+from hypothesis.internal import charmap
+from hypothesis.internal.conjecture import providers
 from hypothesis.internal.conjecture.engine import ConjectureRunner
+from hypothesis.internal.intervalsets import IntervalSet
 
 Property = Callable[[Any], None]
+ENCODABLE = {"ascii": ((0, 0x7F),), "utf-8": ((0, 0xD7FF), (0xE000, 0x10FFFF))}  # ranges of code points
+
+
+def is_property(item: pytest.Item) -> bool:
+    """Return whether a test draws its examples with Hypothesis. One that only calls such a function needs the mark."""
+    return bool(item.get_closest_marker("hypothesis")) or is_hypothesis_test(getattr(item, "obj", None))
+
+
+def skip_preparations(patch: pytest.MonkeyPatch) -> None:
+    """Save the seconds that Hypothesis spends in a new clone before its first example. It has no setting for this.
+
+    It would search all imported modules for constants to use as examples, and try to encode every code point.
+    """
+    no_constants, search_codec = providers.Constants(), charmap.intervals_from_codec
+
+    def look_up_codec(name: str) -> tuple[IntervalSet, IntervalSet]:
+        return (IntervalSet(ENCODABLE[name]), IntervalSet([])) if name in ENCODABLE else search_codec(name)
+
+    patch.setattr(providers, "_get_local_constants", lambda: no_constants)
+    patch.setattr(charmap, "intervals_from_codec", look_up_codec)
 
 
 def draw_independently(patch: pytest.MonkeyPatch) -> None:
@@ -44,6 +67,7 @@ def given_shared(strategy: st.SearchStrategy[Any]) -> Callable[[Property], Calla
         return examples
 
     def decorate(check: Property) -> Callable[[], None]:
+        @pytest.mark.hypothesis
         def test() -> None:
             for example in draw_examples():
                 check(example)

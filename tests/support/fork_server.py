@@ -7,6 +7,7 @@ with the exit status.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import gc
 import importlib
@@ -20,11 +21,22 @@ from pathlib import Path
 MAX_REQUEST_BYTES = 1 << 20
 PRELOADED = (
     "agent.cli",
+    "agent.commands.demo",
+    "agent.commands.gather",
+    "agent.commands.replay",
     "agent.commands.run",
     "agent.commands.queues_serve",
     "agent.commands.scheduler_extender",
     "agent.daemon.run",
+    "agent.kube.placements",
+    "agent.kube.reports",
+    "agent.kube.sources.apiserver",
+    "agent.kube.sources.kubelet",
+    "agent.kube.startup_taint",
+    "agent.kube.topology_object",
     "agent.serve.node_service",
+    "agent.serve.podresources_upstream",
+    "encodings.idna",
 )
 
 
@@ -70,7 +82,17 @@ def _reap_supervisors() -> None:
             pass
 
 
+def _exit_without_freeing(status: list[int]) -> None:
+    """Exit with this status, if there is one. To free its modules, a forked process would copy most of their memory."""
+    if status:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(status[0])
+
+
 def main() -> None:
+    status: list[int] = []
+    atexit.register(_exit_without_freeing, status)  # runs after the threads have ended, and after pinfold's handlers
     gc.disable()
     for name in PRELOADED:
         importlib.import_module(name)
@@ -80,7 +102,12 @@ def main() -> None:
     arguments = serve()
     if arguments is not None:
         sys.argv[1:] = arguments
-        runpy.run_module("agent", run_name="__main__", alter_sys=True)
+        try:
+            runpy.run_module("agent", run_name="__main__", alter_sys=True)
+        except SystemExit as ending:
+            if isinstance(ending.code, int):
+                status.append(ending.code)
+            raise
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, TypeAlias
 
@@ -80,12 +80,15 @@ class ForkServer:
     """The connection to a fork server, which starts at the first request. Restarts alternate between two servers.
 
     enabled: whether the current test may use it. `tests/conftest.py` sets this.
+    lender: the socket of another process's `lend`, whose servers to use instead of starting two more.
     """
 
     def __init__(self) -> None:
         self.enabled = False
+        self.lender: str | None = None
         self._environment = dict(os.environ)
-        self._running: dict[int, tuple[subprocess.Popen[bytes], socket.socket]] = {}
+        self._connections: dict[int, socket.socket] = {}
+        self._processes: list[subprocess.Popen[bytes]] = []
         self._lock = threading.Lock()
 
     def can_fork(self, command: Sequence[str], environment: Mapping[str, str]) -> bool:
@@ -108,28 +111,68 @@ class ForkServer:
             os.close(writer)
         return ForkedProcess(command, os.fdopen(reader, "rb", buffering=0))
 
+    @contextlib.contextmanager
+    def lend(self, path: Path) -> Iterator[None]:
+        """Listen on a socket, and pass the connection to a server to each process that sends that server's number."""
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(str(path))
+            path.chmod(0o600)
+            listener.listen()
+            thread = threading.Thread(target=self._pass_connections, args=(listener,), daemon=True)
+            thread.start()
+            try:
+                yield
+            finally:
+                listener.shutdown(socket.SHUT_RDWR)
+                thread.join()
+
     def close(self) -> None:
-        while self._running:
-            _, (process, connection) = self._running.popitem()
-            connection.close()
-            with process:  # closes its pipes and waits
+        """Close the connections, and wait for the servers. They exit when the last borrower has closed its copy too."""
+        while self._connections:
+            self._connections.popitem()[1].close()
+        while self._processes:
+            with self._processes.pop():  # closes its pipes and waits
                 pass
+
+    def _pass_connections(self, listener: socket.socket) -> None:
+        while True:
+            try:
+                borrower, _ = listener.accept()
+            except OSError:  # `lend` has ended
+                return
+            with borrower, contextlib.suppress(ConnectionError):
+                if number := borrower.recv(1):
+                    socket.send_fds(borrower, [number], [self._connect(int(number)).fileno()])
 
     def _connect(self, server: int) -> socket.socket:
         with self._lock:
-            if server not in self._running:
-                ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-                with theirs:
-                    # Pipes, because `sys.stdout` and `sys.stderr` remember whether their first file was seekable.
-                    process = subprocess.Popen(
-                        [sys.executable, "-m", "tests.support.fork_server"],
-                        stdin=theirs,
-                        stdout=subprocess.PIPE,
-                        stderr=subprocess.PIPE,
-                        env=self._environment,
-                    )
-                self._running[server] = (process, ours)
-            return self._running[server][1]
+            if server not in self._connections:
+                self._connections[server] = _borrow(self.lender, server) if self.lender else self._start()
+            return self._connections[server]
+
+    def _start(self) -> socket.socket:
+        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with theirs:
+            # Pipes, because `sys.stdout` and `sys.stderr` remember whether their first file was seekable.
+            process = subprocess.Popen(
+                [sys.executable, "-m", "tests.support.fork_server"],
+                stdin=theirs,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                cwd=_CHECKOUT,
+                env=self._environment,
+            )
+        self._processes.append(process)
+        return ours
+
+
+def _borrow(path: str, server: int) -> socket.socket:
+    with socket.socket(socket.AF_UNIX) as lender:
+        lender.connect(path)
+        lender.sendall(b"%d" % server)
+        _, (descriptor,), _, _ = socket.recv_fds(lender, 1, 1)
+    os.set_inheritable(descriptor, False)
+    return socket.socket(fileno=descriptor)
 
 
 def _startup_variables(environment: Mapping[str, str]) -> dict[str, str]:

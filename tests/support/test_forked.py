@@ -3,12 +3,13 @@
 import os
 import signal
 import subprocess
+from contextlib import closing
 
 import psutil
 import pytest
 
 from tests.support.agents import running
-from tests.support.forked import PINFOLD, SERVER, ForkedProcess, run_pinfold
+from tests.support.forked import PINFOLD, SERVER, ForkedProcess, ForkServer, run_pinfold
 
 
 @pytest.fixture(autouse=True)
@@ -35,6 +36,19 @@ def test_forked_agent_reports_its_signal_and_restarts_from_another_interpreter(t
         assert not psutil.pid_exists(agent.process.pid)
         agent.start(wait=False)
         assert psutil.Process(agent.process.pid).parent().ppid() != server
+
+
+def test_borrower_forks_from_the_server_of_the_lender(tmp_path, monkeypatch):
+    def find_server():
+        with running(tmp_path) as agent:
+            return psutil.Process(agent.process.pid).parent().ppid()
+
+    own, borrower = find_server(), ForkServer()
+    borrower.enabled = True
+    borrower.lender = str(tmp_path / "lender")
+    with SERVER.lend(tmp_path / "lender"), closing(borrower):
+        monkeypatch.setattr("tests.support.forked.SERVER", borrower)
+        assert find_server() == own
 
 
 def test_command_is_not_forked_with_other_startup_variables_or_another_directory(monkeypatch, tmp_path):

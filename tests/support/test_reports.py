@@ -1,8 +1,13 @@
-"""`BriefReports` hides no outcome."""
+"""`BriefReports` hides no outcome, and `BatchedReader` loses no byte."""
 
+import io
 import os
+import random
 import subprocess
 import sys
+from functools import partial
+
+from tests.support.reports import BatchedReader
 
 CONFTEST = """
 from tests.support.reports import BriefReports
@@ -38,3 +43,9 @@ def test_failures_errors_and_skips_are_reported(tmp_path, request):
     )
     assert done.returncode == 1
     assert "1 failed, 1 passed, 1 skipped, 2 errors" in done.stdout
+
+
+def test_batches_contain_the_whole_stream():
+    data = random.Random(0).randbytes(200_000)
+    reader = BatchedReader(io.BufferedReader(io.BytesIO(data)))
+    assert b"".join(iter(partial(reader.read, 999), b"")) == data

@@ -25,6 +25,7 @@ from typing import Any
 from waiting import wait_until  # tests/support/waiting.py, copied next to this script
 
 UNIT = "pinfold.service"
+PLUGIN_UNIT = "pinfold-device-plugin.service"
 OVERRIDE = Path("/run/systemd/system/pinfold.service.d/test.conf")
 SOCKET = Path("/run/pinfold/pod-resources/kubelet.sock")
 STATE = Path("/var/lib/pinfold/pinfold_state")
@@ -240,7 +241,7 @@ class Steps:
         return {"ran": ran, "plugin": isolated.stdout, "modules": len(modules), "uncompiled": uncompiled}
 
     def verify(self) -> Seen:
-        done = run("systemd-analyze", "verify", "--man=no", UNIT)
+        done = run("systemd-analyze", "verify", "--man=no", UNIT, PLUGIN_UNIT)
         return {"code": done.returncode, "said": done.stdout}
 
     def start(self) -> Seen:
@@ -291,6 +292,22 @@ class Steps:
     def first_pod(self) -> Seen:
         ran = follow(self.sections, "Write a pod manifest", lambda: until("the pod", lambda: "web" in pods()))
         return {"ran": ran, "pods": pods()}
+
+    def device_plugin(self) -> Seen:
+        """Start the plugin's unit, and leave it running for the purge."""
+
+        def plugin_pid() -> str:
+            return run("systemctl", "show", "--value", "--property=MainPID", PLUGIN_UNIT).stdout.strip()
+
+        seen: Seen = {"ran": follow(self.sections, "Under systemd"), "first": plugin_pid()}
+        run("systemctl", "restart", UNIT)
+        seen["after the agent's restart"] = plugin_pid()
+        Path("/var/lib/kubelet/device-plugins/pinfold/tokens").write_bytes(b"\n\x05\n\x030-0")
+        os.kill(int(seen["first"]), signal.SIGKILL)
+        seen["advertised"] = run("/usr/lib/pinfold/bin/python3", "/job/device_plugin.py").stdout
+        seen["after a kill"] = plugin_pid()
+        facts = dict(line.split(":", 1) for line in Path(f"/proc/{plugin_pid()}/status").read_text().splitlines())
+        return {**seen, "capabilities": int(facts["CapEff"], 16), "kibibytes": int(facts["VmHWM"].split()[0])}
 
     def exec(self) -> Seen:
         return {"ran": follow(self.sections, "Run a command in a pod")}
@@ -458,6 +475,7 @@ ORDER = (
     *("earlier_release", "takeover", "remove"),
     *("program", "verify", "start", "readiness", "security", "sandbox", "first_pod"),
     *(
+        "device_plugin",
         "exec",
         "units",
         "client",

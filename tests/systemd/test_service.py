@@ -56,6 +56,7 @@ OPEN = {
 
 # The sections that `inside.py` runs, by guide. The other sections of the standalone guide need cgroup v2.
 HEADINGS = {
+    "devices.md": ("Under systemd",),
     "install.md": ("2. Install the package", "3. Check the agent", "Change the configuration"),
     "monitoring.md": ("Grant access to a host user",),
     "standalone.md": ("Write a pod manifest", "Run a command in a pod"),
@@ -75,7 +76,7 @@ def everything(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
     earlier = extract_release(OLD_VERSION, directory / "source", ":!tests", ":!fixtures")
     build_wheel(dist, earlier)
     shutil.copy(package, dist)
-    for name in ("inside.py", "units.py", "../support/waiting.py"):
+    for name in ("inside.py", "units.py", "device_plugin.py", "../support/waiting.py"):
         shutil.copy(Path(__file__).parent / name, job)
     group = f"pinfold-systemd-{os.getpid()}"
     told = {"parent": group, "sections": select(HEADINGS)}
@@ -107,7 +108,7 @@ def step(everything: Seen, name: str) -> Seen:
 
 @pytest.mark.parametrize(
     "name",
-    ["takeover", "remove", "program", "start", "first_pod", "exec", "client", "reload", "purge"],
+    ["takeover", "remove", "program", "start", "first_pod", "exec", "client", "reload", "device_plugin", "purge"],
 )
 def test_guide_commands_succeed(everything: Seen, name: str) -> None:
     ran = step(everything, name)["ran"]
@@ -131,6 +132,13 @@ def test_commands_print_what_the_guides_show(everything: Seen) -> None:
 def test_systemd_analyze_verify_passes(everything: Seen) -> None:
     assert step(everything, "verify")["said"] == ""
     assert step(everything, "verify")["code"] == 0
+
+
+def test_device_plugin_starts_before_any_kubelet_and_outlives_the_agent(everything: Seen) -> None:
+    seen = step(everything, "device_plugin")
+    assert seen["first"] == seen["after the agent's restart"] != seen["after a kill"]
+    assert json.loads(seen["advertised"]) == {"devices": ["0-0"], "allocated": 1}
+    assert (seen["capabilities"], seen["kibibytes"] <= 45 * 1024) == (0, True)
 
 
 def test_systemd_security_exposure_score_is_below_the_limit(everything: Seen) -> None:

@@ -19,6 +19,7 @@ from agent.config.kubelet.start import KubeletCommandLine
 from agent.config.kubelet.units import path_exists
 from agent.config.yaml_file import ConfigError, read_yaml
 from agent.errors import AgentError
+from agent.file_types import is_dir
 from agent.model.cpuset import CPUSet
 from agent.model.quantity import Quantity
 
@@ -201,7 +202,7 @@ def _find_drop_ins(directory: Path, source_paths: Mapping[str, Path] | None = No
     except OSError as error:
         raise ConfigError(f"{directory}: {error.strerror}", hint="check the path and its permissions") from error
     for name, entry in sorted(entries.items()):
-        if entry.is_dir() and not entry.is_symlink():
+        if is_dir(entry) and not entry.is_symlink():
             yield from _find_drop_ins(entry)
         elif name.endswith(".conf"):
             yield entry

@@ -294,7 +294,7 @@ def _to_desired_pod(node_pod: NodePod, source: str) -> DesiredPod:
         unconfirmed=node_pod.unconfirmed,
         restartable=node_pod.restartable,
         running_containers=tuple(ContainerCgroup(node_pod.pod.uid, *each) for each in node_pod.running_containers),
-        has_claims=node_pod.has_claims,
+        claims=node_pod.claims,
         is_finishing=node_pod.is_finishing,
     )
 

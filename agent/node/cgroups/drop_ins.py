@@ -14,6 +14,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from agent.file_types import exists
 from agent.node.cgroups.errors import CgroupError
 from agent.node.state.files import FileOps, replace_file
 
@@ -45,7 +46,7 @@ class DropIns:
 
         assignments: the lines of each setting, by its name.
         """
-        if not (self._directory / unit).exists():
+        if not exists(self._directory / unit):
             return
         self._units.add(unit)
         directory = self._directory / f"{unit}.d"
@@ -56,7 +57,7 @@ class DropIns:
                     FileOps(), directory / f"50-{name}.conf", f"{_HEADER}{lines}\n".encode(), 0o644, sync=False
                 )
         except OSError as error:
-            if (self._directory / unit).exists():
+            if exists(self._directory / unit):
                 raise DropInError(directory, f"cannot write a drop-in: {error.strerror}") from error
 
     def remove_orphans(self, running: Collection[str]) -> None:
@@ -68,7 +69,7 @@ class DropIns:
             self._is_listed = True
             self._units.update(each.name.removesuffix(".d") for each in self._directory.glob("*.scope.d"))
         for unit in self._units.difference(running):
-            if (self._directory / unit).exists():
+            if exists(self._directory / unit):
                 continue
             self._units.remove(unit)
             for path in (self._directory / f"{unit}.d" / name for name in _OWN_FILES):

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from agent.file_types import is_symlink
 from agent.node.cgroups.systemd import (
     NoSuchUnitError,
     SystemdBus,
@@ -135,7 +136,7 @@ def _is_enabled(bus: SystemdBus, name: str, values: Mapping[str, Any]) -> bool:
 def _has_runtime_mask(bus: SystemdBus, name: str) -> bool:
     """Return whether `systemctl mask --runtime` was run. systemd itself ignores that for a unit file in /etc."""
     path = bus.root / _RUNTIME_UNITS / name
-    return path.is_symlink() and str(path.readlink()) == os.devnull
+    return is_symlink(path) and str(path.readlink()) == os.devnull
 
 
 def _find_accepting_socket(bus: SystemdBus, name: str) -> frozenset[str]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path, PurePosixPath
@@ -183,7 +183,9 @@ class WorkloadSlices:
 
         thorough: also ask systemd about the services whose slice has processes.
         """
-        health = self.health.updated([self._read_health(pod, thorough=thorough) for pod in pods], now_seconds)
+        with nullcontext() if self._bus is None else self._bus.reuse_connection():
+            readings = [self._read_health(pod, thorough=thorough) for pod in pods]
+        health = self.health.updated(readings, now_seconds)
         if health != self.health:
             self.health = health
 

@@ -1,25 +1,25 @@
 """A D-Bus client of systemd for unit properties, slices and scopes (org.freedesktop.systemd1(5)).
 
-Each call uses a new connection, because systemd sends signals to every client of its private socket and disconnects
-clients that do not read them. After a timeout, calls are suspended for a while so that they do not block the
-reconcile loop.
+No connection stays open while it is idle: systemd sends signals to every client of its private socket, and queues them for
+a client that does not read. A call therefore has its own connection, unless it is a query in `reuse_connection`. After a
+timeout, calls are suspended for a while so that they do not block the reconcile loop.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import socket
-import struct
+import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from jeepney import DBusAddress, HeaderFields, Message, MessageType, Parser, new_method_call
-from jeepney.auth import BEGIN, AuthenticationError, Authenticator
+from jeepney import DBusAddress, HeaderFields, Message, MessageType, new_method_call
+from jeepney.auth import AuthenticationError
 
+from agent.node.cgroups.dbus import Connection
 from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.preserve import preserve_oom_groups
 from agent.policy.cgroups.systemd_units import Property
@@ -31,11 +31,14 @@ TIMEOUT_SECONDS = 5.0
 BACKOFF_SECONDS = 30.0  # calls are suspended for this long after a connection error or timeout
 START_SECONDS = 10.0  # the timeout for a unit to start; systemd runs its queued jobs first
 _PAUSE_SECONDS = 0.005
-MAX_ANSWER = 1 << 20  # bytes read for one call, including interleaved signals
 
 _NAME, _PATH = "org.freedesktop.systemd1", "/org/freedesktop/systemd1"
 _MANAGER, _PROPERTIES = f"{_NAME}.Manager", "org.freedesktop.DBus.Properties"
 _TRANSIENT_SIGNATURE = "ssa(sv)a(sa(sv))"
+# The methods that may be sent twice, because they change nothing.
+_QUERIES = frozenset(
+    {"Get", "GetAll", "GetUnitFileState", "ListJobs", "ListUnitsByPatterns", "ListUnitFilesByPatterns"}
+)
 
 
 class SystemdError(CgroupError):
@@ -88,6 +91,18 @@ _KINDS: dict[str, type[SystemdError]] = {
 }
 
 
+class _Reuse(threading.local):
+    """A thread's block of `SystemdBus.reuse_connection`."""
+
+    pid: int | None = None  # of the process that has entered the block; a forked child must not use its connection
+    connection: Connection | None = None  # between two queries
+
+    def close_connection(self) -> None:
+        if self.connection is not None:
+            self.connection.close()
+            self.connection = None
+
+
 class SystemdBus:
     """A client of the systemd manager.
 
@@ -106,6 +121,21 @@ class SystemdBus:
         self._timeout = timeout_seconds
         self._clock = clock
         self._backoff: tuple[float, str] | None = None
+        self._reuse = _Reuse()
+
+    @contextmanager
+    def reuse_connection(self) -> Iterator[None]:
+        """Let this thread's consecutive queries share a connection until the block ends. The block must not wait."""
+        outer = self._reuse.pid
+        self._reuse.pid = os.getpid()
+        if outer != self._reuse.pid:
+            self._reuse.close_connection()  # inherited through a fork
+        try:
+            yield
+        finally:
+            self._reuse.pid = outer
+            if outer != os.getpid():
+                self._reuse.close_connection()
 
     def is_listening(self) -> bool:
         """Return whether systemd's private socket or the system bus socket exists."""
@@ -272,8 +302,9 @@ class SystemdBus:
                 subject, f"systemd call {member} skipped after a recent failure: {self._backoff[1]}"
             )
         address = DBusAddress(path, bus_name=_NAME, interface=interface)
+        message = new_method_call(address, member, signature, body)
         try:
-            reply = self._connect_and_call(new_method_call(address, member, signature, body), now + self._timeout)
+            reply = self._exchange(message, now + self._timeout, is_query=member in _QUERIES)
         except (OSError, AuthenticationError) as error:
             why = f"timed out after {self._timeout:g} s" if isinstance(error, TimeoutError) else str(error)
             self._backoff = self._clock() + BACKOFF_SECONDS, why
@@ -285,63 +316,31 @@ class SystemdBus:
             raise _KINDS.get(name, SystemdError)(subject, f"systemd rejected {member}: {text}")
         return reply.body
 
-    def _connect_and_call(self, message: Message, deadline: float) -> Message:
-        """Send one method call and return its reply. Raises OSError or AuthenticationError."""
+    def _exchange(self, message: Message, deadline: float, *, is_query: bool) -> Message:
+        """Send a method call and return its reply. Raises OSError or AuthenticationError."""
+        reuse = self._reuse
+        reply: Message | None = None
+        may_share = is_query and reuse.pid == os.getpid()
+        keeps_connection = False  # not after an error, which can leave a late reply or a part of a message
+        try:
+            if may_share and reuse.connection is not None:
+                with suppress(ConnectionError):  # systemd closes its connections when it re-executes
+                    reply = reuse.connection.call(message, deadline)
+            if reply is None:
+                reuse.close_connection()
+                reuse.connection = Connection(self._clock)
+                self._connect(reuse.connection, deadline)
+                reply = reuse.connection.call(message, deadline)
+            keeps_connection = may_share
+            return reply
+        finally:
+            if not keeps_connection:
+                reuse.close_connection()
+
+    def _connect(self, connection: Connection, deadline: float) -> None:
         private, bus = self._sockets
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as peer:
-            at_the_manager = private.is_socket() and os.access(private, os.W_OK)
-            self._set_socket_deadline(peer, deadline).connect(os.fspath(private if at_the_manager else bus))
-            parser = Parser()
-            parser.add_data(self._authenticate(peer, deadline))
-            if not at_the_manager:  # a D-Bus daemon requires Hello first
-                greeting = DBusAddress("/org/freedesktop/DBus", "org.freedesktop.DBus", "org.freedesktop.DBus")
-                self._send_and_receive(peer, parser, new_method_call(greeting, "Hello"), 1, deadline)
-            return self._send_and_receive(peer, parser, message, 2, deadline)
-
-    def _authenticate(self, connection: socket.socket, deadline: float) -> bytes:
-        """Authenticate to D-Bus, and return any bytes received after the handshake, such as systemd's first signals.
-
-        The BEGIN command is sent together with the AUTH command, as sd-bus does. If BEGIN were sent just before the first
-        message, systemd could read both at once and drop the message.
-        """
-        dialogue = Authenticator()
-        self._set_socket_deadline(connection, deadline).sendall(b"".join((dialogue.data_to_send() or b"", BEGIN)))
-        left = b""
-        while not dialogue.authenticated:
-            left += self._receive(connection, deadline)
-            while not dialogue.authenticated and b"\r\n" in left:
-                line, _, left = left.partition(b"\r\n")
-                dialogue.feed(line + b"\r\n")
-            if len(left) > MAX_ANSWER:
-                raise ConnectionError(f"no authentication reply in the first {len(left)} bytes")
-        return left
-
-    def _send_and_receive(
-        self, connection: socket.socket, parser: Parser, message: Message, serial: int, deadline: float
-    ) -> Message:
-        self._set_socket_deadline(connection, deadline).sendall(message.serialise(serial=serial))
-        read = 0
-        while read < MAX_ANSWER:
-            while (found := _parse_next_message(parser)) is not None:
-                if found.header.fields.get(HeaderFields.reply_serial) == serial:
-                    return found
-            data = self._receive(connection, deadline)
-            read += len(data)
-            parser.add_data(data)
-        raise ConnectionError(f"no reply in the first {MAX_ANSWER} bytes")
-
-    def _receive(self, connection: socket.socket, deadline: float) -> bytes:
-        data = self._set_socket_deadline(connection, deadline).recv(1 << 16)
-        if not data:
-            raise ConnectionResetError("the connection was closed")
-        return data
-
-    def _set_socket_deadline(self, connection: socket.socket, deadline: float) -> socket.socket:
-        left = deadline - self._clock()
-        if left <= 0:
-            raise TimeoutError
-        connection.settimeout(left)
-        return connection
+        at_the_manager = private.is_socket() and os.access(private, os.W_OK)
+        connection.connect(private if at_the_manager else bus, deadline, is_daemon=not at_the_manager)
 
 
 def wait_for_unit(is_started: Callable[[], object], unit: str) -> None:
@@ -356,12 +355,3 @@ def wait_for_unit(is_started: Callable[[], object], unit: str) -> None:
 def _encode_unit_path(unit: str) -> str:
     label = re.sub(r"^[0-9]|[^A-Za-z0-9]", lambda found: f"_{ord(found[0]):02x}", unit)  # sd_bus_path_encode(3)
     return f"{_PATH}/unit/{label}"
-
-
-def _parse_next_message(parser: Parser) -> Message | None:
-    """Return the next complete message, if any. Raises ConnectionError if the data is not valid D-Bus."""
-    try:
-        return parser.get_next_message()
-    # the errors that jeepney raises for invalid data
-    except (LookupError, ValueError, TypeError, struct.error) as error:
-        raise ConnectionError(f"invalid D-Bus reply: {error!r}") from error

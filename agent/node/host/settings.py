@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 
 from agent.errors import AgentError
+from agent.file_types import exists, is_dir
 from agent.model.cpuset import CPUListError, CPUSet
 from agent.model.plurals import format_cpus
 from agent.node.cgroups.files import MAX_DEPTH, CgroupFiles, KernelCgroupFiles
@@ -144,7 +145,7 @@ class HostSettings:
                 parents[name] = (known := parents[parent]) and self._add_nested_cgroup(reading, name, known.effective)
         for name in sorted({*saved_cgroups} - {each.key[1] for each in reading.settings}):
             key = IsolationTarget.SERVICES, name
-            if key not in reading.unreadable and (name not in parents or self._setting_path(key).exists()):
+            if key not in reading.unreadable and (name not in parents or exists(self._setting_path(key))):
                 self._add_setting(reading, key, exempt=True)
 
     def _add_nested_cgroup(self, reading: TargetSettings, name: str, inherited: CPUSet) -> AffinitySetting | None:
@@ -221,9 +222,9 @@ class HostSettings:
                 else self._read_irq_affinity(key, path)
             )
         except HostSettingError as error:
-            if not path.parent.is_dir():
+            if not is_dir(path.parent):
                 return None
-            if part is IsolationTarget.SERVICES and not path.exists():
+            if part is IsolationTarget.SERVICES and not exists(path):
                 raise NoCpusetError("the cpuset controller is not enabled") from error
             raise
 

@@ -125,7 +125,9 @@ class UnitReader:
 
     def _fetch(self, names: Sequence[str] | None, question: object) -> None:
         try:
-            settings = query_unit_settings(SystemdBus(self._root, self._call_seconds), names)
+            bus = SystemdBus(self._root, self._call_seconds)
+            with bus.reuse_connection():
+                settings = query_unit_settings(bus, names)
             self._answer = _Answer(question, time.monotonic() + _MAX_AGE_SECONDS, settings)
         except SystemdError as error:
             self._answer = _Answer(question, time.monotonic() + BACKOFF_SECONDS, self._answer.settings, error)

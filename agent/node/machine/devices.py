@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from agent.model.pod import DEVICE_NUMA_NODE
+from agent.model.resource_claims import ResourceSlice
 from agent.model.topology import Device
 from agent.node.machine.numa import NODE_DIR
 from agent.node.machine.sysfs import Sysfs, SysfsError
@@ -23,6 +24,8 @@ NET, BLOCK, PCI = "sys/class/net", "sys/class/block", "sys/bus/pci/devices"
 _DIRECTORIES = {"network": NET, "gpu": PCI, "nvme": BLOCK}
 _NVME_DRIVE = re.compile(r"nvme\d+n\d+")
 _SHORT_ADDRESS = re.compile(r"[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")  # as lspci prints it, without the domain 0000
+_ADDRESS = re.compile(rf"(?:(?P<domain>[0-9a-f]{{4,8}}):)?(?P<rest>{_SHORT_ADDRESS.pattern})")
+_PCI_ROOT = re.compile(r"pci[0-9a-f]{4,8}:[0-9a-f]{2}")
 _GPU_CLASSES = ("0x03", "0x12")  # display controllers and processing accelerators
 _MAX_VISITED = 256  # devices below one virtual device
 
@@ -63,6 +66,26 @@ def locate_device(desired: DesiredPod, root: Path) -> DesiredPod:
     except SysfsError as error:
         found = str(error)
     return replace(desired, pod=replace(pod, annotations={**pod.annotations, DEVICE_NUMA_NODE: found}))
+
+
+def locate_slice_devices(part: ResourceSlice, root: Path) -> ResourceSlice:
+    """Add to each device the NUMA node of its first PCI name that has one. Raises SysfsError."""
+    sysfs = Sysfs(root)
+    devices = {}
+    for name, location in part.devices.items():
+        nodes = (_read_pci_node(sysfs, pci_name.lower()) for pci_name in location.pci_names)
+        first = next((node for node in nodes if node is not None and node >= 0), None)
+        devices[name] = location if first is None else location._replace(numa_ids=(*location.numa_ids, first))
+    return replace(part, devices=devices)
+
+
+def _read_pci_node(sysfs: Sysfs, name: str) -> int | None:
+    if _PCI_ROOT.fullmatch(name):  # it has no such file, but the devices on its bus have
+        children = sorted(filter(_ADDRESS.fullmatch, sysfs.list_directory(f"sys/devices/{name}")))
+        return sysfs.read_int(f"sys/devices/{name}/{children[0]}/numa_node") if children else None
+    if (match := _ADDRESS.fullmatch(name)) is None:
+        return None
+    return sysfs.read_int(f"{PCI}/{int(match['domain'] or '0', 16):04x}:{match['rest']}/numa_node")
 
 
 def _describe_node(sysfs: Sysfs, name: str) -> str:

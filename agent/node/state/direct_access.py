@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 
 from agent.errors import BadInputError
+from agent.file_types import is_dir
 from agent.formats.state import MAX_BYTES, DamagedStateError, NewerStateError, UnreadableStateError, decode
 from agent.model.state import State
 from agent.node.state.files import FileOps, read_first_bytes
@@ -31,7 +32,7 @@ def read_state(path: Path) -> State:
 
     Raises BadInputError if the file is unreadable, damaged or from a newer version.
     """
-    file = path / NAME if path.is_dir() else path
+    file = path / NAME if is_dir(path) else path
     try:
         return decode(read_state_file(file))
     except (DamagedStateError, UnreadableStateError, NewerStateError) as error:

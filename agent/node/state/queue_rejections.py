@@ -7,6 +7,7 @@ that earlier releases can still read that.
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from pathlib import Path
 
 from agent.errors import AgentError
@@ -21,7 +22,7 @@ _MAX_BYTES = 4 << 20
 class QueueRejectionsError(AgentError):
     """The `queue_rejections` file is unreadable, damaged or too new."""
 
-    hint = "earlier rejections are forgotten, so queues.failOpen applies to pods that cannot be checked"
+    hint = "pods that were waiting count as rejected until a valid queue allows them; check the disk"
 
 
 class QueueRejectionsFile:
@@ -29,6 +30,7 @@ class QueueRejectionsFile:
 
     def __init__(self, directory: Path, files: FileOps) -> None:
         self.path = directory / file_names.QUEUE_REJECTIONS
+        self.damaged_path = directory / file_names.DAMAGED_QUEUE_REJECTIONS
         self._files = files
 
     def load(self) -> frozenset[str]:
@@ -42,6 +44,11 @@ class QueueRejectionsFile:
             return frozenset()
         except (OSError, ValueError, RecursionError, FieldError) as error:
             raise QueueRejectionsError(f"{self.path} cannot be used: {error}") from error
+
+    def set_aside(self) -> None:
+        """Rename a file that cannot be used to `damaged_path`. Raises OSError."""
+        with suppress(FileNotFoundError):
+            self._files.rename(self.path, self.damaged_path)
 
     def save(self, pods: frozenset[str]) -> None:
         """Replace the file durably. Raises OSError."""

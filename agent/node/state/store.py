@@ -27,6 +27,7 @@ from typing import Self
 
 from agent.errors import AgentError
 from agent.file_sizes import check_file_size
+from agent.file_types import is_dir
 from agent.formats.state import (
     MAX_BYTES,
     DamagedStateError,
@@ -156,7 +157,7 @@ def check_directory(directory: Path) -> None:
     If the path does not exist, its nearest existing ancestor is checked instead. Nothing is created.
     """
     there = next(each for each in (directory, *directory.parents) if os.path.lexists(each))
-    if not there.is_dir():
+    if not is_dir(there):
         raise StateWriteError(
             directory, "open the state directory", NotADirectoryError(errno.ENOTDIR, f"{there} is not a directory")
         )

@@ -9,6 +9,7 @@ from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
 from agent.model.quantity import Quantity
 from agent.model.state import Resize, ResizeState, State
+from agent.policy.admission.device_preferences import advise_on_rejection
 from agent.policy.admission.explain import uneven_core_counts
 from agent.policy.admission.pod import admit_pod, name_ending_pods
 from agent.policy.allocation.result import AdmissionResult
@@ -40,7 +41,8 @@ def advised(
     If the pod cannot be aligned and has devices, the hint also names them and their NUMA nodes.
 
     Each suggestion is verified by a trial admission. At most seven trials are run, or nine if the node has isolated CPUs.
-    With whole cores of different sizes, there is one more for each smaller CPU count that the free cores add up to.
+    With whole cores of different sizes, there is one more for each smaller CPU count that the free cores add up to. A pod with
+    devices and CPU preferences takes up to three more.
 
     amounts: a cache of the pods' requests, to reuse when checking many pods.
     """
@@ -48,8 +50,12 @@ def advised(
         return refused
     if refused.shortage is not None:
         refused = _with_capacity_advice(managers, node, state, pod, refused, devices, amounts or PodAmounts())
-    named = name_devices(refused, devices)
-    return replace(refused, hint="; ".join((*named, refused.hint))) if named else refused
+
+    def admit(trial_pod: Pod, trial_devices: PodDevices | None) -> AdmissionResult:
+        return admit_pod(managers, node, state, trial_pod, devices=trial_devices, amounts=amounts)
+
+    parts = (*name_devices(refused, devices), advise_on_rejection(managers, pod, devices, admit))
+    return replace(refused, hint="; ".join(filter(None, (*parts, refused.hint)))) if any(parts) else refused
 
 
 def name_devices(rejected: AdmissionResult, devices: PodDevices | None) -> list[str]:

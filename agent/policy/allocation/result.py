@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from agent.model.podresources import PodDevices
 from agent.model.state import Grants
 from agent.policy.eligibility import ExclusiveRequests
 from agent.policy.grants import Reservation
@@ -30,6 +31,7 @@ class AdmissionResult:
     shortage: Shortage | None = None  # see `Refusal`
     failed_manager: str = ""  # see `Refusal`
     held_by: str = ""  # the end of `message`, if it names the resizes that hold what the pod lacks
+    devices: PodDevices | None = field(default=None, compare=False)  # its input, if that was one of several choices
 
     @classmethod
     def refused(

@@ -45,5 +45,6 @@ deficits.py what their reclaimer lacks, and overtaking.py which pods wait for an
 trial.py whether a pod would fit. waiting.py says why each pod waits.
 events.py and resize_events.py define the messages of Kubernetes Events. adoption.py adopts the pods that run without a
 state, and late_starts.py tracks the containers that started unpinned. cpu_tokens.py computes the tokens that guide the
-kubelet's choice of devices, and device_choice.py predicts that choice.
+kubelet's choice of devices, and device_choice.py predicts that choice. claimed_devices.py finds the devices of resource
+claims, and claim_admission.py admits a pod beside them. token_requests.py finds the pods that lack tokens.
 """

@@ -19,6 +19,7 @@ from dataclasses import replace
 from itertools import count, islice
 from typing import NamedTuple
 
+from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices
 from agent.model.state import PodPhase, PodRecord, State
 from agent.policy.available import available
@@ -56,9 +57,12 @@ def decide_tokens(
     advertised: the previous result. All its IDs stay.
     is_pinning: False if the node is released or the kubelet pins. The tokens then restrict no pod.
     """
-    unlisted = (each for uid, each in state.pods.items() if each.phase is PodPhase.RUNNING and uid not in devices.pods)
-    if devices.allocatable is None or any(lacks_tokens(each.pod, devices) for each in unlisted):
+    if devices.allocatable is None:
         return None
+    for record in state.pods.values():
+        is_starting = record.phase is PodPhase.ADMITTED and record.unplaced is None
+        if (is_starting or record.phase is PodPhase.RUNNING) and _is_unreported(record.pod, devices):
+            return None
     assigned, sizes = frozenset[str]().union(*devices.tokens.values()), count_cpus(managers)
     free = count_free_tokens(managers, state, devices) if is_pinning else sizes
     own, ids, labeled = _count_by_numa_node(assigned), dict.fromkeys(each.id for each in advertised), set(assigned)
@@ -95,7 +99,8 @@ def count_free_tokens(managers: Managers, state: State, devices: NodeDevices = N
     ending = {
         uid
         for uid, each in state.pods.items()
-        if (each.phase is PodPhase.TERMINATING or uid in devices.finishing) and not lacks_tokens(each.pod, devices)
+        if each.phase is PodPhase.TERMINATING or uid in devices.finishing
+        if _is_unreported(each.pod, devices) or not lacks_tokens(each.pod, devices)
     }
     if ending:
         grants, staying = state.grants, {uid: each for uid, each in state.pods.items() if uid not in ending}
@@ -125,6 +130,11 @@ def free_cpus(managers: Managers, state: State) -> Mapping[int, int]:
     """Return the number of exclusive CPUs that a new container can get on each NUMA node."""
     room = available(managers, state.grants, state.pods.values())
     return {node: room[node].get("cpu", 0) for node in managers.machine.topology.numa_masks}
+
+
+def _is_unreported(pod: Pod, devices: NodeDevices) -> bool:
+    """Return whether the kubelet's response lacks a pod with tokens: it has just started, or the pod ended without an agent."""
+    return devices.allocatable is not None and pod.uid not in devices.pods and lacks_tokens(pod, devices)
 
 
 def _is_pending(record: PodRecord | None) -> bool:

@@ -117,8 +117,7 @@ def _decide(
     place(run, retry=free)
     admit_new(run, wanted, rejected, retry=free)
     after = replace(run.state, generation=state.generation + 1) if run.state != state else state
-    claiming = {each.pod.uid for each in seen.wanted if each.has_claims}
-    return Plan(after, run.refused, tuple(run.decisions), misaligned(managers, after, seen.devices, claiming))
+    return Plan(after, run.refused, tuple(run.decisions), misaligned(managers, after, seen.devices))
 
 
 def start_container(state: State, uid: str, container: str, managers: Managers | None = None) -> State:

@@ -25,9 +25,11 @@ from agent.model.device_counts import (
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices
 from agent.model.state import State
+from agent.policy.admission.device_preferences import add_misalignment_advice
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.eligibility import exclusive_requests, exclusive_requests_in_scope
 from agent.policy.managers import Managers
+from agent.policy.reconcile.claim_admission import admit_without_claims
 from agent.policy.reconcile.cpu_tokens import count_cpus, count_free_tokens
 from agent.policy.reconcile.devices import describe_misalignment, requested_tokens, with_local_devices
 from agent.policy.topologymanager.devices import free_device_hints
@@ -52,6 +54,8 @@ class DeviceInventory:
     def of(cls, devices: NodeDevices) -> DeviceInventory:
         """Return the inventory of the devices that a kubelet has reported."""
         allocatable = {resource: masks for resource, masks in (devices.allocatable or {}).items() if masks}
+        # Claimable devices only steer pods without devices, so their number does not matter.
+        allocatable |= {driver: tuple(count_by_nodes(masks)) for driver, masks in devices.claimable.items()}
         empty = cls(allocatable, allocatable, devices.kubelet_policy, devices.kubelet_scope, devices.has_tokens)
         return empty.without([held for containers in devices.pods.values() for held in containers.values()])
 
@@ -130,7 +134,8 @@ def predict_admission(
     """
     if not (requests := list_device_requests(pod, inventory)):
         devices = with_local_devices({}, inventory.allocatable) if inventory.leaves_room else None
-        return Prediction(admit(devices), devices, inventory)
+        verdict = admit_without_claims(devices, admit)
+        return Prediction(verdict, verdict.devices, inventory)
     if lacking := _describe_lacking_devices(requests, inventory):
         return _rejected_by_kubelet(managers, state, pod, inventory, "UnexpectedAdmissionError", lacking)
     variants = _requests_with_and_without_tokens(managers, pod, requests, inventory, is_stored=is_stored)
@@ -162,11 +167,12 @@ def _try(
     inventory: DeviceInventory,
     admit: Callable[[PodDevices | None], AdmissionResult],
 ) -> Prediction:
-    devices = with_local_devices(choice, inventory.allocatable)
-    verdict = admit(devices)
+    verdict = admit_without_claims(with_local_devices(choice, inventory.allocatable), admit)
+    devices = verdict.devices
     if not verdict.admitted:
         return Prediction(verdict, devices, inventory)
     misaligned = describe_misalignment(managers, verdict.grants, pod.uid, PodDevices(choice, inventory.allocatable))
+    misaligned = add_misalignment_advice(managers, pod, misaligned)
     return Prediction(verdict, devices, inventory.without(list(choice.values())), misaligned=misaligned)
 
 

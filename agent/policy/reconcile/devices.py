@@ -1,8 +1,8 @@
-"""Tracks kubelet-allocated devices: pods that are waiting for devices, and NUMA misalignment of devices and CPUs.
+"""Tracks allocated devices: pods that are waiting for devices, and NUMA misalignment of devices and CPUs.
 
-The kubelet allocates devices, and pinfold never moves a pod because of them. A new pod waits briefly in the shared
-pool until its devices are known. If they become known too late, any NUMA misalignment is reported. A pod whose
-devices stay unknown is reported too, because nothing shows that it is aligned.
+The kubelet or, for resource claims, the scheduler allocates devices, and pinfold never moves a pod because of them. A new pod
+waits briefly in the shared pool until its devices are known. If they become known too late, any NUMA misalignment is reported.
+A pod whose devices stay unknown is reported too, because nothing shows that it is aligned.
 """
 
 from __future__ import annotations
@@ -11,25 +11,26 @@ from collections.abc import Collection, Iterator, Mapping
 from functools import reduce
 from operator import and_
 
-from agent.model.cpuset import CPUSet, NodeMask, format_list
+from agent.model.cpuset import CPUSet, NodeMask, format_list, union_of
 from agent.model.device_counts import CountedDevices, count_by_nodes, count_on_nodes, select_devices
 from agent.model.machine import Machine
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices
+from agent.model.resource_claims import NO_CLAIMS, is_driver_name
 from agent.model.state import Blocks, Grants, PodPhase, PodProblem, PodRecord, State, nodes_of
+from agent.policy.admission.device_preferences import add_misalignment_advice
 from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.pod_sources import source_traits
+from agent.policy.reconcile.claimed_devices import group_by_container
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.topologymanager.devices import describe_devices
 
 DEVICES_AWAITED = "DevicesAwaited"  # the unplaced reason while the kubelet has not reported the pod's devices
 DEVICES_ELSEWHERE = "DevicesElsewhere"
 DEVICES_UNKNOWN = "DevicesUnknown"
-_CLAIMED = (
-    "the NUMA nodes of the devices from its resource claims (DRA) are unknown: CPUs are not aligned with such devices"
-)
+_CLAIMS = ("resource claims",)  # the result of `awaited` while only they are unknown
 _NATIVE_PREFIX = "kubernetes.io/"  # the domain of native resources; devices use their vendor's domain
 
 
@@ -40,9 +41,13 @@ def awaited(managers: Managers, record: PodRecord, devices: NodeDevices, now_sec
     """
     waited = now_seconds - devices.wait_began.get(record.pod.uid, record.admitted_seconds)
     late = not 0 <= waited < devices.wait_seconds  # the wait also ends if the clock was set back
-    if late or not devices.answering or not managers.aligned or not asks_for_a_place(managers, record.pod):
+    claims = _CLAIMS if devices.claims.get(record.pod.uid, NO_CLAIMS).is_awaited else ()
+    is_reporting = devices.answering and not late
+    if not (is_reporting or claims) or not managers.aligned or not asks_for_a_place(managers, record.pod):
         return ()
-    return _unreported_resources(record.pod, devices) or _unreported_tokens(record.pod, devices)
+    if not is_reporting:
+        return claims
+    return _unreported_resources(record.pod, devices) or _unreported_tokens(record.pod, devices) or claims
 
 
 def advance_waits(
@@ -72,10 +77,22 @@ def advance_waits(
 
 
 def devices_for_admission(pod: Pod, devices: NodeDevices) -> PodDevices | None:
-    """Return the devices with which to admit a pod; None if they are unknown or the node has no NUMA-local devices."""
+    """Return the devices with which to admit a pod as if it had no claims.
+
+    The result is None if they are unknown, or if the node has no NUMA-local devices.
+    """
     if pod.uid not in devices.pods and _unreported_resources(pod, devices):
         return None
-    return with_local_devices(devices.pods.get(pod.uid, {}), devices.allocatable or {})
+    return with_local_devices(devices.pods.get(pod.uid, {}), {**(devices.allocatable or {}), **devices.claimable})
+
+
+def with_claimed_devices(pod: Pod, devices: NodeDevices, *, once: bool = False) -> PodDevices:
+    """Return a pod's devices from device plugins and from claims. For `once`, see `group_by_container`."""
+    containers = dict(devices.pods.get(pod.uid, {}))
+    for name, claimed in group_by_container(pod, devices.claims.get(pod.uid, NO_CLAIMS), once=once).items():
+        containers[name] = {**containers.get(name, {}), **claimed}
+    # Without the node's other claimable devices, the hint for the scheduler's choice counts as preferred.
+    return PodDevices(containers, devices.allocatable or {})
 
 
 def with_local_devices(containers: Mapping[str, DeviceNodes], allocatable: DeviceNodes) -> PodDevices | None:
@@ -96,7 +113,7 @@ def requests_extended_resources(pod: Pod) -> bool:
 def may_have_devices(desired: DesiredPod) -> bool:
     """Return whether any container of the pod requests an extended resource, or the pod has a resource claim."""
     limits = (name for each in desired.pod.containers for name in each.resources.limits)
-    return desired.has_claims or any("/" in name for name in limits)
+    return bool(desired.claims) or any("/" in name for name in limits)
 
 
 def requested_tokens(pod: Pod) -> int:
@@ -120,6 +137,7 @@ def _unreported_resources(pod: Pod, devices: NodeDevices) -> tuple[str, ...]:
         for container in pod.containers
         for resource in requested_device_resources(container)
         if resource != CPU_TOKENS
+        and resource not in devices.claims.get(pod.uid, NO_CLAIMS).resources
         and _node_may_have_resource(devices, pod.uid, resource)
         and resource not in reported.get(container.name, {})
     }
@@ -144,6 +162,8 @@ def _node_may_have_resource(devices: NodeDevices, uid: str, resource: str) -> bo
 
 def awaiting(resources: tuple[str, ...]) -> PodProblem:
     """Return the PodProblem for a pod that is unplaced until the kubelet reports its devices."""
+    if resources == _CLAIMS:
+        return PodProblem(DEVICES_AWAITED, "waiting for the API server to report the pod's claimed devices")
     return PodProblem(DEVICES_AWAITED, f"waiting for the kubelet to report the pod's devices: {', '.join(resources)}")
 
 
@@ -171,30 +191,29 @@ def requested_device_resources(container: Container) -> Iterator[str]:
             yield resource
 
 
-def misaligned(
-    managers: Managers, state: State, devices: NodeDevices, claiming: Collection[str] = ()
-) -> Mapping[str, PodProblem]:
+def misaligned(managers: Managers, state: State, devices: NodeDevices) -> Mapping[str, PodProblem]:
     """Describe each pod whose devices are not known to be NUMA-aligned with its exclusive CPUs, by pod UID.
 
     If a container has no exclusive CPUs, its devices are compared with its pinned memory instead.
-
-    claiming: the UIDs of the pods that have resource claims (DRA).
     """
     if not managers.aligned or managers.machine.numa_mask.bit_count() < 2:
         return {}
     found: dict[str, PodProblem] = {}
     may_have_devices = bool(devices.error or devices.allocatable)
-    for uid in dict.fromkeys((*devices.pods, *claiming, *(state.grants.holders if may_have_devices else ()))):
+    for uid in dict.fromkeys((*devices.pods, *devices.claims, *(state.grants.holders if may_have_devices else ()))):
         record = state.pods.get(uid)
         if record is None or not holds(state.grants, uid):
             continue
-        if text := describe_misalignment(managers, state.grants, uid, devices.of(uid) or PodDevices()):
-            found[uid] = PodProblem(DEVICES_ELSEWHERE, text)
+        claims = devices.claims.get(uid, NO_CLAIMS)
+        own = with_claimed_devices(record.pod, devices) if claims.devices else devices.of(uid) or PodDevices()
+        if text := describe_misalignment(managers, state.grants, uid, own):
+            found[uid] = PodProblem(DEVICES_ELSEWHERE, add_misalignment_advice(managers, record.pod, text))
         elif may_have_devices and (missing := _unreported_resources(record.pod, devices)):
             why = devices.error or "the kubelet has not reported these devices"
             found[uid] = PodProblem(DEVICES_UNKNOWN, f"the NUMA nodes of {', '.join(missing)} are unknown: {why}")
-        elif uid in claiming:
-            found[uid] = PodProblem(DEVICES_UNKNOWN, _CLAIMED)
+        elif claims.unknown and not claims.is_awaited:
+            text = f"the NUMA nodes of the devices from its resource claims (DRA) are unknown: {claims.unknown}"
+            found[uid] = PodProblem(DEVICES_UNKNOWN, text)
     return found
 
 
@@ -220,11 +239,9 @@ def _describe_misaligned_devices(
     if not nodes:
         return
     cpus = _exclusive_cpus(grants, uid, container)
+    memory = _pinned_memory(grants, uid, container)
     is_split = _has_needless_remote_cpus(managers, cpus, device_nodes) or (
-        nodes.bit_count() > 1
-        and _is_needlessly_spread(
-            managers, grants, cpus, _pinned_memory(grants, uid, container), device_nodes, allocatable
-        )
+        nodes.bit_count() > 1 and _is_needlessly_spread(managers, grants, cpus, memory, device_nodes, allocatable)
     )
     for resource, masks in sorted(device_nodes.items()):
         counts = count_by_nodes(masks).items()
@@ -236,6 +253,35 @@ def _describe_misaligned_devices(
                 f"container {container} has {describe_devices(resource, far)}, "
                 f"but is allocated {what} on NUMA node {format_list(nodes)}"
             )
+        elif is_driver_name(resource) and _has_needless_remote_memory(grants, memory, device_nodes):
+            yield (
+                f"container {container} has {describe_devices(resource, masks)}, "
+                f"but is allocated memory on NUMA node {format_list(nodes_of(memory))}"
+            )
+
+
+def is_beside_devices(managers: Managers, grants: Grants, uid: str, container: str, device_nodes: DeviceNodes) -> bool:
+    """Return whether a container's CPUs and memory are on the NUMA nodes of its devices, as far as their size allows."""
+    _, nodes = _allocated_numa_nodes(managers.machine, grants, uid, container)
+    return not (
+        (nodes and not nodes & numa_nodes_of_devices(device_nodes))
+        or _has_needless_remote_cpus(managers, _exclusive_cpus(grants, uid, container), device_nodes)
+        or _has_needless_remote_memory(grants, _pinned_memory(grants, uid, container), device_nodes)
+    )
+
+
+def numa_nodes_of_devices(device_nodes: DeviceNodes) -> NodeMask:
+    """Return the NUMA nodes that have any of these devices."""
+    return union_of(mask for masks in device_nodes.values() for mask in count_by_nodes(masks))
+
+
+def _has_needless_remote_memory(grants: Grants, memory: Blocks, device_nodes: DeviceNodes) -> bool:
+    """Return whether some of the memory is beside none of the devices, although the devices' NUMA nodes are large enough."""
+    beside = numa_nodes_of_devices(device_nodes)
+    tables = [numa.memory for node, numa in grants.memory.machine.items() if beside >> node & 1]
+    return bool(nodes_of(memory) & ~beside) and all(
+        block.size <= sum(table[block.type].allocatable for table in tables if block.type in table) for block in memory
+    )
 
 
 def _has_needless_remote_cpus(managers: Managers, cpus: CPUSet, device_nodes: DeviceNodes) -> bool:
@@ -256,8 +302,11 @@ def _is_needlessly_spread(
     device_nodes: DeviceNodes,
     allocatable: DeviceNodes,
 ) -> bool:
-    """Return whether no NUMA node has all these devices, although one is large enough for them, the CPUs and the memory."""
-    local = {resource: select_devices(masks, -1) for resource, masks in device_nodes.items()}
+    """Return whether no NUMA node has all these devices, although one is large enough for them, the CPUs and the memory.
+
+    Claimed devices do not count, because the scheduler chooses them without regard to NUMA nodes.
+    """
+    local = {name: select_devices(masks, -1) for name, masks in device_nodes.items() if not is_driver_name(name)}
     if reduce(and_, (mask for each in local.values() for mask in each.counts), -1):
         return False
     assignable = (managers.cpu.managed - managers.cpu.reserved).mask if managers.cpu is not None else 0

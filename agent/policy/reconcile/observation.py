@@ -10,6 +10,7 @@ from agent.model.eviction import DEFAULT_GRACE_SECONDS, Eviction, StopEffect
 from agent.model.occupancy import BoundPod
 from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices, PodDevices
+from agent.model.resource_claims import ClaimedDevice, ClaimReference
 from agent.model.state import PodProblem, Resize, State
 from agent.policy.admission.lint import LintFinding
 from agent.policy.admission.pod import INVALID_POD
@@ -67,6 +68,7 @@ class Decision:
     reserved: tuple[Reservation, ...] = ()  # what waiting resizes had reserved at that time
     failed_manager: str = ""  # of a rejection; see `AdmissionResult`
     held_by: str = ""  # likewise
+    claimed: tuple[ClaimedDevice, ...] = ()  # of an admission; `devices` has them only if the pod fits beside them
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +133,7 @@ class DesiredPod:
     unconfirmed: tuple[str, ...] = ()
     restartable: tuple[str, ...] = ()  # on a Kubernetes node: containers that are restarted regardless of exit code
     running_containers: tuple[ContainerCgroup, ...] = ()  # on a Kubernetes node: from the pod's status
-    has_claims: bool = False  # on a Kubernetes node: the pod has resource claims (DRA)
+    claims: tuple[ClaimReference, ...] = ()  # on a Kubernetes node: its resource claims (DRA)
     is_finishing: bool = False  # on a Kubernetes node: its app containers have exited permanently
     grace_seconds: int = DEFAULT_GRACE_SECONDS  # of a manifest: its terminationGracePeriodSeconds
     bound: BoundPod = field(init=False, compare=False, repr=False)  # the pod's entry in occupancy reports

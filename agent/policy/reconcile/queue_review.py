@@ -41,6 +41,7 @@ class StandingRejections:
 
     gate: QueueGate
     rejected: frozenset[str]  # by "namespace/name"
+    is_record_lost: bool = False  # any pod may have been rejected
 
     @property
     def label(self) -> str:
@@ -50,7 +51,7 @@ class StandingRejections:
     def check(self, state: State, pod: Pod, held: Pod | None = None) -> QueueVerdict:
         """See `QueueGate.check`."""
         verdict = self.gate.check(state, pod, held)
-        if not verdict.is_unchecked or pod.namespaced_name not in self.rejected:
+        if not verdict.is_unchecked or not (self.is_record_lost or pod.namespaced_name in self.rejected):
             return verdict
         return replace(verdict, allowed=False, message=f"{verdict.message}; {_STANDS}", hint=_advise(verdict))
 

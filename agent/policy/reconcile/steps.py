@@ -15,6 +15,7 @@ from agent.model.derived import without_key
 from agent.model.plurals import format_cpus
 from agent.model.pod import Pod, QOSClass
 from agent.model.podresources import PodDevices
+from agent.model.resource_claims import NO_CLAIMS
 from agent.model.state import Affinity, FirstGrant, Grants, PodPhase, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
 from agent.policy.admission.pod import INVALID_POD, admit_pod
@@ -40,6 +41,7 @@ from agent.policy.reconcile.beside_kubelet import (
     resized,
     unplaced,
 )
+from agent.policy.reconcile.claim_admission import admit_beside_claims, admit_without_claims, find_claim_hints
 from agent.policy.reconcile.desired import goes_on, speakers, without_record
 from agent.policy.reconcile.devices import asks_for_a_place, awaited, awaiting, devices_for_admission, is_awaiting
 from agent.policy.reconcile.observation import DUPLICATE_UID as DUPLICATE_UID
@@ -157,15 +159,23 @@ class Reconciliation:
         return awaited(self.managers, record, self.seen.devices, self.seen.now_seconds)
 
     def devices_of(self, pod: Pod) -> PodDevices | None:
-        """Return the devices that affect the allocation of this pod's CPUs and memory, if any."""
+        """Return the devices that affect the allocation of this pod's CPUs and memory, apart from its claims."""
         devices = devices_for_admission(pod, self.seen.devices) if self.managers.aligned else None
         return devices if devices is not None and asks_for_a_place(self.managers, pod) else None
+
+    def describe_admission(self, event: DecisionKind, pod: Pod, verdict: AdmissionResult) -> Decision:
+        """Return a decision with the inputs that a replay of the admission needs."""
+        claimed = self.seen.devices.claims.get(pod.uid, NO_CLAIMS).devices
+        return Decision(event, pod, devices=verdict.devices, reserved=verdict.reserved, claimed=claimed)
 
     def admit(self, pod: Pod, source: str, *, needs_hint: bool = True) -> AdmissionResult:
         """Decide whether a pod can be admitted now. The node capacity check is skipped if a kubelet has admitted the pod."""
         node = None if admitted_by_kubelet(source) else self.node
         devices = self.devices_of(pod)
-        verdict = admit_pod(self.managers, node, self.state, pod, self.seen.hugepages, devices, self.amounts)
+        admit = partial(admit_pod, self.managers, node, self.state, pod, self.seen.hugepages, amounts=self.amounts)
+        verdict = admit_beside_claims(self.managers, pod, self.seen.devices, admit) or admit_without_claims(
+            devices, admit
+        )
         if self.advises and needs_hint:
             verdict = advised(self.managers, node, self.state, pod, verdict, devices, self.amounts)
         given = verdict.admitted and holds(verdict.grants, pod.uid)
@@ -446,7 +456,12 @@ def _apply_kubelet_resize(run: Reconciliation, record: PodRecord, previous_pod: 
         after = pins_wait(record)
     else:
         free = run.free_for(record)
-        found, rejection = resize_granted(managers, free, record.first, previous_pod, pod, run.devices_of(pod))
+        resize = partial(resize_granted, managers, free, record.first, previous_pod, pod)
+        with_claims = find_claim_hints(managers, pod, run.seen.devices)
+        found, rejection = resize(with_claims or run.devices_of(pod))
+        if rejection is not None and with_claims is not None:
+            without_claims, rejection = resize(run.devices_of(pod))
+            found = without_claims if rejection is None else found
         if found.grants != free:
             run.hold_resized(found.grants, free, pod.uid)
         affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in found.affinities.items()}
@@ -550,8 +565,7 @@ def place(run: Reconciliation, *, retry: bool) -> None:
         verdict = run.admit(record.pod, record.source)
         if verdict.admitted:
             run.grant(replace(record, unplaced=None), verdict)
-            devices = run.devices_of(record.pod)
-            run.decisions.append(Decision(DecisionKind.PLACED, record.pod, devices=devices, reserved=verdict.reserved))
+            run.decisions.append(run.describe_admission(DecisionKind.PLACED, record.pod, verdict))
         elif (after := _still_unplaced(run, record, verdict)) != record:
             run.put(after)
             if waited:
@@ -755,10 +769,8 @@ def _commit_admission(run: Reconciliation, record: PodRecord, verdict: Admission
     warn = hugepages is not None and hugepages.rule is FreeHugepagesRule.WARN
     lacking = missing_hugepages(verdict.grants, pod, hugepages.free) if hugepages is not None and warn else ()
     reason, message = HUGEPAGES_IN_USE if lacking else "", "; ".join(map(str, lacking))
-    devices = run.devices_of(pod)
-    run.decisions.append(
-        Decision(DecisionKind.ADMITTED, pod, reason, message, devices=devices, reserved=verdict.reserved)
-    )
+    decision = run.describe_admission(DecisionKind.ADMITTED, pod, verdict)
+    run.decisions.append(replace(decision, reason=reason, message=message))
 
 
 def _record_rejection(
@@ -776,8 +788,8 @@ def _record_rejection(
 
 
 def _build_unplaced_decision(run: Reconciliation, pod: Pod, reason: str, verdict: AdmissionResult) -> Decision:
-    devices = run.devices_of(pod)
-    decision = Decision(DecisionKind.UNPLACED, pod, reason, verdict.message, verdict.hint, devices=devices)
+    decision = run.describe_admission(DecisionKind.UNPLACED, pod, verdict)
+    decision = replace(decision, reason=reason, message=verdict.message, hint=verdict.hint, devices=run.devices_of(pod))
     return _with_rejection_details(decision, verdict)
 
 

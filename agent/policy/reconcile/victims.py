@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 
 from agent.model.eviction import StopEffect
@@ -52,7 +52,8 @@ class VictimFinder:
         """
         if obstacle := self.rules.find_obstacle(pod):
             return VictimChoice(obstacle=obstacle)
-        reaching = self._reaching.get(pod.namespaced_name, ())
+        name = pod.namespaced_name
+        reaching = {uid: self._describe_harm(uid, name) for uid in self._reaching.get(name, ())}
         count_reclaims = partial(self._count_reclaims, pod) if self._reclaimer is None else None
         room = RoomNeeded(pod, self._holdings, partial(self._fits_without, pod), find_hold, count_reclaims)
         choice = self.rules.choose_victims(room, reaching)
@@ -60,7 +61,7 @@ class VictimFinder:
         if (choice.victims or explains) and self._fits_without(pod, self._ending):
             return VictimChoice(obstacle="it fits without an eviction once the pods that are ending are gone")
         if not choice.victims and explains:
-            protected = {**self._unstoppable, **dict.fromkeys(reaching, "its stop would reach the waiting pod")}
+            protected = {**self._unstoppable, **reaching}
             protected |= self.rules.explain_protection(pod)
             return VictimChoice(obstacle="; ".join((choice.obstacle, *self._describe_protected(protected))))
         effects = self._seen.stop_effects
@@ -87,6 +88,15 @@ class VictimFinder:
         return {uid: record for uid, record in self._state.pods.items() if not admitted_by_kubelet(record.source)}
 
     @cached_property
+    def _pods_by_name(self) -> Mapping[str, Pod]:
+        waiting = [*(desired.pod for desired in self._seen.wanted), *self._waiting]
+        return index_pods((record.pod for record in self._manifest_pods.values()), waiting)
+
+    def _describe_harm(self, uid: str, reclaimer: str = "") -> str:
+        effect = self._seen.stop_effects.get(uid, _NO_EFFECT)
+        return describe_harm(effect, self._pods_by_name, self._queues, reclaimer)
+
+    @cached_property
     def _ending(self) -> list[str]:
         """The kubelet's terminating pods. Unlike the processes of a deleted manifest, they stop on their own."""
         terminating = (uid for uid, record in self._state.pods.items() if record.phase is PodPhase.TERMINATING)
@@ -107,25 +117,15 @@ class VictimFinder:
         seen, found = self._seen, {}
         inputs = hash_inputs(seen, self._queues) if seen.evictions else ""
         reclaimers = {eviction.reclaimer for eviction in seen.evictions if eviction.inputs == inputs}
-        pods = {pod.namespaced_name: pod for pod in (*(desired.pod for desired in seen.wanted), *self._waiting)}
-        pods |= {record.pod.namespaced_name: record.pod for record in self._manifest_pods.values()}
         for uid, record in self._manifest_pods.items():
-            effect = seen.stop_effects.get(uid, _NO_EFFECT)
-            fixed = [
-                name for name in effect.pins if name not in pods or self._queues.explain_not_preemptible(pods[name])
-            ]
             if record.pod.namespaced_name in reclaimers:
                 found[uid] = "it has reclaimed, and no manifest or queue has changed since"
             elif record.source in seen.silent_sources:
                 found[uid] = "the manifests cannot be read"
             elif record.phase is PodPhase.TERMINATING and is_host_workload(uid):
                 found[uid] = "it is no longer pinned"
-            elif why := self._queues.explain_not_preemptible(record.pod):
+            elif why := self._queues.explain_not_preemptible(record.pod) or self._describe_harm(uid):
                 found[uid] = why
-            elif effect.obstacle:
-                found[uid] = effect.obstacle
-            elif fixed:
-                found[uid] = f"its stop would reach {min(fixed)}, which is not preemptible"
         return found
 
     def _describe_protected(self, reasons: Mapping[str, str]) -> list[str]:
@@ -137,6 +137,28 @@ class VictimFinder:
         sentences = [f"not {join_names(group)} ({reason})" for reason, group in names.items()]
         omitted = len(sentences) - _MAX_REASONS
         return sentences if omitted <= 0 else [*sentences[:_MAX_REASONS], f"and {omitted} more reasons"]
+
+
+def describe_harm(effect: StopEffect, pods: Mapping[str, Pod], queues: ReclaimingGate | None, reclaimer: str) -> str:
+    """Return why a stop with this effect must not be carried out; "" if it may.
+
+    pods: the result of `index_pods`. An unknown pin counts as not preemptible.
+    queues: None if `queues.reclaim` is not set, so that no pin is preemptible.
+    reclaimer: the "namespace/name" of the pod that needs the room; "" to check only what holds for every reclaimer.
+    """
+    if reclaimer in effect.pins:
+        return "its stop would reach the reclaimer"
+    if effect.obstacle:
+        return effect.obstacle
+    for name in sorted(effect.pins):
+        if queues is None or name not in pods or queues.explain_not_preemptible(pods[name]):
+            return f"its stop would reach {name}, which is not preemptible"
+    return ""
+
+
+def index_pods(admitted: Iterable[Pod], waiting: Iterable[Pod]) -> dict[str, Pod]:
+    """Return the pods by "namespace/name". A pod counts as it was admitted, not as an edit that waits would make it."""
+    return {pod.namespaced_name: pod for pod in (*waiting, *admitted)}
 
 
 def join_names(names: Sequence[str]) -> str:

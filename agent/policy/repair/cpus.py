@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from agent.model.cpuset import CPUSet, NodeMask, union
+from agent.model.cpuset import CPUSet, NodeMask, union, union_of
 from agent.model.plurals import format_cpus
 from agent.model.pod import Pod
 from agent.model.state import CPUState, Grants, PodProblem
@@ -247,7 +247,9 @@ def replace_lost_cpus(
         if managers is not None and record is not None and granted_preferences(record.pod):
             swap = _map_to_preferred_cpus(managers, state, record.pod, cpus)
         else:
-            swap = _map_lost_cpus_to_replacements(manager, state, state.held_by(uid), cpus, min_shared_cpus, confined)
+            admitted = union_of(affinity.nodes or 0 for affinity in record.affinities.values()) if record else 0
+            held = state.held_by(uid)
+            swap = _map_lost_cpus_to_replacements(manager, state, held, cpus, min_shared_cpus, confined, admitted)
         state = _apply_cpu_replacements(state, uid, swap)
         others = union(state.held_by(other) for other in allocated_pods.order)
         state = replace(state, default=manager.managed - others)
@@ -287,14 +289,18 @@ def _map_lost_cpus_to_replacements(
     lost_cpus: CPUSet,
     min_shared_cpus: int,
     confined: Sequence[CPUSet],
+    admitted_nodes: NodeMask = 0,
 ) -> dict[int, int | None]:
     """Map each CPU that a pod must give up to its replacement, or to None if no CPU is free.
 
     A replacement comes from the same pool (ordinary or isolated). If the pod loses all of its CPUs from one pool, the
     replacements may come from the other pool.
+
+    admitted_nodes: the pod's NUMA affinity, which includes its devices. It is used if all of the pod's CPUs are offline.
     """
     swap: dict[int, int | None] = {}
-    free, nodes = manager.unallocated_cpus(state), numa_nodes_of(manager.topology, allocated_cpus)
+    free = manager.unallocated_cpus(state)
+    nodes = numa_nodes_of(manager.topology, allocated_cpus) or admitted_nodes or None
     for part in filter(None, (lost_cpus - manager.isolated, lost_cpus & manager.isolated)):
         own = manager.cpu_pool_for_resize(part)
         is_whole = part in (allocated_cpus - manager.isolated, allocated_cpus & manager.isolated)

@@ -451,6 +451,11 @@ class Accountant:
         """Return whether no report of a node other than `local_node` is missing, or can still arrive over the network."""
         return not self.options.untrusted_reports and self.missing_nodes() <= {self.local_node}
 
+    def is_alone(self) -> bool:
+        """Return whether the objects and the report of `local_node` are all that the accountant has, and waits for."""
+        is_only_node = bool(self.local_node) and self.accounting.nodes().keys() == {self.local_node}
+        return self.has_objects and is_only_node and self.has_other_nodes_reported()
+
     def is_complete(self, now: float) -> bool:
         """Return whether there is accounting data for every node, and the cached API objects are up to date."""
         if not self.has_objects or self.missing_nodes() or not self.accounting.has_nodes() or self.is_outdated(now):

@@ -61,6 +61,9 @@ class Capture:
     unpaid: Mapping[str, QueueAmounts] = field(default_factory=dict)  # by node, the resources of pods without a queue
     objects: QueueObjects = field(default_factory=QueueObjects)  # the last objects read, for shards and settings
     fixed: frozenset[str] = frozenset()  # KAI settings that the local configuration overrides
+    is_alone: bool = (
+        False  # the hosting agent's node has reported, and no other node is expected, even if not `complete`
+    )
 
     def part(self, shard: str | None = "") -> Part:
         """Return the part of the cluster that a SchedulingShard manages.
@@ -173,6 +176,7 @@ def capture(accountant: Accountant, now: float) -> Capture:
         accounting.unpaid(),
         known.objects,
         accountant.options.fixed,
+        accountant.is_alone(),
     )
 
 

@@ -2,18 +2,10 @@
 
 from __future__ import annotations
 
-import re
-
 from agent.model.byte_sizes import format_bytes
+from agent.model.plurals import replace_cores_with_cpus
 from agent.model.queue import UNLIMITED, QueueShare, ResourceName, ResourceQuantities
 from agent.queues.rules.quantities import format_amount
-
-_CORES = re.compile(r"(?<=[0-9] )core(s?)\b")
-
-
-def replace_cores_with_cpus(text: str) -> str:
-    """Write "4 CPUs" for "4 cores". Messages in JSON keep KAI-Scheduler's word, which elsewhere means a physical core."""
-    return _CORES.sub(r"CPU\1", text) if " core" in text else text
 
 
 def format_rounded(resource: ResourceName, amount: float) -> str:

@@ -16,12 +16,12 @@ from agent.formats.evictions import describe_pending_starts, encode_eviction
 from agent.formats.html_text import safe
 from agent.model.byte_sizes import format_compared_bytes
 from agent.model.eviction import EvictionPhase
-from agent.model.plurals import format_count
+from agent.model.plurals import format_count, replace_cores_with_cpus
 from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, ResourceName, ResourceQuantities
 from agent.model.state import ResizeState
 from agent.queues.accounting.activity import ActiveResize, Activity
 from agent.queues.accounting.view import AccountantView
-from agent.queues.output.amounts import find_bar_scale, format_rounded, replace_cores_with_cpus
+from agent.queues.output.amounts import find_bar_scale, format_rounded
 from agent.queues.output.text import remark_lines, time_of_day
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory
 
@@ -134,7 +134,7 @@ def _render_summary(view: AccountantView, activity: Activity) -> str:
     taken = view.capture
     stale = len(taken.stale_since)
     pills = []
-    if taken.complete:
+    if taken.complete or (taken.is_alone and taken.outdated_since is None):
         pills.append('<span class="pill good">every node accounted for</span>')
     elif taken.outdated_since is not None:
         pills.append('<span class="pill bad">not in sync: the API server is unreachable</span>')

@@ -11,7 +11,7 @@ from functools import wraps
 from typing import ParamSpec
 
 from agent.formats.table import Cell, FittedTable, TableLayout, Tone, fit_table
-from agent.model.plurals import format_count
+from agent.model.plurals import format_count, replace_cores_with_cpus
 from agent.model.queue import (
     RESOURCES,
     ZERO,
@@ -22,7 +22,7 @@ from agent.model.queue import (
     UncheckedConstraint,
 )
 from agent.queues.accounting.view import AccountantView
-from agent.queues.output.amounts import find_bar_scale, format_rounded, replace_cores_with_cpus
+from agent.queues.output.amounts import find_bar_scale, format_rounded
 from agent.queues.rules.capacity import BoundViolation
 from agent.queues.rules.derivation import QueueRule, QueueStep
 from agent.queues.rules.fair_share import FairShares
@@ -404,7 +404,8 @@ def accountant_lines(view: AccountantView, *, width: int | None = None) -> Itera
     """Yield an accountant's queue tree in the format of `pinfold queues status`, followed by any problems."""
     yield from overview_lines(view.snapshot, view.reserved, width=width)
     yield from remark_lines(view)
-    if not view.capture.complete and view.capture.outdated_since is None:
+    taken = view.capture
+    if not taken.complete and not taken.is_alone and taken.outdated_since is None:
         yield "incomplete: accounting data may be missing for some nodes, so resize checks also use Queue.status"
 
 

@@ -12,9 +12,10 @@ from pathlib import Path
 from agent.config.kubelet.locate import POD_RESOURCES_SOCKET, SETTINGS_HINT, Kubelet
 from agent.config.kubelet.units import path_exists
 from agent.config.schema import POLICIES, Config
+from agent.device_plugin.directory import PluginDirectory
 from agent.errors import AgentError
 from agent.model.machine import Machine
-from agent.model.podresources import DeviceNodes
+from agent.model.podresources import CPU_TOKENS, DeviceNodes
 from agent.process.own_pod import hint_for_deployment
 
 NOT_READ = "podResources.upstream is null, so the kubelet's devices are not read"
@@ -49,8 +50,11 @@ def read_allocatable_devices(config: Config, kubelet: Kubelet) -> DeviceNodes:
     """Request the node's devices from the kubelet. Raises UpstreamError."""
     from agent.serve.podresources_upstream import read_allocatable
 
-    section = config.upstream
-    return read_allocatable(upstream_socket(config, kubelet), section.timeoutSeconds if section is not None else 2.0)
+    return read_allocatable(upstream_socket(config, kubelet), _get_timeout_seconds(config))
+
+
+def _get_timeout_seconds(config: Config) -> float:
+    return 2.0 if config.upstream is None else config.upstream.timeoutSeconds
 
 
 def check_device_alignment(
@@ -63,21 +67,13 @@ def check_device_alignment(
     allocatable: the node's devices; None if they are unknown.
     """
     ours, theirs = (config.topologyManagerPolicy, config.topologyManagerScope), kubelet_topology(kubelet)
-    settings = f"topologyManagerPolicy: {ours[0]} and topologyManagerScope: {ours[1]}"
-    if config.devicePlugin is not None and not theirs[0]:
-        yield DeviceAlignmentError(
-            f"cannot check that the kubelet has {settings}, which the device plugin needs", hint=SETTINGS_HINT
-        )
-    elif config.devicePlugin is not None and theirs != ours:
-        yield DeviceAlignmentError(
-            f"the kubelet has topologyManagerPolicy: {theirs[0]} and topologyManagerScope: {theirs[1]}, so the device "
-            "plugin does not make it choose the NUMA nodes that pinfold would choose",
-            hint=f"set {settings} in the kubelet config, then restart the kubelet",
-        )
-    local = {name: set(masks) - {0} for name, masks in (allocatable or {}).items() if any(masks)}
+    if config.devicePlugin is not None:
+        yield from _check_kubelet_topology(ours, theirs)
+    local = list_local_resources(allocatable or {})
     if allocatable is not None and not local:
         return
     names = ", ".join(local) or "devices, such as GPUs or SR-IOV functions"
+    lacks_plugin = config.devicePlugin is None and (allocatable is None or needs_device_plugin(allocatable))
     if ours[0] == "none":
         if local or theirs[0] not in ("", "none"):
             yield DeviceAlignmentError(
@@ -86,13 +82,72 @@ def check_device_alignment(
             )
     elif config.upstream is None and config.sources.has_kubelet_source:
         yield DeviceAlignmentError(f"{NOT_READ}, and CPUs are not aligned with {names}", hint="remove that key")
-    elif config.devicePlugin is None and (allocatable is None or any(len(masks) > 1 for masks in local.values())):
-        effect = "be misaligned" if ours[0] == "best-effort" else "be unplaced"
+    if lacks_plugin and (local or (ours[0] != "none" and config.upstream is not None)):
+        effect = "be misaligned" if ours[0] in ("none", "best-effort") else "be unplaced"
         enable = hint_for_deployment(on_host="set devicePlugin: {}", in_pod="set the chart value devicePlugin.enabled")
+        verb = "keep" if theirs == ours and ours[0] != "none" else "set"
         yield DeviceAlignmentError(
             f"with cpuManagerPolicy none, the kubelet chooses {names} without knowing where CPUs are free, "
             f"so a pod can {effect} although another NUMA node has both; without the device plugin, {_COST}",
-            hint=f"{enable}; {'keep' if theirs == ours else 'set'} {settings} in the kubelet config; {_GUIDE}",
+            hint=f"{enable}; {verb} {_describe_settings(ours)} in the kubelet config; {_GUIDE}",
+        )
+        if local:
+            yield from _check_kubelet_topology(ours, theirs)
+
+
+def _check_kubelet_topology(ours: tuple[str, str], theirs: tuple[str, str]) -> Iterator[DeviceAlignmentError]:
+    """Check that the kubelet has the topology policy and scope that the device plugin needs."""
+    settings = _describe_settings(ours)
+    if not theirs[0]:
+        yield DeviceAlignmentError(
+            f"cannot check that the kubelet has {settings}, which the device plugin needs", hint=SETTINGS_HINT
+        )
+    elif theirs[0] == "none" or (theirs != ours and ours[0] != "none"):
+        yield DeviceAlignmentError(
+            f"the kubelet has topologyManagerPolicy: {theirs[0]} and topologyManagerScope: {theirs[1]}, so the device "
+            "plugin does not make it choose the NUMA nodes that pinfold would choose",
+            hint=f"set {settings} in the kubelet config, then restart the kubelet",
+        )
+
+
+def _describe_settings(ours: tuple[str, str]) -> str:
+    if ours[0] == "none":
+        return "the same topologyManagerPolicy as pinfold (other than none)"
+    return f"topologyManagerPolicy: {ours[0]} and topologyManagerScope: {ours[1]}"
+
+
+def list_local_resources(allocatable: DeviceNodes) -> list[str]:
+    """Return the device resources that report NUMA nodes."""
+    return [name for name, masks in allocatable.items() if any(masks)]
+
+
+def needs_device_plugin(allocatable: DeviceNodes) -> bool:
+    """Return whether the kubelet has a choice: the devices of some resource are on different NUMA nodes."""
+    return any(len(set(masks) - {0}) > 1 for masks in allocatable.values())
+
+
+def check_plugin_registration(config: Config, kubelet: Kubelet) -> Iterator[DeviceAlignmentError]:
+    """Check that the kubelet has healthy CPU tokens, and that it gets them from the plugin's own process."""
+    from agent.serve.podresources_upstream import UpstreamError, request_allocatable
+
+    try:
+        listed = request_allocatable(upstream_socket(config, kubelet), _get_timeout_seconds(config))
+    except UpstreamError as error:
+        yield DeviceAlignmentError(f"not checked: whether the device plugin is registered: {error}", hint=error.hint)
+        return
+    if not any(devices.resource_name == CPU_TOKENS and devices.device_ids for devices in listed.devices):
+        yield DeviceAlignmentError(
+            f"the device plugin is enabled, but the kubelet has no {CPU_TOKENS}",
+            hint=f"check that the device plugin runs, and that devicePlugin.directory is the kubelet's; {_GUIDE}",
+        )
+    elif config.devicePlugin is not None and not PluginDirectory(Path(config.devicePlugin.directory)).has_process():
+        start = hint_for_deployment(
+            on_host="run `systemctl enable --now pinfold-device-plugin`",
+            in_pod="check the pods of the DaemonSet pinfold-device-plugin",
+        )
+        yield DeviceAlignmentError(
+            "the device plugin process does not run, so a failure of the agent can fail pods or block the kubelet",
+            hint=f"{start}; {_GUIDE}",
         )
 
 

@@ -17,10 +17,15 @@ securityContext:
 
 {{/* The pod spec that the agent and the cleanup share, given the root context, a pool and a node selector. */}}
 {{- define "pinfold.nodePod" -}}
-{{- $root := index . 0 }}
-{{- $pool := index . 1 -}}
 hostNetwork: true # to reach the kubelet without leaving the node, receive hotplug events, and start before the network plugin
 hostPID: true # to see the tasks in cgroups, the kubelet's flags, and other programs that pin
+{{- include "pinfold.onPoolNodes" . }}
+{{- end }}
+
+{{/* The part of a pod spec that runs it on a pool's nodes, given the root context, the pool and a node selector. */}}
+{{- define "pinfold.onPoolNodes" -}}
+{{- $root := index . 0 }}
+{{- $pool := index . 1 }}
 {{- with $root.Values.imagePullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}

@@ -1,7 +1,7 @@
 {{/*
 The node pools with their complete settings, as a JSON list. The first one is for the nodes that belong to no named pool.
 Each has: name ("" for the first), suffix (of object names), nodes (a node selector requirement, if any), paths, resources, config,
-mountsHost (whether its pods mount the files of host isolation), and kubeletPaths (the path and type of what they mount of the kubelet's directory).
+pluginDirectory, mountsHost (whether its pods mount the files of host isolation), and kubeletPaths (the path and type of what they mount of the kubelet's directory).
 */}}
 {{- define "pinfold.pools" -}}
 {{- $pools := list }}
@@ -80,8 +80,11 @@ mountsHost (whether its pods mount the files of host isolation), and kubeletPath
 {{- $before := $installedConfig.enforcement | default dict }}
 {{- $wasOn := or (kindIs "map" $before.hostIsolation) (eq (toJson $before.hostIsolation) "true") }}
 {{- $_ := set $pool "mountsHost" (or $wasOn (not (kindIs "invalid" $isolation))) }}
-{{- /* An agent withdraws its CPU tokens when it stops, also in the rollout that disables the device plugin. */}}
-{{- $_ := set $pool "hasTokens" (or (kindIs "map" $config.devicePlugin) (kindIs "map" $installedConfig.devicePlugin)) }}
+{{- /* Also mounted without devicePlugin, for the pods that still have CPU tokens. */}}
+{{- $_ := set $pool "pluginDirectory" (($config.devicePlugin).directory | default "/var/lib/kubelet/device-plugins") }}
+{{- /* An agent that has taken over from the plugin's pod withdraws its CPU tokens when it stops, as when the plugin is disabled. */}}
+{{- $_ := set $pool "hadPlugin" (kindIs "map" $installedConfig.devicePlugin) }}
+{{- $_ := set $pool "hasTokens" (or (kindIs "map" $config.devicePlugin) $pool.hadPlugin) }}
 {{- /* The kubelet's directory has every pod's volumes. The agent gets its sockets, and the entries that the settings name. */}}
 {{- $kubelet := clean $paths.kubeletRoot }}
 {{- $named := list (list "directory" (printf "%s/pod-resources" $kubelet)) }}

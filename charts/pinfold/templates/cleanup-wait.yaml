@@ -50,6 +50,7 @@ rules:
     resourceNames:
       {{- range include "pinfold.pools" . | fromJsonArray }}
       - pinfold{{ .suffix }}
+      - pinfold-device-plugin{{ .suffix }}
       {{- end }}
   {{- end }}
 ---

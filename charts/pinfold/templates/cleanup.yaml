@@ -43,6 +43,7 @@ subjects:
 {{- range $pool := include "pinfold.pools" . | fromJsonArray }}
 {{- /* Only the settings that locate the cgroups, so that a release with an invalid policy can still be removed. */}}
 {{- $config := pick $pool.config "cpuCFSQuota" "sources" }}
+{{- with ($pool.config.devicePlugin).directory }}{{ $_ := set $config "devicePlugin" (dict "directory" .) }}{{ end }}
 {{- $_ := set $config "enforcement" (pick $pool.config.enforcement "backend" "containersOnly" "kubeletCgroupRoot" "runtimeEndpoint" "sandboxedHandlers") }}
 {{- with ($pool.config.node).kubeletRoot }}{{ $_ := set $config "node" (dict "kubeletRoot" .) }}{{ end }}
 {{- with ($pool.config.state).directory }}{{ $_ := set $config "state" (dict "directory" .) }}{{ end }}
@@ -79,6 +80,7 @@ spec:
           volumeMounts:
             - {name: revision, mountPath: /etc/pinfold}
             {{- include "pinfold.hostMounts" (list $pool true) | nindent 12 }}
+            {{- include "pinfold.hostMount" (list "device-plugins" $pool.pluginDirectory false) | nindent 12 }}
       containers:
         - name: done
           command: [sleep, infinity]
@@ -88,5 +90,6 @@ spec:
       volumes:
         {{- include "pinfold.revisionVolume" $ | nindent 8 }}
         {{- include "pinfold.hostVolumes" $pool | nindent 8 }}
+        - {name: device-plugins, hostPath: {path: {{ quote $pool.pluginDirectory }}, type: DirectoryOrCreate}}
 {{- end }}
 {{- end }}

@@ -34,8 +34,6 @@ spec:
 {{- $root := first . }}
 {{- $pool := last . }}
 {{- $health := printf "host: %s, port: %v" (($pool.config.http).address | default "127.0.0.1" | replace "0.0.0.0" "127.0.0.1" | quote) (($pool.config.http).port | default 9557) }}
-{{- /* Also mounted without devicePlugin, for the pods that still have CPU tokens. */}}
-{{- $plugins := ($pool.config.devicePlugin).directory | default "/var/lib/kubelet/device-plugins" }}
 {{- if ($pool.config.http).certificate }}{{ $health = printf "%s, scheme: HTTPS" $health }}{{ end }}
     metadata:
       labels:
@@ -82,7 +80,7 @@ spec:
             {{- end }}
             {{- include "pinfold.hostMount" (list "nri" (dir $pool.paths.nriSocket) false) | nindent 12 }}
             {{- include "pinfold.hostMounts" (list $pool true) | nindent 12 }}
-            {{- include "pinfold.hostMount" (list "device-plugins" $plugins false) | nindent 12 }}
+            {{- include "pinfold.hostMount" (list "device-plugins" $pool.pluginDirectory false) | nindent 12 }}
         {{- if $root.Values.migration.enabled }}
         {{- $context := deepCopy $root.Values.securityContext }}
         {{- /* The kubelet's configuration and unit are read through /proc/1/root. */}}
@@ -113,7 +111,7 @@ spec:
                   {name: pinfold-queues-ca, items: [{key: ca.crt, path: ca.crt}], optional: true}
         {{- end }}
         - {name: nri, hostPath: {path: {{ dir $pool.paths.nriSocket | quote }}, type: DirectoryOrCreate}} # empty if NRI is off
-        - {name: device-plugins, hostPath: {path: {{ quote $plugins }}, type: DirectoryOrCreate}}
+        - {name: device-plugins, hostPath: {path: {{ quote $pool.pluginDirectory }}, type: DirectoryOrCreate}}
         {{- include "pinfold.hostVolumes" $pool | nindent 8 }}
         {{- if $root.Values.migration.enabled }}
         - {name: kubelet, hostPath: {path: {{ quote $pool.paths.kubeletRoot }}}}

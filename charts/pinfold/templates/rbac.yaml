@@ -18,6 +18,10 @@ rules:
   {{- if or $used.apiserver .Values.migration.enabled }}
   - {apiGroups: [""], resources: [pods], verbs: [list, watch]} # sources.apiserver
   {{- end }}
+  {{- if or $used.apiserver $used.reports }}
+  - {apiGroups: [resource.k8s.io], resources: [resourceclaims], verbs: [get]} # the devices that pods claim,
+  - {apiGroups: [resource.k8s.io], resources: [resourceslices], verbs: [list, watch]} # and their NUMA nodes
+  {{- end }}
   {{- if $used.annotations }}
   - {apiGroups: [""], resources: [pods], verbs: [list, patch]} # reports.kubernetes: annotations
   {{- end }}
@@ -28,8 +32,13 @@ rules:
   - {apiGroups: [topology.node.k8s.io], resources: [noderesourcetopologies], verbs: [create, patch, get, delete]}
   {{- end }}
   {{- if $used.tokens }}
-  - {apiGroups: [""], resources: [nodes/status], verbs: [patch]} # devicePlugin: a stopping agent withdraws its tokens,
+  - {apiGroups: [""], resources: [nodes/status], verbs: [patch]} # devicePlugin: without the plugin's pod, a stopping agent withdraws its tokens,
   - {apiGroups: [""], resources: [pods], verbs: [list]} # and waits for the pods that are already bound
+  - apiGroups: [admissionregistration.k8s.io] # devicePlugin: `pinfold doctor` checks the admission policy,
+    resources: [mutatingadmissionpolicies, mutatingadmissionpolicybindings]
+    resourceNames: [pinfold-exclusive-cpus]
+    verbs: [get]
+  - {apiGroups: [""], resources: [namespaces], verbs: [list]} # and the label that enables it
   {{- end }}
   {{- if $used.eviction }}
   - {apiGroups: [""], resources: [pods/eviction], verbs: [create]} # enforcement.eviction; cannot be limited to a node

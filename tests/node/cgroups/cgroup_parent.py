@@ -33,7 +33,9 @@ def real_parent(controllers: frozenset[str]) -> Iterator[tuple[Hierarchy, PurePo
         yield hierarchy, parent
     finally:
         remove_with_tasks(hierarchy, parent)
-        detect_hierarchy(ROOT).remove(parent)  # an agent creates its groups for every controller
+        for other in ROOT.glob(f"*/{parent}"):  # on cgroup v1, an agent and a runtime use more hierarchies
+            for directory, _, _ in os.walk(other, topdown=False):
+                Path(directory).rmdir()
 
 
 def remove_with_tasks(hierarchy: Hierarchy, group: PurePosixPath) -> None:

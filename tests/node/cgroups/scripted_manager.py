@@ -49,6 +49,7 @@ class ScriptedManager:
     act: returns the reply to a call, or raises RefusalError.
     mute: accept calls but never reply.
     hang_up: close the connection instead of replying.
+    drops: how many of the next calls to treat like that, as systemd does when it re-executes.
     noise: the signals to send before every reply; one also follows the authentication.
     garbage: bytes to send instead of a reply.
     connections: the number of connections so far.
@@ -58,6 +59,7 @@ class ScriptedManager:
     act: Act = nothing
     mute: bool = False
     hang_up: bool = False
+    drops: int = 0
     noise: int = 0
     garbage: bytes = b""
     calls: list[tuple[str, tuple[Any, ...]]] = field(default_factory=list)
@@ -88,8 +90,11 @@ class ScriptedManager:
             except OSError:
                 return
             self.connections += 1
-            with peer, suppress(OSError):
-                self._talk(peer)
+            self._serve(peer)
+
+    def _serve(self, peer: socket.socket) -> None:
+        with peer, suppress(OSError):
+            self._talk(peer)
 
     def _talk(self, peer: socket.socket) -> None:
         data = b""
@@ -102,9 +107,12 @@ class ScriptedManager:
         parser = Parser()
         while data := peer.recv(4096):
             for message in parser.feed(data):
-                self._answer(peer, message)
-                if self.hang_up:
+                self.path = message.header.fields[HeaderFields.path]
+                self.calls.append((message.header.fields[HeaderFields.member], message.body))
+                if self.hang_up or self.drops:
+                    self.drops = max(self.drops - 1, 0)
                     return
+                self._answer(peer, message)
 
     def _signal(self) -> bytes:
         manager = DBusAddress("/org/freedesktop/systemd1", interface="org.freedesktop.systemd1.Manager")
@@ -112,15 +120,11 @@ class ScriptedManager:
 
     def _answer(self, peer: socket.socket, message: Message) -> None:
         member = message.header.fields[HeaderFields.member]
-        self.path = message.header.fields[HeaderFields.path]
-        self.calls.append((member, message.body))
-        if self.hang_up:
-            return
         if self.garbage:
             peer.sendall(self.garbage)
             return
-        for _ in range(self.noise):
-            peer.sendall(self._signal())
+        if self.noise:
+            peer.sendall(self._signal() * self.noise)
         if self.mute:
             return
         try:

@@ -242,6 +242,7 @@ def test_command_does_not_run_if_cgroup_is_removed_during_startup(node: Node) ->
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_signal_during_cgroup_creation_terminates_the_waiting_process(node: Node, number: signal.Signals) -> None:
     real, asked, going_on = node.groups.create_container_cgroup, threading.Event(), threading.Event()
+    created = threading.Event()
     waiting: list[Process] = []
 
     def slow(
@@ -249,7 +250,10 @@ def test_signal_during_cgroup_creation_terminates_the_waiting_process(node: Node
     ) -> tuple[Path, ...]:
         asked.set()
         going_on.wait(SECONDS)
-        return real(key, pod, container, process)
+        try:
+            return real(key, pod, container, process)
+        finally:
+            created.set()
 
     node.groups.create_container_cgroup = slow  # type: ignore[method-assign]
     client = subprocess.Popen(
@@ -267,6 +271,7 @@ def test_signal_during_cgroup_creation_terminates_the_waiting_process(node: Node
         going_on.set()
         client.kill()
         client.wait()
+    assert created.wait(SECONDS)  # stopping the server does not wait for a request in progress
     assert not node.groups.has_processes(DB)
 
 

@@ -203,8 +203,12 @@ def test_a_memory_limit_can_be_lowered_below_the_page_cache_but_not_below_shared
             pytest.skip("cgroup v2 here; tests/node_vm checks it")
         cached.truncate(64 << 20)
         script = f"head -c 16M /dev/zero > {shared.name}; cat {cached.name} > /dev/null"
-        run_in_cgroups(lambda pid: hierarchy.directories(group), ["sh", "-c", script])
-        assert int(Path(hierarchy.directory("memory", group) or "", "memory.usage_in_bytes").read_text()) > 64 << 20
+
+        def fill() -> int:
+            run_in_cgroups(lambda pid: hierarchy.directories(group), ["sh", "-c", script])
+            return int(Path(hierarchy.directory("memory", group) or "", "memory.usage_in_bytes").read_text())
+
+        wait_until(lambda: fill() > 64 << 20, "a full page cache")  # the machine may drop clean pages at any time
         wait_until(
             lambda: 16 << 20 <= (hierarchy.prepare_memory_limit(group, 8 << 20) or 0) < 32 << 20,
             "the kernel to update its counters",

@@ -14,6 +14,7 @@ import pytest
 from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource, attach_system_filter
 from tests.support.faults import crash_once
 from tests.support.threads import woken
+from tests.support.uevents import only_own_uevents
 
 
 class FakeEvents:
@@ -72,6 +73,7 @@ def test_lost_events_trigger_a_callback() -> None:
 
 
 @pytest.mark.real
+@only_own_uevents()
 def test_thread_sleeps_between_events_and_can_be_stopped() -> None:
     try:
         events = KernelEventSource()
@@ -83,6 +85,7 @@ def test_thread_sleeps_between_events_and_can_be_stopped() -> None:
 
 
 @pytest.mark.real
+@only_own_uevents()
 def test_receives_real_kernel_hotplug_events() -> None:
     """Writing to a CPU's uevent file triggers a harmless `change` event."""
     trigger = next(iter(sorted(Path("/sys/devices/system/cpu").glob("cpu[0-9]*/uevent"))), None)
@@ -97,6 +100,7 @@ def test_receives_real_kernel_hotplug_events() -> None:
 
 
 @pytest.mark.real
+@only_own_uevents()
 def test_event_buffer_overflow_is_reported_once() -> None:
     trigger = next(iter(sorted(Path("/sys/devices/system/cpu").glob("cpu[0-9]*/uevent"))), None)
     try:

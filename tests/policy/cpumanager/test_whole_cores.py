@@ -24,7 +24,7 @@ from tests.support.pods import app, guaranteed, sized
 WHOLE = {"full-pcpus-only": "true"}
 HYBRID = drawn("0+1 2+3 4+5 6+7 8 9 10 11")
 OPTIONS = [{}, {"distribute-cpus-across-numa": "true"}, {"prefer-align-cpus-by-uncorecache": "true"}]
-SEEDS = range(8)
+SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 8))]
 
 
 def random_node(rng, policy, **config):

@@ -10,6 +10,7 @@ import pytest
 
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import CPU_TOKENS, NodeDevices
+from agent.model.state import PodPhase
 from agent.policy.reconcile.cpu_tokens import count_free_tokens, decide_tokens
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
@@ -184,3 +185,25 @@ def test_nothing_is_advertised_until_the_devices_of_running_pods_are_known():
     assert decide_tokens(here.managers, state, EMPTY) is None
     assert decide_tokens(here.managers, state, ASSIGNED) is not None
     assert decide_tokens(here.managers, state, replace(ASSIGNED, tokens={})) is not None  # it is older than the plugin
+
+
+def test_new_agent_keeps_the_last_list_while_it_has_cpus_for_a_pod_that_the_kubelet_does_not_report():
+    """The pod ended before any agent saw it run. With fewer tokens, the kubelet would reject one successor after another."""
+    here = Node()
+    here.reconcile(ASSIGNED, POD)
+    assert (here.plan.state.pods["a"].phase, len(here.cpus)) == (PodPhase.ADMITTED, 4)
+    assert decide_tokens(here.managers, here.plan.state, EMPTY) is None
+
+
+def test_pod_that_the_kubelet_has_yet_to_admit_does_not_delay_the_list():
+    here = Node()
+    here.reconcile(EMPTY, POD)
+    assert (here.cpus, available(here, EMPTY)) == (CPUSet(), {0: 7, 1: 8})
+
+
+def test_cpus_of_a_terminating_pod_count_as_free_if_the_kubelet_has_already_returned_its_tokens():
+    here = Node()
+    here.reconcile(ASSIGNED, POD)
+    deleted = DesiredPod(replace(POD, deletion_timestamp="2026-01-01T00:00:00Z"), "kubelet", running="app")
+    here.plan = decide(here.managers, CAPACITY, here.plan.state, Observation([deleted], devices=ASSIGNED), {})
+    assert (len(here.cpus), available(here, EMPTY)) == (4, {0: 7, 1: 8})

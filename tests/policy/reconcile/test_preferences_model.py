@@ -141,8 +141,8 @@ class PreferenceModel(Model):
 @pytest.mark.parametrize(
     ("seeds", "captured"),
     [
-        pytest.param(range(24), MACHINES, id="quick"),
-        pytest.param(range(24, 45), MACHINES, id="long", marks=pytest.mark.long),
+        pytest.param(range(12), MACHINES, id="quick"),
+        pytest.param(range(12, 45), MACHINES, id="long", marks=pytest.mark.long),
         pytest.param(range(30), MACHINES_SHARED, id="shared", marks=pytest.mark.shared),
         pytest.param(range(12 * len(EVERY)), EVERY, id="every-machine", marks=pytest.mark.exhaustive),
     ],

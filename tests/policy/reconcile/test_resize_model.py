@@ -301,7 +301,7 @@ def seeds(quick: int, long: int):
     )
 
 
-@seeds(12, 100)
+@seeds(6, 100)
 def test_resizes_keep_their_invariants(numbers, captured) -> None:
     for seed in numbers:
         model = Model(seed, captured)

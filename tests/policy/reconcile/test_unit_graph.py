@@ -65,6 +65,18 @@ def test_pin_is_reached_if_it_would_stop_or_could_not_start(unit, pin, is_reache
     assert stop(unit, pins={pin: "default/shop", DB: "default/db"}).effect.pins == set(["default/shop"] * is_reached)
 
 
+def test_running_dependents_and_triggers_are_saved_with_the_service():
+    plan = stop(
+        running(DB, triggered_by=frozenset({"db.socket"})),
+        running("db.socket", is_enabled=True),
+        running("api.service", **NEEDS_DB),
+        running("web.service", follows=frozenset({"api.service"})),
+        Unit(name="idle.service", **NEEDS_DB),
+    )
+    others = SavedUnit("api.service"), SavedUnit("db.socket", was_enabled=True), SavedUnit("web.service")
+    assert (plan.stopped, plan.requests) == ((SavedUnit(DB), *others), ("db.socket", DB))
+
+
 def test_finished_job_and_elapsed_timer_are_not_stopped_because_their_start_would_repeat_them():
     job = running(DB, has_finished=True, triggered_by=frozenset({"db.timer"}))
     timer = running("db.timer", has_finished=True)

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.cpuset import CPUSet, union
-from agent.model.state import CPUState, PodRecord, PolicyInForce
+from agent.model.state import Affinity, CPUState, PodRecord, PolicyInForce
 from agent.policy.grants import refit
 from agent.policy.managers import Managers
 from agent.policy.repair.apply import plan_repair
@@ -193,6 +193,13 @@ def test_pod_is_degraded_until_offline_exclusive_cpu_is_replaced() -> None:
     assert found.marks["a"].reason == "CPUsOffline"
     assert found.whole.cpu == cpus("0-3,6", a={"app": "4-5"})
     assert not found.marks_after
+
+
+def test_pod_that_loses_all_cpus_gets_others_on_the_numa_node_of_its_admission() -> None:
+    now = managers(machine({0: "0-2", 1: "3-5"}))
+    pods = {"a": replace(records("a")["a"], affinities={"app": Affinity(0b10, True)})}
+    found = plan(now, cpus("0-5", a={"app": "6-7"}), was=saved_policy("0-7"), pods=pods)
+    assert found.whole.cpu.held_by("a") <= CPUSet.parse("3-5")
 
 
 def test_offline_pod_level_cpu_is_replaced_in_all_containers() -> None:

@@ -44,6 +44,18 @@ def snapshot(**more):
     return {"states": states, "runs": host.count_runs(NAMES), "problems": host.list_problems(), **more}
 
 
+def snapshot_of_eviction(**more):
+    """A periodic check stops idle triggers and clears failures. The agent postpones it after a slow reading of the units."""
+
+    def is_checked():
+        states = host.settle(NAMES)
+        triggers = [state for name, state in states.items() if name.endswith((".socket", ".timer", ".path"))]
+        return "failed" not in states.values() and "active" not in triggers
+
+    host.until(is_checked, "the check of the evicted units")
+    return snapshot(**more)
+
+
 def start_all():
     systemctl("stop", "web.service")  # its socket cannot start while it runs
     names = [*(name for name in NAMES if UNITS[name][2]), "worker@1.service"]
@@ -86,7 +98,7 @@ def evicted():
         host.until(lambda: host.CLIENTS.systemd.list_active_units("echo@*.service"), "an instance")
         said = host.pin("shop", 8, "prod", preemptible=False)
         client.setblocking(True)
-        return snapshot(pin=said, status=host.pinfold("status"), received=len(client.recv(1)))
+        return snapshot_of_eviction(pin=said, status=host.pinfold("status"), received=len(client.recv(1)))
 
 
 def started_by_others():
@@ -96,7 +108,7 @@ def started_by_others():
         host.until(lambda: host.read_states(["web.socket"])["web.socket"] == "failed", "the trigger limit")
     shown = systemctl("status", "cache").stdout
     systemctl("kill", "--signal=KILL", "pinfold")
-    return snapshot(codes=[done.returncode for done in starts], shown=shown)
+    return snapshot_of_eviction(codes=[done.returncode for done in starts], shown=shown)
 
 
 def returned():
@@ -119,7 +131,7 @@ def released():
     evict()
     seen = snapshot(said=host.pinfold("release", "--apply"))
     host.CLIENTS.agent.call("pause", {"on": False})
-    return {**seen, "resumed": snapshot(), "returned": give_back()}
+    return {**seen, "resumed": snapshot_of_eviction(), "returned": give_back()}
 
 
 def obstacles():
@@ -154,12 +166,12 @@ def protected_pin():
 
 def before_reboot():
     evict()
-    return snapshot()
+    return snapshot_of_eviction()
 
 
 def rebooted():
     host.until(host.status, "the agent")
-    return snapshot()
+    return snapshot_of_eviction()
 
 
 def returned_after_reboot():

@@ -1,0 +1,90 @@
+"""Admits a pod beside its claimed devices if it fits there, and otherwise as if it had no claims.
+
+The scheduler chooses such devices without knowing where CPUs are free, so they never keep a pod from getting its allocation.
+Each attempt is an ordinary admission with other `PodDevices`. The decision log stores those of the attempt that counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from agent.model.pod import ContainerKind, Pod
+from agent.model.podresources import NodeDevices, PodDevices
+from agent.model.resource_claims import NO_CLAIMS, is_driver_name
+from agent.policy.allocation.result import AdmissionResult
+from agent.policy.managers import Managers
+from agent.policy.reconcile.claimed_devices import group_by_container
+from agent.policy.reconcile.devices import (
+    describe_misalignment,
+    is_beside_devices,
+    numa_nodes_of_devices,
+    with_claimed_devices,
+    with_local_devices,
+)
+from agent.policy.topologymanager.options import TopologyScope
+
+Admit = Callable[[PodDevices | None], AdmissionResult]
+_STAND_IN = "room-for-claims"  # an imaginary device, which steers a container that has no devices
+
+
+def find_claim_hints(managers: Managers, pod: Pod, devices: NodeDevices) -> PodDevices | None:
+    """Return the devices with which to try a pod first; None if none of its claimed devices has a NUMA node."""
+    if not group_by_container(pod, devices.claims.get(pod.uid, NO_CLAIMS)):
+        return None
+    return with_claimed_devices(pod, devices, once=managers.effective_scope is TopologyScope.POD)
+
+
+def admit_beside_claims(managers: Managers, pod: Pod, devices: NodeDevices, admit: Admit) -> AdmissionResult | None:
+    """Return the admission of a pod beside all of its devices; None if it has no claimed ones, or does not fit there."""
+    if (hints := find_claim_hints(managers, pod, devices)) is None:
+        return None
+    from_plugins = devices.of(pod.uid) or PodDevices()
+    local = [item for item in with_claimed_devices(pod, devices).containers.items() if numa_nodes_of_devices(item[1])]
+    for attempt in _list_attempts(managers, pod, hints):
+        verdict = admit(attempt)
+        if (
+            verdict.admitted
+            and all(is_beside_devices(managers, verdict.grants, pod.uid, name, held) for name, held in local)
+            and not describe_misalignment(managers, verdict.grants, pod.uid, from_plugins)
+        ):
+            return replace(verdict, devices=attempt)
+    return None
+
+
+def _list_attempts(managers: Managers, pod: Pod, hints: PodDevices) -> Iterator[PodDevices]:
+    """Yield the pod's devices, and then the same with its other containers steered to or away from their NUMA nodes.
+
+    In scope container, those may otherwise take the room beside the devices. An init container also draws the next
+    containers to its own NUMA node, because they reuse its CPUs and memory.
+    """
+    yield hints
+    nodes = {
+        container.name: numa_nodes_of_devices(hints.containers.get(container.name, {})) for container in pod.containers
+    }
+    others = [container for container in pod.containers if not nodes[container.name]]
+    if not others or managers.effective_scope is TopologyScope.POD:
+        return
+    near = next(filter(None, nodes.values()), 0)
+    far = managers.machine.numa_mask & ~near
+    tried = []
+    for init_nodes, other_nodes in ((near, near), (near, far), (far, far), (far, near)):
+        steered = {}
+        for container in others:
+            steered[container.name] = {
+                _STAND_IN: (init_nodes if container.kind is ContainerKind.INIT else other_nodes,)
+            }
+        if steered not in tried:
+            tried.append(steered)
+            yield replace(hints, containers={**hints.containers, **steered})
+
+
+def admit_without_claims(devices: PodDevices | None, admit: Admit) -> AdmissionResult:
+    """Admit a pod with the devices of device plugins. It leaves room beside claimable devices, unless it then does not fit."""
+    verdict = admit(devices)
+    if verdict.admitted or devices is None or devices.containers or not any(map(is_driver_name, devices.allocatable)):
+        return replace(verdict, devices=devices)
+    from_plugins = {name: masks for name, masks in devices.allocatable.items() if not is_driver_name(name)}
+    plain = with_local_devices({}, from_plugins)
+    second = admit(plain)
+    return replace(second, devices=plain) if second.admitted else replace(verdict, devices=devices)

@@ -1,0 +1,123 @@
+"""Finds the pinned pods with devices that request no CPU tokens, and why the chart's admission policy has added none."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from agent.model.pod import ContainerKind, Pod
+from agent.model.podresources import CPU_TOKENS
+from agent.model.state import PodPhase, PodRecord, State
+from agent.policy.eligibility import exclusive_requests_in_scope
+from agent.policy.managers import Managers
+from agent.policy.pod_sources import source_traits
+from agent.policy.reconcile.devices import requested_device_resources, requested_tokens
+from agent.policy.topologymanager.options import TopologyScope
+
+# These names are those of charts/pinfold/templates/cpu-tokens-policy.yaml.
+POLICY_NAME = "pinfold-exclusive-cpus"  # of the MutatingAdmissionPolicy and of its binding
+NAMESPACE_LABEL = "pinfold/align-devices"
+ADDED_ANNOTATION = "pinfold.dev/exclusive-cpus-added"
+_SETTLING_SECONDS = 10.0  # an API server reads policies and namespaces from caches, and timestamps are whole seconds
+
+
+class TokenRequest(Enum):
+    """Where a pod's request for tokens comes from, or why it has none."""
+
+    ADDED = auto()  # by the admission policy
+    WRITTEN = auto()  # by the pod's author, or by another webhook
+    TOO_SMALL = auto()  # written, but it does not cover the CPUs beside a device
+    STATIC = auto()  # missing in a static pod, which no admission policy changes
+    MISSING = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class NamespaceLabel:
+    """A namespace's NAMESPACE_LABEL, or a label that resembles it."""
+
+    key: str
+    value: str
+    set_seconds: float | None = None  # a Unix time by which the label was set; None if unknown
+
+    @property
+    def is_correct(self) -> bool:
+        return (self.key, self.value) == (NAMESPACE_LABEL, "true")
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionPolicy:
+    """The chart's admission policy and its binding, as the API server has them."""
+
+    is_served: bool = True  # the API server has the kind MutatingAdmissionPolicy
+    missing_kinds: tuple[str, ...] = ()
+    created_seconds: float | None = None  # the Unix time since which both objects exist; None if unknown
+    selects_by_label: bool = True  # False if the binding was changed to select other pods
+
+    @property
+    def is_installed(self) -> bool:
+        return self.is_served and not self.missing_kinds
+
+
+def classify_token_requests(
+    managers: Managers, state: State, local_resources: Collection[str]
+) -> Iterator[tuple[Pod, TokenRequest]]:
+    """Yield the kubelet's pods that have or await exclusive CPUs, and request one of these device resources."""
+    for record in state.pods.values():
+        if record.phase in (PodPhase.TERMINATING, PodPhase.TERMINAL):
+            continue
+        if not source_traits(record.source).is_beside_kubelet:
+            continue
+        needed = _count_needed_tokens(managers, record, local_resources)
+        if any(needed.values()):
+            yield record.pod, _classify(record.pod, needed)
+
+
+def _count_needed_tokens(managers: Managers, record: PodRecord, local_resources: Collection[str]) -> dict[str, int]:
+    """Return the CPUs that are aligned with devices: by container, or under "" for the whole pod.
+
+    A resize cannot change the request for tokens, so CPUs that the pod got later do not count.
+    """
+    asked = exclusive_requests_in_scope(managers, record.pod)
+    cpus = {}
+    equipped = []
+    for container in record.pod.containers:
+        if container.kind is ContainerKind.INIT:
+            continue
+        count = asked.cpus.get(container.name, 0)
+        first = record.first.cpus.get(container.name)
+        cpus[container.name] = min(count, len(first)) if first else count
+        if any(resource in local_resources for resource in requested_device_resources(container)):
+            equipped.append(container.name)
+    if not equipped:
+        return {}
+    if asked.pod_cpus:
+        return {"": min(asked.pod_cpus, len(record.first.pod_cpus)) if record.first.pod_cpus else asked.pod_cpus}
+    if managers.effective_scope is TopologyScope.POD:
+        return {"": sum(cpus.values())}
+    return {name: cpus[name] for name in equipped}
+
+
+def _classify(pod: Pod, needed: Mapping[str, int]) -> TokenRequest:
+    if not (total := requested_tokens(pod)):
+        source = pod.annotations.get("kubernetes.io/config.source", "api")
+        is_static = source != "api" or "kubernetes.io/config.mirror" in pod.annotations
+        return TokenRequest.STATIC if is_static else TokenRequest.MISSING
+    if ADDED_ANNOTATION in pod.annotations:
+        return TokenRequest.ADDED
+    requested = {"": total}
+    for container in pod.containers:
+        if (amount := container.resources.limits.get(CPU_TOKENS)) is not None:
+            requested[container.name] = amount.value()
+    is_short = any(requested.get(name, 0) < count for name, count in needed.items())
+    return TokenRequest.TOO_SMALL if is_short else TokenRequest.WRITTEN
+
+
+def predates_policy(created_seconds: float | None, policy: AdmissionPolicy, label: NamespaceLabel) -> bool | None:
+    """Return whether a pod may have been created before the policy applied to its namespace; None if a time is unknown."""
+    if created_seconds is None:
+        return None
+    times = (policy.created_seconds, label.set_seconds)
+    if any(seconds is not None and created_seconds <= seconds + _SETTLING_SECONDS for seconds in times):
+        return True
+    return None if None in times else False

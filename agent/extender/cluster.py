@@ -21,11 +21,13 @@ from agent.fleet.pending import PendingPod, build_not_pinned_event, decode_pendi
 from agent.fleet.placement import BINDING_VOLUMES, Placement
 from agent.formats.node_resource_topology import API_VERSION, KIND, PLURAL
 from agent.formats.pods import describe
+from agent.formats.resource_claims import decode_claim_references, is_reserved_for
 from agent.kube.access import AccessError, ConnectionSettings
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.events import EventWriter
 from agent.kube.list_watch import ListLimits, Object
 from agent.kube.objects import MAX_OBJECT_BYTES, decode_json, get_metadata_string, uid_of
+from agent.kube.resource_claims import API as RESOURCE_API
 from agent.kube.supervised_watch import SupervisedWatch
 from agent.log import log_event
 from agent.process.worker import RetryLoop
@@ -53,6 +55,10 @@ class NotSyncedError(AgentError):
 
 class NoRoomError(AgentError):
     """The node that the scheduler chose cannot pin the pod any more."""
+
+
+class ClaimNotReservedError(AgentError):
+    """The scheduler has not written a pod's ResourceClaim, so the pod would never start on its node."""
 
 
 def _find_problem(watch: SupervisedWatch) -> str:
@@ -253,13 +259,18 @@ class LiveCluster:
 
     def bind(self, namespace: str, name: str, uid: str, node: str) -> None:
         """Check a pod again, because its node may have changed since `filter`, and bind it.
-        Raises NoRoomError, NotSyncedError, AccessError or BadInputError.
+        Raises NoRoomError, ClaimNotReservedError, NotSyncedError, AccessError or BadInputError.
         """
         binding = {
             "metadata": {"name": name, "namespace": namespace, "uid": uid},
             "target": {"kind": "Node", "name": node},
         }
-        pod = decode_pending_pod(decode_json(self._send("GET", namespace, name, ""), f"pod {namespace}/{name}"))
+        document = decode_json(self._send("GET", namespace, name, ""), f"pod {namespace}/{name}")
+        pod = decode_pending_pod(document)
+        if claim := self._find_unreserved_claim(namespace, uid, document):
+            with self.locked() as placement:
+                placement.forget_choice(uid)
+            raise ClaimNotReservedError(f"the ResourceClaim {claim} is not reserved, so the pod is scheduled again")
         if pod is None:
             self._send("POST", namespace, name, "/binding", binding)
             return
@@ -287,6 +298,27 @@ class LiveCluster:
             log_event(_log, logging.INFO, text, pod=f"{namespace}/{name}", node=node)
         if not has_agent and not pod.may_share and pod.exclusive_cpus:
             self._events.enqueue(build_not_pinned_event(pod, node))
+
+    def _find_unreserved_claim(self, namespace: str, uid: str, pod: Object) -> str:
+        """Return the name of a ResourceClaim that the pod may not use, or "".
+
+        A scheduler that is stopping takes its cancelled write to a claim for a success. Its own binding would be cancelled
+        too, but its call to an extender is not.
+        """
+        names = {reference.claim for reference in decode_claim_references(pod) if reference.claim}
+        for name in sorted(names):
+            path = f"{RESOURCE_API}/namespaces/{namespace}/resourceclaims/{quote(name, safe='')}"
+            try:
+                claim = decode_json(self._get_server().get(path, limit=MAX_OBJECT_BYTES), path)
+            except StatusError as error:
+                if error.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
+                    raise
+                hint = "allow the extender to get resourceclaims in resource.k8s.io/v1 (Kubernetes 1.34 or later)"
+                log_event(_log, logging.WARNING, "claim not checked", error=error, hint=hint)
+                continue
+            if not is_reserved_for(claim, uid):
+                return name
+        return ""
 
     def _wake_pods(self) -> float:
         """Update one pending pod that has room now. The scheduler retries a pod when it changes, but not when a report does."""

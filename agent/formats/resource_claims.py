@@ -75,6 +75,12 @@ def decode_allocated_devices(claim: object) -> tuple[AllocatedDevice, ...] | Non
     return tuple(devices)
 
 
+def is_reserved_for(claim: object, pod_uid: str) -> bool:
+    """Return whether a ResourceClaim is reserved for a pod, or for another kind of object, which may be its PodGroup."""
+    consumers = Field(claim).get("status").get("reservedFor").elements()
+    return any(consumer["uid"].text() == pod_uid or consumer["resource"].text() != "pods" for consumer in consumers)
+
+
 def decode_resource_slice(obj: object) -> ResourceSlice:
     """Decode a ResourceSlice. An attribute of an unexpected type is ignored, because drivers choose their own."""
     spec = Field(obj)["spec"]

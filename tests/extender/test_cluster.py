@@ -10,12 +10,13 @@ from dataclasses import replace
 import pytest
 
 from agent.extender import cluster as live
-from agent.extender.cluster import LiveCluster, NotSyncedError
+from agent.extender.cluster import ClaimNotReservedError, LiveCluster, NotSyncedError
 from agent.fleet.placement import BINDING_VOLUMES
 from agent.formats.heartbeat import Heartbeat
 from agent.kube import supervised_watch
 from agent.kube.access import ConnectionSettings
 from agent.kube.list_watch import WatchTimeouts
+from tests.e2e.claims import with_claim
 from tests.fleet.agents import Worker
 from tests.fleet.pool import VOLUME, pending
 from tests.kube.servers import event, pod, served
@@ -129,3 +130,31 @@ def test_only_a_pod_that_misses_its_exclusive_cpus_gets_an_event(api):
         api.bind(name, cpu, node)
     (found,) = wait_until(lambda: [each.body for each in api.server.asked if each.path.endswith("/default/events")])
     assert (found["involvedObject"]["uid"], found["type"], found["reason"]) == ("uid-unpinned", "Warning", "NotPinned")
+
+
+OWN = {"resource": "pods", "name": "a", "uid": "uid-a"}
+OTHER = {"resource": "pods", "name": "a", "uid": "uid-of-an-earlier-a"}
+GROUP = {"apiGroup": "scheduling.k8s.io", "resource": "podgroups", "name": "gang", "uid": "uid-gang"}
+
+
+def bind_with_claim(api, cpu, claim):
+    api.objects |= {"a": with_claim(pod("a", cpu=cpu), resourceClaimName="gpu"), "gpu": claim}
+    api.cluster.bind("default", "a", "uid-a", "n1")
+
+
+def count_bindings(api):
+    return sum(asked.path.endswith("/binding") for asked in api.server.asked)
+
+
+@pytest.mark.parametrize("cpu", ["4", "0"], ids=["guaranteed", "shared"])
+@pytest.mark.parametrize("status", [{}, {"reservedFor": [OTHER]}])
+def test_pod_is_not_bound_while_its_claim_is_not_reserved_for_it(api, cpu, status):
+    with pytest.raises(ClaimNotReservedError, match="ResourceClaim gpu"):
+        bind_with_claim(api, cpu, {"status": status})
+    assert (count_bindings(api), api.rejecting()) == (0, [])
+
+
+@pytest.mark.parametrize("consumers", [[OTHER, OWN], [GROUP], None], ids=["shared", "group", "older API"])
+def test_pod_is_bound_if_its_claim_is_reserved_or_cannot_be_checked(api, consumers):
+    bind_with_claim(api, "4", consumers and {"status": {"reservedFor": consumers}})
+    assert count_bindings(api) == 1

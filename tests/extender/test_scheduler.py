@@ -6,14 +6,17 @@ from dataclasses import replace
 
 import pytest
 
+from agent.kube.resource_claims import SLICES
 from benchmarks.scheduling.bench_placement import SCENARIOS, compare
-from benchmarks.scheduling.placement.control_plane import MERGE, PINFOLD, PODS, STOCK, running_control_plane
+from benchmarks.scheduling.placement.control_plane import APPLY, MERGE, PINFOLD, PODS, STOCK, running_control_plane
 from benchmarks.scheduling.placement.nodes import NodeSettings, pod_manifest, simulated_nodes
 from benchmarks.scheduling.placement.side_effects import count_resizes, start_pod
-from tests.support.waiting import wait_until
+from tests.e2e import claims
+from tests.support.waiting import wait_for_value, wait_until
 
 pytestmark = pytest.mark.real
 CLAIMS = "/api/v1/namespaces/default/persistentvolumeclaims"
+DEVICE_CLASSES = f"/apis/{claims.VERSION}/deviceclasses"
 
 
 @pytest.fixture(scope="module")
@@ -174,3 +177,37 @@ def test_benchmark_finds_no_rejected_or_overlooked_pod_in_a_burst(plane):
     assert (rejected.measured.most, overlooked.measured.most) == (0, 0)
     # The nodes are busy. Whether they reject a pod of the stock scheduler depends on how it breaks ties.
     assert in_use.measured.least > 50
+
+
+@pytest.mark.parametrize("scheduler", [STOCK, PINFOLD])
+def test_scheduler_that_stops_binds_no_pod_without_its_devices(plane, nodes, scheduler):
+    """When it stops, the scheduler abandons its writes to the claims, but still asks an extender to bind their pods."""
+    names = [f"{scheduler}-{number}" for number in range(100)]
+    devices = [{"name": name} for name in names]
+    pool = {"name": scheduler, "generation": 1, "resourceSliceCount": 1}
+    offer = {"driver": claims.DRIVER, "nodeName": "node-00", "pool": pool, "devices": devices}
+    plane.call("POST", SLICES, {"metadata": {"name": scheduler}, "spec": offer})
+    device_class = {"apiVersion": claims.VERSION, "kind": "DeviceClass", "metadata": {"name": claims.DRIVER}}
+    plane.call("PATCH", f"{DEVICE_CLASSES}/{claims.DRIVER}", device_class, APPLY, fieldManager="test")
+
+    def stop():
+        plane.processes[scheduler].terminate()
+        plane.processes[scheduler].wait()
+
+    def count_bound():
+        return sum(is_bound(nodes, name) for name in names)
+
+    stop()
+    for name in names:
+        plane.call("POST", claims.CLAIMS, claims.claim(name, 1))
+        manifest = pod_manifest(name, scheduler, 1)
+        manifest["spec"]["containers"][0]["resources"] = {}
+        plane.call("POST", PODS, claims.with_claim(manifest, resourceClaimName=name))
+    plane.launch_scheduler(scheduler)
+    wait_until(count_bound)
+    stop()
+    assert count_bound() < len(names)
+    plane.launch_scheduler(scheduler)
+    wait_for_value(count_bound, len(names), timeout=120)
+    listed = plane.call("GET", claims.CLAIMS)["items"]
+    assert [claim["metadata"]["name"] for claim in listed if not claim["status"].get("reservedFor")] == []

@@ -45,6 +45,11 @@ class ControlPlane:
         (directory / "token").write_text(self._tokens["admin"])
         self._port, self.extender_port = reserve_port(), reserve_port()
         self.access = ConnectionSettings(f"https://127.0.0.1:{self._port}", self._certificate, directory / "token")
+        self._serving = (
+            "--bind-address=127.0.0.1",
+            f"--tls-cert-file={self._certificate}",
+            f"--tls-private-key-file={self._key}",
+        )
         self._scheduler_ports = {STOCK: reserve_port(), PINFOLD: reserve_port()}
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
@@ -80,6 +85,14 @@ class ControlPlane:
         server = HTTPClient(ConnectionSettings(f"http://127.0.0.1:{self.extender_port}"))
         self._wait_for("extender", lambda: server.get("/readyz", limit=_LIMIT))
 
+    def launch_scheduler(self, name: str) -> None:
+        """Start a scheduler, without waiting for it."""
+        program = packages.kubernetes() / "kube-scheduler"
+        self._launch(
+            *(name, program, *self._serving, f"--secure-port={self._scheduler_ports[name]}"),
+            *(f"--config={self._directory}/{name}.json", "--authorization-always-allow-paths=/readyz,/metrics"),
+        )
+
     def start(self) -> None:
         """Start all programs, and wait until they are ready."""
         programs, files = packages.kubernetes(), self._directory
@@ -89,17 +102,12 @@ class ControlPlane:
             PINFOLD: "system:serviceaccount:kube-system:pinfold-scheduler,s",
         }
         (files / "tokens").write_text("".join(f"{self._tokens[user]},{users[user]}\n" for user in users))
-        serving = (
-            "--bind-address=127.0.0.1",
-            f"--tls-cert-file={self._certificate}",
-            f"--tls-private-key-file={self._key}",
-        )
         self._launch(
             *("etcd", packages.etcd() / "etcd", f"--data-dir={files}/etcd", "--unsafe-no-fsync"),
             *(f"--listen-peer-urls={peers}", f"--listen-client-urls={etcd}", f"--advertise-client-urls={etcd}"),
         )
         self._launch(
-            *("kube-apiserver", programs / "kube-apiserver", *serving, f"--secure-port={self._port}"),
+            *("kube-apiserver", programs / "kube-apiserver", *self._serving, f"--secure-port={self._port}"),
             *(f"--etcd-servers={etcd}", "--advertise-address=127.0.0.1", "--endpoint-reconciler-type=none"),
             *(
                 "--service-cluster-ip-range=10.96.0.0/24",
@@ -131,10 +139,7 @@ class ControlPlane:
         for name, user, config in ((STOCK, "admin", stock), (PINFOLD, PINFOLD, own)):
             config["clientConnection"] = {"kubeconfig": self._write_kubeconfig(user)}
             (files / f"{name}.json").write_text(json.dumps(config))
-            self._launch(
-                *(name, programs / "kube-scheduler", *serving, f"--secure-port={self._scheduler_ports[name]}"),
-                *(f"--config={files}/{name}.json", "--authorization-always-allow-paths=/readyz,/metrics"),
-            )
+            self.launch_scheduler(name)
         self.start_extender()
         self._wait_for(STOCK, lambda: self._get_from_scheduler(STOCK, "/readyz"))
         self._wait_for(PINFOLD, lambda: "successfully acquired lease" in self.log(PINFOLD).lower())

@@ -98,9 +98,9 @@ class HostReclaim:
         """
         if not may_evict:
             self.stop_effects = {}
-        elif self._is_resting:
+        if self._is_resting:
             return
-        elif for_explain or self._manager.rejected:
+        if may_evict and (for_explain or self._manager.rejected):
             self._read_stop_effects()
         self._is_queried = any(eviction.saved_units for eviction in self.evictions)
 
@@ -115,7 +115,8 @@ class HostReclaim:
         if not waiting and not self.evictions and not self._errors and not self._holds.may_exist:
             return
         is_recent = 0 <= seen.now_seconds - self._checked_seconds < _CHECK_SECONDS
-        is_check_due = (self._is_queried or not is_recent) and not self._is_resting
+        # A query's own reading may have begun a rest. Frequent queries would then postpone the check forever.
+        is_check_due = self._is_queried or not (is_recent or self._is_resting)
         self._is_queried = False
         if is_check_due:
             self._checked_seconds = seen.now_seconds
@@ -150,7 +151,7 @@ class HostReclaim:
         yield
         duration = self._clock() - start
         if duration > _SLOW_SECONDS:
-            self._rest_end = self._clock() + _REST_FACTOR * duration
+            self._rest_end = max(self._rest_end, self._clock()) + _REST_FACTOR * duration
 
     # --- the decision ---
 

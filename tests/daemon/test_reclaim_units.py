@@ -15,7 +15,7 @@ from agent.model.eviction import StopEffect
 from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, Preemptibility
 from agent.node.state.holds import hold_path
 from agent.policy.pods.host_workloads import may_be_evicted
-from agent.policy.reconcile.unit_graph import StopPlan
+from agent.policy.reconcile.unit_graph import StartPlan, StopPlan
 from agent.queues.accounting.activity import Activity
 from agent.queues.output.page import render_page
 from tests.daemon.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
@@ -155,6 +155,15 @@ def test_queries_do_not_repeat_a_slow_reading_of_the_units_at_once(host):
     host.wait(13)
     host.call("status")
     assert host.workloads.readings == 2
+
+
+def test_query_checks_the_victims_units_although_its_own_reading_was_slow(host):
+    evict(host)
+    host.reclaim._clock = lambda: host.now + 3 * host.workloads.readings
+    host.workloads.plan_start = lambda evictions, held: StartPlan(cancelled=("batch.service",))
+    host.put("pin.other", "prod", "100m", "preemptible", runs=True)
+    host.call("status")
+    assert [unit.is_cancelled for unit in host.reclaim.evictions[0].saved_units] == [True]
 
 
 def test_support_bundle_hides_the_unit_that_prevents_an_eviction(host):

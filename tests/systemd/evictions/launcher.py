@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import importlib
+import math
 import os
 import runpy
+import sys
 from pathlib import Path
 
 VALUES = Path("/run/controllers")
@@ -41,4 +44,8 @@ def open_simulated(path, flags, *arguments, **options):
 
 if __name__ == "__main__":
     os.open = open_simulated
+    if sys.argv[1] == "run":
+        # On a busy machine, every reading of the units is slow, and the agent would answer from an earlier one.
+        # tests/daemon/test_reclaim_units.py checks that with a fake clock.
+        importlib.import_module("agent.daemon.reclaim")._SLOW_SECONDS = math.inf
     runpy.run_module("agent", run_name="__main__")

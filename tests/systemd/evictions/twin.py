@@ -45,7 +45,7 @@ def snapshot(**more):
 
 
 def snapshot_of_eviction(**more):
-    """A periodic check stops idle triggers and clears failures. The agent postpones it after a slow reading of the units."""
+    """Wait for the periodic check that stops idle triggers and clears failures."""
 
     def is_checked():
         states = host.settle(NAMES)

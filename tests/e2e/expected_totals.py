@@ -45,6 +45,7 @@ class APIPod:
         )
         self.node, self.priority, self.phase = spec.get("nodeName", ""), spec["priority"], status["phase"]
         self.message = status.get("message", "")
+        self.nominated = status.get("nominatedNodeName", "")
         self.queue = self.annotations["pod-group-name"]  # each group is named after its queue
         self.preferences = self.annotations.get(CPU_PREFERENCES, "")
         self.has_whole_cores = "core" in self.preferences
@@ -180,12 +181,19 @@ def check_topology_object(worker: Worker) -> None:
             assert free[name] - reserved <= number(each["available"]) <= free[name], (node, name)
 
 
-def check_pending_pod(pod: APIPod, workers: Sequence[Worker]) -> None:
-    """The pod fits no worker. One with an unplaced pod or a deferred resize may keep its room for them."""
+def check_pending_pod(pod: APIPod, workers: Sequence[Worker], pending: Sequence[APIPod]) -> None:
+    """The pod fits no worker. One with an unplaced pod or a deferred resize may keep its room for them.
+
+    kube-scheduler counts the pending pods that are nominated for a worker as running there, unless their priority is lower.
+    """
     for worker in workers:
         if worker.unplaced or any(each.desired > each.allocated for each in worker.pods.values()):
             continue
-        if sum(each.effective for each in worker.pods.values()) + pod.desired <= sum(map(len, ASSIGNABLE)):
+        rivals = [other for other in pending if other is not pod and other.priority >= pod.priority]
+        counted = [pod, *worker.pods.values(), *(other for other in rivals if other.nominated == worker.name)]
+        has_cpus = sum(other.effective for other in counted) <= sum(map(len, ASSIGNABLE))
+        has_gpus = sum(other.gpus for other in counted) <= DEVICES_PER_NUMA_NODE[GPU] * len(NUMA_CPUS)
+        if has_cpus and has_gpus:
             for node in range(len(NUMA_CPUS)):
                 fits = worker.has_room(node, pod) and worker.free_gpus(node) >= pod.gpus
                 assert not fits, f"{pod.name} is pending, but fits NUMA node {node} of {worker.name}"

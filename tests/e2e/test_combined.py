@@ -202,9 +202,9 @@ class Mix:
             expected.check_claims(workers[-1], claimed)
             expected.check_podresources_and_annotations(workers[-1])
             expected.check_topology_object(workers[-1])
-        for each in pods.values():
-            if not each.node:
-                expected.check_pending_pod(each, workers)
+        pending = [each for each in pods.values() if not each.node]
+        for waiting in pending:
+            expected.check_pending_pod(waiting, workers, pending)
         self._compare_queues(list(pods.values()))
         versions = [{name: each.version for name, each in listed.items()} for listed in (pods, self._list_pods())]
         assert versions[0] == versions[1]

@@ -19,6 +19,7 @@ from agent.config.kubelet.locate import Kubelet
 from agent.config.load import ConfigError
 from agent.config.schema import Config, EnforcementSection
 from agent.daemon.enforcement import Enforcement
+from agent.daemon.enforcement_inheritance import Inheritance
 from agent.log import log_event
 from agent.node.cgroups.enforcer import CgroupEnforcer, NoOpEnforcer
 from agent.node.cgroups.exec import ExecCgroups, ExecUnits
@@ -134,6 +135,7 @@ def build_backend(
         kubelet=kubelet,
         kubelet_root=section.kubeletCgroupRoot,
         units=units,
+        inheritance=Inheritance(hierarchy, kubelet, units) if kubelet is not None and hierarchy.version == 2 else None,
         conflicting_manager=watch.describe_conflict,
     )
     return Backend(enforcement, manager=manager)

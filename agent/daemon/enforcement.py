@@ -7,6 +7,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 
+from agent.daemon.enforcement_inheritance import Inheritance
 from agent.daemon.enforcement_scope import (
     find_changed_pods,
     find_pods_to_read,
@@ -31,6 +32,7 @@ from agent.node.cgroups.units import UnitWriter
 from agent.node.host.processes import AffinityReader
 from agent.node.machine.processes import Process
 from agent.policy.cgroups.drift import Drift
+from agent.policy.cgroups.inheritance import let_inherit
 from agent.policy.cgroups.intents import Intents
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, PoolChange, hold_back, limits_to_check, pins_of
@@ -93,6 +95,7 @@ class Enforcement:
     kubelet: KubeletCgroups | None = None  # the cgroups of a kubelet's pods, if a source lists such pods
     kubelet_root: str = "/"  # the kubelet's `cgroupRoot`
     units: UnitWriter | None = None  # writes the cgroups that systemd manages, if any
+    inheritance: Inheritance | None = None  # only with backend `cgroup` on cgroup v2
     affinities: AffinityReader = field(default_factory=AffinityReader)
     observe_reason: str = ""  # the reason for observe-only mode, in which allocations are not applied
     # returns a description of any other manager that pins CPUs on this node
@@ -150,7 +153,8 @@ class Enforcement:
             seen = self.enforcer.observe(key.pod, lambda each: wanted.of(each).settings)
             tasks = self._locate_tasks(seen, {}, (key,) if key in seen.groups else ())
             self._record_unpinned_starts(target, seen.groups, tasks)
-            intents = adjust_settings_for_task_locations(wanted, seen.groups, tasks)
+            intents, sources = self._adjust_intents(target, seen, tasks, expects_writes=False)
+            self._record_inheritance(seen, sources)
             if (plan := pins_of(intents, seen.groups)).pins:
                 self.enforcer.apply(plan)
                 seen = self.enforcer.read(seen.paths, lambda each: wanted.of(each).settings)
@@ -187,8 +191,22 @@ class Enforcement:
         Raises CgroupError if the cgroup hierarchy cannot be read.
 
         only_changes: read only the pods that have changed since the last call, if the change cannot affect others. A change of
-            the shared pool is written to the others.
+            the shared pool is written to the others, unless they inherit it.
         """
+        first = self._run_pass(target, only_changes=only_changes)
+        if self.inheritance is None or not self.inheritance.check_sources(self.located[0].paths, first.faults):
+            return first
+        self._steady = None
+        second = self._run_pass(target, only_changes=False)
+        return replace(
+            second,
+            written=first.written + second.written,
+            drift=tuple(dict.fromkeys(first.drift + second.drift)),
+            gap_seconds=first.gap_seconds + second.seconds,
+            seconds=first.seconds + second.seconds,
+        )
+
+    def _run_pass(self, target: EnforcementTarget, *, only_changes: bool) -> EnforcementResult:
         known = self.kubelet.listed if self.kubelet is not None else {}
         running = frozenset(self.running_containers)
         pool_change = self._find_pool_change(target)
@@ -211,7 +229,8 @@ class Enforcement:
             paths = self._find_all_cgroups(target)
             scope |= find_pods_to_read(target.state, paths, self.located, verdicts)
             unread = {key for key in paths if not isinstance(key, QOSCgroup) and key.pod not in scope}
-            pool_change = replace(pool_change, cgroups=unread)
+            inheriting = () if self.inheritance is None else self.inheritance
+            pool_change = replace(pool_change, cgroups=[key for key in unread if key not in inheriting])
             seen, tasks = self._read_found_cgroups(target, scope, [key for key in paths if key not in unread])
         else:
             pool_change = None
@@ -291,7 +310,8 @@ class Enforcement:
             if (scope is not None and key.pod not in scope) or key in snapshot.groups or key in snapshot.unreadable
         }
         self._record_unpinned_starts(target, snapshot.groups, tasks)
-        intents = adjust_settings_for_task_locations(self._get_cached_cgroup_intents(target), snapshot.groups, tasks)
+        intents, sources = self._adjust_intents(target, snapshot, tasks)
+        self._record_inheritance(snapshot, sources)
         plan = pins_of(intents, snapshot.groups, pool_change) if snapshot.groups or pool_change else PinPlan()
         pinned = {pin.key for pin in plan.pins if pin.key in snapshot.groups}
         resizing = in_progress(target.state)
@@ -309,13 +329,34 @@ class Enforcement:
             # pods that were written without being read
             pinned.update(key for key in self.located[0].groups if not isinstance(key, QOSCgroup) and key.pod in failed)
             tasks = {**tasks, **{key: each for key, each in self.located[1].items() if key.pod in failed}}
-        self.verdicts = self._verify_containers(target, snapshot, tasks, pinned, faults)
+        wanted = self._get_cached_cgroup_intents(target)
+        changed = pinned.union(key for key in sources if snapshot.groups[key].effective != wanted.of(key).settings.cpus)
+        self.verdicts = self._verify_containers(target, snapshot, tasks, changed, faults)
         if scope is None and not (pinned or faults or resizing or plan.starved or snapshot.drift):
             self._steady = _CachedApplyResult(target, snapshot, tasks, settings, self.verdicts)
         actuation = self._read_resize_progress(resizing, target, {**faults, **{each.key: each for each in held}})
         return EnforcementResult(
             applied.written, snapshot.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
         )
+
+    def _adjust_intents(
+        self,
+        target: EnforcementTarget,
+        seen: CgroupSnapshot,
+        tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
+        *,
+        expects_writes: bool = True,
+    ) -> tuple[Intents, Mapping[CgroupKey, CgroupKey]]:
+        """Return the settings to write, and the ancestor from which each cgroup inherits its CPUs, if it does."""
+        intents = adjust_settings_for_task_locations(self._get_cached_cgroup_intents(target), seen.groups, tasks)
+        if self.inheritance is None:
+            return intents, {}
+        sources = self.inheritance.select(target, intents, seen, expects_writes=expects_writes)
+        return let_inherit(intents, sources, target.machine.topology.all), sources
+
+    def _record_inheritance(self, seen: CgroupSnapshot, sources: Mapping[CgroupKey, CgroupKey]) -> None:
+        if self.inheritance is not None:
+            self.inheritance.record(seen.paths, sources)
 
     def _read_cgroups_and_tasks(
         self, target: EnforcementTarget, scope: Collection[str] | None = None, steady: _CachedApplyResult | None = None
@@ -531,9 +572,8 @@ class Enforcement:
     def plan_writes(self, target: EnforcementTarget, uids: Collection[str] | None = None) -> tuple[Pin, ...]:
         """Dry-run `apply`, for these pods or for all, and return the planned cgroup writes. Raises CgroupError."""
         seen, tasks = self._read_cgroups_and_tasks(target, uids)
-        return pins_of(
-            adjust_settings_for_task_locations(self._get_cached_cgroup_intents(target), seen.groups, tasks), seen.groups
-        ).pins
+        intents, _ = self._adjust_intents(target, seen, tasks)
+        return pins_of(intents, seen.groups).pins
 
     def problems(self) -> tuple[str, ...]:
         """Return a message for each problem that prevents pinning or could revert it."""

@@ -149,19 +149,23 @@ def _is_safe_to_overwrite(path: Path) -> bool:
 def reset_cgroups_for_kubelet(config: Config, state: State, kubelet: Kubelet, report: Report, *, apply_: bool) -> None:
     # Import lazily: these modules load the systemd and runtime clients, which no other checkpoint command needs.
     from agent.daemon.host_isolation import restore_host
-    from agent.migration.unpin import clear_runtime_cpu_quotas, reset_parent_cpusets
+    from agent.migration.unpin import clear_runtime_cpu_quotas, keep_inherited_cpus, reset_parent_cpusets
 
     host = restore_host(config, apply=apply_)
     for change in host.changes:
         report(f"{'restored' if apply_ else 'would restore'}: {change['setting']}: cpus {change['cpus']}")
     for setting, why in host.failed.items():
         report(f"warning: not restored: {setting}: {why}")
-    groups = reset_parent_cpusets(config, state, read_machine(config).topology.all, apply=apply_)
+    online = read_machine(config).topology.all
+    endpoint = config.enforcement.runtimeEndpoint or kubelet.runtime_endpoint
+    if apply_:
+        keep_inherited_cpus(config, state, online, endpoint)
+    groups = reset_parent_cpusets(config, state, online, apply=apply_)
     for group in groups:
         report(f"{'reset' if apply_ else 'would reset'} the cpuset to all CPUs: {group}")
     try:
         if apply_:
-            clear_runtime_cpu_quotas(config, state, config.enforcement.runtimeEndpoint or kubelet.runtime_endpoint)
+            clear_runtime_cpu_quotas(config, state, endpoint)
     except AgentError as error:
         report(
             "warning: the container runtime may reapply old CPU quotas to pinned containers; "

@@ -27,7 +27,7 @@ from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.state import State
 from agent.node.cgroups.enforcer import CgroupOperations
-from agent.node.cgroups.errors import CgroupGoneError
+from agent.node.cgroups.errors import CgroupGoneError, RuntimeCallError
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.kubepods import locate_kubepods, scan_kubepods_cgroups
 from agent.node.cgroups.units import UnitWriter, is_runtime_scope
@@ -211,6 +211,36 @@ def _find_container_cgroups(
                 name = own.get(hierarchy.observe(group / child).cpus, "")
                 found[parsed.container_id] = ContainerCgroup(key.pod, name)
     return found
+
+
+def keep_inherited_cpus(config: Config, state: State, online_cpus: CPUSet, endpoint: str) -> None:
+    """Give each container that inherits its CPUs a cpuset with them. Raises CgroupError.
+
+    A reset of its parents would otherwise let it use exclusive CPUs until the kubelet updates it.
+
+    endpoint: the runtime's socket. If the runtime does not answer, sandboxes cannot be told from containers, and get one too.
+    """
+    from agent.node.cgroups.runtime import CRIClient
+
+    section = config.enforcement
+    if not section.backend_traits.writes_directly:
+        return
+    hierarchy = detect_hierarchy(Path(section.cgroupRoot))
+    top = _locate_kubepods_cgroup(hierarchy, config, state) if hierarchy.version == 2 else None
+    if top is None:
+        return
+    containers = _find_container_cgroups(hierarchy, state, top)
+    if endpoint:
+        with suppress(RuntimeCallError), closing(CRIClient(endpoint, calls=BoundedCalls(30.0))) as client:
+            containers = client.list_containers()
+    bus = probe_systemd(section, hierarchy).bus
+    writer = hierarchy if bus is None else UnitWriter(hierarchy, bus)
+    for key, group in scan_kubepods_cgroups(hierarchy, top, containers).items():
+        if isinstance(key, ContainerCgroup):
+            with suppress(CgroupGoneError):
+                seen = hierarchy.observe(group)
+                if seen.follows_parent(online_cpus) and not online_cpus <= seen.effective:
+                    writer.write(group, Settings(cpus=seen.effective))
 
 
 def reset_parent_cpusets(config: Config, state: State, online_cpus: CPUSet, *, apply: bool) -> Sequence[PurePosixPath]:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 from tests.node_vm.guest import (
     CGROUP,
@@ -198,6 +199,11 @@ def running_when(settled: Callable[[dict[str, dict[str, str]]], bool], what: str
     return until(check, what, interval=1)
 
 
+def list_pods() -> dict[str, Any]:
+    with urlopen("http://127.0.0.1:10255/pods", timeout=60) as response:
+        return {pod["metadata"]["name"].removesuffix("-node"): pod for pod in json.load(response)["items"] or ()}
+
+
 def log_count(text: str) -> int:
     return int(sh("journalctl", "--boot", "--unit=pinfold", "--output=cat")["said"].count(text))
 
@@ -249,10 +255,14 @@ def pods() -> Any:
 def restarts() -> Any:
     run("systemctl", "stop", "pinfold")
     run("systemctl", "daemon-reload")
-    reloaded, connected = running(), log_count("NRI is connected")
+    seen = {"daemon-reload without the agent": running()}
+    run("systemctl", "restart", "kubelet")
+    until(lambda: len(list_pods()) == 4, "the new kubelet", interval=1)  # it lists pods after it has updated its slices
+    seen["restart of the kubelet"] = running()
+    connected = log_count("NRI is connected")
     run("systemctl", "start", "pinfold")
     until(lambda: status()["ready"] and log_count("NRI is connected") > connected, "the new agent", interval=2)
-    return {"daemon-reload without the agent": reloaded, "restart of the agent": running()}
+    return {**seen, "restart of the agent": running()}
 
 
 def delete() -> Any:
@@ -261,6 +271,15 @@ def delete() -> Any:
     return running_when(
         lambda now: before not in {now[name]["cpus"] for name in ("web", "batch", "proxy")}, "a larger shared pool"
     )
+
+
+def own_cpusets() -> Any:
+    """Return the configured CPUs of two shared containers and of their pods."""
+    seen = {}
+    for name in ("web", "batch"):
+        path = Path(f"/proc/{running()[name]['pid']}/cgroup").read_text().strip().removeprefix("0::/")
+        seen[name] = [(group / "cpuset.cpus").read_text().strip() for group in (CGROUP / path, (CGROUP / path).parent)]
+    return seen
 
 
 def remove_pod(name: str) -> None:
@@ -397,13 +416,15 @@ def roll_back() -> Any:
     assert ran["code"] == 0, ran
     (settings,) = re.findall(r"then start the kubelet:\n((?: .*\n)+)", ran["said"])
     edit_kubelet_config(yaml.safe_load(settings))
+    exported = running()
     run("systemctl", "start", "kubelet")
     create_pod("native", native=guaranteed("2"))
     now = running_when(
         lambda now: all(now[name]["cpus"] != before[name]["cpus"] for name in ("web", "batch", "proxy")),
         "a smaller shared pool",
     )
-    return {"before": before, "running": now, **properties("pinfold", "ActiveState", "UnitFileState")}
+    seen = {"before": before, "before the kubelet": exported, "running": now}
+    return seen | properties("pinfold", "ActiveState", "UnitFileState")
 
 
 @exhaustive("vm:kubelet")
@@ -485,6 +506,6 @@ if __name__ == "__main__":
     from tests.node_vm.inside_twin import twin_cri, twin_kubelet, twin_pinfold
 
     run_steps(
-        [start, pods, restarts, delete, pod_pool, migration],
+        [start, pods, restarts, delete, own_cpusets, pod_pool, migration],
         [after_reboot, daemonset, roll_back, migrate, crun, broken_agent, twin_kubelet, twin_cri, twin_pinfold],
     )

@@ -12,7 +12,6 @@ import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
-from urllib.request import urlopen
 
 from tests.node_vm import device_hook
 from tests.node_vm.guest import JOB, exhaustive, properties, sh, status, until
@@ -23,6 +22,7 @@ from tests.node_vm.inside_kubelet import (
     change_mode,
     describe_container,
     edit_kubelet_config,
+    list_pods,
     log_count,
     run,
     write_manifest,
@@ -46,11 +46,6 @@ PERIOD = Path("/etc/pinfold/config.d/period.yaml")
 RUNTIME = "/run/containerd/containerd.sock"
 DEVICE = "/dev/vda"
 Snapshots = dict[str, dict[str, dict[str, str]]]
-
-
-def list_pods() -> dict[str, Any]:
-    with urlopen("http://127.0.0.1:10255/pods", timeout=60) as response:
-        return {pod["metadata"]["name"].removesuffix("-node"): pod for pod in json.load(response)["items"] or ()}
 
 
 def list_cgroups(pods: dict[str, Any]) -> dict[str, Path]:
@@ -111,8 +106,9 @@ def cgroup_of(subject: str) -> Path:
 
 
 def wait_for_cpus(subject: str, cpus: str) -> None:
-    group = cgroup_of(subject)
-    until(lambda: (group / "cpuset.cpus").read_text().strip() == cpus, f"CPUs {cpus} for {subject}", interval=0.5)
+    may_inherit = PERIOD.exists() and "backend: cgroup" in PERIOD.read_text()
+    path = cgroup_of(subject) / ("cpuset.cpus.effective" if may_inherit else "cpuset.cpus")
+    until(lambda: path.read_text().strip() == cpus, f"CPUs {cpus} for {subject}", interval=0.5)
     # in an update, systemd writes the cpuset first, and runc then writes the other settings again
     until(lambda: not is_running("runc"), "the end of the runtime's update", interval=0.5)
 

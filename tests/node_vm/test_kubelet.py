@@ -33,7 +33,7 @@ from tests.node_vm.inside_twin import TUNED
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.document import bash_blocks
 from tests.twin.allowances import count_cpus
-from tests.twin.allowed import ALLOWED, RELEASED, compare_allowances, side_effects
+from tests.twin.allowed import ALLOWED, RELEASED, allow_inherited_cpus, compare_allowances, side_effects
 from tests.twin.compare import Allowed, unexplained
 from tests.twin.pods import seeded_pods, seeded_shapes
 from tests.twin.shapes import Bounds, remainder_millis
@@ -123,7 +123,7 @@ def test_container_with_only_pinned_memory_starts_in_the_shared_pool(everything:
     assert proxy["mems"] in ("0", "1")
 
 
-@pytest.mark.parametrize("event", ["daemon-reload without the agent", "restart of the agent"])
+@pytest.mark.parametrize("event", ["daemon-reload without the agent", "restart of the kubelet", "restart of the agent"])
 def test_component_restart_does_not_move_or_restart_containers(everything: Seen, event: str) -> None:
     assert step(everything, "restarts")[event] == step(everything, "pods")["running"]
 
@@ -131,6 +131,10 @@ def test_component_restart_does_not_move_or_restart_containers(everything: Seen,
 def test_cpus_of_a_deleted_pod_return_to_the_shared_pool(everything: Seen) -> None:
     cpus = {name: container["cpus"] for name, container in step(everything, "delete").items()}
     assert cpus == {"cache": "4-5", **dict.fromkeys(SHARED, "0-3,6-7")}
+
+
+def test_changes_of_the_shared_pool_write_no_burstable_or_best_effort_pod(everything: Seen) -> None:
+    assert step(everything, "own_cpusets") == {"web": ["", ""], "batch": ["", ""]}
 
 
 def test_containers_are_pinned_again_after_a_reboot(everything: Seen) -> None:
@@ -192,6 +196,7 @@ def test_agent_pod_measures_interference(everything: Seen) -> None:
 def test_kubelet_keeps_existing_allocations_after_a_rollback(everything: Seen) -> None:
     seen = step(everything, "roll_back")
     assert (seen["ActiveState"], seen["UnitFileState"]) == ("inactive", "disabled")
+    assert seen["before the kubelet"] == seen["before"]
     assert seen["running"]["cache"] == seen["before"]["cache"]
     assert placement(seen["running"]["native"]) == EXCLUSIVE["db"]
     assert {seen["running"][name]["cpus"] for name in SHARED} == {SHARED_POOL}
@@ -238,7 +243,8 @@ def test_cpuset_changes_apply_to_nested_crun_cgroups(everything: Seen) -> None:
 @pytest.mark.parametrize("event", [*AGENT_STEPS, "daemon-reload", "resize"])
 def test_cgroups_equal_those_of_the_static_kubelet(everything: Seen, event: str) -> None:
     kubelet, pinfold = (step(everything, side)[event] for side in ("twin_kubelet", "twin_pinfold"))
-    assert unexplained(event, kubelet, pinfold, [*ALLOWED, *SETTINGS_STAY, *exact_quota(everything, event)]) == []
+    allowed = [*ALLOWED, *SETTINGS_STAY, allow_inherited_cpus("0-7"), *exact_quota(everything, event)]
+    assert unexplained(event, kubelet, pinfold, allowed) == []
 
 
 def test_generated_pod_in_pod_scope_keeps_its_cpu_time_and_memory(everything: Seen) -> None:

@@ -27,6 +27,11 @@ ALLOWED = (
 )
 
 
+def allow_inherited_cpus(online: str) -> Allowed:
+    """On cgroup v2, a container may have no cpuset, or one with all CPUs. Its effective CPUs are still compared."""
+    return Allowed("inherited-cpus", "*/*", "cpuset.cpus", lambda difference: difference.pinfold in ("", online))
+
+
 def compare_allowances(shape: Shape, kubelet: Snapshot, pinfold: Snapshot) -> list[str]:
     """Describe the CPU time and memory that the containers of the pod "shape" have lost or gained under pinfold.
 

@@ -107,7 +107,10 @@ class UnitWriter:
 
     def persist_as_properties(self, settings: Mapping[PurePosixPath, Settings]) -> None:
         """Store the current settings of these cgroups for systemd, unless they are already stored."""
-        for group, exact in settings.items():
+        for group, wanted in settings.items():
+            exact = wanted
+            if wanted.inherits and group not in self._not_persisted:  # a unit without AllowedCPUs inherits too
+                exact = replace(wanted, cpus=None, inherits=False)
             stored = self._stored.get(group, Settings())
             if stored.overlaid(exact) == stored:
                 continue
@@ -121,6 +124,11 @@ class UnitWriter:
         self._not_persisted = {group: error for group, error in self._not_persisted.items() if group in here}
         self._reset = {group: error for group, error in self._reset.items() if group in here}
         self._drop_ins.remove_orphans({group.name for group in here})
+
+    def has_stored_cpus(self, group: PurePosixPath) -> bool:
+        """Return whether systemd would keep the cpuset that was last written to the cgroup."""
+        is_stored = self._stored.get(group, Settings()).cpus is not None and group not in self._not_persisted
+        return is_stored or unit_of(group) is None
 
     def clear_cpuset_properties(self, cpus: CPUSet, leftover_cgroups: Iterable[PurePosixPath] = ()) -> None:
         """Clear the CPUs and memory nodes that pinfold has stored for systemd units.

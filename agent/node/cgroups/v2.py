@@ -70,7 +70,7 @@ class CgroupV2:
         self._files = files
         # cached by the root's effective CPUs
         self._partitions: tuple[str, Mapping[PurePosixPath, CPUSet]] | None = None
-        self._own: PurePosixPath | None = None  # this process's cgroup, if its cpuset cannot be written
+        self._own: dict[str, PurePosixPath] = {}  # this process's cgroup, by the cpuset file that cannot be written
 
     @property
     def controllers(self) -> frozenset[str]:
@@ -98,9 +98,10 @@ class CgroupV2:
         mems = None if settings_to_read.mems is None else self._read_optional(group, "cpuset.mems")
         weight = None if settings_to_read.shares is None else self._read_optional(group, "cpu.weight")
         memory = None if settings_to_read.memory_bytes is None else self._read_optional(group, "memory.max")
-        if group == self._own:
+        if group == self._own.get("cpuset.cpus"):
             cpus = effective
-            mems = None if mems is None else self._read(group, "cpuset.mems.effective")
+        if mems is not None and group == self._own.get("cpuset.mems"):
+            mems = self._read(group, "cpuset.mems.effective")
         return Observed(
             cpus=cpus,
             effective=effective,
@@ -196,7 +197,8 @@ class CgroupV2:
             writes.append(lambda: self._write_cpuset(group, "cpuset.mems", mems, CgroupAction.MEMS))
         if settings.cpus is not None:
             cpus = settings.cpus
-            writes.append(lambda: self._write_cpuset(group, "cpuset.cpus", cpus, CgroupAction.CPUS))
+            write_cpus = self._extend_cpuset if settings.inherits else self._write_cpuset
+            writes.append(lambda: write_cpus(group, "cpuset.cpus", cpus, CgroupAction.CPUS))
         if settings.memory_bytes is not None and "memory" in self._controllers:
             limit = _MAX if settings.memory_bytes == NO_LIMIT else str(settings.memory_bytes)
             writes.append(lambda: self._write(group, "memory.max", limit, CgroupAction.MEMORY))
@@ -311,6 +313,13 @@ class CgroupV2:
             )
         return translate_os_error(2, action, path, error, value)
 
+    def _extend_cpuset(self, group: PurePosixPath, file_name: str, cpuset: CPUSet, action: CgroupAction) -> None:
+        """Make the cgroup follow its parent, which it already does if its cpuset is empty."""
+        if self._own.get(file_name) == group:
+            del self._own[file_name]
+        if self._read(group, file_name):
+            self._write(group, file_name, str(cpuset), action)
+
     def _write_cpuset(self, group: PurePosixPath, file_name: str, cpuset: CPUSet, action: CgroupAction) -> None:
         if not cpuset:
             raise ValueError(f"{group}/{file_name}: cannot write an empty cpuset")
@@ -322,7 +331,7 @@ class CgroupV2:
             # is empty, it inherits the pod's cpuset.
             if error.errno != errno.EPERM or self._read(group, file_name) or os.getpid() not in self.list_pids(group):
                 raise
-            self._own = group
+            self._own[file_name] = group
             return
         effective = CPUSet.parse(self._read(group, f"{file_name}.effective"))
         if effective == cpuset:

@@ -57,7 +57,9 @@ def drift(written: Mapping[CgroupKey, Settings], observed: Mapping[CgroupKey, Ob
 
 def _detect_cgroup_drift(key: CgroupKey, written: Settings, observed: Observed) -> list[Drift]:
     found: list[Drift] = []
-    if written.cpus is not None and not observed.matches_cpuset(written.cpus):
+    if written.inherits and not observed.has_cpus_of(written):
+        found.append(Drift(key, "cpus", "inherited", str(observed.cpus)))
+    elif written.cpus is not None and not observed.has_cpus_of(written):
         shown = str(observed.effective) if observed.cpus else f"{observed.effective} (inherited)"
         found.append(Drift(key, "cpus", str(written.cpus), shown, _guess_who_changed_cpuset(written.cpus, observed)))
     if written.mems is not None and observed.mems != written.mems:

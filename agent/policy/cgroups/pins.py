@@ -123,7 +123,7 @@ def _plan_cgroup_writes(key: CgroupKey, observed: Observed, desired: Intent, unc
     held = observed.effective
     writes: list[Pin] = []
     for step, others in ((PinStep.SHRINK, tightened), (PinStep.GRANT, rest), (PinStep.WIDEN, Settings())):
-        settings = others.overlaid(Settings(cpus=sets.get(step)))
+        settings = others.overlaid(Settings(cpus=sets.get(step), inherits=desired.settings.inherits))
         if settings:
             writes.append(Pin(key, step, settings, desired.own, held))
             held = sets.get(step, held)
@@ -145,8 +145,10 @@ def _plan_cpuset_writes(
     * A cgroup with exclusive CPUs drops only the CPUs that its pod loses in step 1, and moves in step 2.
     """
     final = desired.settings.cpus
-    if final is None or observed.matches_cpuset(final):
+    if final is None or observed.has_cpus_of(desired.settings):
         return []
+    if desired.settings.inherits:
+        return [(PinStep.WIDEN, final)]
     stays = observed.effective & final
     if desired.own:
         first = stays or observed.effective & unchanged_pod_cpus
@@ -253,4 +255,4 @@ def _pod_uid_of_write(pin: Pin) -> str | None:
 
 
 def _keep_only_cpuset_settings(pin: Pin) -> Pin:
-    return replace(pin, settings=Settings(cpus=pin.settings.cpus, mems=pin.settings.mems))
+    return replace(pin, settings=Settings(pin.settings.cpus, pin.settings.mems, inherits=pin.settings.inherits))

@@ -68,6 +68,7 @@ class Settings:
     quota_us: int | None = None  # microseconds per CFS_PERIOD_US, or NO_LIMIT
     shares: int | None = None  # cpu.shares, converted to cpu.weight on v2
     memory_bytes: int | None = None  # memory.max / memory.limit_in_bytes, or NO_LIMIT
+    inherits: bool = False  # `cpus` has all online CPUs, so that the parent's cpuset decides; an empty cpuset does too
 
     def __bool__(self) -> bool:
         return self != _NOTHING
@@ -80,6 +81,7 @@ class Settings:
             quota_us=self.quota_us if later.quota_us is None else later.quota_us,
             shares=self.shares if later.shares is None else later.shares,
             memory_bytes=self.memory_bytes if later.memory_bytes is None else later.memory_bytes,
+            inherits=self.inherits if later.cpus is None else later.inherits,
         )
 
 
@@ -113,6 +115,16 @@ class Observed:
         """
         return self.cpus == cpus and (self.effective == cpus or self.effective == cpus - self.withheld)
 
+    def follows_parent(self, online: CPUSet) -> bool:
+        """Return whether the cgroup has all CPUs of its parent on cgroup v2, whichever these are."""
+        return not self.cpus or online <= self.cpus
+
+    def has_cpus_of(self, wanted: Settings) -> bool:
+        """Return whether the cpuset needs no write."""
+        if wanted.cpus is None:
+            return True
+        return self.follows_parent(wanted.cpus) if wanted.inherits else self.matches_cpuset(wanted.cpus)
+
 
 def shares_differ(seen: Observed, shares: int | None) -> bool:
     """Return whether the cgroup's CPU shares or weight differ from `shares`. Return False if either value is unknown."""
@@ -125,10 +137,12 @@ def shares_differ(seen: Observed, shares: int | None) -> bool:
 
 def lacking(seen: Observed, wanted: Settings) -> Settings:
     """Return the desired settings that differ from the observed ones. Settings without a cgroup file are ignored."""
+    lacks_cpus = not seen.has_cpus_of(wanted)
     return Settings(
-        cpus=wanted.cpus if wanted.cpus is not None and not seen.matches_cpuset(wanted.cpus) else None,
+        cpus=wanted.cpus if lacks_cpus else None,
         mems=wanted.mems if wanted.mems is not None and seen.mems != wanted.mems else None,
         quota_us=wanted.quota_us if seen.quota_us not in (None, wanted.quota_us) else None,
         shares=wanted.shares if shares_differ(seen, wanted.shares) else None,
         memory_bytes=wanted.memory_bytes if seen.memory_bytes not in (None, wanted.memory_bytes) else None,
+        inherits=lacks_cpus and wanted.inherits,
     )

@@ -94,3 +94,17 @@ def test_parse_error_includes_line_number() -> None:
     with pytest.raises(DocumentError) as caught:
         list(read_kubectl_list(POD.replace("    name: a\n", "    name: a\n    name: b\n"), 10))
     assert caught.value.line == 19
+
+
+def test_line_number_of_an_error_after_the_items_is_that_of_the_full_parser() -> None:
+    text = POD + "kind: List\n"
+    with pytest.raises(DocumentError) as full:
+        read_yaml(text)
+    with pytest.raises(DocumentError) as fast:
+        list(read_kubectl_list(text))
+    assert fast.value.line == full.value.line == text.count("\n")
+
+
+def test_items_in_flow_style_are_not_read_twice() -> None:
+    text = 'apiVersion: v1\nitems:\n- {"kind": "Pod"}\nkind: List\n'
+    assert list(read_kubectl_list(text)) == [{"kind": "Pod"}, {"apiVersion": "v1", "items": [], "kind": "List"}]

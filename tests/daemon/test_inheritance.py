@@ -195,8 +195,9 @@ def test_container_that_starts_before_its_qos_cgroup_is_written_stays_off_exclus
         pin_pod(node)
         node.kernel.write(node.kernel.root / node.web.parents[1] / "cpuset.cpus", "")  # as after a boot
         target = node.manager.snapshot.enforcement_target
-    node.enforcement.pin_container(target, node.web.stem.removeprefix("crio-"), ContainerCgroup("web", "app"))
-    assert node.effective(node.web) == POOL
+    for _ in range(2):  # the second call, as after a resize, finds the cpusets of the first
+        node.enforcement.pin_container(target, node.web.stem.removeprefix("crio-"), ContainerCgroup("web", "app"))
+        assert node.effective(node.web) == POOL
 
 
 def test_agent_that_cannot_write_its_own_cgroup_comes_to_rest_after_a_release(node):

@@ -20,6 +20,7 @@ BENCHMARKS = {
     "latency": "tail latency of a probe with noisy pods and noisy host processes (root)",
     "kubelet": "pod starts, resizes and PodResources in a real cluster, compared with the static kubelet (root)",
     "burst": "bursts of pods in a real cluster, compared with the static kubelet (root)",
+    "systemd": "a pinned pod beside 10 and 110 shared ones on cgroup v2 with systemd, compared with the static kubelet (root)",
     "take_cpus": "picking CPUs",
     "hints": "NUMA hints and their merge",
     "admission": "admission of a pod, state write included",

@@ -25,8 +25,8 @@ ROW = Row(
     reference=Reference("plain", Figure.of([4.0, 5.0])),
     target=Target("p50 < 1 ms", "p50", 1.0),
 )
-NEED_ROOT = ("enforce", "gate", "gate_busy", "idle_cgroups", "latency", "pod_event_cgroups", "startup")
-SLOW = ("accountant", "pods", "queue_rules", "startup")  # each takes over 30 s at its smallest size
+NEED_ROOT = ("enforce", "gate", "gate_busy", "idle_cgroups", "latency", "pod_event_cgroups", "startup", "systemd")
+SLOW = ("accountant", "pods", "queue_rules", "startup", "systemd")  # each takes over 30 s at its smallest size
 CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0, 10.0), (1000.0, 100.0))),))
 
 

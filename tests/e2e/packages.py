@@ -85,6 +85,8 @@ etcd = Package("etcd", "trixie", ("etcd-server=3.5.16",))
 containerd = Package("containerd", "trixie", ("containerd=1.7.24",))  # Debian 12's has no NRI
 runc = Package("runc", "bookworm", ("runc=1.1.5",), "usr/sbin")
 cni = Package("cni", "bookworm", ("containernetworking-plugins=1.1.1",), "usr/lib/cni")
+# Only for the benchmark `systemd`, which installs it. Debian 12's cannot count the instructions of several CPUs.
+qemu = Package("qemu", "bookworm-backports", ("qemu-system-x86=1:10.", "qemu-system-data=1:10."))
 
 
 def main(names: list[str]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+from dataclasses import dataclass
 from pathlib import Path
 
 from tests.systemd.cache import run
@@ -27,10 +28,25 @@ KERNEL_ARGUMENTS = (
 # A nice value counts only within a session (autogroup). This applies it against other sessions and the cluster's cgroups too.
 OWN_SCHEDULER_GROUP = ("setsid", "sh", "-c", 'nice 2> /dev/null > /proc/self/autogroup; exec "$@"', "sh")
 NUMA = [
-    *("-object", "memory-backend-ram,id=m0,size=1G", "-object", "memory-backend-ram,id=m1,size=1G"),
     *("-numa", "node,nodeid=0,cpus=0-3,memdev=m0", "-numa", "node,nodeid=1,cpus=4-7,memdev=m1"),
     *("-numa", "dist,src=0,dst=1,val=21"),
 ]
+
+
+@dataclass(frozen=True)
+class Hardware:
+    """What a scenario may choose about its machine."""
+
+    node_gib: int = 1  # the memory of each NUMA node
+    boot_seconds: float = BOOT_SECONDS
+    program: str = "qemu-system-x86_64"
+    options: tuple[str, ...] = ()
+
+    def list_arguments(self) -> list[str]:
+        arguments = [self.program, *accelerator(), *self.options, "-machine", "q35", "-m", f"{2 * self.node_gib}G"]
+        for node in range(2):
+            arguments += ["-object", f"memory-backend-ram,id=m{node},size={self.node_gib}G"]
+        return arguments
 
 
 def accelerator(root: Path = Path("/")) -> tuple[str, ...]:
@@ -52,7 +68,8 @@ class EmulatorCrashError(Exception):
 class Machine:
     """A virtual node that boots the result of `base_image`, and keeps its disks and console output in a directory."""
 
-    def __init__(self, image: Path, job: Path, directory: Path) -> None:
+    def __init__(self, image: Path, job: Path, directory: Path, hardware: Hardware) -> None:
+        self._hardware = hardware
         self._image = image
         self._directory = directory
         self._root, self._job = directory / "root.qcow2", directory / "job.img"
@@ -80,7 +97,7 @@ class Machine:
         command = [
             *("setpriv", "--pdeathsig=KILL"),  # qemu ends with the test process, however that ends
             *OWN_SCHEDULER_GROUP,
-            *("qemu-system-x86_64", *accelerator(), "-machine", "q35", "-m", "2048"),
+            *self._hardware.list_arguments(),
             *("-smp", "8,sockets=2,cores=2,threads=2", *NUMA, *drives, "-nodefaults", "-no-user-config"),
             *("-device", "virtio-rng-pci,vectors=0"),  # a device with an IRQ that a scenario may remove and add
             *("-display", "none", "-no-reboot", "-serial", f"file:{console}"),
@@ -88,12 +105,13 @@ class Machine:
             *("-append", " ".join((*KERNEL_ARGUMENTS, arguments))),
         ]
         console.write_text("")
+        seconds = self._hardware.boot_seconds
         try:
             done = subprocess.run(
-                command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=BOOT_SECONDS, check=False
+                command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=seconds, check=False
             )
         except subprocess.TimeoutExpired as error:
-            raise AssertionError(f"no power-off within {BOOT_SECONDS} s\n{_tail(console)}") from error
+            raise AssertionError(f"no power-off within {seconds} s\n{_tail(console)}") from error
         if done.returncode < 0 or b"Kernel panic" in console.read_bytes():
             raise EmulatorCrashError(f"{done.stderr}\n{_tail(console)}")
         assert done.returncode == 0, f"{done.stderr}\n{_tail(console)}"

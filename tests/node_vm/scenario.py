@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import sys
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -11,10 +13,43 @@ from typing import Any
 
 import pytest
 
+from release.bundle import build_wheel
 from tests.node_vm.image import base_image
-from tests.node_vm.machine import EmulatorCrashError, Machine
+from tests.node_vm.machine import EmulatorCrashError, Hardware, Machine
+from tests.systemd.cache import PYTHON, REPOSITORY, dependency_wheels, run
 
 Seen = Mapping[str, Any]
+TOOLS = {
+    "qemu-system-x86_64": "qemu-system-x86",
+    "qemu-img": "qemu-utils",
+    "mmdebstrap": "mmdebstrap",
+    "mke2fs": "e2fsprogs",
+    "debugfs": "e2fsprogs",
+}
+
+
+def list_missing_prerequisites() -> str:
+    """Return what this machine lacks to run a scenario, or ""."""
+    absent = "; ".join(f"{tool} (apt-get install {name})" for tool, name in TOOLS.items() if shutil.which(tool) is None)
+    return absent or ("" if os.geteuid() == 0 else "root, to make a root file system")
+
+
+def build_job(directory: Path, checks: Iterable[str]) -> Path:
+    """Return a new directory with the installed wheel, the shipped unit files and the guest's scripts.
+
+    checks: those of the rotation whose steps the guest runs; see `guest.exhaustive`.
+    """
+    job = directory / "job"
+    (job / "tests/support").mkdir(parents=True)
+    (directory / "wheel").mkdir()
+    wheel = build_wheel(directory / "wheel")
+    install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-index", f"--find-links={dependency_wheels()}"]
+    run([*install, f"--python-version={PYTHON}", "--only-binary=:all:", f"--target={job / 'site'}", str(wheel)])
+    for name in ("systemd", "tests/node_vm", "tests/twin"):
+        shutil.copytree(REPOSITORY / name, job / name)
+    shutil.copy(REPOSITORY / "tests/support/waiting.py", job / "tests/support")
+    (job / "checks").write_text(" ".join(checks))
+    return job
 
 
 def run_scenario(
@@ -24,6 +59,7 @@ def run_scenario(
     files: Iterable[Path] = (),
     boots: Sequence[str] = ("", ""),
     guides: Mapping[str, Sequence[str]] | None = None,
+    hardware: Hardware | None = None,
 ) -> Seen:
     """Run a guest script on a new virtual node, and return the result of each step by name.
 
@@ -42,15 +78,15 @@ def run_scenario(
     for file in files:
         shutil.copy(file, job)
     try:
-        return _boot(job, directory / "machine", boots)
+        return _boot(job, directory / "machine", boots, hardware)
     except EmulatorCrashError as error:
         warnings.warn(f"the emulator crashed; retrying once: {error}", stacklevel=1)
-        return _boot(job, directory / "retry", boots)
+        return _boot(job, directory / "retry", boots, hardware)
 
 
-def _boot(job: Path, directory: Path, boots: Sequence[str]) -> Seen:
+def _boot(job: Path, directory: Path, boots: Sequence[str], hardware: Hardware | None) -> Seen:
     directory.mkdir()
-    machine = Machine(base_image(), job, directory)
+    machine = Machine(base_image(), job, directory, hardware or Hardware())
     seen: dict[str, Any] = {"logs": "", "durations": {}}
     for boot, arguments in enumerate(boots, start=1):
         machine.boot(arguments)

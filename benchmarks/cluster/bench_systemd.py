@@ -1,0 +1,141 @@
+"""A pinned pod's arrival and departure beside shared pods, on cgroup v2 with the systemd driver, in a virtual machine.
+
+Needs root and `make packages`. pinfold, its previous release and the static kubelet take turns with the same pods in one boot.
+All daemons run on one CPU. Without KVM, the guest's clock counts instructions, one per nanosecond, so that neither the emulator's
+speed nor the host's load affects it. Only counts and ratios carry over to real machines.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import statistics
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pytest
+
+from benchmarks.harness.figure import Figure, Scale
+from benchmarks.harness.problems import CannotRunError, WrongResultError
+from benchmarks.harness.row import Reference, Row, Target
+from tests.e2e import packages
+from tests.e2e.images import PAUSE, busybox_archive
+from tests.node_vm.inside_kubelet import IMAGE
+from tests.node_vm.inside_pool_change import DAEMONS, DIRECT, KUBELET, PINFOLD, PREVIOUS
+from tests.node_vm.machine import KVM, Hardware, accelerator
+from tests.node_vm.scenario import build_job, list_missing_prerequisites, run_scenario
+from tests.release.earlier import extract_release
+
+Record = Mapping[str, Any]  # one round: "pods", "side", and the counters of "idle", "arrival" and "departure"
+Series = tuple[int, str, int]  # shared pods, side, rounds
+_FEW, _MANY, _ROUNDS = 10, 110, 5
+_BOOT_SECONDS = 4 * 3600.0
+
+
+def rows(scale: Scale) -> Iterator[Row]:
+    few, many, rounds = scale.pick((_FEW, _MANY, _ROUNDS), (1, 2, 1))
+    plan = [(few, side, rounds) for side in (PINFOLD, KUBELET)]
+    plan += [(many, side, rounds) for side in (PINFOLD, DIRECT, PREVIOUS, KUBELET)]
+    with TemporaryDirectory(prefix="bench-systemd-") as directory:
+        yield from compare(measure(plan, Path(directory)))
+
+
+def measure(plan: Sequence[Series], directory: Path) -> Sequence[Record]:
+    """Run the series in a new virtual machine. Raises CannotRunError and WrongResultError."""
+    if needs := list_missing_prerequisites():
+        raise CannotRunError(f"needs {needs}")
+    try:
+        files = [
+            packages.kubernetes() / "kubelet",
+            *(packages.containerd() / name for name in ("containerd", "containerd-shim-runc-v2", "ctr")),
+            busybox_archive(directory / "busybox.tar", IMAGE, PAUSE),
+            _pack_previous_release(directory),
+            directory / "plan.json",
+        ]
+    except pytest.skip.Exception as reason:
+        raise CannotRunError(str(reason)) from reason
+    (directory / "plan.json").write_text(json.dumps(plan))
+    job = build_job(directory / "built", checks=())
+    boots = ("systemd.cpu_affinity=0",)
+    seen = run_scenario("inside_pool_change", job, directory, files, boots, hardware=_select_hardware())
+    if "error" in seen:
+        raise WrongResultError(f"{seen['error']}\n{seen['logs'][-4000:]}")
+    records: list[Record] = seen["measure"]
+    return records
+
+
+def _pack_previous_release(directory: Path) -> Path:
+    source = extract_release(PREVIOUS, directory / "release", "agent")
+    (source / "agent").rename(source / "previous")
+    return Path(shutil.make_archive(str(directory / "previous"), "tar", source))
+
+
+def _select_hardware() -> Hardware:
+    hardware = Hardware(node_gib=3, boot_seconds=_BOOT_SECONDS)
+    if accelerator() == KVM:
+        return hardware
+    program = packages.qemu.install() / "qemu-system-x86_64"
+    return replace(hardware, program=str(program), options=("-icount", "shift=0,sleep=off"))
+
+
+def count_work(records: Sequence[Record], names: Sequence[str], events: Sequence[str]) -> list[float]:
+    """Return the sum of these counters over these events for each round, less what the node does meanwhile when it is idle."""
+
+    def total(window: Mapping[str, float]) -> float:
+        return sum(window.get(name, 0) for name in names)
+
+    idle_rate = statistics.median(total(record["idle"]) / record["idle"]["seconds"] for record in records)
+    return [sum(total(record[event]) - idle_rate * record[event]["seconds"] for event in events) for record in records]
+
+
+def _list_times(records: Sequence[Record], name: str) -> list[float]:
+    return [record["arrival"][name] for record in records]
+
+
+_BOTH = ("arrival", "departure")
+_NODE_TIME = "the node's CPU time, arrival and departure"
+_AGENT_TIME = "the agent's CPU time, arrival and departure"
+_CALLS, _START = "the agent's D-Bus calls, arrival", "the pinned pod's start"
+_MEASURES: Mapping[str, tuple[str, Callable[[Sequence[Record]], list[float]]]] = {
+    _NODE_TIME: ("ms", partial(count_work, names=[f"{name} ms" for name in DAEMONS], events=_BOTH)),
+    _AGENT_TIME: ("ms", partial(count_work, names=["agent ms"], events=_BOTH)),
+    _CALLS: ("calls", partial(count_work, names=["agent calls"], events=["arrival"])),
+    "all programs' D-Bus calls that set properties, arrival": (
+        "calls",
+        partial(count_work, names=["unit updates"], events=["arrival"]),
+    ),
+    "all programs' cgroup writes, arrival": (
+        "writes",
+        partial(count_work, names=["cgroup writes"], events=["arrival"]),
+    ),
+    _START: ("ms", partial(_list_times, name="start ms")),
+    "until the last neighbor has left": ("ms", partial(_list_times, name="isolation ms")),
+}
+_MOST_CALLS = 6
+_MOST_RATIOS = {_NODE_TIME: 0.5, _AGENT_TIME: 1.0, _START: 1.05}  # beside the most pods
+
+
+def compare(records: Sequence[Record]) -> Iterator[Row]:
+    """Return a row for each measure, number of pods and side with an agent."""
+    series: dict[tuple[int, str], list[Record]] = {}
+    for record in records:
+        series.setdefault((record["pods"], record["side"]), []).append(record)
+    most_pods = max(pods for pods, _ in series)
+    for what, (unit, list_values) in _MEASURES.items():
+        baseline = DIRECT if what in (_AGENT_TIME, _CALLS) else KUBELET
+        for (pods, side), own in series.items():
+            if side in (KUBELET, baseline):
+                continue
+            reference = target = None
+            if (pods, baseline) in series:
+                reference = Reference(baseline, Figure.of(list_values(series[pods, baseline])))
+            if side == PINFOLD and what == _CALLS:
+                target = Target(f"at most {_MOST_CALLS}", "p50", _MOST_CALLS)
+            elif (pods, side) == (most_pods, PINFOLD) and reference is not None and what in _MOST_RATIOS:
+                ratio = _MOST_RATIOS[what]
+                target = Target(f"ratio at most {ratio}", "p50", ratio * reference.figure.p50)
+            yield Row(f"{what}, {pods} pods, {side}", Figure.of(list_values(own)), unit, reference, target, "p50")

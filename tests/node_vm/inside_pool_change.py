@@ -1,0 +1,205 @@
+"""Guest steps for the benchmark `systemd`: a pinned pod arrives and leaves beside shared pods, under each manager in turn."""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import shutil
+import time
+from collections import Counter
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from tests.node_vm.guest import CGROUP, JOB, QUIET_GO, install_unit, run_steps, until
+from tests.node_vm.inside_kubelet import (
+    FILES,
+    KUBELET_CONFIG,
+    MANIFESTS,
+    describe_container,
+    edit_kubelet_config,
+    guaranteed,
+    list_pods,
+    raise_timeouts,
+    run,
+    write_spec,
+)
+from tests.node_vm.inside_twin import start_agent
+
+PINFOLD, KUBELET, PREVIOUS, DIRECT = "pinfold", "static kubelet", "0.4.0", "0.4.0 with direct writes"
+CONFIG = """\
+cpuManagerPolicy: static
+reservedSystemCPUs: "0-1"
+sources:
+  manifests: null
+  kubelet: {url: "http://127.0.0.1:10255", timeoutSeconds: 60}
+enforcement:
+  nri: {waitSeconds: 10, startupSeconds: 30}
+"""
+DAEMONS = {
+    "agent": "system.slice/pinfold.service",
+    "systemd": "init.scope",
+    "D-Bus": "system.slice/dbus.service",
+    "kubelet": "system.slice/kubelet.service",
+    "runtime": "system.slice/containerd.service",
+}
+SITE, TRACING, CALLS = Path("/opt/pinfold/site"), Path("/sys/kernel/tracing"), Path("/run/pinfold/calls")
+# Appended to the installed client of systemd, so that each of its calls adds a byte to CALLS.
+COUNTER = f"""
+def _counted(*arguments, _call=SystemdBus._call, **options):
+    with open("{CALLS}", "ab") as file:
+        file.write(b".")
+    return _call(*arguments, **options)
+SystemdBus._call = _counted
+"""
+POLL_SECONDS = 0.02
+WINDOW_SECONDS = 20.0  # two periods of the agent and of the kubelet's CPU Manager
+SETTLE_SECONDS = 3.0
+
+
+def say(text: str) -> None:
+    Path("/dev/console").write_text(f"{time.monotonic():.0f} s: {text}\n")
+
+
+def start_probes() -> None:
+    """Count all writes to cgroup files, and all calls that make systemd set the properties of a new or running unit."""
+    (library,) = Path("/usr/lib").glob("*/systemd/libsystemd-core-*.so")
+    address = ctypes.cast(ctypes.CDLL(str(library)).bus_unit_set_properties, ctypes.c_void_p).value
+    base = next(line for line in Path("/proc/self/maps").read_text().splitlines() if library.name in line)
+    offset = address - int(base.partition("-")[0], 16)
+    for name, probe in (("kprobe", "p:writes cgroup_file_write"), ("uprobe", f"p:updates {library}:{offset:#x}")):
+        run("sh", "-c", f"echo '{probe}' >> {TRACING}/{name}_events && echo 1 > {TRACING}/events/{name}s/enable")
+
+
+def read_counters() -> Counter[str]:
+    counters = Counter[str]()
+    for name, group in DAEMONS.items():
+        if (path := CGROUP / group / "cpu.stat").exists():
+            counters[f"{name} ms"] = int(path.read_text().split()[1]) / 1000
+    counters["cgroup writes"] = int((TRACING / "kprobe_profile").read_text().split()[1])
+    counters["unit updates"] = int((TRACING / "uprobe_profile").read_text().split()[2])
+    counters["agent calls"] = CALLS.stat().st_size if CALLS.exists() else 0
+    counters["seconds"] = time.monotonic()
+    return counters
+
+
+def count_since(before: Counter[str]) -> dict[str, float]:
+    return {name: value - before[name] for name, value in read_counters().items()}
+
+
+def start() -> Any:
+    for program in ("kubelet", "containerd", "containerd-shim-runc-v2"):
+        shutil.copy(JOB / program, "/usr/local/bin")
+    for name, text in FILES.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text.replace(QUIET_GO, "CPUAffinity=0"))  # a timer slack would add to the times
+    MANIFESTS.mkdir(parents=True)
+    edit_kubelet_config({"maxPods": 250, "reservedSystemCPUs": "0-1"})
+    install_unit(CONFIG)
+    Path("/etc/pinfold/config.d").mkdir(exist_ok=True)
+    (SITE / "agent").rename(SITE / "current")
+    run("tar", "-xf", str(JOB / "previous.tar"), "-C", str(SITE))
+    for name in ("previous", "current"):
+        (SITE / name).rename(SITE / "agent")
+        raise_timeouts()
+        with (SITE / "agent/node/cgroups/systemd.py").open("a") as module:
+            module.write(COUNTER)
+        (SITE / "agent").rename(SITE / name)
+    start_probes()
+    run("systemctl", "daemon-reload")
+    run("systemctl", "start", "containerd")
+    run(str(JOB / "ctr"), "--namespace=k8s.io", "images", "import", str(JOB / "busybox.tar"))
+    return {}
+
+
+def select_manager(side: str) -> None:
+    """Stop the agent, and restart the kubelet with the side's CPU policy. The pods keep running."""
+    run("systemctl", "stop", "pinfold", "kubelet")
+    KUBELET_CONFIG.with_name("cpu_manager_state").unlink(missing_ok=True)
+    edit_kubelet_config({"cpuManagerPolicy": "static" if side == KUBELET else "none"})
+    run("systemctl", "start", "kubelet")
+    until(lambda: len(list_pods()) == len(list(MANIFESTS.iterdir())), "the kubelet", interval=2)
+
+
+def start_agent_of(side: str) -> None:
+    (SITE / "agent").unlink(missing_ok=True)
+    (SITE / "agent").symlink_to("current" if side == PINFOLD else "previous")
+    shutil.rmtree("/var/lib/pinfold", ignore_errors=True)
+    method = "none" if side == DIRECT else "auto"
+    Path("/etc/pinfold/config.d/systemd.yaml").write_text(f"enforcement: {{systemd: {method}}}")
+    start_agent()
+
+
+def list_neighbors() -> list[int]:
+    """Return the process of each shared container."""
+    pids = []
+    for path in (CGROUP / "kubepods.slice/kubepods-burstable.slice").glob("*/*.scope/cgroup.procs"):
+        pids += map(int, path.read_text().split())
+    return [pid for pid in pids if b"CONTAINER=shared" in Path(f"/proc/{pid}/environ").read_bytes()]
+
+
+def add_neighbors(count: int) -> None:
+    container = describe_container("shared", "exec sleep 100000") | {"resources": {"requests": {"cpu": "10m"}}}
+    for number in range(len(list(MANIFESTS.iterdir())), count):
+        write_spec(f"shared-{number}", {"containers": [container]}, {})
+        if number % 10 == 9 or number == count - 1:
+            until(lambda number=number: len(list_neighbors()) > number, "the shared pods", interval=2)
+            say(f"{number + 1} shared pods")
+
+
+def wait_for_affinity(pids: list[int], cpus: int) -> None:
+    """Wait until each process has this many CPUs."""
+    for pid in pids:
+        if len(os.sched_getaffinity(pid)) != cpus:
+            until(lambda pid=pid: len(os.sched_getaffinity(pid)) == cpus, f"{cpus} CPUs", interval=POLL_SECONDS)
+
+
+def finish_window(before: Counter[str]) -> dict[str, float]:
+    time.sleep(max(before["seconds"] + WINDOW_SECONDS - time.monotonic(), SETTLE_SECONDS))
+    return count_since(before)
+
+
+def run_round(neighbors: list[int], name: str) -> dict[str, dict[str, float]]:
+    """Return the counters of an idle window, an arrival and a departure."""
+    idle = finish_window(read_counters())
+    container = describe_container("pinned") | {"resources": guaranteed("1")}
+    before, began = read_counters(), time.time()
+    write_spec(name, {"containers": [container]}, {})
+    wait_for_affinity(neighbors, os.cpu_count() - 1)
+    isolated = time.time() - began
+    arrival = finish_window(before)
+    (log,) = Path("/var/log/pods").glob(f"default_{name}-node_*/pinned/0.log")
+    timestamp, _, line = log.read_text().partition(" ")
+    assert "cpus=2 " in line, f"{name} has started unpinned: {line}"
+    started = datetime.fromisoformat(timestamp).timestamp() - began
+
+    before = read_counters()
+    (MANIFESTS / f"{name}.json").unlink()
+    wait_for_affinity(neighbors, os.cpu_count())
+    until(lambda: not any((CGROUP / "kubepods.slice").glob("kubepods-pod*")), "the end of the pod", interval=0.5)
+    departure = finish_window(before)
+    times = {"start ms": 1000 * started, "isolation ms": 1000 * isolated}
+    return {"idle": idle, "arrival": arrival | times, "departure": departure}
+
+
+def measure() -> Any:
+    """Run each series of plan.json: a number of shared pods, a side, and a number of rounds after one to warm up."""
+    records = []
+    for series, (count, side, rounds) in enumerate(json.loads((JOB / "plan.json").read_text())):
+        select_manager(side)
+        add_neighbors(count)
+        if side != KUBELET:
+            start_agent_of(side)
+        neighbors = list_neighbors()
+        assert len(neighbors) == count, neighbors
+        for number in range(1 + rounds):
+            record = {"pods": count, "side": side, **run_round(neighbors, f"pinned-{series}-{number}")}
+            say(json.dumps(record))
+            if number:
+                records.append(record)
+    return records
+
+
+if __name__ == "__main__":
+    run_steps([start, measure], [])

@@ -1,8 +1,8 @@
 """A pinned pod's arrival and departure beside shared pods, on cgroup v2 with the systemd driver, in a virtual machine.
 
-Needs root and `make packages`. pinfold, its previous release and the static kubelet take turns with the same pods in one boot.
-All daemons run on one CPU. Without KVM, the guest's clock counts instructions, one per nanosecond, so that neither the emulator's
-speed nor the host's load affects it. Only counts and ratios carry over to real machines.
+Needs root and `make packages`. pinfold, the static kubelet, and 0.4.0 with `enforcement.systemd: none` take turns with the
+same pods in one boot. All daemons run on one CPU. Without KVM, the guest's clock counts instructions, one per nanosecond, so that
+neither the emulator's speed nor the host's load affects it. Only counts and ratios carry over to real machines.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from benchmarks.harness.row import Reference, Row, Target
 from tests.e2e import packages
 from tests.e2e.images import PAUSE, busybox_archive
 from tests.node_vm.inside_kubelet import IMAGE
-from tests.node_vm.inside_pool_change import DAEMONS, DIRECT, KUBELET, PINFOLD, PREVIOUS
+from tests.node_vm.inside_pool_change import BASELINE, DAEMONS, DIRECT, KUBELET, PINFOLD
 from tests.node_vm.machine import KVM, Hardware, accelerator
 from tests.node_vm.scenario import build_job, list_missing_prerequisites, run_scenario
 from tests.release.earlier import extract_release
@@ -39,7 +39,7 @@ _BOOT_SECONDS = 4 * 3600.0
 def rows(scale: Scale) -> Iterator[Row]:
     few, many, rounds = scale.pick((_FEW, _MANY, _ROUNDS), (1, 2, 1))
     plan = [(few, side, rounds) for side in (PINFOLD, KUBELET)]
-    plan += [(many, side, rounds) for side in (PINFOLD, DIRECT, PREVIOUS, KUBELET)]
+    plan += [(many, side, rounds) for side in (PINFOLD, DIRECT, KUBELET)]
     with TemporaryDirectory(prefix="bench-systemd-") as directory:
         yield from compare(measure(plan, Path(directory)))
 
@@ -69,7 +69,7 @@ def measure(plan: Sequence[Series], directory: Path) -> Sequence[Record]:
 
 
 def _pack_previous_release(directory: Path) -> Path:
-    source = extract_release(PREVIOUS, directory / "release", "agent")
+    source = extract_release(BASELINE, directory / "release", "agent")
     (source / "agent").rename(source / "previous")
     return Path(shutil.make_archive(str(directory / "previous"), "tar", source))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import json
 import os
+import random
 import shutil
 import time
 from collections import Counter
@@ -27,7 +28,8 @@ from tests.node_vm.inside_kubelet import (
 )
 from tests.node_vm.inside_twin import start_agent
 
-PINFOLD, KUBELET, PREVIOUS, DIRECT = "pinfold", "static kubelet", "0.4.0", "0.4.0 with direct writes"
+BASELINE = "0.4.0"  # the last release that wrote every shared container
+PINFOLD, KUBELET, DIRECT = "pinfold", "static kubelet", f"{BASELINE} with direct writes"
 CONFIG = """\
 cpuManagerPolicy: static
 reservedSystemCPUs: "0-1"
@@ -65,6 +67,7 @@ def say(text: str) -> None:
 def start_probes() -> None:
     """Count all writes to cgroup files, and all calls that make systemd set the properties of a new or running unit."""
     (library,) = Path("/usr/lib").glob("*/systemd/libsystemd-core-*.so")
+    ctypes.CDLL(str(library).replace("-core-", "-shared-"))  # which it needs
     address = ctypes.cast(ctypes.CDLL(str(library)).bus_unit_set_properties, ctypes.c_void_p).value
     base = next(line for line in Path("/proc/self/maps").read_text().splitlines() if library.name in line)
     offset = address - int(base.partition("-")[0], 16)
@@ -162,6 +165,7 @@ def finish_window(before: Counter[str]) -> dict[str, float]:
 
 def run_round(neighbors: list[int], name: str) -> dict[str, dict[str, float]]:
     """Return the counters of an idle window, an arrival and a departure."""
+    time.sleep(random.Random(name).uniform(0, WINDOW_SECONDS / 2))  # or each round would meet the same periodic work
     idle = finish_window(read_counters())
     container = describe_container("pinned") | {"resources": guaranteed("1")}
     before, began = read_counters(), time.time()

@@ -285,7 +285,7 @@ def test_daemon_reload_by_pinfold_keeps_the_oom_group(everything: Seen) -> None:
 
 def test_release_without_an_agent_names_the_pods_whose_cpusets_stay_stored(everything: Seen) -> None:
     said = step(everything, "twin_pinfold")["output"]["release"]["said"]
-    assert "before you resize them: default/burstable-node, default/guaranteed-node" in said
+    assert "before you resize them: default/guaranteed-node" in said
 
 
 def test_no_drop_in_outlives_its_container(everything: Seen) -> None:

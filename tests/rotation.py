@@ -69,9 +69,12 @@ CHECKS = {
         "1",
         (
             "agent/commands/handover",
+            "agent/daemon/enforcement_inheritance.py",
             "agent/formats/kubelet_files/",
+            "agent/migration/unpin.py",
             "agent/node/cgroups/runtime.py",
             "agent/node/state/kubelet_files.py",
+            "agent/policy/cgroups/inheritance.py",
             "agent/policy/migration.py",
             "docs/guides/migration.md",
             "tests/node_vm/inside_kubelet.py",

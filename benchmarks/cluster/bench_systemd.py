@@ -13,6 +13,7 @@ import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -33,6 +34,7 @@ from tests.release.earlier import extract_release
 Record = Mapping[str, Any]  # one round: "pods", "side", and the counters of "idle", "arrival" and "departure"
 Series = tuple[int, str, int]  # shared pods, side, rounds
 _FEW, _MANY, _ROUNDS = 10, 110, 5
+_BOTH = ("arrival", "departure")
 _BOOT_SECONDS = 4 * 3600.0
 
 
@@ -82,21 +84,31 @@ def _select_hardware() -> Hardware:
     return replace(hardware, program=str(program), options=("-icount", "shift=0,sleep=off"))
 
 
+def subtract_idle_work(record: Record, records: Sequence[Record]) -> Record:
+    """Return a round whose events count only the work beyond that of an idle node.
+
+    The runtime's idle work is the same on every side, but comes in waves, so its rate is the mean of all sides.
+    """
+    all_sides = [other for other in records if other["pods"] == record["pods"]]
+    same_side = [other for other in all_sides if other["side"] == record["side"]]
+    net = {event: dict(record[event]) for event in _BOTH}
+    for name in record["idle"].keys() - {"seconds"}:
+        windows = [other["idle"] for other in (all_sides if name == "runtime ms" else same_side)]
+        rate = statistics.fmean(window[name] / window["seconds"] for window in windows)
+        for counters in net.values():
+            counters[name] -= rate * counters["seconds"]
+    return {**record, **net}
+
+
 def count_work(records: Sequence[Record], names: Sequence[str], events: Sequence[str]) -> list[float]:
-    """Return the sum of these counters over these events for each round, less what the node does meanwhile when it is idle."""
-
-    def total(window: Mapping[str, float]) -> float:
-        return sum(window.get(name, 0) for name in names)
-
-    idle_rate = statistics.median(total(record["idle"]) / record["idle"]["seconds"] for record in records)
-    return [sum(total(record[event]) - idle_rate * record[event]["seconds"] for event in events) for record in records]
+    """Return the sum of these counters over these events, for each round."""
+    return [sum(record[event].get(name, 0) for event, name in product(events, names)) for record in records]
 
 
 def _list_times(records: Sequence[Record], name: str) -> list[float]:
     return [record["arrival"][name] for record in records]
 
 
-_BOTH = ("arrival", "departure")
 _NODE_TIME = "the node's CPU time, arrival and departure"
 _AGENT_TIME = "the agent's CPU time, arrival and departure"
 _CALLS, _START = "the agent's D-Bus calls, arrival", "the pinned pod's start"
@@ -123,7 +135,7 @@ def compare(records: Sequence[Record]) -> Iterator[Row]:
     """Return a row for each measure, number of pods and side with an agent."""
     series: dict[tuple[int, str], list[Record]] = {}
     for record in records:
-        series.setdefault((record["pods"], record["side"]), []).append(record)
+        series.setdefault((record["pods"], record["side"]), []).append(subtract_idle_work(record, records))
     most_pods = max(pods for pods, _ in series)
     for what, (unit, list_values) in _MEASURES.items():
         baseline = DIRECT if what in (_AGENT_TIME, _CALLS) else KUBELET

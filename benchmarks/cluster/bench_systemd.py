@@ -2,7 +2,7 @@
 
 Needs root and `make packages`. pinfold, the static kubelet, and 0.4.0 with `enforcement.systemd: none` take turns with the
 same pods in one boot. All daemons run on one CPU. Without KVM, the guest's clock counts instructions, one per nanosecond, so that
-neither the emulator's speed nor the host's load affects it. Only counts and ratios carry over to real machines.
+neither the emulator's speed nor the host's load affects it. Its times are not those of a real machine.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ class Check:
 
 CLEANUP = ("agent/commands/cleanup.py", "charts/pinfold/templates/cleanup")
 DEVICE_PLUGIN = (
-    "agent/daemon/tokens.py",
+    "agent/daemon/publish/tokens.py",
     "agent/device_plugin/",
     "agent/kube/token_withdrawal.py",
     "agent/policy/reconcile/cpu_tokens.py",
@@ -50,13 +50,18 @@ DEVICE_PLUGIN = (
 CHECKS = {
     "device-upgrade": Check("1", (*DEVICE_PLUGIN, "agent/migration/plugin_bridge.py")),
     "unpinned-restart": Check(
-        "1", ("agent/daemon/late_starts.py", "agent/policy/reconcile/late_starts.py", "tests/e2e/test_agent_down.py")
+        "1",
+        (
+            "agent/daemon/enforce/late_starts.py",
+            "agent/policy/reconcile/late_starts.py",
+            "tests/e2e/test_agent_down.py",
+        ),
     ),
     "vm:isolation": Check(
         "1",
         (
-            "agent/daemon/confined_units.py",
-            "agent/daemon/host_isolation.py",
+            "agent/daemon/observe/confined_units.py",
+            "agent/daemon/enforce/host_isolation.py",
             "agent/node/host/",
             "agent/node/state/host_record.py",
             "agent/policy/confinement.py",
@@ -69,7 +74,7 @@ CHECKS = {
         "1",
         (
             "agent/commands/handover",
-            "agent/daemon/enforcement_inheritance.py",
+            "agent/daemon/enforce/inheritance.py",
             "agent/formats/kubelet_files/",
             "agent/migration/unpin.py",
             "agent/node/cgroups/runtime.py",
@@ -107,12 +112,15 @@ CHECKS = {
             "examples/kubernetes/rbac.yaml",
         ),
     ),
-    "overload": Check("2", ("agent/daemon/gate.py", "agent/process/own_", "tests/e2e/test_workloads.py")),
+    "overload": Check("2", ("agent/daemon/enforce/gate.py", "agent/process/own_", "tests/e2e/test_workloads.py")),
     "vm:node": Check(
         "2",
         (
             "agent/commands/host_services.py",
-            "agent/daemon/enforcement",
+            "agent/daemon/decide/target.py",
+            "agent/daemon/enforce/enforcement.py",
+            "agent/daemon/enforce/inheritance.py",
+            "agent/daemon/enforce/scope.py",
             "agent/node/cgroups/",
             "agent/node/host_services.py",
             "agent/node/service_manager.py",
@@ -181,8 +189,8 @@ CHECKS = {
     "vm:interference": Check(
         "4",
         (
-            "agent/daemon/interference.py",
-            "agent/daemon/reclaim.py",
+            "agent/daemon/observe/interference.py",
+            "agent/daemon/enforce/reclaim.py",
             "agent/node/cgroups/stopping.py",
             "agent/node/machine/activity.py",
             "agent/node/state/holds.py",
@@ -200,7 +208,7 @@ CHECKS = {
             "agent/commands/exec.py",
             "agent/commands/pin.py",
             "agent/commands/release.py",
-            "agent/daemon/host_workloads.py",
+            "agent/daemon/observe/host_workloads.py",
             "agent/node/cgroups/",
             "agent/node/exec_process.py",
             "agent/node/service_affinity.py",

@@ -75,6 +75,18 @@ LAYERS = {
         "host_isolation podresources reconcile runtime_status",
         "interference_causes occupancy",
     ],
+    "daemon": [
+        "problems",
+        "decide",
+        "enforce",
+        "inbox initial_state preflight",
+        "observe publish",
+        "config_watch control queue_access",
+        "queries",
+        "loop",
+        "servers",
+        "run",
+    ],
     "queues": ["rules", "scheduler", "accounting", "host", "output"],
 }
 

@@ -18,8 +18,8 @@ from agent.commands.migrate import migrate_command
 from agent.commands.options import add_config_options, parse_config_overrides
 from agent.commands.output import join_paragraphs, print_document, print_line, print_lines
 from agent.config.load import load
-from agent.daemon.confined_units import avoid_local_units
-from agent.daemon.rules import build_local_rules
+from agent.daemon.decide.rules import build_local_rules
+from agent.daemon.observe.confined_units import avoid_local_units
 from agent.errors import BadInputError
 from agent.file_types import exists, is_file
 from agent.formats.kubelet_files.checksum import CheckpointError

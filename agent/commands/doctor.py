@@ -17,11 +17,11 @@ from agent.commands.output import add_output_option, print_result
 from agent.config.kubelet.locate import SETTINGS_HINT, Kubelet
 from agent.config.load import load
 from agent.config.schema import Config, EnforcementSection
-from agent.daemon.backends import parse_parent_cgroup_path, probe_systemd
-from agent.daemon.confined_units import read_confined_units
+from agent.daemon.decide.rules import read_machine
+from agent.daemon.enforce.backends import parse_parent_cgroup_path, probe_systemd
+from agent.daemon.enforce.sandboxes import list_sandboxed_containers
+from agent.daemon.observe.confined_units import read_confined_units
 from agent.daemon.preflight import check_nri_support, check_queue_input, is_start_gate_enabled
-from agent.daemon.rules import read_machine
-from agent.daemon.sandboxes import list_sandboxed_containers
 from agent.errors import AgentError
 from agent.formats.node_resource_topology import SparseNUMAIdsError, check_numa_layout
 from agent.formats.status import select_problems

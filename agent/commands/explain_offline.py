@@ -13,7 +13,7 @@ from typing import Any
 from agent.commands.output import print_line
 from agent.config.load import load
 from agent.config.schema import Config
-from agent.daemon.confined_units import avoid_local_units
+from agent.daemon.observe.confined_units import avoid_local_units
 from agent.errors import BadInputError
 from agent.model.state import EMPTY_STATE
 from agent.node.machine.capture import open_sample_machine, open_sysroot

@@ -19,7 +19,7 @@ from agent.config.kubelet.merged import read_kubelet_config
 from agent.config.load import DEFAULT_PATH, load
 from agent.config.schema import Config
 from agent.config.yaml_file import read_yaml
-from agent.daemon.rules import build_local_rules
+from agent.daemon.decide.rules import build_local_rules
 from agent.errors import BadInputError
 from agent.file_types import exists
 from agent.formats.kubelet_files.cpu_manager import ContainerKey

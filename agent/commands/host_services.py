@@ -14,8 +14,8 @@ from agent.commands.output import print_document, print_line, print_lines
 from agent.commands.undo import undo_on_failure
 from agent.config.load import ConfigError, load
 from agent.config.schema import Config
-from agent.daemon.backends import parse_parent_cgroup_path
-from agent.daemon.confined_units import read_confined_units
+from agent.daemon.enforce.backends import parse_parent_cgroup_path
+from agent.daemon.observe.confined_units import read_confined_units
 from agent.errors import BadInputError
 from agent.formats.terminal_text import unwrapped
 from agent.model.cpuset import CPUSet

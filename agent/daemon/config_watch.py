@@ -18,8 +18,8 @@ from agent.config.files import find_config_files
 from agent.config.kubelet.keys import KUBELET_KEYS
 from agent.config.load import DEFAULT_PATH, LoadedConfig, load
 from agent.config.schema import Config
+from agent.daemon.decide.rules import ConfiguredRules, is_reloadable
 from agent.daemon.preflight import setting_warnings
-from agent.daemon.rules import ConfiguredRules, is_reloadable
 from agent.errors import AgentError
 from agent.formats.safe_text import visible
 from agent.log import log_event

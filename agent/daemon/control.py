@@ -8,18 +8,18 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Protocol
 
-from agent.daemon.confined_units import BEFORE_ALLOCATING_SECONDS
-from agent.daemon.desired import DesiredSettings
-from agent.daemon.enforcement import Enforcement
-from agent.daemon.host_isolation import HostIsolation, HostRestoreResult
-from agent.daemon.host_workloads import (
+from agent.daemon.decide.desired import DesiredSettings
+from agent.daemon.decide.state import StateManager
+from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.enforce.host_isolation import HostIsolation, HostRestoreResult
+from agent.daemon.observe.confined_units import BEFORE_ALLOCATING_SECONDS
+from agent.daemon.observe.host_workloads import (
     PinWatch,
     confirm_pod_pinned,
     manifest_directory,
     prepare_memory_limit,
     require_workload_slices,
 )
-from agent.daemon.state import StateManager
 from agent.errors import AgentError, BadInputError
 from agent.formats.manifests import decode_manifests
 from agent.formats.pod_names import full_names, similar_pod

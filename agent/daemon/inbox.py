@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any
 
-from agent.daemon.starts import StartRequest
+from agent.daemon.enforce.starts import StartRequest
 from agent.errors import AgentError
 from agent.serve.control import PATIENT_CALLER, Caller
 

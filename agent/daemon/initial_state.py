@@ -18,8 +18,8 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from agent.daemon.enforcement import Enforcement
-from agent.daemon.state import NodeRules, StateManager
+from agent.daemon.decide.state import NodeRules, StateManager
+from agent.daemon.enforce.enforcement import Enforcement
 from agent.log import log_event
 from agent.model.state import Epoch, State
 from agent.node.state.store import LoadedState, NewerStateFileError, StateOrigin, StateStore

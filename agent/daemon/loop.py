@@ -17,28 +17,28 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from agent.daemon.confined_units import BEFORE_ALLOCATING_SECONDS, ConfinedUnits, asks_for_new_cpus
 from agent.daemon.control import ControlMethods
-from agent.daemon.desired import DesiredSettings, RulesSource
-from agent.daemon.devices import DeviceWatch
-from agent.daemon.enforcement import Enforcement
-from agent.daemon.events import EventRecorder
-from agent.daemon.host_isolation import HostIsolation
-from agent.daemon.host_workloads import find_newly_running_pods
+from agent.daemon.decide.desired import DesiredSettings, RulesSource
+from agent.daemon.decide.state import StateManager
+from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.enforce.host_isolation import HostIsolation
+from agent.daemon.enforce.late_starts import UnpinnedStartTracker
+from agent.daemon.enforce.reclaim import HostReclaim
+from agent.daemon.enforce.sandboxes import SandboxUpdater
+from agent.daemon.enforce.starts import PendingStarts, StartRequest
+from agent.daemon.enforce.verification import ContainerVerifier
 from agent.daemon.inbox import ChangedInput, ControlRequest, Inbox
 from agent.daemon.initial_state import read_running_container_cpusets
-from agent.daemon.interference import InterferenceMeter
-from agent.daemon.late_starts import UnpinnedStartTracker
-from agent.daemon.observe import InputCollector, PodSources
+from agent.daemon.observe.confined_units import BEFORE_ALLOCATING_SECONDS, ConfinedUnits, asks_for_new_cpus
+from agent.daemon.observe.devices import DeviceWatch
+from agent.daemon.observe.host_workloads import find_newly_running_pods
+from agent.daemon.observe.interference import InterferenceMeter
+from agent.daemon.observe.observer import InputCollector, PodSources
 from agent.daemon.problems import ProblemReporter
-from agent.daemon.publish import KubeletCheckpointWriter, Publisher
+from agent.daemon.publish.events import EventRecorder
+from agent.daemon.publish.publisher import KubeletCheckpointWriter, Publisher
 from agent.daemon.queries import QUERIES, ControlQueries
 from agent.daemon.queue_access import QueueAccess
-from agent.daemon.reclaim import HostReclaim
-from agent.daemon.sandboxes import SandboxUpdater
-from agent.daemon.starts import PendingStarts, StartRequest
-from agent.daemon.state import StateManager
-from agent.daemon.verification import ContainerVerifier
 from agent.errors import AgentError
 from agent.formats.podresources import Answers
 from agent.kube.sources.manifests import ManifestListing
@@ -66,8 +66,8 @@ from agent.serve.node_view import NodeView
 from agent.serve.series import Counters
 
 if TYPE_CHECKING:
-    from agent.daemon.evictions import EvictionScheduler
-    from agent.daemon.gate import StartGate
+    from agent.daemon.enforce.gate import StartGate
+    from agent.daemon.enforce.unplaced_pods import EvictionScheduler
 
 _LONGEST_WAIT_SECONDS = 10.0
 _STALLED_SECONDS = 20.0

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from agent.config.kubelet.locate import Kubelet
 from agent.config.load import ConfigError, LoadedConfig
 from agent.config.schema import Config
-from agent.daemon.backends import Backend, build_backend
+from agent.daemon.enforce.backends import Backend, build_backend
 from agent.errors import AgentError
 from agent.kube.sources.manifests import ManifestDirectory
 from agent.model.versions import NEWEST_MINOR, find_newer_policy_options, is_version_at_least

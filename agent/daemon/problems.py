@@ -3,20 +3,34 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from contextlib import contextmanager
+from typing import Protocol
 
-from agent.daemon.state import StateManager
 from agent.errors import AgentError
 from agent.formats.safe_text import visible
 from agent.log import log_event
 from agent.model.plurals import format_count
+from agent.model.state import State
 from agent.node.service_manager import ServiceManager
 from agent.node.state.store import StateWriteError
 from agent.serve.health import HealthCheckResult, HealthChecks
 from agent.serve.series import Counters
 
 _log = logging.getLogger("pinfold")
+
+
+class StateSource(Protocol):
+    """What the reporter reads from the `StateManager`. Every step reports problems, so this module imports none of them."""
+
+    @property
+    def state(self) -> State: ...
+
+    @property
+    def rejected(self) -> Sized: ...
+
+    @property
+    def is_write_in_progress(self) -> bool: ...
 
 
 class ProblemReporter:
@@ -26,7 +40,7 @@ class ProblemReporter:
     """
 
     def __init__(
-        self, state_manager: StateManager, health_checks: HealthChecks, counters: Counters, service: ServiceManager
+        self, state_manager: StateSource, health_checks: HealthChecks, counters: Counters, service: ServiceManager
     ) -> None:
         self._state_manager = state_manager
         self._health_checks = health_checks

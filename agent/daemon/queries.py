@@ -10,13 +10,13 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from agent import __version__
-from agent.daemon.confined_units import FOR_STATUS_SECONDS, ConfinedUnits
 from agent.daemon.control import REFRESH, find_admitted_pod
-from agent.daemon.host_isolation import HostIsolation
+from agent.daemon.decide.state import Snapshot
+from agent.daemon.enforce.host_isolation import HostIsolation
 from agent.daemon.inbox import Inbox, RequestCancelledError
-from agent.daemon.interference import InterferenceMeter
+from agent.daemon.observe.confined_units import FOR_STATUS_SECONDS, ConfinedUnits
+from agent.daemon.observe.interference import InterferenceMeter
 from agent.daemon.queue_access import QueueAccess
-from agent.daemon.state import Snapshot
 from agent.formats.explanation import Explanation
 from agent.formats.pod_names import full_names
 from agent.formats.pod_templates import decode_templates

@@ -8,8 +8,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from agent.config.schema import Config
-from agent.daemon.queue_review import QueueReview
-from agent.daemon.state import StateManager
+from agent.daemon.decide.queue_review import QueueReview
+from agent.daemon.decide.state import StateManager
 from agent.formats.occupancy import encode_occupancy
 from agent.formats.safe_text import visible
 from agent.model.occupancy import PendingPod
@@ -32,7 +32,7 @@ from agent.setup.sources import resolve_accountant_connection
 
 if TYPE_CHECKING:
     from agent.accountant.server import QueueServer
-    from agent.daemon.report import RemoteSink, Reporter
+    from agent.daemon.publish.report import RemoteSink, Reporter
 
 _MAX_PROBLEMS = 50  # of the objects, and of the pods
 

@@ -19,27 +19,27 @@ from typing import TYPE_CHECKING, Any
 from agent.config.kubelet.locate import Kubelet
 from agent.config.load import LoadedConfig
 from agent.config.schema import Config
-from agent.daemon.backends import Backend, build_observe_only_enforcement, parse_parent_cgroup_path
 from agent.daemon.config_watch import ConfigWatch
-from agent.daemon.confined_units import ConfinedUnits
-from agent.daemon.devices import DeviceOptions, DeviceWatch
-from agent.daemon.enforcement import Enforcement
-from agent.daemon.host_isolation import HostIsolation, build_isolator
+from agent.daemon.decide.state import NodeRules, Snapshot, StateManager
+from agent.daemon.enforce.backends import Backend, build_observe_only_enforcement, parse_parent_cgroup_path
+from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.enforce.host_isolation import HostIsolation, build_isolator
+from agent.daemon.enforce.late_starts import start_restart_worker
+from agent.daemon.enforce.reclaim import HostReclaim
+from agent.daemon.enforce.sandboxes import start_sandbox_updater
 from agent.daemon.inbox import ChangedInput, Inbox
 from agent.daemon.initial_state import load_saved_state
-from agent.daemon.interference import InterferenceMeter
-from agent.daemon.late_starts import start_restart_worker
 from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
-from agent.daemon.observe import PodSources
+from agent.daemon.observe.confined_units import ConfinedUnits
+from agent.daemon.observe.devices import DeviceOptions, DeviceWatch
+from agent.daemon.observe.interference import InterferenceMeter
+from agent.daemon.observe.observer import PodSources
 from agent.daemon.preflight import build_sources_and_backend, is_start_gate_enabled, setting_warnings
-from agent.daemon.publish import Publisher
+from agent.daemon.publish.publisher import Publisher
+from agent.daemon.publish.report import build_remote_sinks, build_reporter, start_event_writer
+from agent.daemon.publish.startup_taint import StartupTaint
 from agent.daemon.queue_access import build_queue_access
-from agent.daemon.reclaim import HostReclaim
-from agent.daemon.report import build_remote_sinks, build_reporter, start_event_writer
-from agent.daemon.sandboxes import start_sandbox_updater
 from agent.daemon.servers import AgentServers, bind_http
-from agent.daemon.startup_taint import StartupTaint
-from agent.daemon.state import NodeRules, Snapshot, StateManager
 from agent.log import log_event
 from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource
 from agent.node.other_managers import find_conflicting_programs
@@ -76,7 +76,7 @@ from agent.setup.sources import node_name
 
 if TYPE_CHECKING:
     from agent.accountant.server import QueueServer
-    from agent.daemon.gate import StartGate
+    from agent.daemon.enforce.gate import StartGate
 
 _log = logging.getLogger("pinfold")
 
@@ -147,7 +147,7 @@ def run(
         announce = start_event_writer(config, stack)
         evictions = None
         if enforces and config.enforcement.eviction is not None:
-            from agent.daemon.evictions import start_evictions
+            from agent.daemon.enforce.unplaced_pods import start_evictions
 
             evictions = start_evictions(config, counters, announce, inbox.notify, stack)
         restarts = gate is not None and config.enforcement.restartUnpinned
@@ -322,7 +322,7 @@ def _build_start_gate(
     has_systemd: bool,
 ) -> StartGate:
     """Build the NRI plugin that delays containers until they are pinned."""
-    from agent.daemon.gate import GateOptions, StartGate
+    from agent.daemon.enforce.gate import GateOptions, StartGate
 
     def on_containers_changed() -> None:
         sources.refresh()
@@ -358,7 +358,7 @@ def _build_device_watch(
 
     claims = None
     if config.sources.has_kubelet_source:
-        from agent.daemon.resource_claims import ClaimWatch
+        from agent.daemon.observe.resource_claims import ClaimWatch
 
         claims = ClaimWatch(config, inbox.notify, get_starting_pods)
         stack.callback(claims.stop)

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING
 
 from agent.config.kubelet.locate import Kubelet
 from agent.config.schema import Config, HTTPSection, MetricsSection
-from agent.daemon.devices import any_pod_awaits_devices, list_awaited_resources
+from agent.daemon.decide.state import Snapshot
 from agent.daemon.inbox import Inbox
 from agent.daemon.loop import Daemon
-from agent.daemon.report import build_node_identity
-from agent.daemon.state import Snapshot
-from agent.daemon.tokens import TokenAdvertiser
+from agent.daemon.observe.devices import any_pod_awaits_devices, list_awaited_resources
+from agent.daemon.publish.report import build_node_identity
+from agent.daemon.publish.tokens import TokenAdvertiser
 from agent.model.machine import Machine
 from agent.model.topology import Topology
 from agent.node.machine.topology import read_topology
@@ -37,7 +37,7 @@ from agent.setup.servers import build_http_tls, node_service_socket_access, podr
 from agent.setup.sources import node_name
 
 if TYPE_CHECKING:
-    from agent.daemon.gate import StartGate
+    from agent.daemon.enforce.gate import StartGate
     from agent.serve.metrics import NodeMetricsInput
     from agent.serve.node_service import NodeService
     from agent.serve.podresources_upstream import UpstreamPoller

@@ -18,9 +18,9 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from agent.config.schema import Config, DevicePluginSection, ManifestsSource, PodsSourceSection
-from agent.daemon.backends import parse_parent_cgroup_path
-from agent.daemon.confined_units import read_confined_units
-from agent.daemon.host_isolation import restore_host
+from agent.daemon.enforce.backends import parse_parent_cgroup_path
+from agent.daemon.enforce.host_isolation import restore_host
+from agent.daemon.observe.confined_units import read_confined_units
 from agent.device_plugin.directory import PluginDirectory
 from agent.errors import AgentError
 from agent.file_types import exists, is_dir

@@ -16,7 +16,7 @@ from urllib.parse import quote
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.kubelet.start import KubeletCommandLine
 from agent.config.schema import Config
-from agent.daemon.rules import build_local_rules, read_machine
+from agent.daemon.decide.rules import build_local_rules, read_machine
 from agent.errors import AgentError
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient

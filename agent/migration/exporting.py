@@ -10,7 +10,7 @@ from pathlib import Path
 
 from agent.config.kubelet.locate import Kubelet
 from agent.config.schema import Config
-from agent.daemon.rules import read_machine
+from agent.daemon.decide.rules import read_machine
 from agent.errors import AgentError, BadInputError
 from agent.file_types import exists
 from agent.formats.kubelet_files.handover import (
@@ -148,7 +148,7 @@ def _is_safe_to_overwrite(path: Path) -> bool:
 
 def reset_cgroups_for_kubelet(config: Config, state: State, kubelet: Kubelet, report: Report, *, apply_: bool) -> None:
     # Import lazily: these modules load the systemd and runtime clients, which no other checkpoint command needs.
-    from agent.daemon.host_isolation import restore_host
+    from agent.daemon.enforce.host_isolation import restore_host
     from agent.migration.unpin import clear_runtime_cpu_quotas, keep_inherited_cpus, reset_parent_cpusets
 
     host = restore_host(config, apply=apply_)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from agent.config.kubelet.locate import Kubelet
 from agent.config.schema import Config
-from agent.daemon.state import NodeRules
+from agent.daemon.decide.state import NodeRules
 from agent.errors import AgentError, BadInputError
 from agent.file_types import is_file
 from agent.formats.kubelet_files.handover import (

@@ -16,13 +16,13 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from agent.config.schema import Config
-from agent.daemon.backends import build_backend, probe_systemd
 from agent.daemon.control import encode_cgroup_write
-from agent.daemon.enforcement import Enforcement
-from agent.daemon.enforcement_target import EnforcementTarget
-from agent.daemon.host_isolation import restore_host
-from agent.daemon.rules import read_machine
-from agent.daemon.sandboxes import list_sandboxed_containers, sandbox_settings
+from agent.daemon.decide.rules import read_machine
+from agent.daemon.decide.target import EnforcementTarget
+from agent.daemon.enforce.backends import build_backend, probe_systemd
+from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.enforce.host_isolation import restore_host
+from agent.daemon.enforce.sandboxes import list_sandboxed_containers, sandbox_settings
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.state import State

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.config.schema import Config, Section
-from agent.daemon.rules import is_reloadable
+from agent.daemon.decide.rules import is_reloadable
 from release.reference.config_schema import config_schema
 from release.reference.markdown import blocks, link_pages, table
 from release.reference.schema_rows import Row, literal, rows

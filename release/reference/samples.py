@@ -5,7 +5,7 @@ from __future__ import annotations
 from agent.accountant.object_files import read_objects
 from agent.accountant.service import AccountantService
 from agent.config.schema import Config
-from agent.daemon.rules import build_local_rules
+from agent.daemon.decide.rules import build_local_rules
 from agent.formats.manifests import decode_manifests
 from agent.formats.queue_objects import decode_objects
 from agent.model.occupancy import Occupancy

@@ -14,7 +14,7 @@ import yaml
 from agent.config.kubelet.distributions import DISTRIBUTIONS
 from agent.config.kubelet.locate import Kubelet
 from agent.config.schema import Config
-from agent.daemon.rules import build_local_rules
+from agent.daemon.decide.rules import build_local_rules
 from agent.node.host.settings import HOST_MOUNTS
 from agent.policy.reconcile.token_requests import ADDED_ANNOTATION, NAMESPACE_LABEL, POLICY_NAME
 from agent.policy.startup_taint import STARTUP_TAINT

@@ -19,7 +19,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState, FirstGrant, State
 from agent.node.state.store import StateStore
 from agent.policy.host_isolation import IsolationTarget
-from tests.daemon.test_devices import ALL, GPU
+from tests.daemon.observe.test_devices import ALL, GPU
 from tests.node.host.scripted_host import ScriptedHost, goal
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.serve.kubelets import Kubelet, serving

@@ -20,13 +20,13 @@ from click.testing import CliRunner
 
 from agent.commands.pin import HostClients, pin, pin_workload, unpin_workload
 from agent.commands.status import format_pod_table
-from agent.daemon.backends import build_observe_only_enforcement
-from agent.daemon.confined_units import ConfinedUnits
-from agent.daemon.enforcement import Enforcement
-from agent.daemon.host_isolation import HostIsolation
-from agent.daemon.host_workloads import PinWatch
+from agent.daemon.decide.state import LoopOptions
+from agent.daemon.enforce.backends import build_observe_only_enforcement
+from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.enforce.host_isolation import HostIsolation
+from agent.daemon.observe.confined_units import ConfinedUnits
+from agent.daemon.observe.host_workloads import PinWatch
 from agent.daemon.queue_access import QueueAccess
-from agent.daemon.state import LoopOptions
 from agent.errors import AgentError
 from agent.kube.sources.manifests import ManifestDirectory
 from agent.model.cpuset import CPUSet

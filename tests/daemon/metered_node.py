@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from agent.daemon.enforcement import Enforcement
-from agent.daemon.interference import InterferenceMeter
+from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.observe.interference import InterferenceMeter
 from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.serve.metrics import NodeCollector, NodeMetricsInput, format_metrics

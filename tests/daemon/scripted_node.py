@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import PurePosixPath
 
-from agent.daemon.enforcement import Enforcement
+from agent.daemon.enforce.enforcement import Enforcement
 from agent.kube.sources.listed_pods import PodCache
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass

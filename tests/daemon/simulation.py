@@ -22,15 +22,15 @@ from pathlib import Path
 import yaml
 
 from agent.config.load import load
-from agent.daemon.enforcement import Enforcement
+from agent.daemon.decide.rules import ConfiguredRules
+from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.inbox import ChangedInput, ControlRequest, Inbox
 from agent.daemon.initial_state import load_saved_state
 from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
-from agent.daemon.observe import PodSources
-from agent.daemon.publish import Publisher
+from agent.daemon.observe.observer import PodSources
+from agent.daemon.publish.publisher import Publisher
+from agent.daemon.publish.report import Reporter
 from agent.daemon.queries import QUERIES
-from agent.daemon.report import Reporter
-from agent.daemon.rules import ConfiguredRules
 from agent.formats.state import decode
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.enforcer import CgroupEnforcer

@@ -10,10 +10,10 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
-from agent.daemon.backends import build_observe_only_enforcement
-from agent.daemon.enforcement import Enforcement
+from agent.daemon.decide.state import LoopOptions
+from agent.daemon.enforce.backends import build_observe_only_enforcement
+from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.inbox import ChangedInput, Inbox
-from agent.daemon.state import LoopOptions
 from agent.kube.sources.manifests import ManifestDirectory, ManifestListing
 from agent.kube.sources.source import SourceView
 from agent.model.cpuset import CPUSet
@@ -94,7 +94,7 @@ def test_hung_disk_does_not_block_status_requests(tmp_path: Path, disk: CallGate
 
 
 def test_agent_is_not_ready_while_disk_hangs(tmp_path: Path, disk: CallGate, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agent.daemon.state._SLOW_WRITE_SECONDS", 0.1)
+    monkeypatch.setattr("agent.daemon.decide.state._SLOW_WRITE_SECONDS", 0.1)
     monkeypatch.setattr("agent.daemon.loop._RETRY_SECONDS", 0.01)
     kubelet, inbox = Kubelet([pod("a")]), Inbox()
     with (
@@ -239,7 +239,7 @@ def test_pods_are_kept_while_manifest_file_system_hangs(
     (tmp_path / "manifests").mkdir()
     (tmp_path / "manifests" / "a.yaml").write_text(pod_text("a", "2"))
     monkeypatch.setattr(
-        "agent.daemon.observe.ManifestDirectory", lambda path, queue_label: HangingManifests(path, disk)
+        "agent.daemon.observe.observer.ManifestDirectory", lambda path, queue_label: HangingManifests(path, disk)
     )
     inbox, options = Inbox(), LoopOptions(manifests=tmp_path / "manifests")
     with (

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from agent.daemon.decide.state import NodeRules, StateManager
 from agent.daemon.initial_state import describe_pending_repairs, load_saved_state
-from agent.daemon.state import NodeRules, StateManager
 from agent.model.pod import Pod
 from agent.model.state import Grants
 from agent.node.state.store import StateStore

@@ -2,7 +2,7 @@
 
 import threading
 
-from agent.daemon.backends import build_observe_only_enforcement
+from agent.daemon.enforce.backends import build_observe_only_enforcement
 from agent.daemon.inbox import ChangedInput
 from agent.kube.sources.source import SourceView
 from agent.process.worker import Worker

@@ -26,7 +26,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from agent.daemon.desired import ChangePendingError
+from agent.daemon.decide.desired import ChangePendingError
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet, node_ids
 from agent.model.state import ResizeState, nodes_of

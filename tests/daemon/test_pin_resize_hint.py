@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.daemon.host_workloads import confirm_pod_pinned
+from agent.daemon.observe.host_workloads import confirm_pod_pinned
 from agent.model.state import PodRecord, Resize
 from agent.policy.pods.charge import largest
 from agent.serve.control_client import PinRejectedError

@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from agent.config.schema import Config
-from agent.daemon.backends import build_backend
+from agent.daemon.enforce.backends import build_backend
 from tests.node.cgroups.scripted_manager import ScriptedManager
 from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, running
 from tests.support.ports import reserve_port

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.daemon.backends import build_observe_only_enforcement
+from agent.daemon.enforce.backends import build_observe_only_enforcement
 from agent.daemon.inbox import RequestCancelledError
 from agent.formats.pod_templates import decode_templates
 from agent.model.cpuset import CPUSet

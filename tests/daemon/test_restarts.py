@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.state import NodeRules
+from agent.daemon.decide.state import NodeRules
 from agent.model.pod import Pod
 from agent.model.state import Epoch, State
 from agent.node.state.store import StateWriteError

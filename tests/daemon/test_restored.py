@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.state import NodeRules
+from agent.daemon.decide.state import NodeRules
 from agent.formats.kubelet_files.checksum import CheckpointError
 from agent.formats.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
 from agent.formats.kubelet_files.handover import read_files, record_pods

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from agent.daemon.report import Reporter
+from agent.daemon.publish.report import Reporter
 from agent.fleet.nodes import Fleet, FleetNode, decode_published_topology, index_agent_pods_by_node
 from agent.fleet.publish import StatusBuilder
 from agent.formats.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.config.schema import Config
-from agent.daemon.rules import read_machine
+from agent.daemon.decide.rules import read_machine
 from agent.errors import BadInputError
 from agent.fleet.admission_inputs import ADMISSION, AdmissionInputs, decode_admission_inputs, encode_admission_inputs
 from agent.fleet.allocation_details import ALLOCATION_DETAILS

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from agent.config.load import load
-from agent.daemon.rules import build_local_rules
+from agent.daemon.decide.rules import build_local_rules
 from agent.installation.host import PACKAGED_UNIT
 from agent.installation.package import configure
 from agent.model.cpuset import CPUSet

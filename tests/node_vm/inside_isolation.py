@@ -92,7 +92,7 @@ def owner() -> dict[str, float]:
 def start() -> Any:
     install_unit(CONFIG)
     # On emulated CPUs, a pass can take longer than the 2 s for which a container waits.
-    module = Path("/opt/pinfold/site/agent/daemon/host_isolation.py")
+    module = Path("/opt/pinfold/site/agent/daemon/enforce/host_isolation.py")
     module.write_text(module.read_text().replace("\n_WAIT_SECONDS = 2.0", "\n_WAIT_SECONDS = 50.0"))
     Path("/sys/bus/pci/devices/0000:00:03.0/remove").write_text("1")  # the random number generator, for `new_irq`
     Path("/etc/systemd/system/admin.slice").write_text("[Slice]\nAllowedCPUs=1-5\n")

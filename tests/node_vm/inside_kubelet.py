@@ -216,11 +216,11 @@ def raise_timeouts(site: str = "/opt/pinfold/site") -> None:
     longer than 2 s.
     """
     for name, constant, value in (
-        ("formats/nri", "_DEFAULT_TIMEOUT_MS", 60_000),
+        ("formats/**/nri", "_DEFAULT_TIMEOUT_MS", 60_000),
         ("node/cgroups/systemd", "TIMEOUT_SECONDS", 60),
-        ("daemon/host_isolation", "_WAIT_SECONDS", 60),
+        ("daemon/**/host_isolation", "_WAIT_SECONDS", 60),
     ):
-        module = Path(f"{site}/agent/{name}.py")
+        (module,) = Path(site, "agent").glob(f"{name}.py")  # 0.4.0 has them in other directories
         text, count = re.subn(rf"(?m)^{constant} = \S+", f"{constant} = {value}", module.read_text())
         assert count == 1, f"{module} no longer defines {constant}"
         module.write_text(text)

@@ -10,9 +10,9 @@ import pytest
 
 from agent.commands.status import format_numa_table
 from agent.config.schema import Config
-from agent.daemon.enforcement import Enforcement
-from agent.daemon.enforcement_target import EnforcementTarget
-from agent.daemon.rules import ConfiguredRules
+from agent.daemon.decide.rules import ConfiguredRules
+from agent.daemon.decide.target import EnforcementTarget
+from agent.daemon.enforce.enforcement import Enforcement
 from agent.formats.status import encode_status
 from agent.model.cpuset import CPUSet, node_ids
 from agent.model.machine import Machine

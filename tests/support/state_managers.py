@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
+from agent.daemon.decide.state import NodeRules, StateManager
 from agent.daemon.initial_state import load_saved_state
-from agent.daemon.state import NodeRules, StateManager
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.state import State

@@ -1,6 +1,6 @@
 """Locates the kubelet's device assignments, and checks that its settings keep devices beside their CPUs.
 
-The agent, `doctor` and the migration commands use this module. `agent.daemon.devices` tracks the assignments.
+The agent, `doctor` and the migration commands use this module. `agent.daemon.observe.devices` tracks the assignments.
 """
 
 from __future__ import annotations

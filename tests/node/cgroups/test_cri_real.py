@@ -12,7 +12,7 @@ from pathlib import Path, PurePosixPath
 import pytest
 
 from agent.config.schema import Config
-from agent.daemon.backends import build_backend
+from agent.daemon.enforce.backends import build_backend
 from agent.migration.unpin import clear_runtime_cpu_quotas
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState, Epoch, Grants, State

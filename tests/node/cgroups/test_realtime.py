@@ -11,7 +11,7 @@ import pytest
 from agent.commands.doctor import run_checks
 from agent.config.load import load
 from agent.node.cgroups.realtime import forbids_realtime_in_cgroups
-from tests.daemon.test_enforcement_real import agent
+from tests.daemon.enforce.test_enforcement_real import agent
 from tests.support.agents import pod_text
 
 __all__ = ["agent"]

@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from agent.daemon.confined_units import BEFORE_ALLOCATING_SECONDS, ConfinedUnits
+from agent.daemon.observe.confined_units import BEFORE_ALLOCATING_SECONDS, ConfinedUnits
 from agent.model.cpuset import CPUSet
 from agent.node.host.processes import AffinityReader
 from agent.policy.host_isolation import IsolationTarget

@@ -10,7 +10,7 @@ import pytest
 
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.schema import Config
-from agent.daemon import backends
+from agent.daemon.enforce import backends
 from agent.setup.kubelet.policy import KubeletConflictError, KubeletPolicyWatch, detect_kubelet_policy
 from agent.setup.kubelet.settings import discover_kubelet
 from tests.kube.servers import Answer, Asked, served

@@ -46,6 +46,6 @@ if __name__ == "__main__":
     os.open = open_simulated
     if sys.argv[1] == "run":
         # On a busy machine, every reading of the units is slow, and the agent would answer from an earlier one.
-        # tests/daemon/test_reclaim_units.py checks that with a fake clock.
-        importlib.import_module("agent.daemon.reclaim")._SLOW_SECONDS = math.inf
+        # tests/daemon/enforce/test_reclaim_units.py checks that with a fake clock.
+        importlib.import_module("agent.daemon.enforce.reclaim")._SLOW_SECONDS = math.inf
     runpy.run_module("agent", run_name="__main__")

@@ -1,0 +1,121 @@
+"""Keeps the queues' rejections of manifest pods across restarts, and the problems of the pods in queues."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from agent.daemon.decide.state import StateManager
+from agent.formats.safe_text import visible
+from agent.kube.sources.manifests import ManifestListing
+from agent.log import log_event
+from agent.model.pod import Pod
+from agent.model.problems import Problem, ProblemKind
+from agent.node.state.queue_rejections import QueueRejectionsError, QueueRejectionsFile
+from agent.policy.reconcile.queue_gate import QueueGate
+from agent.policy.reconcile.queue_review import (
+    StandingRejections,
+    check_waiting_pods,
+    describe_running_pods,
+    describe_waiting_pods,
+    find_unknown_preemptibility,
+    group_running_pods,
+    update_rejections,
+)
+from agent.process.bounded_calls import BoundedCalls
+
+_log = logging.getLogger("pinfold")
+
+
+class QueueReview:
+    """Reviews the manifest pods after each reconciliation. Other threads may use only `rejected` and `apply_to`.
+
+    source: where the queues are defined, for messages.
+    ask_again: returns the queues that check these running pods as new ones; None if those of the reconciliation do.
+    is_read_only: whether the state directory must not be written.
+    """
+
+    def __init__(
+        self,
+        state_manager: StateManager,
+        source: str,
+        ask_again: Callable[[Sequence[Pod]], QueueGate] | None = None,
+        *,
+        is_read_only: bool = False,
+    ) -> None:
+        self._state_manager = state_manager
+        self._source = source
+        self._ask_again = ask_again
+        self._is_read_only = is_read_only
+        self._calls = state_manager.calls or BoundedCalls()
+        self._file = QueueRejectionsFile(state_manager.directory, state_manager.file_ops)
+        self._saved: frozenset[str] | None = None  # None if the file's content is uncertain
+        self._load_error = ""  # set while the unusable file is still in place
+        self._is_record_lost = False  # until all pods that may have been rejected are known
+        self.problems: tuple[Problem, ...] = ()
+        try:
+            self._saved = self._file.load()
+        except QueueRejectionsError as error:
+            self._load_error = f"{error} ({error.hint})"
+            self._is_record_lost = True
+            log_event(_log, logging.ERROR, "queue rejections not read", error=error, hint=error.hint)
+        self.rejected = self._saved or frozenset()  # by "namespace/name"
+
+    def apply_to(self, gate: QueueGate) -> QueueGate:
+        """Return the queues in which the earlier rejections stand."""
+        return StandingRejections(gate, self.rejected, self._is_record_lost)
+
+    def update(self, gate: QueueGate | None, listing: ManifestListing) -> None:
+        """Review the result of a reconciliation.
+
+        gate: the queues that it has used; None if there is no manifest.
+        """
+        manager = self._state_manager
+        state, rule = manager.state, manager.managers.resize_rule
+        problems = list(find_unknown_preemptibility(manifest.pod for manifest in listing.pods))
+        waiting = {}
+        groups: list[list[Pod]] = []
+        if gate is not None:
+            waiting = check_waiting_pods(gate, state, listing.pods, manager.rejected, rule)
+            groups = group_running_pods(state, gate.label, rule)
+        if self._ask_again is not None:
+            gate = self._ask_again([pods[-1] for pods in groups])
+        elif isinstance(gate, StandingRejections):
+            gate = gate.gate  # what a running pod already has is not rejected
+        for pods in groups:
+            assert gate is not None
+            problems += describe_running_pods(pods, gate.check(state, pods[-1]), self._source)
+        problems += describe_waiting_pods(waiting, self._source)
+        before = self.rejected.union(waiting) if self._is_record_lost else self.rejected
+        self.rejected = update_rejections(before, waiting, is_complete=not listing.problems)
+        if not listing.problems:
+            self._is_record_lost = False
+        save_error = self._save()
+        of_file = [Problem(text, ProblemKind.QUEUES) for text in (self._describe_damage(), save_error) if text]
+        problems = [*of_file, *problems]
+        self.problems = tuple(Problem(visible(problem), problem.kind, problem.pods) for problem in problems)
+
+    def _describe_damage(self) -> str:
+        """Return the problem of an unusable file, or "". It lasts until that file is deleted, also across restarts."""
+        path, kept = self._file.path, self._file.damaged_path
+        if self._load_error or not os.path.lexists(kept):
+            return self._load_error
+        return f"{path} could not be used, and is kept as {kept.name} ({QueueRejectionsError.hint}, and delete {kept})"
+
+    def _save(self) -> str:
+        """Save the rejections if they have changed. Return the problem, or ""."""
+        if self.rejected == self._saved or self._is_read_only:
+            return ""
+        self._saved = None
+        try:
+            if self._load_error:
+                self._calls.run("queue rejections", self._file.set_aside)
+                self._load_error = ""
+            self._calls.run("queue rejections", partial(self._file.save, self.rejected))
+        except OSError as error:
+            advice = "check the disk; a restart would forget which pods the queues have rejected"
+            return f"{self._file.path}: {error.strerror} ({advice})"
+        self._saved = self.rejected
+        return ""

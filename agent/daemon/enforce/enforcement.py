@@ -1,0 +1,612 @@
+"""Applies the saved allocations to the containers' cgroups, including the cgroups that it creates for `pinfold exec`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path, PurePosixPath
+
+from agent.daemon.decide.target import EnforcementTarget, compute_cgroup_intents
+from agent.daemon.enforce.inheritance import Inheritance
+from agent.daemon.enforce.scope import (
+    find_changed_pods,
+    find_pods_to_read,
+    replace_pods,
+    select_pods_in_qos_cgroups,
+)
+from agent.errors import AgentError
+from agent.model.cpuset import CPUSet
+from agent.model.machine import Machine
+from agent.model.pod import QOSClass
+from agent.model.state import PodRecord, State
+from agent.node.cgroups.enforcer import CgroupSnapshot, Enforcer
+from agent.node.cgroups.errors import CgroupError, CgroupGoneError
+from agent.node.cgroups.exec import ExecCgroups
+from agent.node.cgroups.hierarchy import Hierarchy
+from agent.node.cgroups.kubepods import Instances, KubeletCgroups, list_pod_pids
+from agent.node.cgroups.recording import RecordingCgroupFiles
+from agent.node.cgroups.slices import WorkloadSlices
+from agent.node.cgroups.tasks import TaskFinder
+from agent.node.cgroups.units import UnitWriter
+from agent.node.host.processes import AffinityReader
+from agent.node.machine.processes import Process
+from agent.policy.cgroups.drift import Drift
+from agent.policy.cgroups.inheritance import let_inherit
+from agent.policy.cgroups.intents import Intents
+from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
+from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, PoolChange, hold_back, limits_to_check, pins_of
+from agent.policy.cgroups.settings import Observed, Settings
+from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation, adjust_settings_for_task_locations
+from agent.policy.cgroups.verification import (
+    APPLIED,
+    ContainerVerdict,
+    describe_observe_only_mode,
+    mark_lost_allocations,
+    mark_unenforced_on_released_node,
+    may_inherit_manager_affinity,
+    verify_container,
+    verify_inherited_affinity,
+)
+from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+from agent.policy.reconcile.late_starts import has_inherited_cpuset
+from agent.policy.resize.state import Actuation, in_progress
+
+_EVERY_POD = "/all"  # not a valid UID
+_MANAGER_CGROUP = PurePosixPath("init.scope")
+_MAX_SCOPE = 32  # with more changed pods, one scan of all cgroups is faster than a lookup for each
+
+
+@dataclass(frozen=True, slots=True)
+class EnforcementResult:
+    """The result of one pass over the cgroups (`Enforcement.apply`): writes, drift, errors and durations."""
+
+    written: int = 0
+    drift: tuple[Drift, ...] = ()
+    faults: Mapping[CgroupKey, AgentError] = field(default_factory=dict)  # the error for each cgroup that still differs
+    starved: tuple[CgroupKey, ...] = ()  # cgroups that were left unchanged because their shared pool is empty
+    gap_seconds: float = 0.0
+    seconds: float = 0.0
+    actuation: Actuation = field(default_factory=Actuation)  # the progress of resizes
+
+
+@dataclass(slots=True, eq=False)
+class _CachedApplyResult:
+    """The result of an enforcement pass that had nothing to write. It is reused until the inputs change."""
+
+    target: EnforcementTarget
+    seen: CgroupSnapshot
+    tasks: Mapping[ContainerCgroup, ContainerTaskLocation]
+    settings: Mapping[CgroupKey, Settings]
+    verdicts: Mapping[ContainerCgroup, ContainerVerdict]
+
+
+@dataclass(slots=True, kw_only=True)
+class Enforcement:
+    """Reads and writes cgroups through one backend. Used only by the reconcile loop."""
+
+    enforcer: Enforcer
+    exec_cgroups: ExecCgroups | None = None  # only with backend `cgroup`
+    slices: WorkloadSlices | None = None  # the slices of `pinfold pin`; requires backend `cgroup` and cgroup v2
+    hierarchy: Hierarchy | None = None  # None with backend `none`
+    files: RecordingCgroupFiles | None = None  # those of `hierarchy`; they make an idle period cheaper
+    tasks: TaskFinder | None = None  # by default, searches `hierarchy`
+    kubelet: KubeletCgroups | None = None  # the cgroups of a kubelet's pods, if a source lists such pods
+    kubelet_root: str = "/"  # the kubelet's `cgroupRoot`
+    units: UnitWriter | None = None  # writes the cgroups that systemd manages, if any
+    inheritance: Inheritance | None = None  # only with backend `cgroup` on cgroup v2
+    affinities: AffinityReader = field(default_factory=AffinityReader)
+    observe_reason: str = ""  # the reason for observe-only mode, in which allocations are not applied
+    # returns a description of any other manager that pins CPUs on this node
+    conflicting_manager: Callable[[], str] = lambda: ""
+    # for each exclusive container of a kubelet pod: whether it was unpinned when first observed
+    found_unpinned: dict[ContainerCgroup, bool] = field(default_factory=dict)
+    # the verification result of each running container in the last `apply`; empty if that call failed
+    verdicts: Mapping[ContainerCgroup, ContainerVerdict] = field(default_factory=dict)
+    running_containers: Collection[ContainerCgroup] = ()  # kubelet containers that the pod status reports as running
+    # the cgroups and tasks as the last `apply` found them, before its writes
+    located: tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]] = field(
+        default_factory=lambda: (CgroupSnapshot(), {})
+    )
+    _steady: _CachedApplyResult | None = None
+    _applied: EnforcementTarget | None = None  # the target of the last `apply`
+    _unsettled: set[str] = field(default_factory=set)  # UIDs of the pods that the next `apply` visits in any case
+    _stale: set[str] = field(default_factory=set)  # likewise, and they make it due
+    _known_running: frozenset[ContainerCgroup] = frozenset()  # `running_containers` of the last `apply`
+    _opened_for: Machine | None = None
+    _intents: tuple[EnforcementTarget, Intents] | None = None
+    _known_containers: Instances = field(default_factory=dict)  # the kubelet containers known to the last `apply`
+    _weight_problems: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        if self.tasks is None and self.hierarchy is not None:
+            self.tasks = TaskFinder(self.hierarchy)
+
+    def needs_apply(self, target: EnforcementTarget) -> bool:
+        """Return whether the desired cgroup state has changed, or a container has started, since the last `apply`."""
+        started = self.kubelet is not None and not self.kubelet.listed.keys() <= self._known_containers.keys()
+        return started or bool(self._stale) or not target.is_same_as(self._applied)
+
+    def invalidate_cache(self) -> None:
+        """Make the next reconcile iteration check all cgroups again.
+
+        This is needed, for example, when a timed-out write completes, because it may have overwritten newer settings.
+        """
+        self._applied = None
+
+    def invalidate_pods(self, uids: Collection[str]) -> None:
+        """Make the next reconcile iteration check the cgroups of these pods again."""
+        self._stale.update(uids)
+
+    def pin_container(self, target: EnforcementTarget, container_id: str, key: ContainerCgroup) -> Settings:
+        """Write the cpuset of one kubelet container now, without a full enforcement pass, and return its settings.
+
+        Raises CgroupError if the cgroup is missing or has different values afterwards.
+        """
+        if self.kubelet is None:
+            raise CgroupError(str(key), "no source of kubelet pods is configured")
+        self.kubelet.listed = {**self.kubelet.listed, container_id: key}
+        key = replace(key, instance=container_id)
+        with self.kubelet.restrict_to_pod(key.pod):
+            wanted = self._get_cached_cgroup_intents(target)
+            seen = self.enforcer.observe(key.pod, lambda each: wanted.of(each).settings)
+            tasks = self._locate_tasks(seen, {}, (key,) if key in seen.groups else ())
+            self._record_unpinned_starts(target, seen.groups, tasks)
+            intents, sources = self._adjust_intents(target, seen, tasks, expects_writes=False)
+            self._record_inheritance(seen, sources)
+            if (plan := pins_of(intents, seen.groups)).pins:
+                self.enforcer.apply(plan)
+                seen = self.enforcer.read(seen.paths, lambda each: wanted.of(each).settings)
+        if key not in seen.groups:
+            raise CgroupGoneError(str(key), "the container has no cgroup")
+        if pins_of(
+            intents, {each: seen.groups[each] for each in (key, replace(key, inner=True)) if each in seen.groups}
+        ).pins:
+            raise CgroupError(str(key), "the cgroup does not have the value that was written")
+        if intents.of(key).own and key in tasks and tasks[key].place is TaskLocation.SANDBOX:
+            raise CgroupError(str(key), "the cgroup contains no tasks (typical of gVisor and Kata)")
+        return intents.of(key).settings
+
+    def inherits_shared_pool(self, target: EnforcementTarget, key: ContainerCgroup, qos: QOSClass) -> bool:
+        """Return whether a new container needs nothing but the shared pool, and its pod's cgroup already confines it to that.
+
+        Unlike `pin_container`, this reads only the pod's cpuset. The next `apply` visits the container.
+        """
+        wanted, top = self._get_cached_cgroup_intents(target), self.kubelet.top if self.kubelet is not None else None
+        if self.hierarchy is None or top is None or not wanted.needs_only_shared_pool(key):
+            return False
+        pool = wanted.of(key).settings
+        with suppress(CgroupError, CgroupNameError):
+            return self.hierarchy.observe(top.pod_cgroup_path(qos, key.pod), pool).effective == pool.cpus
+        return False
+
+    def mark_pinned_before_start(self, key: ContainerCgroup) -> None:
+        """Record that a container's cpuset was applied before the container started running."""
+        self.found_unpinned[key] = False
+
+    def apply(self, target: EnforcementTarget, *, only_changes: bool = False) -> EnforcementResult:
+        """Write every cgroup setting that differs from its desired value.
+
+        Raises CgroupError if the cgroup hierarchy cannot be read.
+
+        only_changes: read only the pods that have changed since the last call, if the change cannot affect others. A change of
+            the shared pool is written to the others, unless they inherit it.
+        """
+        first = self._run_pass(target, only_changes=only_changes)
+        if self.inheritance is None or not self.inheritance.check_sources(self.located[0].paths, first.faults):
+            return first
+        self._steady = None
+        second = self._run_pass(target, only_changes=False)
+        return replace(
+            second,
+            written=first.written + second.written,
+            drift=tuple(dict.fromkeys(first.drift + second.drift)),
+            gap_seconds=first.gap_seconds + second.seconds,
+            seconds=first.seconds + second.seconds,
+        )
+
+    def _run_pass(self, target: EnforcementTarget, *, only_changes: bool) -> EnforcementResult:
+        known = self.kubelet.listed if self.kubelet is not None else {}
+        running = frozenset(self.running_containers)
+        pool_change = self._find_pool_change(target)
+        scope = self._select_pods(target, known, running, pool_change) if only_changes else None
+        idle = self._find_idle_pods(target, scope or (), known)
+        verdicts, last = self.verdicts, self._steady
+        self._applied, self.verdicts, self._steady, self._stale = None, {}, None, set()
+        if self._opened_for is not None and self._opened_for is not target.machine:
+            self.ensure_parent_cgroup()
+        self._opened_for = target.machine
+        unstarted = (
+            self.slices.start(target.state.pods, self._get_cached_cgroup_intents(target))
+            if self.slices is not None
+            else {}
+        )
+        self._set_parent_cpu_weight(target)
+        if scope is not None or (last is not None and not target.is_same_as(last.target)):
+            last = None
+        if scope is not None and pool_change is not None:
+            paths = self._find_all_cgroups(target)
+            scope |= find_pods_to_read(target.state, paths, self.located, verdicts)
+            unread = {key for key in paths if not isinstance(key, QOSCgroup) and key.pod not in scope}
+            inheriting = () if self.inheritance is None else self.inheritance
+            pool_change = replace(pool_change, cgroups=[key for key in unread if key not in inheriting])
+            seen, tasks = self._read_found_cgroups(target, scope, [key for key in paths if key not in unread])
+        else:
+            pool_change = None
+            seen, tasks = self._read_cgroups_and_tasks(target, scope and scope - idle, last)
+        self.located = (seen, tasks) if scope is None else self._merge_located(scope, seen, tasks)
+        self._known_containers, self._known_running = known, running
+        if last is not None and (seen, tasks) == (last.seen, last.tasks):
+            last.seen, last.tasks = seen, tasks  # identical objects are compared faster
+            self.enforcer.mark_converged(last.settings)
+            self._steady, self.verdicts, done = last, last.verdicts, EnforcementResult()
+        else:
+            done = self._write_and_verify(target, seen, tasks, scope, pool_change)
+        if inherited := self._find_inherited_affinities(target, seen):
+            self.verdicts = {**self.verdicts, **inherited}
+        if scope is not None:
+            self.verdicts = replace_pods(verdicts, scope, self.verdicts)
+        faults = {**unstarted, **done.faults}
+        failed = (*faults, *done.starved)
+        self._unsettled = {_EVERY_POD if isinstance(key, QOSCgroup) else key.pod for key in failed}
+        self._applied = target
+        return replace(done, faults={**faults, **self._remove_stale_cgroups(target.state)})
+
+    def _select_pods(
+        self,
+        target: EnforcementTarget,
+        containers: Instances,
+        running: frozenset[ContainerCgroup],
+        change: PoolChange | None,
+    ) -> set[str] | None:
+        """Return the UIDs of the pods whose cgroups may need a write or a new verdict; None for all cgroups."""
+        before = self._applied
+        if before is None or not replace(target, state=before.state).is_same_as(before):
+            return None
+        if (uids := find_changed_pods(before.state, target.state)) is None:
+            return None
+        known = self._known_containers
+        uids.update((containers.get(each) or known[each]).pod for each in containers.keys() ^ known.keys())
+        uids.update(key.pod for key in running ^ self._known_running)
+        uids.update(self._unsettled, self._stale, in_progress(target.state))
+        if _EVERY_POD in uids or (len(uids) > _MAX_SCOPE if change is None else not change.before & change.after):
+            return None
+        return uids
+
+    def _find_idle_pods(self, target: EnforcementTarget, uids: Collection[str], containers: Instances) -> set[str]:
+        """Return the pods among these that have nothing to enforce, because they have no container yet, or no longer."""
+        if self._applied is None or not uids:
+            return set()
+        busy = {key.pod for key in (*containers.values(), *self.running_containers)}.union(self._unsettled, self._stale)
+        return select_pods_in_qos_cgroups(self._applied.state, target.state, set(uids) - busy)
+
+    def _find_pool_change(self, target: EnforcementTarget) -> PoolChange | None:
+        """Return how the CPUs of the shared containers have changed since the last `apply`; None if they have not."""
+        if self._applied is None or target.released:
+            return None
+        old, new = (each.state.grants.cpu.default & target.machine.topology.all for each in (self._applied, target))
+        return None if old == new else PoolChange(old, new)
+
+    def _merge_located(
+        self, uids: Collection[str], seen: CgroupSnapshot, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]
+    ) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]]:
+        before, tasks_before = self.located
+        groups, paths = replace_pods(before.groups, uids, seen.groups), replace_pods(before.paths, uids, seen.paths)
+        return replace(seen, groups=groups, paths=paths), replace_pods(tasks_before, uids, tasks)
+
+    def _write_and_verify(
+        self,
+        target: EnforcementTarget,
+        snapshot: CgroupSnapshot,
+        tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
+        scope: Collection[str] | None,
+        pool_change: PoolChange | None,
+    ) -> EnforcementResult:
+        """Plan the cgroup writes, perform them and verify the result."""
+        self.found_unpinned = {
+            key: late
+            for key, late in self.found_unpinned.items()
+            if (scope is not None and key.pod not in scope) or key in snapshot.groups or key in snapshot.unreadable
+        }
+        self._record_unpinned_starts(target, snapshot.groups, tasks)
+        intents, sources = self._adjust_intents(target, snapshot, tasks)
+        self._record_inheritance(snapshot, sources)
+        plan = pins_of(intents, snapshot.groups, pool_change) if snapshot.groups or pool_change else PinPlan()
+        pinned = {pin.key for pin in plan.pins if pin.key in snapshot.groups}
+        resizing = in_progress(target.state)
+        # A pod that is not being resized may also run already, as after the loss of the state.
+        limits = limits_to_check(plan, target.state.pods)
+        plan, held = hold_back(plan, limits, self.enforcer.prepare_memory_limits(limits))
+        applied = self.enforcer.apply(plan)
+        settings = {key: intents.of(key).settings for key in snapshot.groups if key not in pinned}
+        self.enforcer.mark_converged(settings, is_complete=scope is None)
+        faults: dict[CgroupKey, AgentError] = {**snapshot.unreadable, **applied.failed}
+        for limit in held:
+            if limit.key.pod not in resizing:  # a resize reports this in its own status
+                faults[limit.key] = AgentError(str(limit), hint="raise the limit, or make the workload free memory")
+        if failed := {key.pod for key in applied.failed if key not in pinned and not isinstance(key, QOSCgroup)}:
+            # pods that were written without being read
+            pinned.update(key for key in self.located[0].groups if not isinstance(key, QOSCgroup) and key.pod in failed)
+            tasks = {**tasks, **{key: each for key, each in self.located[1].items() if key.pod in failed}}
+        wanted = self._get_cached_cgroup_intents(target)
+        changed = pinned.union(key for key in sources if snapshot.groups[key].effective != wanted.of(key).settings.cpus)
+        self.verdicts = self._verify_containers(target, snapshot, tasks, changed, faults)
+        if scope is None and not (pinned or faults or resizing or plan.starved or snapshot.drift):
+            self._steady = _CachedApplyResult(target, snapshot, tasks, settings, self.verdicts)
+        actuation = self._read_resize_progress(resizing, target, {**faults, **{each.key: each for each in held}})
+        return EnforcementResult(
+            applied.written, snapshot.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
+        )
+
+    def _adjust_intents(
+        self,
+        target: EnforcementTarget,
+        seen: CgroupSnapshot,
+        tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
+        *,
+        expects_writes: bool = True,
+    ) -> tuple[Intents, Mapping[CgroupKey, CgroupKey]]:
+        """Return the settings to write, and the ancestor from which each cgroup inherits its CPUs, if it does."""
+        intents = adjust_settings_for_task_locations(self._get_cached_cgroup_intents(target), seen.groups, tasks)
+        if self.inheritance is None:
+            return intents, {}
+        sources = self.inheritance.select(target, intents, seen, expects_writes=expects_writes)
+        return let_inherit(intents, sources, target.machine.topology.all), sources
+
+    def _record_inheritance(self, seen: CgroupSnapshot, sources: Mapping[CgroupKey, CgroupKey]) -> None:
+        if self.inheritance is not None:
+            self.inheritance.record(seen.paths, sources)
+
+    def _read_cgroups_and_tasks(
+        self, target: EnforcementTarget, scope: Collection[str] | None = None, steady: _CachedApplyResult | None = None
+    ) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]]:
+        """Read the cgroups of these pods, or all cgroups, and find the containers' tasks. Raises CgroupError.
+
+        steady: the last pass, if it had this target and nothing to write.
+        """
+        pods, intents = target.state.pods, self._get_cached_cgroup_intents(target)
+
+        def get_settings(key: CgroupKey) -> Settings:
+            return intents.of(key).settings
+
+        if scope is None:
+            paths, running = self._find_all_cgroups(target), [key for key in self.running_containers if key.pod in pods]
+
+            def read() -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]]:
+                seen = self.enforcer.read(paths, get_settings)
+                return seen, self.tasks.locate(seen.paths, running) if self.tasks is not None else {}
+
+            files = self.files if steady is not None else None
+            seen, tasks = read() if files is None else files.reuse_if_unchanged((steady, paths, running), read)
+            return seen, self._add_workload_tasks(tasks, pods)
+        keys: list[CgroupKey] = []
+        for uid in sorted(scope):
+            with self.kubelet.restrict_to_pod(uid, may_be_absent=True) if self.kubelet is not None else nullcontext():
+                keys += self.enforcer.find(uid)
+        return self._read_found_cgroups(target, scope, keys)
+
+    def _find_all_cgroups(self, target: EnforcementTarget) -> Mapping[CgroupKey, PurePosixPath]:
+        if self.kubelet is not None:
+            self.kubelet.pods = [uid for uid, record in target.state.pods.items() if admitted_by_kubelet(record.source)]
+        return self.enforcer.find()
+
+    def _read_found_cgroups(
+        self, target: EnforcementTarget, uids: Collection[str], keys: Collection[CgroupKey]
+    ) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]]:
+        """Read some of the cgroups that the enforcer has just found, and find the tasks of these pods."""
+        intents, pods = self._get_cached_cgroup_intents(target), target.state.pods
+        seen = self.enforcer.read(keys, lambda key: intents.of(key).settings)
+        pods = {uid: pods[uid] for uid in uids if uid in pods}
+        return seen, self._locate_tasks(seen, pods, [key for key in self.running_containers if key.pod in pods])
+
+    def _locate_tasks(
+        self, snapshot: CgroupSnapshot, pods: Mapping[str, PodRecord], running_containers: Collection[ContainerCgroup]
+    ) -> Mapping[ContainerCgroup, ContainerTaskLocation]:
+        found = self.tasks.locate(snapshot.paths, running_containers) if self.tasks is not None else {}
+        return self._add_workload_tasks(found, pods)
+
+    def _add_workload_tasks(
+        self, tasks: Mapping[ContainerCgroup, ContainerTaskLocation], pods: Mapping[str, PodRecord]
+    ) -> Mapping[ContainerCgroup, ContainerTaskLocation]:
+        found = self.slices.locate_workload_tasks(pods) if self.slices is not None else {}
+        return {**tasks, **found} if found else tasks
+
+    def _verify_containers(
+        self,
+        target: EnforcementTarget,
+        snapshot: CgroupSnapshot,
+        tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
+        written_cgroups: Collection[CgroupKey],
+        faults: Mapping[CgroupKey, AgentError],
+    ) -> Mapping[ContainerCgroup, ContainerVerdict]:
+        """Re-read the cgroups that were just written, and return for each container whether its allocation is enforced."""
+        groups, intents = snapshot.groups, self._get_cached_cgroup_intents(target)
+        if written_cgroups:
+            groups = {key: each for key, each in groups.items() if key not in written_cgroups}
+            groups |= self.enforcer.read(written_cgroups, lambda key: intents.of(key).settings).groups
+            if any(each.place is not TaskLocation.OWN or each.problem for each in tasks.values()):
+                tasks = self._locate_tasks(
+                    snapshot, target.state.pods, [key for key in tasks if not is_host_workload(key.pod)]
+                )
+        errors = {key: str(error) for key, error in faults.items()}
+        verdicts = {
+            key: verify_container(key, each, intents, groups, errors)
+            for key, each in tasks.items()
+            if key.pod in target.state.pods
+        }
+        return (
+            mark_unenforced_on_released_node(verdicts, compute_cgroup_intents(replace(target, released=False)))
+            if target.released
+            else mark_lost_allocations(verdicts, target.state, target.machine)
+        )
+
+    def _find_inherited_affinities(
+        self, target: EnforcementTarget, snapshot: CgroupSnapshot
+    ) -> Mapping[ContainerCgroup, ContainerVerdict]:
+        """Return the applied containers that systemd's own affinity keeps on a part of their exclusive CPUs."""
+        manager, allowed = self.affinities.read_thread(1), target.machine.topology.all
+        if self.hierarchy is None or allowed <= manager:
+            return {}
+        with suppress(CgroupError):
+            allowed = self.hierarchy.read_effective_cpuset(_MANAGER_CGROUP)[0]
+        if allowed <= manager:
+            return {}
+        found, intents = {}, self._get_cached_cgroup_intents(target)
+        for key in (key for key, each in self.verdicts.items() if each is APPLIED and key in snapshot.paths):
+            if may_inherit_manager_affinity(own := intents.of(key).own, manager, allowed):
+                with suppress(CgroupError):
+                    pids = self.hierarchy.list_pids(snapshot.paths[key])
+                    if pids and self.affinities.read_thread(pids[0]) != own:
+                        threads = {cpus for pid in pids for cpus in self.affinities.read_threads(pid)}
+                        found[key] = verify_inherited_affinity(own, threads, manager, allowed)
+        return {key: each for key, each in found.items() if each is not APPLIED}
+
+    def _record_unpinned_starts(
+        self,
+        target: EnforcementTarget,
+        cgroups: Mapping[CgroupKey, Observed],
+        tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
+    ) -> None:
+        intents, reserved = self._get_cached_cgroup_intents(target), target.state.policy.reserved_cpus
+        for key, found in tasks.items():
+            if key.instance and key not in self.found_unpinned and found.is_managed and key in cgroups:
+                if target.released:  # `pinfold release` unpinned the container on purpose
+                    self.found_unpinned[key] = False
+                elif own := intents.of(key).own:
+                    is_confined = intents.of(key).settings.cpus == own  # not while its resize waits for CPUs
+                    self.found_unpinned[key] = is_confined and has_inherited_cpuset(key, own, cgroups, reserved)
+
+    def _read_resize_progress(
+        self,
+        resizing_pod_uids: frozenset[str],
+        target: EnforcementTarget,
+        failures: Mapping[CgroupKey, AgentError | HeldBack],
+    ) -> Actuation:
+        """Return which pod resizes have failed, and which pods' cgroups do not have their desired values yet."""
+        if not resizing_pod_uids:
+            return Actuation()
+        differing = {pin.key for pin in self.plan_writes(target, resizing_pod_uids)}
+        errors = {key.pod: str(why) for key, why in failures.items() if not isinstance(key, QOSCgroup)}
+        unsettled = {key.pod for key in differing if not isinstance(key, QOSCgroup)}
+        return Actuation({uid: why for uid, why in errors.items() if uid in resizing_pod_uids}, frozenset(unsettled))
+
+    def prepare_exec_cgroup(
+        self, target: EnforcementTarget, key: ContainerCgroup, process: Process | None = None
+    ) -> tuple[Settings, tuple[Path, ...]]:
+        """Create a container's cgroup for `pinfold exec`, and apply the container's allocation to it.
+
+        Return the applied settings and the cgroup directories that the process must join.
+
+        process: the process that will run in the cgroup.
+        Raises CgroupError, TaskError.
+        """
+        assert self.exec_cgroups is not None
+        intents = self._get_cached_cgroup_intents(target)
+        wanted = intents.of(key).settings
+        self.exec_cgroups.ensure_parent_cgroup()
+        groups = self.exec_cgroups.create_container_cgroup(
+            key, intents.of(PodCgroup(key.pod)).settings, wanted, process
+        )
+        self.exec_cgroups.write_pod_label(key.pod, target.state.pods[key.pod].pod.namespaced_name)
+        self._set_parent_cpu_weight(target)  # systemd creates the parent slice with the first pod
+        return wanted, groups
+
+    def _set_parent_cpu_weight(self, target: EnforcementTarget) -> None:
+        """Set the CPU weight of pinfold's parent cgroup.
+
+        A failure only causes a warning, because the weight is read-only if the parent is a delegated cgroup.
+        """
+        self._weight_problems = ()
+        if self.exec_cgroups is not None and target.allocatable_cpu_millis is not None:
+            try:
+                self.exec_cgroups.set_parent_cpu_weight(target.allocatable_cpu_millis)
+            except CgroupError as error:
+                self._weight_problems = (f"cannot set the CPU weight of the pods' parent cgroup: {error}",)
+
+    def running_exec_containers(self, uid: str) -> tuple[str, ...]:
+        """Return the names of a pod's containers that are running under `pinfold exec` or `pinfold pin`.
+
+        The result is empty with backend `none`.
+        """
+        if self.exec_cgroups is None:
+            return ()
+        if self.slices is not None and self.slices.is_running(uid):
+            return (CONTAINER,)
+        try:
+            return self.exec_cgroups.list_running_containers(uid)
+        except CgroupNameError:
+            return ()  # a UID from a manifest that is not a valid cgroup name
+
+    def find_running_containers(self, uid: str) -> tuple[str, ...]:
+        """Return the names of a pod's running containers.
+
+        If the pod's cgroup under kubepods has tasks, the result includes an empty string, which stands for the whole pod.
+        Raises CgroupError.
+        """
+        containers = self.running_exec_containers(uid)
+        top = self.kubelet.top if self.kubelet is not None else None
+        in_kubepods = self.hierarchy is not None and (
+            self._still_has_tasks(self.hierarchy, uid)
+            or bool(list_pod_pids(self.hierarchy, uid, self.kubelet_root, top))
+        )
+        return (*containers, "") if in_kubepods else containers
+
+    def _still_has_tasks(self, hierarchy: Hierarchy, uid: str) -> bool:
+        """Check a container of the last pass. One read proves that a pod is still terminating, without a walk of its cgroups."""
+        seen, tasks = self.located
+        with suppress(CgroupError):
+            known = (key for key in tasks if key.pod == uid and key.instance and key in seen.paths)
+            return any(hierarchy.has_own_tasks(seen.paths[key]) for key in known)
+        return False
+
+    def ensure_parent_cgroup(self) -> None:
+        """Create pinfold's parent cgroup, or extend it to the machine's current CPUs. Raises CgroupError."""
+        if self.exec_cgroups is not None:
+            self.exec_cgroups.ensure_parent_cgroup()
+
+    def parent_cpuset_error(self, cpus: CPUSet) -> AgentError | None:
+        """Return an error if a parent cgroup's cpuset lacks any of the given CPUs. Raises CgroupError."""
+        return self.exec_cgroups.check_parent_cpuset(cpus) if self.exec_cgroups is not None else None
+
+    def plan_writes(self, target: EnforcementTarget, uids: Collection[str] | None = None) -> tuple[Pin, ...]:
+        """Dry-run `apply`, for these pods or for all, and return the planned cgroup writes. Raises CgroupError."""
+        seen, tasks = self._read_cgroups_and_tasks(target, uids)
+        intents, _ = self._adjust_intents(target, seen, tasks)
+        return pins_of(intents, seen.groups).pins
+
+    def problems(self) -> tuple[str, ...]:
+        """Return a message for each problem that prevents pinning or could revert it."""
+        observing = (describe_observe_only_mode(self.observe_reason),) if self.observe_reason else ()
+        conflict = (found,) if (found := self.conflicting_manager()) else ()
+        units = self.units.list_warnings() if self.units is not None else ()
+        return (*observing, *conflict, *units, *self._weight_problems)
+
+    def set_kubelet_containers(self, containers: Instances) -> None:
+        """Record which kubelet-managed containers are running. `containers` is keyed by container ID."""
+        if self.kubelet is not None:
+            self.kubelet.listed = containers
+
+    def read_pod_name(self, uid: str) -> str:
+        """Return the "namespace/name" that `pinfold exec` stored on a pod's cgroup; empty if there is none."""
+        return self.exec_cgroups.read_pod_label(uid) if self.exec_cgroups is not None else ""
+
+    def _get_cached_cgroup_intents(self, target: EnforcementTarget) -> Intents:
+        if self._intents is None or not target.is_same_as(self._intents[0]):
+            self._intents = target, compute_cgroup_intents(target)
+        return self._intents[1]
+
+    def _remove_stale_cgroups(self, state: State) -> Mapping[CgroupKey, AgentError]:
+        """Remove the empty cgroups of pods that are no longer in the state."""
+        faults: dict[CgroupKey, AgentError] = dict(
+            self.slices.remove_unused_slices(state.pods) if self.slices is not None else {}
+        )
+        if self.exec_cgroups is None:
+            return faults
+        for key in self.exec_cgroups.find():
+            if isinstance(key, PodCgroup) and key.pod not in state.pods:
+                try:
+                    self.exec_cgroups.remove(key)
+                except CgroupError as error:
+                    faults[key] = error
+        return faults

@@ -1,0 +1,335 @@
+"""Host isolation (`enforcement.hostIsolation`): keeps host services, IRQs and workqueues off the exclusive CPUs.
+
+It runs in its own thread, so that a slow write never blocks the reconcile loop.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from math import inf
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from agent.config.schema import Config
+from agent.daemon.decide.rules import read_boot_id
+from agent.daemon.decide.state import Snapshot
+from agent.errors import AgentError
+from agent.log import log_event
+from agent.model.cpuset import CPUSet
+from agent.node.host.irqbalance import IrqbalanceBusyError
+from agent.node.host.isolator import (
+    IRQBALANCE,
+    RECORD,
+    CPUConflictError,
+    HostLayout,
+    IsolationResult,
+    Isolator,
+    TargetIsolationResult,
+)
+from agent.node.host.settings import HostSettingError, HostSettings
+from agent.node.host.units import UnitReader
+from agent.node.host.watch import FILE_CHANGES, NEW_CHILDREN, WRITES, ChangeWatch
+from agent.node.state.host_record import HostRecordFile
+from agent.node.state.mode import Mode
+from agent.policy.confinement import Confinement, parent_cgroup
+from agent.policy.host_isolation import DesiredIsolation, IsolationTarget, is_pod_unit
+from agent.process.own_pod import own_pod_name
+from agent.process.worker import Worker
+
+_log = logging.getLogger("pinfold")
+_WAIT_SECONDS = 2.0  # maximum time after a goal change for which container starts wait for isolation
+_POLL_SECONDS = 1.0  # poll interval for irqbalance restarts, and for cgroup changes that inotify has missed
+_RESYNC_SECONDS = 20.0  # interval of the full resync; reading 1,000 IRQs is too slow to do every second
+_LONGEST_REST_SECONDS = 0.1
+_STALLED_SECONDS = 10.0
+_CONTESTED_SECONDS = 120.0  # if IRQs are moved back twice within this time, another program is writing them
+_RELEASE_SECONDS = 5.0  # timeout for restoring the host, which blocks the reconcile loop
+_IRQBALANCE_SECONDS = 25.0  # longer than two irqbalance intervals
+
+
+def build_isolator(config: Config) -> Isolator:
+    """Build the `Isolator` that applies host isolation on this node, without reading or changing any host setting."""
+    settings = HostSettings(Path(config.node.root), Path(config.enforcement.cgroupRoot))
+    units = UnitReader(settings.root, sees_files=own_pod_name() is None)
+    return Isolator(settings, HostRecordFile(Path(config.state.directory), read_boot_id(config)), units)
+
+
+def restore_host(config: Config, *, apply: bool) -> HostRestoreResult:
+    """Restore the host settings that host isolation changed. Used while the agent is stopped.
+
+    This works even if `enforcement.hostIsolation` is no longer set.
+
+    apply: if False, only report what would be restored.
+    """
+    isolator = build_isolator(config)
+    if not isolator.file.exists():
+        return HostRestoreResult([], {})
+    result, error = isolator.apply(DesiredIsolation(), dry_run=not apply), None
+    deadline = time.monotonic() + _IRQBALANCE_SECONDS
+    while apply and isinstance(error := isolator.update_irqbalance_bans(DesiredIsolation()), IrqbalanceBusyError):
+        if time.monotonic() >= deadline:
+            break
+        time.sleep(_POLL_SECONDS)
+    return HostRestoreResult(_encode_changed_settings(result), _collect_failure_messages(result, error))
+
+
+@dataclass(frozen=True, slots=True)
+class HostRestoreResult:
+    """The host settings that `pinfold release` restores.
+
+    changes: each setting with its original CPUs.
+    failed: the error message for each setting that could not be restored.
+    """
+
+    changes: list[dict[str, str]]
+    failed: dict[str, str]
+
+    def merge_into_response(self, response: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the `pinfold release` response with these host changes and failures added."""
+        host = {"host": self.changes} if self.changes else {}
+        return {**response, **host, "failed": {**response["failed"], **self.failed}}
+
+
+@dataclass(frozen=True, slots=True)
+class _IsolationPassResult:
+    goal: DesiredIsolation
+    result: IsolationResult
+    ban_error: AgentError | None = None
+    is_contested: bool = False  # IRQs keep returning to exclusive CPUs, and no irqbalance is reachable
+
+
+class HostIsolation:
+    """Keeps the host's services, IRQs and kernel workqueues off the exclusively allocated CPUs.
+
+    Used only by the reconcile loop. The worker thread starts on demand.
+
+    get_workload_cgroups: returns the cgroups that must never be restricted.
+    enforces: False in observe-only mode, in which host settings are only restored.
+    """
+
+    def __init__(
+        self, isolator: Isolator, get_workload_cgroups: Callable[[], frozenset[PurePosixPath]], *, enforces: bool = True
+    ) -> None:
+        self._isolator = isolator
+        self._workloads = get_workload_cgroups
+        self._enforces = enforces
+        self._worker = Worker("host-isolation", self._run_isolation_passes, self._wake)
+        self._changed = threading.Condition()
+        self._watch: ChangeWatch | None = None  # created with the thread
+        self._goal = DesiredIsolation()
+        self._requested = self._completed = 0  # the number of isolation passes requested and completed
+        self._behind_since = inf  # the time of the oldest request that no pass has completed yet
+        self._busy_since = inf  # when the pass in progress began
+        self._report = _IsolationPassResult(DesiredIsolation(), IsolationResult())
+        self._irq_repairs = deque([-inf, -inf], maxlen=2)  # the last times at which IRQ affinity drift was reverted
+        # a previous agent process changed host settings and did not restore them
+        self._has_leftovers = isolator.file.exists()
+
+    def update(self, snapshot: Snapshot) -> None:
+        """Compute the desired host isolation from a state snapshot, and pass it to the worker thread without waiting."""
+        parts, goal = snapshot.rules.options.host_isolation, DesiredIsolation()
+        if parts and self._enforces and snapshot.mode is not Mode.RELEASED:
+            machine = snapshot.rules.managers.machine
+            nodes = {node: CPUSet(mask) for node, mask in machine.topology.numa_masks.items()}
+            goal = DesiredIsolation(parts, snapshot.state.grants.cpu.held, nodes, self._workloads(), machine.isolated)
+        if goal != self._goal or (self._has_leftovers and self._worker.ident is None):
+            self._request_isolation_pass(goal)
+
+    def wait_until_applied(self, timeout_seconds: float = inf) -> None:
+        """Block a container start until host isolation is applied or a timeout expires.
+
+        All container starts share one deadline, so a hung write cannot delay each of them in turn.
+        """
+        with self._changed:
+            if self._completed != self._requested:
+                left = min(timeout_seconds, self._behind_since + _WAIT_SECONDS - time.monotonic())
+                self._changed.wait_for(lambda: self._completed == self._requested, max(left, 0.0))
+
+    def plan_restore(self) -> HostRestoreResult:
+        """Return the host settings that `pinfold release` would restore, with their saved original values."""
+        isolator = Isolator(self._isolator.settings, self._isolator.file, self._isolator.units)
+        result = isolator.apply(DesiredIsolation(), dry_run=True)
+        return HostRestoreResult(_encode_changed_settings(result), {})
+
+    def restore_host_settings(self) -> dict[str, str]:
+        """Restore the original host settings now, and return the error message for each one that was not restored."""
+        if self._worker.ident is None and not self._has_leftovers:
+            return {}
+        self._request_isolation_pass(DesiredIsolation())
+        with self._changed:
+            if not self._changed.wait_for(lambda: self._completed == self._requested, _RELEASE_SECONDS):
+                return {
+                    "host isolation": "timed out while restoring the host settings; the restore continues in the background"
+                }
+            return _collect_failure_messages(self._report.result, self._report.ban_error)
+
+    def status(self) -> Mapping[str, Any] | None:
+        """Return the isolation status of the host's services, IRQs and workqueues, or None if host isolation is disabled."""
+        if not self._goal.parts:
+            return None
+        report, parts = self._report, dict[str, Any]()
+        is_current = report.goal == self._goal and not self._is_stalled() and not self._worker.crash_error
+        for part in (each for each in IsolationTarget if each in self._goal.parts):
+            if not is_current or (found := report.result.parts.get(part)) is None:
+                parts[part] = {"state": "pending", "isolated": 0, "exempt": [], "failed": {}, "pending": []}
+                continue
+            parts[part] = {
+                "state": "not isolated" if found.failed else "pending" if found.pending else "isolated",
+                "isolated": len(found.isolated),
+                "exempt": [str(each) for each in found.exempt],
+                "failed": {subject: str(error) for subject, error in found.failed.items()},
+                "pending": list(found.pending),
+            }
+        return {"cpus": str(self._goal.exclusive), "parts": parts}
+
+    def confinements(self) -> Sequence[Confinement] | None:
+        """Return the confined units and cgroups; None unless the worker thread is watching them."""
+        report = self._report
+        is_watching = IsolationTarget.SERVICES in report.goal.parts & self._goal.parts and not self._is_stalled()
+        return report.result.layout.units.confinements if is_watching and report.result.layout is not None else None
+
+    def list_remembered_affinities(self) -> dict[str, str]:
+        """Return by PID the CPUs that services' processes have chosen, which a change of their cpuset may have reset."""
+        return {str(affinity.pid): str(affinity.cpus) for affinity in self._isolator.remembered_affinities}
+
+    def problems(self) -> tuple[str, ...]:
+        """Return a message for each host isolation failure, such as IRQs that could not be moved or restored."""
+        stalled = (
+            ("host isolation: a write to a host setting or to the state directory is hanging",)
+            if self._is_stalled()
+            else ()
+        )
+        return (*stalled, *_describe_problems(self._report))
+
+    def stop(self) -> None:
+        """Stop the worker thread without restoring the host settings, because the containers stay pinned."""
+        self._worker.stop()
+        if not self._worker.is_alive():
+            self._isolator.irqbalance.close()
+            if self._watch is not None:
+                self._watch.close()
+
+    def _is_stalled(self) -> bool:
+        return time.monotonic() - self._busy_since > _STALLED_SECONDS
+
+    def _request_isolation_pass(self, goal: DesiredIsolation) -> None:
+        with self._changed:
+            self._goal, self._requested = goal, self._requested + 1
+            self._behind_since = min(self._behind_since, time.monotonic())
+        if self._worker.ident is None:
+            self._watch, self._isolator.units.on_answer = ChangeWatch(), self._wake
+            self._worker.start()
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._watch is not None:
+            self._watch.wake()
+
+    def _run_isolation_passes(self) -> None:
+        stopping, resync, watch, has_changed = self._worker.stopping, -inf, self._watch, False
+        assert watch is not None
+        previous: object = None
+        while not stopping.is_set():
+            with self._changed:
+                goal, request, result = self._goal, self._requested, self._report.result
+            began = self._busy_since = time.monotonic()
+            # read before the pass, so that the next poll detects a change that is made while the pass runs
+            polled = self._read_service_cpusets(goal, result), self._isolator.units.answer_count
+            is_full = request != self._completed or began >= resync
+            if is_full or has_changed or polled != previous:
+                # A new unit or slice must not wait until all IRQs are read.
+                only = None if is_full else IsolationTarget.SERVICES
+                # A starting container must not wait for unit files that are watched and unchanged.
+                units_changed = has_changed or began >= resync or self.confinements() is None
+                latest = self._isolator.apply(goal, only=only, units_changed=units_changed)
+                result = latest if is_full else replace(latest, parts={**result.parts, **latest.parts})
+                if is_full:  # the program that caused the drift may still be writing
+                    resync = time.monotonic() + (_POLL_SECONDS if result.written else _RESYNC_SECONDS)
+                previous, has_changed = polled, watch.watch(self._list_watched_paths(goal, result.layout))
+                self._log_writes(goal, result)
+            report = _IsolationPassResult(
+                goal, result, self._isolator.update_irqbalance_bans(goal), self._has_competing_irq_writer(goal)
+            )
+            for problem in set(_describe_problems(report)) - set(_describe_problems(self._report)):
+                log_event(_log, logging.WARNING, "host isolation is incomplete", problem=problem)
+            is_idle = not goal.parts and not self._isolator.file.exists()
+            with self._changed:
+                self._report, self._completed, self._busy_since = report, request, inf
+                self._behind_since = inf if request == self._requested else time.monotonic()
+                self._changed.notify_all()
+            is_pod = partial(is_pod_unit, workloads=goal.workloads)
+            rested = min(2 * time.monotonic() - began, time.monotonic() + _LONGEST_REST_SECONDS)
+            has_changed |= watch.wait(0.0 if has_changed else None if is_idle else _POLL_SECONDS, is_pod)
+            if has_changed and request == self._requested:  # rest as long as the pass took, in case changes never end
+                stopping.wait(max(rested - time.monotonic(), 0.0))
+
+    def _list_watched_paths(self, goal: DesiredIsolation, layout: HostLayout | None) -> Iterator[tuple[str, int]]:
+        """Yield the cgroups, cpusets and directories of unit files in which a change needs a pass."""
+        if layout is not None and IsolationTarget.SERVICES in goal.parts:
+            mount = self._isolator.settings.cgroup_mount
+            parents = {"", *layout.with_cpuset, *map(parent_cgroup, layout.with_cpuset)}
+            yield from ((f"{mount}/{name}", NEW_CHILDREN) for name in parents)
+            yield from ((f"{mount}/{name}/cpuset.cpus", WRITES) for name in layout.with_cpuset)
+            yield from ((directory, FILE_CHANGES) for directory in layout.unit_directories)
+
+    def _read_service_cpusets(self, goal: DesiredIsolation, result: IsolationResult) -> Mapping[str, str]:
+        if IsolationTarget.SERVICES in {*goal.parts, *result.parts}:
+            services = result.parts.get(IsolationTarget.SERVICES, TargetIsolationResult())
+            with suppress(HostSettingError):  # the next isolation pass reports the error
+                return self._isolator.settings.read_raw_cpusets([each.key[1] for each in services.isolated])
+        return {}
+
+    def _has_competing_irq_writer(self, goal: DesiredIsolation) -> bool:
+        is_recent = time.monotonic() - self._irq_repairs[0] < _CONTESTED_SECONDS
+        return is_recent and IsolationTarget.INTERRUPTS in goal.parts and not self._isolator.irqbalance.list_pids()
+
+    def _log_writes(self, goal: DesiredIsolation, result: IsolationResult) -> None:
+        if not result.written:
+            return
+        event = "host isolated" if goal.exclusive else "host restored"
+        if goal.exclusive and goal == self._report.goal:
+            event = "host isolation repaired"
+            if any(each.setting.key[0] is IsolationTarget.INTERRUPTS for each in result.written):
+                self._irq_repairs.append(time.monotonic())
+        first = ", ".join(str(each.setting) for each in result.written[:3])
+        log_event(_log, logging.INFO, event, exclusive=str(goal.exclusive), writes=len(result.written), first=first)
+
+
+def _describe_problems(report: _IsolationPassResult) -> Iterator[str]:
+    for part, found in report.result.parts.items():
+        yield from (f"host isolation: {each} ({each.hint})" for each in found.warnings)
+        # `ConfinedUnits` reports the conflicts, which also exist without host isolation.
+        if failed := [
+            (subject, error)
+            for subject, error in found.failed.items()
+            if error is not report.result.record_error and not isinstance(error, CPUConflictError)
+        ]:
+            subject, error = failed[0]
+            where = "" if subject == part else f"{subject}: "
+            more = f", and {len(failed) - 1} more" if len(failed) > 1 else ""
+            state = "isolated" if part in report.goal.parts else "restored"
+            yield f"host isolation: {part} are not {state}: {where}{error}{more} ({error.hint})"
+    for other in (report.result.record_error, report.ban_error):
+        if other is not None and not isinstance(other, IrqbalanceBusyError):
+            yield f"host isolation: {other} ({other.hint})"
+    if report.is_contested:
+        hint = "stop that program (such as irqbalance without a socket), or set enforcement.hostIsolation.interrupts: false"
+        yield f"host isolation: another program keeps moving IRQs onto exclusive CPUs ({hint})"
+
+
+def _encode_changed_settings(result: IsolationResult) -> list[dict[str, str]]:
+    return [{"setting": str(each.setting), "cpus": str(each.cpus or each.setting.inherited)} for each in result.written]
+
+
+def _collect_failure_messages(result: IsolationResult, ban_error: AgentError | None) -> dict[str, str]:
+    errors: dict[str, AgentError | None] = {RECORD: result.record_error, IRQBALANCE: ban_error}
+    for found in result.parts.values():
+        errors |= found.failed
+    return {subject: f"{error} ({error.hint})" for subject, error in errors.items() if error is not None}

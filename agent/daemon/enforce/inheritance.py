@@ -1,0 +1,71 @@
+"""Remembers which cgroups inherit their CPUs (`agent.policy.cgroups.inheritance`), and on which ancestors they can rely."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from pathlib import PurePosixPath
+
+from agent.daemon.decide.target import EnforcementTarget
+from agent.node.cgroups.enforcer import CgroupSnapshot
+from agent.node.cgroups.hierarchy import Hierarchy
+from agent.node.cgroups.kubepods import KubeletCgroups
+from agent.node.cgroups.units import UnitWriter
+from agent.policy.cgroups.inheritance import find_inheriting_cgroups
+from agent.policy.cgroups.intents import Intents
+from agent.policy.cgroups.names import CgroupKey
+
+
+class Inheritance:
+    """The inheritance among a kubelet's cgroups on cgroup v2.
+
+    units: stores settings for systemd; None if cgroups are only written directly.
+    """
+
+    def __init__(self, hierarchy: Hierarchy, kubelet: KubeletCgroups, units: UnitWriter | None) -> None:
+        self._hierarchy = hierarchy
+        self._kubelet = kubelet
+        self._units = units
+        self._sources: dict[CgroupKey, CgroupKey] = {}  # for each inheriting cgroup, the ancestor that decides
+        self._unreliable: set[CgroupKey] = set()
+
+    def __contains__(self, key: CgroupKey) -> bool:
+        """Return whether the cgroup inherited its CPUs when it was last visited."""
+        return key in self._sources
+
+    def select(
+        self, target: EnforcementTarget, intents: Intents, seen: CgroupSnapshot, *, expects_writes: bool = True
+    ) -> Mapping[CgroupKey, CgroupKey]:
+        """Return the cgroups that should inherit their CPUs, with their sources. Raises CgroupError."""
+        top = self._kubelet.top
+        if top is None or not seen.groups:
+            return {}
+        if target.released:  # a release clears the stored cpusets of the cgroups that it has written
+            return {}
+        if self._units is None and top.path.suffix == ".slice":  # each update by the kubelet would reset its slices
+            return {}
+        if self._hierarchy.partition_cpus():  # only a cgroup's own cpuset shows which CPUs a partition has taken
+            return {}
+        online = target.machine.topology.all
+        return find_inheriting_cgroups(
+            intents, seen.groups, seen.paths, online, self._unreliable, expects_writes=expects_writes
+        )
+
+    def record(self, visited: Collection[CgroupKey], sources: Mapping[CgroupKey, CgroupKey]) -> None:
+        """Record the result of `select` for the cgroups that were visited."""
+        for key in visited:
+            self._sources.pop(key, None)
+        self._sources.update(sources)
+
+    def check_sources(self, paths: Mapping[CgroupKey, PurePosixPath], failed: Collection[CgroupKey]) -> bool:
+        """After a pass, return whether an ancestor has become unreliable. Its containers then need another pass at once.
+
+        paths: all known cgroups.
+        """
+        for key in self._sources.keys() - paths.keys():
+            del self._sources[key]
+        before = self._unreliable
+        self._unreliable = set()
+        for key in before.union(self._sources.values()).intersection(paths):
+            if key in failed or (self._units is not None and not self._units.has_stored_cpus(paths[key])):
+                self._unreliable.add(key)
+        return not self._unreliable <= before

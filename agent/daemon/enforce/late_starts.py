@@ -1,0 +1,185 @@
+"""Reports exclusive containers that started before their cpuset was applied, and restarts them if configured."""
+
+from __future__ import annotations
+
+import logging
+import queue
+from collections.abc import Callable, Collection, Mapping
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from agent.daemon.decide.state import StateManager
+from agent.daemon.enforce.starts import exclusive_cgroup_settings
+from agent.daemon.problems import ProblemReporter
+from agent.log import log_event
+from agent.model.derived import find_changed_keys
+from agent.node.cgroups.errors import CgroupError
+from agent.node.state.late_starts import LateStartsError, LateStartsFile
+from agent.node.state.mode import Mode
+from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.reconcile.events import PodEvent
+from agent.policy.reconcile.holding import describe_missed_wait
+from agent.policy.reconcile.late_starts import (
+    LatePinnedContainers,
+    describe_unpinned_start,
+    disable_restarts_for_all_containers,
+)
+from agent.policy.reconcile.observation import DesiredPod
+from agent.process.bounded_calls import BoundedCalls
+from agent.process.worker import Worker
+
+if TYPE_CHECKING:
+    from agent.daemon.enforce.gate import StartGate
+
+_log = logging.getLogger("pinfold")
+
+
+class UnpinnedStartTracker:
+    """Tracks the containers that started unpinned, also across restarts of the agent. Used only by the reconcile loop.
+
+    find_pod: looks up a pod in the pod sources by UID.
+    restart: stops a container without blocking; None if restarts are disabled.
+    """
+
+    def __init__(
+        self,
+        state_manager: StateManager,
+        gate: StartGate | None,
+        find_pod: Callable[[str], DesiredPod | None],
+        problems: ProblemReporter,
+        calls: BoundedCalls,
+        emit_event: Callable[[PodEvent], None],
+        restart: Callable[[ContainerCgroup], None] | None = None,
+    ) -> None:
+        self._state_manager = state_manager
+        self._gate = gate
+        self._find_pod = find_pod
+        self._problems = problems
+        self._calls = calls
+        self._emit_event = emit_event
+        self._restart = restart
+        self._pods = state_manager.state.pods
+        self._file = LateStartsFile(state_manager.directory, state_manager.file_ops, state_manager.rules.boot_id)
+        try:
+            self._late = self._saved = self._file.load()
+        except LateStartsError as error:
+            log_event(_log, logging.WARNING, "earlier unpinned starts are unknown", error=error, hint=error.hint)
+            self._late, self._saved = disable_restarts_for_all_containers(state_manager.state), LatePinnedContainers()
+
+    def update(
+        self,
+        found_unpinned: Mapping[ContainerCgroup, bool],
+        running: Collection[ContainerCgroup],
+        *,
+        all_sources_synced: bool,
+    ) -> None:
+        """Report and save each new container that started unpinned, and restart it if restarts are enabled.
+
+        found_unpinned: for each exclusive container, whether it was unpinned when first observed.
+        running: the containers that are running according to their pod's status.
+        all_sources_synced: whether all pod sources have responded. If so, `found_unpinned` covers every running
+            exclusive container.
+        """
+        self._report_missed_waits()
+        pods = self._state_manager.state.pods
+        starting = self._gate.starting - {key.instance for key in running} if self._gate is not None else ()
+        found = {
+            key for key, late in found_unpinned.items() if late and key.pod in pods and key.instance not in starting
+        }
+        for key in sorted(found - self._late.running, key=str):
+            self._log_and_emit_event(
+                key, "StartedUnpinned", "container started unpinned", describe_unpinned_start((key.container,))
+            )
+        kept = {
+            key for key in self._late.running if key.pod in pods and (key in found_unpinned or not all_sources_synced)
+        }
+        self._late = LatePinnedContainers(
+            frozenset(found | kept), frozenset(key for key in self._late.restarted if key.pod in pods)
+        )
+        due = [key for key in sorted(self._late.running, key=str) if key in found_unpinned and self._may_restart(key)]
+        after = replace(self._late, restarted=self._late.restarted | {replace(key, instance="") for key in due})
+        # save before restarting; otherwise a crash-looping agent would restart the containers repeatedly
+        if self._save(after):
+            self._late = after
+            for key in due:
+                assert self._restart is not None
+                text = f"restarting container {key.container} once, because it started before its cpuset was applied"
+                self._log_and_emit_event(key, "RestartingUnpinned", "restarting a container", text)
+                self._restart(key)
+
+    def _report_missed_waits(self) -> None:
+        """Tell the owner of each pod that the runtime has started although it had to wait for its allocation."""
+        before, self._pods = self._pods, self._state_manager.state.pods
+        if self._gate is None or self._state_manager.mode is Mode.RELEASED:
+            return
+        managers, default = self._state_manager.managers, self._gate.options.unplaced
+        for uid in find_changed_keys(before, self._pods):
+            record, listed = self._pods.get(uid), self._find_pod(uid)
+            if (
+                record
+                and listed
+                and (text := describe_missed_wait(managers, before.get(uid), record, listed.pod, default))
+            ):
+                self._log_and_emit_event(ContainerCgroup(uid, ""), "StartedUnpinned", "waiting pod started", text)
+
+    def containers_by_pod(self) -> Mapping[str, tuple[str, ...]]:
+        """Return the names of the containers that started unpinned, by pod UID."""
+        return self._late.container_names_by_pod()
+
+    def _may_restart(self, key: ContainerCgroup) -> bool:
+        """Return whether the container can be restarted in order to pin it.
+
+        The NRI plugin must be connected, and the kubelet must be expected to restart the container after it is stopped.
+        """
+        if self._restart is None or self._gate is None or not self._gate.is_connected:
+            return False
+        is_pinned = exclusive_cgroup_settings(self._state_manager.snapshot, key) is not None
+        return is_pinned and self._late.can_restart_container(key, self._find_pod(key.pod))
+
+    def _save(self, containers: LatePinnedContainers) -> bool:
+        problem = ""
+        if containers != self._saved and self._state_manager.frozen is None:
+            try:
+                self._calls.run("late starts", partial(self._file.save, containers))
+                self._saved = containers
+            except OSError as error:
+                problem = f"{self._file.path}: {error.strerror}"
+        self._problems.warn("lateStarts", problem, "containers that started unpinned are not saved, nor restarted")
+        return containers == self._saved
+
+    def _log_and_emit_event(self, key: ContainerCgroup, event_reason: str, log_message: str, message: str) -> None:
+        pod = self._state_manager.state.pods[key.pod].pod
+        log_event(
+            _log,
+            logging.WARNING,
+            log_message,
+            pod=pod.namespaced_name,
+            uid=pod.uid,
+            container=key.container,
+            message=message,
+        )
+        self._emit_event(PodEvent(pod, event_reason, message, warning=True))
+
+
+def start_restart_worker(endpoint: str, stack: ExitStack) -> Callable[[ContainerCgroup], None]:
+    """Start a worker thread that stops containers through the runtime. Return a function that queues a container to stop."""
+    from agent.node.cgroups.runtime import CRIClient
+
+    client, due = CRIClient(endpoint), queue.SimpleQueue[ContainerCgroup | None]()
+
+    def stop_queued_containers() -> None:
+        while (key := due.get()) is not None and not worker.stopping.is_set():
+            try:
+                client.stop(key.instance)
+            except CgroupError as error:
+                log_event(
+                    _log, logging.WARNING, "container not restarted", uid=key.pod, container=key.container, error=error
+                )
+
+    worker = Worker("restarts", stop_queued_containers, lambda: due.put(None))
+    worker.start()
+    stack.callback(client.close)
+    stack.callback(worker.stop)
+    return due.put

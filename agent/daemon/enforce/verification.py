@@ -1,0 +1,78 @@
+"""Tracks whether each container's allocation is enforced, and logs changes of that status."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+
+from agent.daemon.decide.state import Snapshot
+from agent.daemon.enforce.enforcement import Enforcement
+from agent.log import log_event
+from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.cgroups.verification import (
+    UNCHECKED,
+    ContainerVerdict,
+    EnforcementStatus,
+    NodeVerification,
+    apply_grace_period,
+)
+
+_log = logging.getLogger("pinfold")
+_BACKEND_NONE = "enforcement.backend is none"
+
+
+class ContainerVerifier:
+    """Determines whether each container's allocation is enforced, based on the latest cgroup check.
+
+    Used only by the reconcile loop.
+    """
+
+    def __init__(self, enforcement: Enforcement) -> None:
+        self._enforcement = enforcement
+        self._missing_since: Mapping[ContainerCgroup, float] = {}
+        self._inputs: object = None  # the inputs from which `verification` was computed
+        self._logged: frozenset[ContainerCgroup] = frozenset()
+        self._disabled = "" if enforcement.tasks is not None else enforcement.observe_reason or _BACKEND_NONE
+        self.verification = NodeVerification(disabled=self._disabled)
+
+    def update(self, snapshot: Snapshot, unreachable_sources: Collection[str]) -> None:
+        """Recompute the verification status of all containers.
+
+        unreachable_sources: the pod sources whose pod statuses may be stale.
+        """
+        pods = snapshot.state.pods
+        pins = self._enforcement.slices.health if self._enforcement.slices is not None else self.verification.pins
+        inputs = (pods, self._enforcement.verdicts, self._enforcement.running_containers, pins)
+        if self._disabled or (inputs == self._inputs and not self._missing_since):
+            return
+        self._inputs = inputs
+        found = {**dict.fromkeys(self._enforcement.running_containers, UNCHECKED), **self._enforcement.verdicts}
+        verdicts, self._missing_since = apply_grace_period(
+            {key: each for key, each in found.items() if key.pod in pods},
+            self._missing_since,
+            time.monotonic(),
+            snapshot.rules.options.resync_seconds,
+            {uid for uid, record in pods.items() if record.source in unreachable_sources}
+            if unreachable_sources
+            else (),
+        )
+        self._log_changes(snapshot, verdicts)
+        self.verification = replace(NodeVerification.from_verdicts(verdicts), pins=pins)
+
+    def _log_changes(self, snapshot: Snapshot, verdicts: Mapping[ContainerCgroup, ContainerVerdict]) -> None:
+        failing = frozenset(key for key, each in verdicts.items() if each.outcome is EnforcementStatus.NOT_APPLIED)
+        for key in sorted(failing ^ self._logged, key=str):
+            if key in verdicts:
+                verdict = verdicts[key]
+                log_event(
+                    _log,
+                    logging.WARNING if key in failing else logging.INFO,
+                    "allocation checked",
+                    pod=snapshot.state.pods[key.pod].pod.namespaced_name,
+                    container=key.container,
+                    outcome=verdict.outcome,
+                    reason=verdict.reason,
+                )
+        self._logged = failing

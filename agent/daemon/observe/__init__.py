@@ -1,0 +1,10 @@
+"""Observe: collects what a decision needs to know. `observer` returns one `Observation` for each iteration.
+
+| module | reads |
+| --- | --- |
+| observer | the pods of all sources, their running containers, and free hugepages |
+| devices, resource_claims | the devices that the kubelet has assigned, and those that pods claim through DRA |
+| host_workloads | the units and manifests of `pinfold pin` |
+| confined_units | the host units that are confined to certain CPUs |
+| interference | the counters of exclusive CPUs |
+"""

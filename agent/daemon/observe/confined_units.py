@@ -1,0 +1,133 @@
+"""Tells the reconcile loop which host units are confined to certain CPUs, and reports their conflicts with pods.
+
+While services are isolated, the host isolation thread watches the units. Otherwise they are read only when the answer is
+needed, so that an idle agent reads nothing. The affinities of processes cannot be watched, and are read then in both cases.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from math import inf
+from pathlib import PurePosixPath
+
+from agent.config.schema import Config
+from agent.daemon.decide.state import Snapshot
+from agent.daemon.enforce.backends import parse_parent_cgroup_path
+from agent.daemon.enforce.host_isolation import build_isolator
+from agent.errors import AgentError
+from agent.log import log_event
+from agent.node.host.isolator import Isolator
+from agent.node.host.settings import HostSettingError
+from agent.node.host.units import UnitSettings, UnitsPendingError
+from agent.node.state.mode import Mode
+from agent.policy.avoidance import with_confined_cpus
+from agent.policy.confinement import CONFLICT_HINT, Confinement, describe_conflicts
+from agent.policy.eligibility import exclusive_requests
+from agent.policy.host_isolation import workload_cgroups
+from agent.policy.managers import Managers
+from agent.policy.reconcile.observation import Observation
+from agent.process.bounded_calls import BoundedCalls
+
+_log = logging.getLogger("pinfold")
+# How old the last reading may be, unless systemd has reloaded or a unit was added since then.
+BEFORE_ALLOCATING_SECONDS, FOR_STATUS_SECONDS = 1.0, 20.0
+_SYSTEMD_SECONDS = 30.0  # how long a command waits for systemd to list its units
+
+
+def read_confined_units(config: Config, *, asks_systemd: bool = False) -> tuple[Sequence[Confinement], UnitSettings]:
+    """Return this machine's confined units, and what could not be read, without an agent. Raises AgentError.
+
+    asks_systemd: whether to ask systemd about the units whose files are not visible.
+    """
+    section, isolator = config.enforcement, build_isolator(config)
+    workloads = workload_cgroups(parse_parent_cgroup_path(section.parent), [section.kubeletCgroupRoot])
+    found = isolator.read_confinements(workloads, asks_systemd=asks_systemd)
+    if asks_systemd and isinstance(found[1].error, UnitsPendingError):
+        isolator.units.wait_for_systemd(_SYSTEMD_SECONDS)
+        return isolator.read_confinements(workloads)
+    return found
+
+
+def avoid_local_units(managers: Managers, config: Config) -> Managers:
+    """Return managers that avoid the CPUs of this machine's units, as the agent's do."""
+    if config.enforcement.backend_traits.enforces_allocations:
+        with suppress(AgentError):  # the agent, too, decides without this preference then
+            return with_confined_cpus(managers, read_confined_units(config)[0])
+    return managers
+
+
+def asks_for_new_cpus(snapshot: Snapshot, seen: Observation) -> bool:
+    """Return whether a pod that is new, changed or waiting requests exclusive CPUs."""
+    pods = seen.wanted if seen.scope is None else seen.scope.wanted
+    requests = (exclusive_requests(each.pod, snapshot.rules.managers.gates) for each in pods if not each.terminal)
+    return any(each.cpus or each.pod_cpus for each in requests)
+
+
+class ConfinedUnits:
+    """The host's confined units, as last read. Any thread may call `read`.
+
+    get_watched: returns the units if another thread is watching them, and None otherwise.
+    """
+
+    def __init__(
+        self,
+        isolator: Isolator,
+        get_workload_cgroups: Callable[[], frozenset[PurePosixPath]],
+        get_watched: Callable[[], Sequence[Confinement] | None],
+    ) -> None:
+        self._isolator = isolator
+        self._workloads = get_workload_cgroups
+        self._get_watched = get_watched
+        self._confinements: Sequence[Confinement] = ()
+        self._stamp: object = None
+        self._read_at = -inf
+        self._watched: Sequence[Confinement] | None = None
+        self._processes_read_at = -inf
+        self._reading = threading.Lock()
+        self._logged: frozenset[str] = frozenset()
+
+    def read(self, calls: BoundedCalls, max_age_seconds: float | None) -> Sequence[Confinement]:
+        """Return the confined units. If they cannot be read in time, return the last ones.
+
+        max_age_seconds: None accepts any earlier reading.
+        """
+        if (watched := self._get_watched()) is not None:
+            if watched is not self._watched:
+                self._confinements, self._watched, self._read_at = watched, watched, -inf
+                self._processes_read_at = -inf
+            if max_age_seconds is not None and time.monotonic() - self._processes_read_at >= max_age_seconds:
+                with suppress(TimeoutError):
+                    self._confinements = calls.run("host-units", self._isolator.reread_processes)
+                    self._processes_read_at = time.monotonic()
+        elif max_age_seconds is not None or self._read_at == -inf:
+            self._watched = None
+            try:
+                calls.run("host-units", partial(self._read_if_changed, self._workloads(), max_age_seconds or 0.0))
+            except (TimeoutError, HostSettingError) as error:
+                if self._stamp is not None or self._read_at == -inf:
+                    log_event(_log, logging.WARNING, "the host's units cannot be read", error=error)
+                self._stamp, self._read_at = None, time.monotonic()
+        return self._confinements
+
+    def _read_if_changed(self, workloads: frozenset[PurePosixPath], max_age_seconds: float) -> None:
+        with self._reading:
+            now, stamp = time.monotonic(), self._isolator.units.files.read_stamp()
+            if stamp != self._stamp or now - self._read_at >= max_age_seconds:
+                self._confinements = self._isolator.read_confinements(workloads)[0]
+                self._stamp, self._read_at = stamp, now
+
+    def problems(self, snapshot: Snapshot) -> tuple[str, ...]:
+        """Return a message for each unit that has only exclusive CPUs. A new one is also logged."""
+        watched = self._get_watched()
+        confinements = () if snapshot.mode is Mode.RELEASED else self._confinements if watched is None else watched
+        found = tuple(each.with_hint(CONFLICT_HINT) for each in describe_conflicts(confinements, snapshot.state))
+        for each in found:
+            if each not in self._logged:
+                log_event(_log, logging.WARNING, "a host unit shares exclusive CPUs", problem=each)
+        self._logged = frozenset(found)
+        return found

@@ -1,0 +1,235 @@
+"""The agent's side of `pinfold pin`: confirms that a pod is pinned, and finds pins whose unit or manifest is gone."""
+
+from __future__ import annotations
+
+import math
+import shlex
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from agent.daemon.decide.state import StateManager
+from agent.daemon.enforce.enforcement import Enforcement
+from agent.errors import AgentError
+from agent.kube.sources.manifests import ManifestListing
+from agent.model.pod import MEMORY, Pod
+from agent.model.state import PodPhase, PodRecord, ResizeState, State
+from agent.node.cgroups.errors import CgroupError, CgroupTimeoutError
+from agent.node.cgroups.slices import WorkloadSlices
+from agent.node.services import drop_in_path, lacks_hold, list_pinned_services
+from agent.node.state.holds import hold_path
+from agent.node.state.mode import Mode
+from agent.policy.cgroups.limits import MEMORY_MAX
+from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.cgroups.pins import HeldBack
+from agent.policy.pods.host_workloads import (
+    CONTAINER,
+    is_host_workload,
+    may_be_evicted,
+    pod_uid,
+    systemd_service_for_pod,
+)
+from agent.policy.reconcile.beside_kubelet import PAUSED_HINT, PAUSED_MESSAGE
+from agent.policy.resize.state import same_sizes
+from agent.serve.control_client import PinRejectedError
+
+# How long a unit must be missing before its pin gives way to a pod that waits. A package upgrade may remove it briefly.
+MISSING_UNIT_SECONDS = 60.0
+_MEMORY_HINT = "request more memory, or make the workload free some; files in tmpfs and locked pages count as usage"
+
+
+class PinWatch:
+    """Finds the pins without a unit or with a failure, and the drop-ins without a pod. Used only by the reconcile loop.
+
+    has_rebooted: whether this is the agent's first start since a reboot. A unit that is missing then needs no grace period.
+    clock: returns monotonic seconds.
+    state_directory: has the holds that the drop-ins must name; None if they are not checked.
+    """
+
+    def __init__(
+        self,
+        slices: WorkloadSlices | None,
+        *,
+        has_rebooted: bool,
+        clock: Callable[[], float] = time.monotonic,
+        state_directory: Path | None = None,
+    ) -> None:
+        self._state_directory = state_directory
+        self._outdated: tuple[str, ...] = ()
+        self._slices = slices
+        self._clock = clock
+        self._is_first_check_of_boot = has_rebooted
+        self._is_thorough = False
+        self._grace_seconds = MISSING_UNIT_SECONDS
+        self._checked: object = None  # the pins that `update` last checked; None if a check is due
+        self._missing: Mapping[str, str] = {}  # the problem of each pin without a unit, by UID
+        self._idle_since: Mapping[str, float] = {}  # of those pins that have no process either
+        self._orphans: tuple[str, ...] = ()
+
+    def invalidate(self, *, thorough: bool = False) -> None:
+        """Make the next `update` check again.
+
+        thorough: also ask about running services. Periodic checks do not, so that an idle agent does not depend on systemd.
+        """
+        self._checked, self._is_thorough = None, self._is_thorough or thorough
+
+    @contextmanager
+    def without_grace_period(self) -> Iterator[None]:
+        """Count every pin without a unit as abandoned, while an administrator's request needs room."""
+        self._grace_seconds = 0.0
+        try:
+            yield
+        finally:
+            self._grace_seconds = MISSING_UNIT_SECONDS
+
+    def update(self, listing: ManifestListing) -> None:
+        """Compare the manifests of `pinfold pin` with the units and their drop-ins."""
+        slices = self._slices
+        if slices is None or not slices.can_create_slices or listing is self._checked:
+            return
+        pods = {each.pod.uid: each.pod for each in listing.pods if is_host_workload(each.pod.uid)}
+        services = {uid: service for uid, pod in pods.items() if (service := systemd_service_for_pod(pod))}
+        missing, idle = {}, {}
+        now = self._clock() - (MISSING_UNIT_SECONDS if self._is_first_check_of_boot else 0.0)
+        for uid, service in services.items():
+            with suppress(CgroupError):  # without an answer, the unit counts as present
+                is_running = slices.is_running(uid)
+                if is_running and not self._is_thorough and uid not in self._missing:
+                    continue
+                if state := slices.read_missing_unit_state(service):
+                    what = "is masked" if state == "masked" else "does not exist"
+                    missing[uid] = (
+                        f"pod {pods[uid].namespaced_name} pins {service}, which {what}; "
+                        f"restore the unit, or run `pinfold unpin {shlex.quote(service)}`"
+                    )
+                    if not is_running and not slices.is_service_active(service):
+                        idle[uid] = self._idle_since.get(uid, now)
+        self._orphans = tuple(
+            f"{service} has the drop-in of `pinfold pin`, but no pod, and may still have the pod's limits; "
+            f"run `pinfold unpin {shlex.quote(service)}`, or pin it again"
+            for service in (list_pinned_services(slices.unit_directory) if listing.readable else ())
+            if service not in services.values()
+        )
+        self._outdated = tuple(
+            f"{service} could start while it is evicted, or not start afterwards, because its drop-in is outdated; "
+            f"run `pinfold pin {shlex.quote(service)}` while it is admitted"
+            for uid, service in services.items()
+            if self._state_directory is not None and may_be_evicted(pods[uid])
+            if lacks_hold(slices.unit_directory / drop_in_path(service), hold_path(self._state_directory, uid))
+        )
+        slices.check_health(pods.values(), self._clock(), thorough=self._is_thorough)
+        self._missing, self._idle_since = missing, idle
+        self._checked, self._is_thorough, self._is_first_check_of_boot = listing, False, False
+
+    def abandoned(self) -> tuple[str, ...]:
+        """Return the UIDs of the pins that have no unit and no process, and must give way to other pods."""
+        return tuple(uid for uid, since in self._idle_since.items() if self._clock() - since >= self._grace_seconds)
+
+    def without_unit(self) -> frozenset[str]:
+        """Return the UIDs of all pins whose unit is deleted or masked."""
+        return frozenset(self._missing)
+
+    def problems(self) -> tuple[str, ...]:
+        """Return a message for each pin without a unit or with a failure, and each outdated or orphaned drop-in."""
+        failures = self._slices.health.problems() if self._slices is not None else ()
+        return (*self._missing.values(), *failures, *self._orphans, *self._outdated)
+
+
+def manifest_directory(configured_path: Path | None) -> Path:
+    """Return the absolute path of the manifest directory. Raises AgentError if none is configured."""
+    if configured_path is None:
+        raise AgentError(
+            "the agent has no manifest directory configured", hint="set sources.manifests.path and reload the agent"
+        )
+    return configured_path.absolute()
+
+
+def require_workload_slices(enforcement: Enforcement) -> WorkloadSlices:
+    """Return the object that manages the systemd slices of `pinfold pin`.
+
+    Raises AgentError if this node does not support `pinfold pin`.
+    """
+    if enforcement.hierarchy is None:
+        why = enforcement.observe_reason or "enforcement.backend is none"
+        raise AgentError(
+            f"the agent cannot pin workloads: {why}", hint="run the agent as root, with enforcement.backend: cgroup"
+        )
+    if enforcement.hierarchy.version == 1:
+        raise AgentError(
+            "services and containers cannot be pinned on cgroup v1, because systemd does not manage cpusets there",
+            hint="boot with systemd.unified_cgroup_hierarchy=1, or run the program with `pinfold exec`",
+        )
+    if enforcement.slices is None or not enforcement.slices.can_create_slices:
+        raise AgentError(
+            "services and containers can only be pinned if the agent writes cgroups through systemd 244 or later",
+            hint="search the agent's log for `cgroups are written directly` to see why, or run the program with `pinfold exec`",
+        )
+    return enforcement.slices
+
+
+def find_newly_running_pods(state: State, enforcement: Enforcement) -> list[str]:
+    """Return the UIDs of the `pinfold pin` pods whose first process has just started. Raises CgroupError."""
+    waiting = (uid for uid in filter(is_host_workload, state.pods) if state.pods[uid].phase is PodPhase.ADMITTED)
+    return [uid for uid in waiting if enforcement.running_exec_containers(uid)]
+
+
+def prepare_memory_limit(name: str, limit_bytes: int, enforcement: Enforcement) -> bool:
+    """Reclaim the page cache of a pin's slice above a new limit, and return False while the kernel is still doing so.
+
+    A resize does the same, but only after it has changed the CPUs, which the pod might not get back.
+    Raises PinRejectedError if the slice uses more than the limit, and CgroupError.
+    """
+    slices, hierarchy = require_workload_slices(enforcement), enforcement.hierarchy
+    key = ContainerCgroup(pod_uid(name), CONTAINER)
+    if hierarchy is None or (group := slices.find().get(key)) is None:
+        return True
+    if hierarchy.read_limits(group).get(MEMORY_MAX, math.inf) <= limit_bytes:
+        return True  # the limit is not lowered
+    try:
+        usage_bytes = hierarchy.prepare_memory_limit(group, limit_bytes)
+    except CgroupTimeoutError:
+        return False
+    if usage_bytes is not None and usage_bytes > limit_bytes:
+        why = HeldBack(key, limit_bytes, usage_bytes)
+        raise PinRejectedError(f"pod default/{name} cannot be resized: {why}", hint=_MEMORY_HINT)
+    return True
+
+
+def _lowers_memory_limit(record: PodRecord) -> bool:
+    """Return whether the pod's cgroup may still have a higher memory limit than the pod requests."""
+    actual = record.resize.actual or record.pod  # the larger of the old and the new size
+    return actual.containers[0].resources.limits.get(MEMORY) != record.pod.containers[0].resources.limits.get(MEMORY)
+
+
+def confirm_pod_pinned(
+    pod: Pod, state_manager: StateManager, enforcement: Enforcement, problems: Sequence[str]
+) -> None:
+    """Check that the pod is admitted with the requested resources, and that its systemd slice enforces the allocation.
+
+    problems: the agent's current problems, which may explain why the manifest has no effect.
+    Raises AgentError if the check fails.
+    """
+    name, record = pod.namespaced_name, state_manager.state.pods.get(pod.uid)
+    if (rejected := state_manager.rejected.get(name)) is not None:
+        raise PinRejectedError(f"pod {name} was rejected: {rejected.message}", hint=rejected.hint or None)
+    if record is not None and record.resize.state is ResizeState.PENDING and state_manager.mode is not Mode.RUNNING:
+        raise PinRejectedError(f"pod {name} cannot be resized: {PAUSED_MESSAGE}", hint=PAUSED_HINT)
+    if record is not None and (why := record.resize.error or record.resize.message):
+        hint = "request different resources, or run `pinfold unpin`, restart the workload and pin it again"
+        if record.resize.error and _lowers_memory_limit(record):
+            hint = _MEMORY_HINT
+        lacks_room = record.resize.state is ResizeState.DEFERRED
+        raise PinRejectedError(f"pod {name} cannot be resized: {why}", hint=None if lacks_room else hint)
+    key, target = ContainerCgroup(pod.uid, CONTAINER), state_manager.snapshot.enforcement_target
+    slices = require_workload_slices(enforcement)
+    if record is None or not same_sizes(record.pod, pod):
+        failure = f"the agent has not applied the manifest of pod {name}"
+    elif key not in slices.find() or any(pin.key == key for pin in enforcement.plan_writes(target)):
+        failure = f"the allocation of pod {name} is not applied to {slices.slice_path(pod.uid).name}"
+    else:
+        return
+    raise AgentError(
+        "; ".join((failure, *problems)),
+        hint="run `pinfold status` to check whether the node is paused, which stops new allocations",
+    )

@@ -1,0 +1,450 @@
+"""Collects the inputs of allocation decisions: pods from all sources, running containers, devices and free hugepages."""
+
+from __future__ import annotations
+
+import logging
+import time
+import uuid
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from agent.daemon.decide.state import StateManager
+from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.observe.devices import DeviceWatch
+from agent.daemon.observe.host_workloads import PinWatch
+from agent.formats.ignored_keys import describe_ignored_keys
+from agent.kube.sources.manifests import ManifestDirectory, ManifestListing
+from agent.kube.sources.source import PodSourceRunner, SourceView
+from agent.log import log_event
+from agent.model.derived import find_changed_slices
+from agent.model.eviction import Eviction
+from agent.model.queue import QUEUE_LABEL
+from agent.model.state import State
+from agent.node.cgroups.kubepods import Instances
+from agent.node.machine.devices import locate_device
+from agent.node.state.mode import Mode
+from agent.policy.admission.lint import LintFinding
+from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.grants import holds
+from agent.policy.memorymanager.hugepages import asks_for_hugepages
+from agent.policy.pod_sources import source_traits
+from agent.policy.reconcile.beside_kubelet import is_static_pod
+from agent.policy.reconcile.completeness import UnconfirmedPods
+from agent.policy.reconcile.desired import MissingPods, ending
+from agent.policy.reconcile.edits import keep_running
+from agent.policy.reconcile.observation import DesiredPod, Observation, ReconciliationScope
+from agent.policy.reconcile.queue_gate import QueueGate
+from agent.policy.reconcile.steady import UnchangedPodTracker
+from agent.policy.repair.replacement import awaits_replacement
+from agent.policy.resize.state import same_sizes
+from agent.process.bounded_calls import BoundedCalls
+from agent.serve.health import HealthCheckResult, HealthChecks, SourceHealth
+
+_log = logging.getLogger("pinfold")
+
+
+@dataclass(frozen=True, slots=True)
+class MergedPods:
+    """The pods of all pod sources, merged into one list.
+
+    If several sources report the same pod, the first source takes precedence. However, the pod counts as terminated if any
+    source reports that it has terminated.
+    """
+
+    wanted: tuple[DesiredPod, ...] = ()
+    names: frozenset[str] = frozenset()  # names of all configured sources
+    unreachable: frozenset[str] = frozenset()  # sources that could not be read
+    instances: Mapping[str, ContainerCgroup] = field(default_factory=dict)  # by container id
+    running: frozenset[str] = frozenset()  # pods whose status has a running container
+    deleted: frozenset[str] = frozenset()  # pods whose deletion a source has reported
+    last_response: Mapping[str, float] = field(default_factory=dict)  # by source, on the monotonic clock
+    finishing: frozenset[str] = frozenset()  # pods that any source shows as terminating, or as about to terminate
+
+
+class PodSources:
+    """Merges the pods from all sources other than the manifest directory.
+
+    sources: the pod sources, in order of precedence.
+    health_checks: the registry in which each source gets a health check.
+    on_recovered: called when a source that was unreachable responds again.
+    """
+
+    def __init__(
+        self,
+        sources: Sequence[PodSourceRunner],
+        health_checks: HealthChecks,
+        on_recovered: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_recovered = on_recovered
+        self._failing: set[str] = set()
+        self._sources = tuple(sources)
+        self._health_checks = health_checks
+        self._logged: dict[str, str] = {}
+        self._deleted: frozenset[str] = frozenset()  # deleted pods that another source still lists
+        self._watched: Sequence[DesiredPod] = ()  # the API server's pods at the last poll
+
+    def start(self, on_change: Callable[[], None], on_shared_change: Callable[[], None]) -> None:
+        """Start the pod sources. They call one of these functions, from any thread; see `PodSourceRunner.start`."""
+        for source in self._sources:
+            source.start(on_change, on_shared_change)
+
+    def stop(self) -> None:
+        """Stop the sources."""
+        for source in self._sources:
+            source.stop()
+
+    def refresh(self) -> None:
+        """Make every pod source that uses polling fetch its pods now."""
+        for source in self._sources:
+            source.refresh()
+
+    def poll(self) -> MergedPods:
+        """Return the current pods of all sources, merged. Each source error is logged once."""
+        views = {source.name: source.view() for source in self._sources}
+        wanted: dict[str, DesiredPod] = {}
+        instances: dict[str, ContainerCgroup] = {}
+        ended: dict[str, DesiredPod | None] = {}
+        finishing: set[str] = set()
+        watch = _find_watch(views)
+        kubelet_is_reachable = any(
+            not source_traits(name).is_watch and not view.is_stale for name, view in views.items()
+        )
+        for name, view in views.items():
+            self._report_health(name, view)
+            ignores_static_pods = source_traits(name).is_watch and kubelet_is_reachable  # a mirror pod may be outdated
+            for each in view.wanted:
+                if (each.is_finishing or each.pod.terminating) and not is_static_pod(each.pod):
+                    finishing.add(each.pod.uid)
+                if each.pod.uid in wanted:
+                    if each.terminal:
+                        ended[each.pod.uid] = each
+                    elif each.claims and _count_named_claims(each) > _count_named_claims(wanted[each.pod.uid]):
+                        # the kubelet's copy of the pod's status may lack the names of generated claims
+                        wanted[each.pod.uid] = replace(wanted[each.pod.uid], claims=each.claims)
+                elif not (ignores_static_pods and is_static_pod(each.pod)):
+                    wanted[each.pod.uid] = each
+            instances.update(view.instances)
+            ended.update(dict.fromkeys(view.deleted))
+        if watch is not None and len(views) > 1:
+            self._refresh_if_resized(watch.wanted, wanted)
+        ended.update(dict.fromkeys(self._deleted))  # a source reports only its latest deletions
+        # A polled source lags behind a watch, which may already show the replacement pod. Static pods are skipped
+        # because they reuse their UID.
+        ended = {uid: last for uid, last in ended.items() if uid in wanted and not is_static_pod(wanted[uid].pod)}
+        self._deleted = frozenset(uid for uid, last in ended.items() if last is None)
+        for uid, last in ended.items():
+            if last is None:
+                del wanted[uid]
+            else:
+                wanted[uid] = last
+        return MergedPods(
+            _in_order_of_binding(wanted, views),
+            frozenset(views),
+            frozenset(name for name, view in views.items() if view.is_stale),
+            instances,
+            frozenset().union(*(view.running for view in views.values())).difference(ended),
+            frozenset().union(*(view.deleted for view in views.values())),
+            {name: view.heard for name, view in views.items()},
+            frozenset(finishing),
+        )
+
+    def _refresh_if_resized(self, watched: Sequence[DesiredPod], merged: Mapping[str, DesiredPod]) -> None:
+        """Poll now if the watch shows a new resize. The kubelet's list takes precedence, but is read only every few seconds."""
+        changed, self._watched = watched[find_changed_slices(self._watched, watched)[1]], watched
+        pairs = ((each, merged[each.pod.uid]) for each in changed if each.pod.uid in merged)
+        if any(not same_sizes(new.pod, old.pod) or new.resize != old.resize for new, old in pairs):
+            self.refresh()
+
+    def find_pod(self, uid: str) -> DesiredPod | None:
+        """Look up a pod by UID in the latest data from the pod sources. Thread-safe."""
+        return next((each for source in self._sources for each in source.view().wanted if each.pod.uid == uid), None)
+
+    def problems(self) -> tuple[str, ...]:
+        """Return one problem message for each invalid object in the sources, and for each key of pods that has no effect."""
+        views = [source.view() for source in self._sources]
+        ignored_keys: dict[str, Sequence[LintFinding]] = {}
+        for view in reversed(views):
+            ignored_keys.update(view.ignored_keys)
+        return (*(problem for view in views for problem in view.problems), *describe_ignored_keys(ignored_keys))
+
+    def health(self) -> Mapping[str, SourceHealth]:
+        """Return the health of each source by name."""
+        now = time.monotonic()
+        views = {source.name: source.view() for source in self._sources}
+        return {
+            name: SourceHealth(not view.is_stale, now - view.heard if view.heard else None)
+            for name, view in views.items()
+        }
+
+    def _report_health(self, name: str, view: SourceView) -> None:
+        fault = view.fault or ("" if view.synced else "has not responded yet")
+        self._health_checks.set(f"source-{name}", HealthCheckResult(not fault, fault))
+        if view.fault:
+            self._failing.add(name)
+        elif name in self._failing:
+            self._failing.remove(name)
+            self._on_recovered()
+        text = "; ".join((view.fault, *view.problems)).strip("; ")
+        if text == self._logged.get(name, ""):
+            return
+        self._logged[name] = text
+        if text:
+            log_event(_log, logging.ERROR if view.fault else logging.WARNING, "pod source", source=name, problem=text)
+        else:
+            log_event(_log, logging.INFO, "pod source recovered", source=name)
+
+
+def _count_named_claims(desired: DesiredPod) -> int:
+    return sum(bool(reference.claim) for reference in desired.claims)
+
+
+def _find_watch(views: Mapping[str, SourceView]) -> SourceView | None:
+    return next((view for name, view in views.items() if source_traits(name).is_watch), None)
+
+
+def _in_order_of_binding(wanted: Mapping[str, DesiredPod], views: Mapping[str, SourceView]) -> tuple[DesiredPod, ...]:
+    """Order the pods as the API server's watch has delivered them, between the static pods and those that it has not yet.
+
+    A polled source cannot tell which of two new pods was bound first. The kubelet and the scheduler extender use that order.
+    """
+    watch = _find_watch(views)
+    if len(views) == 1 or watch is None:
+        return tuple(wanted.values())
+    watched = {uid: wanted[uid] for each in watch.wanted if (uid := each.pod.uid) in wanted}
+    static = {uid: each for uid, each in wanted.items() if uid not in watched and is_static_pod(each.pod)}
+    return tuple((static | watched | dict(wanted)).values())
+
+
+_NO_MANIFESTS = ManifestListing()  # used if no manifest directory is configured
+
+
+class InputCollector:
+    """Collects the inputs of each allocation decision. Used only by the reconcile loop, except for `health`.
+
+    calls: applies a timeout to reading the manifests, whose disk may hang.
+    get_runtime_containers: returns the containers that the runtime has reported.
+    get_queues: returns the queues that limit the manifest pods, if any.
+    """
+
+    def __init__(
+        self,
+        state_manager: StateManager,
+        enforcement: Enforcement,
+        sources: PodSources,
+        devices: DeviceWatch,
+        health_checks: HealthChecks,
+        unix_clock: Callable[[], float],
+        calls: BoundedCalls,
+        *,
+        get_runtime_containers: Callable[[], Instances] = dict,
+        get_queues: Callable[[], QueueGate | None] = lambda: None,
+        queue_label: str = QUEUE_LABEL,
+    ) -> None:
+        self._state_manager = state_manager
+        self.queue_label = queue_label
+        self._enforcement = enforcement
+        self.manifests: ManifestDirectory | None = None
+        self.unreachable: frozenset[str] = frozenset()  # unreachable pod sources in the last observation
+        self._sources = sources
+        self._devices = devices
+        self._health_checks = health_checks
+        self._unix_clock = unix_clock
+        self._calls = calls
+        self._get_runtime_containers = get_runtime_containers
+        self._get_queues = get_queues
+        self._queues: QueueGate | None = None  # those of the last iteration, if a pod may have waited for them
+        self._listing = ManifestListing()
+        self._rejected_edits: tuple[str, ...] = ()  # rejected manifest edits; their pods keep running unchanged
+        self._manifests_read: float | None = None
+        self._logged = ""  # the manifest problems that were last logged
+        # names of restored pods that no source has listed since the agent started
+        self._unlisted = {record.pod.namespaced_name for record in state_manager.state.pods.values()}
+        self.pins = PinWatch(
+            enforcement.slices,
+            has_rebooted=state_manager.rules.has_rebooted_since(state_manager.state),
+            state_directory=state_manager.directory,
+        )
+        self._steady = UnchangedPodTracker()
+        self._missing = MissingPods()
+        self._unconfirmed = UnconfirmedPods.from_initial_state(state_manager.state)
+        self._terminating: frozenset[str] = frozenset()  # pods that wait for their containers to stop
+        self._idle_inputs: tuple[ManifestListing, State] | None = (
+            None  # the inputs of the last iteration, if it made no decision
+        )
+
+    def list_manifests(self) -> ManifestListing:
+        """Return the pods in the manifest directory. If nothing has changed, the previous listing object is returned."""
+        rules = self._state_manager.rules
+        if rules.options.manifests is None:
+            self.manifests = None
+            return _NO_MANIFESTS
+        if self.manifests is None or self.manifests.path != rules.options.manifests:
+            self.manifests = ManifestDirectory(rules.options.manifests, queue_label=self.queue_label)
+        self.manifests.gates = rules.managers.gates
+        self.manifests.locate_device = lambda pod: locate_device(pod, rules.options.root)
+        if self.manifests.on_device:  # local disk: read in this thread, because a worker would add a wakeup per poll
+            return self.manifests.list_pods()
+        try:
+            return self._calls.run("manifests", self.manifests.list_pods)
+        except TimeoutError as error:
+            problem = f"{self.manifests.path}: {error.strerror}; pods from this directory keep their allocations"
+            return ManifestListing(self._listing.pods, (problem,), readable=False)
+
+    def invalidate(self) -> None:
+        """Record that an input has changed, so that the next reconcile iteration is not skipped."""
+        self._idle_inputs = None
+
+    def is_unchanged(self, listing: ManifestListing) -> bool:
+        """Return whether the inputs are unchanged since the last iteration, and that iteration made no decision.
+
+        Runs in constant time.
+        """
+        if self._idle_inputs is None or self._state_manager.needs_reconcile:
+            return False
+        if self._idle_inputs[0] is not listing or self._idle_inputs[1] is not self._state_manager.state:
+            return False
+        if self._queues is not None and self._queues != self._get_queues():
+            return False
+        self._manifests_read = time.monotonic()
+        return True
+
+    def end_iteration(self, *, made_decisions: bool) -> None:
+        """Record the end of a reconcile iteration. If it made no decisions, later ones are skipped until an input changes."""
+        self._idle_inputs = None if made_decisions or self._terminating else (self._listing, self._state_manager.state)
+        manager = self._state_manager
+        if self._queues is not None and not manager.rejected and not self._rejected_edits:
+            self._queues = self._queues if any(each.resize.desired for each in manager.state.pods.values()) else None
+
+    def collect_inputs(self, listing: ManifestListing, evictions: Sequence[Eviction] = ()) -> Observation:
+        """Return the current inputs for the allocation decisions. Raises CgroupError."""
+        self._idle_inputs = None  # set again when this iteration ends
+        self._listing = listing
+        if listing.readable:
+            self._manifests_read = time.monotonic()
+        listed = self._sources.poll()
+        self._enforcement.set_kubelet_containers({**self._get_runtime_containers(), **listed.instances})
+        self._enforcement.running_containers = [key for each in listed.wanted for key in each.running_containers]
+        self.unreachable = listed.unreachable
+        manager, is_paused = self._state_manager, self._state_manager.mode is not Mode.RUNNING
+        self._queues = self._get_queues() if listing.pods else None
+        pods, self._rejected_edits = keep_running(
+            manager.managers,
+            manager.node_capacity,
+            manager.state,
+            listing.pods,
+            is_paused=is_paused,
+            queues=self._queues,
+        )
+        self._report_manifest_problems(listing)
+        self.pins.update(listing)
+        wanted = [*listed.wanted, *pods]
+        wanted += self._pods_of_unreadable_manifests(listing, wanted)
+        unreachable = listed.unreachable if listing.readable else listed.unreachable | {"manifests"}
+        scope = self._steady.select_pods_to_reconcile(manager.managers, manager.state, wanted)
+        if victims := [each.uid for each in evictions if each.is_in_progress(manager.state)]:
+            scope = ReconciliationScope.for_all_pods(manager.managers, manager.state, wanted)
+        in_scope = replace(manager.state, pods={uid: manager.state.pods[uid] for uid in scope.uids})
+        self._terminating = ending(manager.state, scope.wanted, unreachable, uids=scope.uids).union(victims)
+        fresh = [str(uuid.uuid4()) for each in scope.wanted if not each.pod.uid]
+        admitted = {record.pod.namespaced_name for record in in_scope.pods.values()}
+        new = [
+            each.pod for each in scope.wanted if each.source == "manifests" and each.pod.namespaced_name not in admitted
+        ]
+        now = self._unix_clock()
+        is_kubelet_silent = any(not source_traits(name).is_watch for name in listed.unreachable)
+        devices = self._devices.get_pod_devices(now, listed.finishing, is_kubelet_silent=is_kubelet_silent)
+        return Observation(
+            wanted,
+            unreachable,
+            self._find_running_containers_of_terminating_pods(listed, in_scope, scope.wanted),
+            fresh,
+            now,
+            manager.rules.options.free_hugepages() if any(map(asks_for_hugepages, new)) else None,
+            sources=listed.names if self.manifests is None else listed.names | {"manifests"},
+            cgroups_seen=self._enforcement.hierarchy is not None,
+            paused=is_paused,
+            devices=self._devices.add_claims(devices, listed.wanted),
+            scope=scope,
+            abandoned=self.pins.abandoned(),
+            without_unit=self.pins.without_unit(),
+            deleted=tuple(
+                sorted(uid for uid in listed.deleted & self._terminating if holds(manager.state.grants, uid))
+            ),
+            queues=self._queues,
+            evictions=evictions,
+        )
+
+    def refresh_sources(self) -> None:
+        """Make every pod source that uses polling fetch its pods now, and request the devices that pods wait for."""
+        self._sources.refresh()
+        self._devices.refresh()
+
+    def problems(self) -> tuple[str, ...]:
+        """Return one message for each problem with a manifest or with an object from another pod source, or with devices."""
+        listing = self._listing
+        # if the directory is unreadable, its failing health check has these messages
+        manifests = (*listing.problems, *listing.notes, *self._rejected_edits) if listing.readable else ()
+        return (*manifests, *self._sources.problems(), *self._devices.problems(), *self.pins.problems())
+
+    def health(self) -> Mapping[str, SourceHealth]:
+        """Return the health of each pod source by name."""
+        health = dict(self._sources.health())
+        if self.manifests is not None and self._manifests_read is not None:
+            health["manifests"] = SourceHealth(self._listing.readable, time.monotonic() - self._manifests_read)
+        return health
+
+    def _find_running_containers_of_terminating_pods(
+        self, merged_pods: MergedPods, state: State, desired_pods: Sequence[DesiredPod]
+    ) -> frozenset[tuple[str, str]]:
+        """Return the containers of terminating pods that are still running or may be restarted.
+
+        Each item is a (pod UID, container name) pair. An empty container name stands for the whole pod.
+        """
+        self._unconfirmed = self._unconfirmed.apply_pod_list(
+            self._state_manager.state,
+            merged_pods.wanted,
+            merged_pods.unreachable,
+            merged_pods.last_response,
+            time.monotonic(),
+        )
+        alive = {(uid, "") for uid in self._unconfirmed.uids - merged_pods.deleted}
+        if self._enforcement.hierarchy is None:
+            missing = self._terminating - merged_pods.deleted
+            missing = self._missing.alive(state, desired_pods, missing, merged_pods.last_response, time.monotonic())
+            alive.update((uid, "") for uid in missing)
+        for uid in (*self._terminating, *(uid for uid, record in state.pods.items() if awaits_replacement(record))):
+            alive.update((uid, name) for name in self._enforcement.find_running_containers(uid))
+            if uid in merged_pods.running:
+                alive.add((uid, ""))
+        return frozenset(alive)
+
+    def _pods_of_unreadable_manifests(
+        self, listing: ManifestListing, desired_pods: Sequence[DesiredPod]
+    ) -> Sequence[DesiredPod]:
+        """Return the saved pods whose manifests may have become invalid while the agent was down.
+
+        These pods are retained, because an invalid file must not terminate them. A pod is no longer returned once a pod source
+        has reported it since startup.
+        """
+        if not self._unlisted:
+            return ()
+        records = self._state_manager.state.pods.values()
+        self._unlisted &= {record.pod.namespaced_name for record in records}
+        self._unlisted -= {each.pod.namespaced_name for each in desired_pods}
+        if not listing.problems:
+            return ()
+        return [
+            DesiredPod(record.resize.desired or record.pod, record.source, record.fingerprint)
+            for record in records
+            if record.source == "manifests" and record.pod.namespaced_name in self._unlisted
+        ]
+
+    def _report_manifest_problems(self, listing: ManifestListing) -> None:
+        problems = (*listing.problems, *listing.notes, *self._rejected_edits)
+        text = "; ".join(problems)
+        if text != self._logged:
+            for problem in problems:
+                log_event(_log, logging.ERROR, "manifest", problem=problem)
+            self._logged = text
+        # a broken manifest is not the agent's fault: the message names it, and the agent stays ready
+        self._health_checks.set("manifests", HealthCheckResult(listing.readable, text))

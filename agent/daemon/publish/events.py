@@ -1,0 +1,202 @@
+"""Records decisions and their results in the log, the metrics, the decision log and Kubernetes Events.
+
+The agent's own errors are in `agent.daemon.problems`.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterable, Set
+from datetime import UTC, datetime
+from functools import partial
+
+from agent.daemon.decide.state import StateManager
+from agent.daemon.enforce.enforcement import EnforcementResult
+from agent.daemon.initial_state import APPLY, describe_pending_repairs, log_repair_steps
+from agent.daemon.problems import ProblemReporter
+from agent.errors import AgentError
+from agent.log import log_event
+from agent.model.plurals import format_count
+from agent.model.state import State
+from agent.node.cgroups.errors import CgroupBusyError, CgroupTimeoutError, PartitionError
+from agent.node.state.decision_log import DecisionLog
+from agent.policy.cgroups.names import CgroupKey
+from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
+from agent.policy.reconcile.events import PodEvent, PodEvents
+from agent.policy.reconcile.observation import Decision, DecisionKind
+from agent.process.bounded_calls import BoundedCalls
+from agent.serve.counts import ResizeMetrics, count_decision
+from agent.serve.series import Counters
+
+_log = logging.getLogger("pinfold")
+WARNINGS = (
+    DecisionKind.REFUSED,
+    DecisionKind.UNPLACED,
+    DecisionKind.UNCHECKED,
+    DecisionKind.RESIZE_DEFERRED,
+    DecisionKind.RESIZE_INFEASIBLE,
+    DecisionKind.RESIZE_ERROR,
+)
+
+
+class EventRecorder:
+    """Records the reconcile loop's decisions and enforcement results. Used only by the loop.
+
+    decision_log: the log that `pinfold replay` reads; None if disabled.
+    emit_event: writes a Kubernetes Event.
+    """
+
+    def __init__(
+        self,
+        state_manager: StateManager,
+        counters: Counters,
+        problems: ProblemReporter,
+        decision_log: DecisionLog | None,
+        emit_event: Callable[[PodEvent], None],
+        calls: BoundedCalls,
+    ) -> None:
+        self._state_manager = state_manager
+        self._counters = counters
+        self._problems = problems
+        self._decision_log = decision_log
+        self._emit_event = emit_event
+        self._calls = calls
+        self._resizes = ResizeMetrics(counters)
+        self._transient: Set[CgroupKey] = frozenset()  # cgroups with a possibly transient error in the last enforcement
+        self._events = PodEvents(state_manager.state, repeat_unplaced=True)
+
+    def record_decisions(self, previous_state: State, decisions: tuple[Decision, ...], duration_seconds: float) -> None:
+        """Record the decisions of one state change in the log, the metrics and the decision log.
+
+        duration_seconds: the time taken to make and save the decisions.
+        """
+        if self._state_manager.state is not previous_state:
+            self._counters.observe("pinfold_decision_duration_seconds", duration_seconds)
+        self._record_admission_durations(decisions, duration_seconds)
+        self.log_decisions(decisions)
+        self._write_decision_log(previous_state, decisions)
+
+    def log_decisions(self, decisions: Iterable[Decision]) -> None:
+        """Log each decision and count it in the metrics."""
+        for decision in decisions:
+            count_decision(self._counters, decision, self._state_manager.managers, self._state_manager.state.grants)
+            self._resizes.record_decision(decision, time.monotonic())
+            self._log_decision(decision)
+
+    def emit_pod_events(self, created_pod_uids: frozenset[str]) -> None:
+        """Write Events for pods that became degraded, unplaced or restored since the last call.
+
+        created_pod_uids: the pods for which the runtime has begun to create a container.
+        """
+        for event in self._events.update(self._state_manager.state, created_pod_uids):
+            self._emit_event(event)
+
+    def record_state_repairs(self) -> None:
+        """Log the automatic state repairs. If other repairs need an administrator's confirmation, fail the readiness check."""
+        log_repair_steps(self._state_manager.drain_repairs())
+        waiting = describe_pending_repairs(self._state_manager.repair)
+        if waiting:
+            self._problems.report("repair", AgentError(waiting, hint=APPLY))
+        else:
+            self._problems.clear("repair")
+
+    def record_drift(self, result: EnforcementResult) -> tuple[str, ...]:
+        """Record the reverted cgroup drift (changes by other programs) in the log and the metrics.
+
+        Return one line per change for the status page.
+        """
+        lines = []
+        for drift in result.drift:
+            self._counters.add("pinfold_drift_repairs_total", writer=drift.writer)
+            facts = {"cgroup": drift.key, "setting": drift.setting, "writer": drift.writer}
+            # expected drift: the kubelet rewrites quotas on every resize, and the kernel removes offline CPUs from
+            # cpusets
+            level = logging.INFO if drift.writer in ("kubelet", "kernel") else logging.WARNING
+            log_event(_log, level, "drift repaired", **facts)
+            when = datetime.now(UTC).isoformat(timespec="seconds")
+            lines.append(f"{when} {drift.key}: {drift.setting} was changed by {drift.writer}")
+        return tuple(lines)
+
+    def record_enforcement(
+        self, result: EnforcementResult, parent_cpuset_error: AgentError | None, warnings: Iterable[str]
+    ) -> None:
+        """Update the `enforcement` health check from the result of an enforcement pass.
+
+        parent_cpuset_error: the error to report if a parent cgroup's cpuset lacks some of the machine's CPUs.
+        warnings: messages about cgroup settings that other programs may revert. They do not affect readiness.
+        """
+        self._problems.warn("units", "; ".join(warnings), "may not stay in force")
+        self._counters.observe("pinfold_isolation_gap_seconds", result.gap_seconds)
+        # transient faults (a container has just started, or memory is migrating) are errors only if they persist
+        transient = {
+            key for key, fault in result.faults.items() if isinstance(fault, CgroupBusyError | CgroupTimeoutError)
+        }
+        faults = {key: fault for key, fault in result.faults.items() if key not in transient - self._transient}
+        self._transient = transient
+        # a conflict with another program's cpuset partition is reported in the container's verdict instead
+        faults = {key: fault for key, fault in faults.items() if not isinstance(fault, PartitionError)}
+        if faults:
+            key, fault = next(iter(faults.items()))
+            count = format_count(len(faults), "cgroup differs", "cgroups differ")
+            text = f"{count} from the desired state: {key}: {fault}"
+            self._problems.report("enforcement", fault, text, kind=type(fault).__name__)
+        elif result.starved:
+            count = format_count(len(result.starved), "cgroup keeps its", "cgroups keep their")
+            what = f"the shared pool is empty: {count} previous CPUs (first: {result.starved[0]})"
+            self._problems.report(
+                "enforcement", AgentError(what, hint="delete a pod with exclusive CPUs, or reserve fewer CPUs")
+            )
+        elif parent_cpuset_error is not None:
+            self._problems.report("enforcement", parent_cpuset_error)
+        else:
+            self._problems.clear("enforcement")
+
+    def _record_admission_durations(self, decisions: tuple[Decision, ...], total_seconds: float) -> None:
+        """Record the admission latency of each pod.
+
+        The kubelet's histogram has one sample per pod, so the iteration's duration is divided evenly among the pods.
+        """
+        pods = sum(decision.event in (DecisionKind.ADMITTED, DecisionKind.REFUSED) for decision in decisions)
+        for _ in range(pods):
+            self._counters.observe("kubelet_topology_manager_admission_duration_ms", 1000 * total_seconds / pods)
+
+    def _write_decision_log(self, previous_state: State, decisions: tuple[Decision, ...]) -> None:
+        """Save the decisions for `pinfold replay`. A failed write only causes a warning."""
+        state_manager, log = self._state_manager, self._decision_log
+        if log is None or not decisions:
+            return
+        record = partial(
+            log.record,
+            previous_state,
+            state_manager.state,
+            decisions,
+            state_manager.managers,
+            state_manager.node_capacity,
+        )
+        try:
+            self._calls.run("decision log", record)
+            problem = log.problem
+        except TimeoutError as error:
+            problem = f"{state_manager.directory}: {error.strerror}"
+        self._problems.warn("decisions", problem, "decisions are not recorded")
+
+    def _log_decision(self, decision: Decision) -> None:
+        pod = decision.pod
+        entries = self._state_manager.state.grants.cpu.entries.get(pod.uid, {})
+        cpus = (
+            " ".join(f"{name}:{cpus}" for name, cpus in entries.items())
+            if decision.event is DecisionKind.ADMITTED
+            else ""
+        )
+        log_event(
+            _log,
+            logging.WARNING if decision.event in WARNINGS or decision.reason == HUGEPAGES_IN_USE else logging.INFO,
+            str(decision.event),
+            pod=pod.namespaced_name,
+            uid=pod.uid,
+            cpus=cpus,
+            reason=decision.reason,
+            message=decision.message,
+            hint=decision.hint,
+        )

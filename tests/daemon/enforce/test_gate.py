@@ -1,0 +1,429 @@
+"""The start gate between a fake runtime and the real loop: which containers wait, for how long, and the metrics."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import pytest
+
+from agent.daemon.decide.state import StateManager
+from agent.daemon.decide.target import EnforcementTarget
+from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.enforce.gate import GateOptions, StartGate
+from agent.daemon.enforce.starts import StartRequest
+from agent.daemon.inbox import Inbox
+from agent.daemon.observe.observer import PodSources
+from agent.formats.nri import Event, NRIError
+from agent.kube.sources.source import SourceView
+from agent.model.pod import QOSClass
+from agent.node.cgroups.enforcer import CgroupEnforcer
+from agent.node.cgroups.hierarchy import detect_hierarchy
+from agent.node.cgroups.kubepods import KubeletCgroups
+from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
+from agent.policy.cgroups.settings import Settings
+from agent.policy.managers import start
+from agent.policy.reconcile.observation import DesiredPod
+from agent.proto import nri_v1alpha1_pb2 as nri
+from agent.serve.health import HealthChecks
+from agent.serve.series import Counters
+from tests.daemon.loops import looping
+from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.node.nri_runtime import FakeRuntime
+from tests.policy.nodes import machine, pod
+from tests.policy.nodes import managers as managers_of
+from tests.support.state_managers import rules, started
+from tests.support.waiting import wait_until
+
+ID = "c" * 64
+
+
+@dataclass(kw_only=True)
+class Cgroups(Enforcement):
+    """The real enforcement, recording which containers were pinned for their start."""
+
+    pinned: list[str] = field(default_factory=list)
+
+    def pin_container(self, target: EnforcementTarget, container_id: str, key: ContainerCgroup) -> Settings:
+        settings = super().pin_container(target, container_id, key)
+        self.pinned.append(f"{key.pod}/{key.container}")
+        return settings
+
+
+class Kubelet:
+    """A pod source that blocks the loop while `free` is clear."""
+
+    name = "kubelet"
+
+    def __init__(self) -> None:
+        self.pods = [pod("db", cpu="1"), pod("small", cpu="500m")]
+        self.free, self.blocked, self.refreshed = threading.Event(), threading.Event(), threading.Event()
+        self.free.set()
+        self.fields = {}  # of DesiredPod, by UID
+        self.instances = {}
+        self.synced = True
+
+    def view(self) -> SourceView:
+        if not self.free.is_set() and threading.current_thread().name != "nri":
+            self.blocked.set()
+            assert self.free.wait(60)
+        wanted = tuple(DesiredPod(each, "kubelet", **self.fields.get(each.uid, {})) for each in self.pods)
+        return SourceView(wanted, synced=self.synced, instances=self.instances, heard=1.0)
+
+    def refresh(self) -> None:
+        self.refreshed.set()
+
+
+class Node:
+    """A runtime, a scripted kernel and a kubelet around the gate."""
+
+    def __init__(self, folder: Path, state_manager: StateManager, name: str, wait: float, **options: bool) -> None:
+        self.runtime = FakeRuntime(folder / "nri.sock", name=name)
+        self.kernel = ScriptedV2(folder / "cgroup")
+        hierarchy = detect_hierarchy(self.kernel.root, self.kernel)
+        groups = KubeletCgroups(hierarchy)
+        enforcer = CgroupEnforcer(hierarchy, groups.find, time.monotonic)
+        self.cgroups = Cgroups(enforcer=enforcer, hierarchy=hierarchy, kubelet=groups)
+        self.kubelet, self.inbox, self.counters = Kubelet(), Inbox(), Counters()
+        self.requests: list[StartRequest] = []
+        self.woken, self.events = 0, []
+        settings = GateOptions(socket=self.runtime.path, wait_seconds=wait, **options)
+        find = PodSources([self.kubelet], HealthChecks()).find_pod
+        self.gate = StartGate(settings, lambda: state_manager.snapshot, self.counters, self.submit, self.wake, find)
+
+    def submit(self, start: StartRequest) -> None:
+        self.requests.append(start)
+        self.inbox.submit(start)
+
+    def wake(self) -> None:
+        self.woken += 1
+        self.inbox.notify()
+
+    def block_loop(self) -> None:
+        self.kubelet.free.clear()
+        self.inbox.notify()
+        wait_until(self.kubelet.blocked.is_set)
+
+    def list_pod(self, listed, **fields) -> None:
+        """Add or replace a pod, and wait for the decision."""
+        self.kubelet.fields[listed.uid] = fields
+        self.kubelet.pods = [*(each for each in self.kubelet.pods if each.uid != listed.uid), listed]
+        self.daemon.call("look", {})
+
+    def create_cgroup(self, uid: str, qos=QOSClass.GUARANTEED, instance=ID) -> Path:
+        group = pod_cgroup(Driver.CGROUPFS, qos, uid) / instance
+        self.cgroups.hierarchy.create(group)
+        self.kernel.run(group, 100 + len(self.kernel.alive))
+        return self.kernel.root / group
+
+    def started(self) -> dict[str, int]:
+        """Return the start outcomes of the containers."""
+        ((_, values),) = (each for each in self.counters.totals() if each[0].name == "pinfold_container_starts_total")
+        return {outcome: count for (outcome,), count in values.items() if count}
+
+
+def request(
+    uid: str, cpus: float = 1, parent: str = "/kubepods/pod{uid}", *, name="app", instance=ID, **fields
+) -> nri.StartContainerRequest:
+    shares = nri.LinuxResources(cpu=nri.LinuxCPU(shares=nri.OptionalUInt64(value=int(cpus * 1024) or 2)))
+    return nri.StartContainerRequest(
+        pod=nri.PodSandbox(
+            id="p" * 64,
+            name=uid,
+            uid=uid,
+            namespace="demo",
+            linux=nri.LinuxPodSandbox(cgroup_parent=parent.format(uid=uid)),
+        ),
+        container=nri.Container(id=instance, name=name, linux=nri.LinuxContainer(resources=shares), **fields),
+    )
+
+
+@contextmanager
+def gated(
+    folder: Path, under=None, *, name="containerd", wait=10.0, connect=True, outputs=None, **options
+) -> Iterator[Node]:
+    with started(folder / "state", under) as state_manager:
+        node = Node(folder, state_manager, name, wait, **options)
+        node.kubelet.synced = connect  # otherwise from the second iteration on, as a real source
+        outputs = {"announce": node.events.append, **(outputs or {})}
+        with looping(
+            state_manager, node.cgroups, node.kubelet, inbox=node.inbox, gate=node.gate, **outputs
+        ) as node.daemon:
+            node.kubelet.synced = True
+            node.gate.start()
+            try:
+                if connect:
+                    node.runtime.shake_hands(timeout_millis=60_000)
+                node.daemon.call("status", {})  # the iteration that the handshake caused is over
+                yield node
+            finally:
+                node.kubelet.free.set()
+                node.gate.stop()
+                node.runtime.close()
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Node]:
+    with gated(tmp_path) as node:
+        yield node
+
+
+def test_an_exclusive_container_starts_once_it_is_pinned(node: Node) -> None:
+    group = node.create_cgroup("db")
+    node.runtime.call("StartContainer", request("db"))
+    assert node.kernel.read(group / "cpuset.cpus.effective") == "1"
+    assert node.cgroups.pinned == ["db/app"]
+    assert node.started() == {"pinned": 1}
+    assert node.gate.instances == {ID: ContainerCgroup("db", "app", ID)}
+
+
+def test_container_is_pinned_again_after_the_runtime_has_updated_it(tmp_path):
+    with gated(tmp_path, after_update=True) as node:
+        assert node.runtime.events & 1 << (Event.POST_UPDATE_CONTAINER - 1)
+        group = node.create_cgroup("db")
+        node.runtime.call("StartContainer", request("db"))
+        node.block_loop()
+        node.kernel.write(group / "cpuset.cpus", "0-7")
+        for uid in ("unlisted", "db"):
+            node.runtime.call("PostUpdateContainer", request(uid))  # answered although the loop is blocked
+        node.kubelet.free.set()
+        wait_until(lambda: node.cgroups.pinned == ["db/app"] * 2)
+        assert (node.kernel.read(group / "cpuset.cpus"), node.started()) == ("1", {"pinned": 1})
+
+
+def test_shared_containers_start_without_waiting_if_no_cpu_is_exclusive(node: Node) -> None:
+    del node.kubelet.pods[0]
+    node.daemon.call("look", {})
+    node.block_loop()
+    node.runtime.call("StartContainer", request("web", 0, "/kubepods/besteffort/pod{uid}"))
+    node.runtime.call("StartContainer", request("api", 2, "/kubepods/burstable/pod{uid}"))
+    assert node.started() == {"shared": 2}
+    assert node.requests == []
+
+
+@pytest.mark.parametrize(
+    ("uid", "qos"),
+    [("small", QOSClass.GUARANTEED), ("unlisted", QOSClass.BURSTABLE), ("unlisted", QOSClass.BEST_EFFORT)],
+)
+def test_shared_container_never_starts_on_exclusive_cpus(node, uid, qos):
+    group = node.create_cgroup(uid, qos)
+    node.runtime.call("StartContainer", request(uid, 0.5, f"/{pod_cgroup(Driver.CGROUPFS, qos, uid)}"))
+    assert node.kernel.read(group / "cpuset.cpus.effective") == "0,2-7"
+    assert node.started() == {"shared": 1}
+
+
+@pytest.mark.parametrize(("pod_cpus", "written"), [("0,2-7", []), ("0-7", ["web/app"]), ("0,2", ["web/app"])])
+def test_shared_container_is_written_before_its_start_unless_it_inherits_the_pool(node, pod_cpus, written):
+    node.create_cgroup("db")
+    node.runtime.call("StartContainer", request("db"))
+    group = node.create_cgroup("web", QOSClass.BURSTABLE, instance="e" * 64)
+    node.kernel.write(group.parent / "cpuset.cpus", pod_cpus)
+    node.runtime.call("StartContainer", request("web", 0.5, "/kubepods/burstable/pod{uid}", instance="e" * 64))
+    assert node.kernel.read(group / "cpuset.cpus.effective") == "0,2-7"
+    assert (node.cgroups.pinned[1:], node.started()) == (written, {"pinned": 1, "shared": 1})
+    node.daemon.call("look", {})
+    assert node.kernel.read(group / "cpuset.cpus") == "0,2-7"
+
+
+def test_exclusive_container_is_pinned_although_its_pod_has_the_shared_pool(node):
+    node.create_cgroup("small", instance="e" * 64)
+    node.runtime.call("StartContainer", request("small", 0.5, instance="e" * 64))
+    group = node.create_cgroup("db")
+    node.kernel.write(group.parent / "cpuset.cpus", "0,2-7")
+    node.runtime.call("StartContainer", request("db"))
+    assert node.kernel.read(group / "cpuset.cpus.effective") == "1"
+
+
+@pytest.mark.parametrize("name", ["proxy", "debugger"])
+def test_non_exclusive_container_avoids_exclusive_cpus_of_same_pod(node, name):
+    node.list_pod(pod("mixed", cpu="2", proxy="200m"))
+    group = node.create_cgroup("mixed")
+    node.runtime.call("StartContainer", request("mixed", 0.2, name=name))
+    assert node.kernel.read(group / "cpuset.cpus.effective") == "0,4-7"
+    assert node.kernel.read(group.parent / "cpuset.cpus.effective") == "0,2-7"
+
+
+def test_cri_backend_creates_non_exclusive_container_in_shared_pool(tmp_path):
+    with gated(tmp_path, in_creation=True) as node:
+        node.list_pod(pod("mixed", cpu="2", proxy="200m"))
+        response = node.runtime.call("CreateContainer", request("mixed", 0.2, name="proxy"))
+        cpu = nri.CreateContainerResponse.FromString(response.payload).adjust.linux.resources.cpu
+        assert (cpu.cpus, cpu.quota.value) == ("0,4-7", 20_000)
+
+
+def test_containers_start_without_waiting_after_release_command(node: Node) -> None:
+    node.daemon.call("release", {"apply": True})
+    node.runtime.call("StartContainer", request("db"))
+    assert (node.cgroups.pinned, node.started()) == ([], {"shared": 1})
+
+
+def test_container_start_waits_until_pod_is_listed(node: Node) -> None:
+    group = node.create_cgroup("new")
+    runtime = threading.Thread(target=node.runtime.call, args=("StartContainer", request("new")))
+    runtime.start()
+    wait_until(node.kubelet.refreshed.is_set)
+    assert runtime.is_alive()
+    assert node.kernel.read(group / "cpuset.cpus.effective") == "0,2-7", "in case the deadline passes"
+    node.kubelet.pods.append(pod("new", cpu="1"))
+    node.inbox.notify()
+    runtime.join()
+    assert node.kernel.read(group / "cpuset.cpus.effective") == "2"
+    assert node.started() == {"pinned": 1}
+
+
+def test_container_starts_even_if_its_cgroup_cannot_be_written(node: Node, caplog: pytest.LogCaptureFixture) -> None:
+    assert node.runtime.call("StartContainer", request("db")).status.code == 0
+    assert node.started() == {"failed": 1}
+    assert "a container starts unpinned" in caplog.text
+
+
+def test_at_most_two_requests_queue_up_while_reconcile_loop_is_stuck(tmp_path: Path) -> None:
+    with gated(tmp_path, wait=0.05) as node:
+        node.block_loop()
+        node.create_cgroup("db")
+        for _ in range(4):
+            node.runtime.call("StartContainer", request("db"))
+        assert node.started() == {"late": 4}
+        assert len(node.requests) <= 2
+        node.kubelet.free.set()
+        wait_until(lambda: "db/app" in node.cgroups.pinned)
+        wait_until(
+            lambda: node.runtime.call("StartContainer", request("db")) is not None and "pinned" in node.started()
+        )
+
+
+def test_container_of_unlisted_pod_waits_until_the_deadline(tmp_path: Path) -> None:
+    with gated(tmp_path, wait=0.3) as node:
+        node.runtime.call("StartContainer", request("stranger"))
+        assert node.started() == {"unknown": 1}
+        node.daemon.call("status", {})
+        node.kubelet.pods.append(pod("stranger", cpu="1"))
+        node.daemon.call("look", {})
+        node.daemon.call("status", {})
+        assert not node.requests[0].response.done(), "the expired request was dropped"
+
+
+def test_pinned_pod_termination_wakes_reconcile_loop(node: Node) -> None:
+    node.create_cgroup("db")
+    before = node.woken
+    node.runtime.call("StopPodSandbox", request("web"))
+    node.runtime.call("StopContainer", request("small"))
+    assert node.woken == before
+    node.runtime.call("StartContainer", request("db"))
+    node.runtime.call("StopContainer", request("db"))
+    assert node.woken == before + 1
+    assert node.gate.instances == {}
+    node.runtime.call("StopPodSandbox", request("db"))
+    assert node.woken == before + 2
+
+
+def test_new_guaranteed_pod_triggers_source_poll_before_containers_start(node: Node) -> None:
+    before = node.woken
+    node.runtime.call("RunPodSandbox", request("db"))
+    node.runtime.call("RunPodSandbox", request("web", 0, "/kubepods/besteffort/pod{uid}"))
+    assert node.woken == before
+    node.runtime.call("RunPodSandbox", request("new"))
+    assert node.woken == before + 1
+
+
+def test_cri_o_receives_cpuset_on_container_create_and_update(tmp_path: Path) -> None:
+    with gated(tmp_path, name="cri-o") as node:
+        node.create_cgroup("db")
+        assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 6, 8, 10, 11, 14))
+        created = nri.CreateContainerResponse.FromString(node.runtime.call("CreateContainer", request("db")).payload)
+        cpu = created.adjust.linux.resources.cpu
+        assert (cpu.cpus, cpu.quota.value) == ("1", -1)
+        assert node.cgroups.pinned == []
+        updated = nri.UpdateContainerResponse.FromString(node.runtime.call("UpdateContainer", request("db")).payload)
+        assert [(each.container_id, each.linux.resources.cpu.cpus) for each in updated.update] == [(ID, "1")]
+        node.runtime.call("StartContainer", request("db"))
+        assert node.cgroups.pinned == ["db/app"]
+        assert node.runtime.call("CreateContainer", request("small")).payload == b""
+        node.daemon.call("release", {"apply": True})
+        assert node.runtime.call("CreateContainer", request("db")).payload == b"", "released: no container is pinned"
+
+
+def test_cri_backend_creates_containers_with_their_cpuset(tmp_path: Path) -> None:
+    with gated(tmp_path, in_creation=True) as node:
+        node.block_loop()  # it may be calling the runtime, which waits for the gate
+        assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 10, 11))
+        created = nri.CreateContainerResponse.FromString(node.runtime.call("CreateContainer", request("db")).payload)
+        assert created.adjust.linux.resources.cpu.cpus == "1"
+        assert (node.cgroups.pinned, node.started()) == ([], {"pinned": 1})
+
+
+def test_missing_nri_connection_is_reported_and_logged_once(node: Node, caplog: pytest.LogCaptureFixture) -> None:
+    assert node.gate.problem == ""
+    node.runtime.close()
+    wait_until(lambda: "connection refused" in node.gate.problem)
+    wait_until(lambda: caplog.text.count("NRI is not connected") == 2)
+    node.gate.on_disconnected(NRIError(f"{node.runtime.path}: connection refused"))
+    assert caplog.text.count("NRI is not connected") == 2, "the end of the connection, and why there is no new one"
+
+
+@pytest.mark.parametrize(
+    ("memory_policy", "cpus", "uid", "outcome"),
+    [("Static", 0.5, "small", "pinned"), ("None", 0.5, "small", "shared"), ("None", 1, "db", "pinned")],
+)
+def test_container_start_waits_if_cpu_or_memory_pinning_is_possible(
+    tmp_path: Path, memory_policy, cpus, uid, outcome
+) -> None:
+    two_nodes = machine({0: "0-3", 1: "4-7"})
+    config = replace(managers_of(two_nodes, memory_policy=memory_policy).config, feature_gates={})
+    with gated(tmp_path, rules(start(two_nodes, config))) as node:
+        group = node.create_cgroup(uid)
+        node.runtime.call("StartContainer", request(uid, cpus))
+        assert node.started() == {outcome: 1}
+        assert node.kernel.read(group / "cpuset.mems.effective") == ("0" if memory_policy == "Static" else "0-1")
+
+
+def test_release_dry_run_does_not_affect_container_creation(tmp_path: Path, monkeypatch) -> None:
+    with gated(tmp_path, in_creation=True) as node:
+        node.create_cgroup("db")
+        read, payloads = node.kernel.read, []
+
+        def create_container_then_read(path):
+            payloads.append(node.runtime.call("CreateContainer", request("db")).payload)
+            return read(path)
+
+        monkeypatch.setattr(node.kernel, "read", create_container_then_read)
+        node.daemon.call("release", {"apply": False})
+        created = map(nri.CreateContainerResponse.FromString, payloads)
+        assert {each.adjust.linux.resources.cpu.cpus for each in created} == {"1"}
+
+
+def test_start_deadline_is_at_most_half_of_runtime_request_timeout(tmp_path: Path) -> None:
+    with gated(tmp_path, wait=3600) as node:
+        node.runtime.call("StartContainer", request("db"))
+        assert node.requests[0].due <= time.monotonic() + 30
+
+
+def test_container_is_not_counted_as_pinned_if_cgroup_write_has_no_effect(node: Node, monkeypatch) -> None:
+    node.create_cgroup("db")
+    monkeypatch.setattr(node.kernel, "write", lambda path, text: None)
+    node.runtime.call("StartContainer", request("db"))
+    assert node.started() == {"failed": 1}
+
+
+def test_container_memory_is_pinned_before_start_with_cpu_policy_none(tmp_path):
+    two_nodes = machine({0: "0-3", 1: "4-7"})
+    with gated(tmp_path, rules(managers_of(two_nodes, cpu_policy="none", memory_policy="Static"))) as node:
+        group = node.create_cgroup("small")
+        node.runtime.call("StartContainer", request("small", 0.5))
+        assert node.kernel.read(group / "cpuset.mems.effective") == "0"
+
+
+def test_unknown_pod_is_not_pinned_while_state_is_unwritable(tmp_path):
+    with gated(tmp_path, wait=0.05) as node:
+        shutil.rmtree(tmp_path / "state")
+        (tmp_path / "state").touch()
+        node.list_pod(pod("other", cpu="1"))
+        node.create_cgroup("stranger")
+        node.runtime.call("StartContainer", request("stranger"))
+        node.daemon.call("status", {})
+        assert node.cgroups.pinned == []

@@ -1,0 +1,256 @@
+"""On cgroup v2, shared containers follow their parents. The kernel and systemd are fakes; `vm:kubelet` has the real ones."""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+import time
+from contextlib import contextmanager
+from pathlib import PurePosixPath
+
+import pytest
+
+from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.enforce.inheritance import Inheritance
+from agent.model.cpuset import CPUSet
+from agent.model.pod import QOSClass
+from agent.node.cgroups.enforcer import CgroupEnforcer
+from agent.node.cgroups.kubepods import KubeletCgroups
+from agent.node.cgroups.units import UnitWriter
+from agent.policy.cgroups.names import ContainerCgroup, Driver, KubepodsCgroup
+from tests.daemon.enforce.test_scope import iterate
+from tests.daemon.scripted_node import Node
+from tests.node.cgroups.test_units import Subtree
+
+ALL, POOL = "0-7", "0,2-7"
+BURSTABLE, BEST_EFFORT = QOSClass.BURSTABLE, QOSClass.BEST_EFFORT
+
+
+class SystemdNode(Node):
+    """A node with the systemd driver. `containers` has the cgroups of each pod's containers."""
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.systemd = Subtree(folder)
+        self.systemd.kernel = self.kernel
+        self.containers = {}
+
+    def start_pod(self, name, qos=QOSClass.GUARANTEED, **cpus):
+        if qos is QOSClass.GUARANTEED:
+            self.containers[name] = self.run_pod(name, **cpus)
+            return self.containers[name][0]
+        parent, (instance,) = self.cgroup(self.top.pod_cgroup_path(qos, name)), self.list_pod(name, app="0.1")
+        self.pods[name]["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "10m"}} if qos is BURSTABLE else {}
+        self.containers[name] = [self.cgroup(parent / f"crio-{instance}.scope", tasks=True)]
+        return self.containers[name][0]
+
+    def end_pod(self, name):
+        parent = self.containers.pop(name)[0].parent
+        for pid in self.hierarchy.list_pids(parent):
+            self.kernel.end(pid)
+        self.hierarchy.remove(parent)
+        del self.pods[name]
+
+    def configured(self, group):
+        return self.kernel.read(self.kernel.root / group / "cpuset.cpus")
+
+    def effective(self, group):
+        return self.kernel.read(self.kernel.root / group / "cpuset.cpus.effective")
+
+    def look(self):
+        self.daemon.call("look", {})
+
+    def list_unapplied(self):
+        pods = self.daemon.call("status", {"cached": True})["pods"]
+        return [pod["name"] for pod in pods for entry in pod["containers"] if entry["enforcement"] != "applied"]
+
+    @contextmanager
+    def running(self, *, inherits=True, has_systemd=True):
+        groups = KubeletCgroups(self.hierarchy)
+        units = UnitWriter(self.hierarchy, self.systemd.bus, files=self.kernel) if has_systemd else None
+        persist = units and units.persist_as_properties
+        self.enforcement = Enforcement(
+            enforcer=CgroupEnforcer(units or self.hierarchy, groups.find, time.monotonic, on_converged=persist),
+            hierarchy=self.hierarchy,
+            files=self.files,
+            kubelet=groups,
+            units=units,
+            inheritance=Inheritance(self.hierarchy, groups, units) if inherits else None,
+        )
+        with self.systemd.manager.listening(), self.agent(enforcement=self.enforcement, resync_seconds=3600.0):
+            self.look()
+            self.look()
+            yield self
+
+
+@pytest.fixture
+def node(tmp_path):
+    node = SystemdNode(tmp_path)
+    node.web, node.batch = node.start_pod("web", BURSTABLE), node.start_pod("batch", BEST_EFFORT)
+    return node
+
+
+def pin_pod(node):
+    """Start a pod with one exclusive CPU, and return the calls to systemd and the cgroups that were written."""
+    node.start_pod("pinned", app="1")
+    node.kernel.writes.clear()
+    node.systemd.manager.calls.clear()
+    iterate(node)
+    return len(node.systemd.asked), {PurePosixPath(path).parent for path, _ in node.kernel.writes}
+
+
+@pytest.mark.parametrize("neighbors", [0, 20])
+def test_cost_of_a_pinned_pod_does_not_depend_on_its_neighbors(node, neighbors):
+    for number in range(neighbors):
+        node.start_pod(f"other{number}", (BURSTABLE, BEST_EFFORT)[number % 2])
+    with node.running():
+        calls, written = pin_pod(node)
+        (own,) = node.containers.pop("pinned")
+        assert (calls, written) == (4, {node.web.parents[1], node.batch.parents[1], own.parent, own})
+        assert {node.effective(group) for (group,) in node.containers.values()} == {POOL}
+        assert node.list_unapplied() == []
+
+
+def test_guaranteed_pod_in_the_shared_pool_is_written_but_not_its_containers(node):
+    first = node.start_pod("fractions", app="0.5", side="0.2")
+    with node.running():
+        _, written = pin_pod(node)
+    assert (first.parent in written, written & set(node.containers["fractions"])) == (True, set())
+    assert node.effective(first) == POOL
+
+
+def test_upgrade_and_rollback_keep_every_container_in_the_shared_pool(node):
+    with node.running(inherits=False):
+        pin_pod(node)
+    assert node.configured(node.web) == POOL
+    with node.running():
+        assert [node.configured(group) for group in (node.web, node.web.parent)] == [ALL, ALL]
+        assert (node.effective(node.web), node.list_unapplied()) == (POOL, [])
+    with node.running(inherits=False):
+        assert (node.configured(node.web), node.list_unapplied()) == (POOL, [])
+
+
+@pytest.mark.parametrize("level", [0, 1, 2], ids=["container", "pod", "QoS class"])
+@pytest.mark.parametrize("cpus", ["1", "0-3"])
+def test_cpuset_of_another_program_is_reverted_and_reported(node, level, cpus):
+    with node.running():
+        pin_pod(node)
+        node.look()
+        node.kernel.write(node.kernel.root / (node.web, *node.web.parents)[level] / "cpuset.cpus", cpus)
+        node.look()
+        assert (node.effective(node.web), node.list_unapplied()) == (POOL, [])
+        assert node.daemon._outputs.publisher.snapshots.read()[1].drift
+
+
+def test_containers_get_their_own_cpusets_while_their_parent_cannot_be_written(tmp_path, monkeypatch):
+    node = SystemdNode(tmp_path)
+    node.top = KubepodsCgroup.from_cgroup_root(Driver.CGROUPFS)
+    web, batch = node.start_pod("web", BURSTABLE), node.start_pod("batch", BEST_EFFORT)
+    write = node.kernel.write
+
+    def reject(path, text):
+        if str(path).endswith("burstable/cpuset.cpus"):
+            raise OSError(errno.EIO, "I/O error")
+        write(path, text)
+
+    with node.running(has_systemd=False):
+        with monkeypatch.context() as patch:
+            patch.setattr(node.kernel, "write", reject)
+            pin_pod(node)
+            assert (node.effective(web.parents[1]), node.effective(web)) == (ALL, POOL)
+            assert (node.configured(batch), node.list_unapplied()) == ("", [])
+        node.look()
+        node.look()
+        assert (node.configured(web), node.effective(web)) == (ALL, POOL)
+
+
+def test_containers_keep_the_pool_when_systemd_reverts_a_parent_that_it_has_not_stored(node):
+    with node.running():
+        node.systemd.refuses = "not now"
+        pin_pod(node)
+    node.kernel.write(node.kernel.root / node.web.parents[1] / "cpuset.cpus", ALL)
+    assert node.effective(node.web) == POOL
+
+
+@pytest.mark.parametrize(("driver", "configured"), [(Driver.SYSTEMD, POOL), (Driver.CGROUPFS, "")])
+def test_without_access_to_systemd_only_the_cgroupfs_driver_allows_inheritance(tmp_path, driver, configured):
+    node = SystemdNode(tmp_path)
+    node.top = KubepodsCgroup.from_cgroup_root(driver)
+    web = node.start_pod("web", BURSTABLE)
+    with node.running(has_systemd=False):
+        pin_pod(node)
+    assert (node.configured(web), node.effective(web)) == (configured, POOL)
+
+
+def test_cpus_of_a_foreign_partition_do_not_make_shared_containers_unapplied(node):
+    with node.running():
+        node.kernel.partition(node.cgroup("other.slice"), "7")
+        node.look()
+        assert (node.effective(node.web), node.list_unapplied()) == ("0-6", [])
+
+
+def test_container_that_starts_before_its_qos_cgroup_is_written_stays_off_exclusive_cpus(node):
+    with node.running():
+        pin_pod(node)
+        node.kernel.write(node.kernel.root / node.web.parents[1] / "cpuset.cpus", "")  # as after a boot
+        target = node.manager.snapshot.enforcement_target
+    for _ in range(2):  # the second call, as after a resize, finds the cpusets of the first
+        node.enforcement.pin_container(target, node.web.stem.removeprefix("crio-"), ContainerCgroup("web", "app"))
+        assert node.effective(node.web) == POOL
+
+
+def test_agent_that_cannot_write_its_own_cgroup_comes_to_rest_after_a_release(node):
+    node.kernel.run(node.web, os.getpid())
+    node.kernel.read_only = node.kernel.root / node.web
+    with node.running():
+        pin_pod(node)
+        node.daemon.call("release", {"apply": True})
+        assert node.effective(node.web) == ALL
+        node.daemon.call("pause", {"on": False})
+        node.look()
+        node.look()
+        target = node.manager.snapshot.enforcement_target
+    assert (node.enforcement.plan_writes(target), node.effective(node.web)) == ((), POOL)
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 8))])
+def test_no_write_lets_a_shared_container_enter_exclusive_cpus(node, seed, monkeypatch):
+    """Pods come and go, runtimes set cpusets, and systemd fails. Afterwards, each container has exactly its CPUs."""
+    draw, write, intrusions = random.Random(seed), node.kernel.write, []
+
+    def list_expected():
+        cpu = node.manager.state.grants.cpu
+        for name, groups in list(node.containers.items()):
+            for container, group in zip(("app", "side"), groups, strict=False):
+                yield group, cpu.entries.get(name, {}).get(container, cpu.default)
+
+    def checked_write(path, text):
+        if not str(path).endswith("cpuset.cpus"):
+            return write(path, text)
+        shared = [group for group, cpus in list_expected() if cpus == node.manager.state.grants.cpu.default]
+        before = [CPUSet.parse(node.effective(group)) for group in shared]
+        write(path, text)
+        for group, held in zip(shared, before, strict=True):
+            if (CPUSet.parse(node.effective(group)) - held) & node.manager.state.grants.cpu.held:
+                intrusions.append((group.name, str(path), text))
+        return None
+
+    with node.running():
+        for step in range(14):
+            node.systemd.refuses = "not now" if draw.random() < 0.15 else ""
+            if len(node.containers) > 3 and draw.random() < 0.4:
+                node.end_pod(draw.choice(sorted(node.containers)))
+            qos = draw.choice((BURSTABLE, BEST_EFFORT, QOSClass.GUARANTEED, QOSClass.GUARANTEED))
+            sizes = draw.choice([{"app": "0.1"}, {"app": "1"}, {"app": "2"}, {"app": "1", "side": "0.2"}])
+            group = node.start_pod(f"p{step}", qos, **sizes)
+            if draw.random() < 0.3:
+                write(node.kernel.root / group / "cpuset.cpus", draw.choice(("0", "0-3", ALL)))
+            with monkeypatch.context() as patch:
+                patch.setattr(node.kernel, "write", checked_write)
+                iterate(node)
+                assert [group for group, cpus in list_expected() if node.effective(group) != str(cpus)] == []
+                if step % 4 == 3:
+                    node.look()
+                    assert node.list_unapplied() == []
+            assert intrusions == []

@@ -1,0 +1,230 @@
+"""Exclusive containers that started before their cpuset was applied are reported, and restarted at most once."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+
+import click
+import pytest
+
+from agent.commands.status import format_node_status
+from agent.formats.node_pods import decode_node_pod
+from agent.model.cpuset import CPUSet
+from agent.node.state.files import FileOps
+from agent.node.state.late_starts import LateStartsFile
+from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
+from agent.policy.cgroups.settings import Observed
+from agent.policy.reconcile.late_starts import LatePinnedContainers, has_inherited_cpuset
+from agent.proto import nri_v1alpha1_pb2 as nri
+from tests.daemon.enforce.test_gate import ID, gated, request
+from tests.kube import servers
+from tests.policy.nodes import pod
+
+CREATED, RUNNING = 1, 3
+OTHER_ID = "d" * 64
+DB = pod("db", cpu="1")
+
+
+def connect(node, uid="db", instance=ID, state=RUNNING):
+    """Connect to a runtime that has created this container without the gate."""
+    node.create_cgroup(uid, instance=instance)
+    started = request(uid, instance=instance, pod_sandbox_id="p" * 64, state=state)
+    node.runtime.shake_hands(
+        nri.SynchronizeRequest(pods=[started.pod], containers=[started.container]), timeout_millis=60_000
+    )
+
+
+def pods_started_unpinned(node):
+    node.daemon.call("look", {})
+    return [each["uid"] for each in node.daemon.call("status", {})["pods"] if each["startedUnpinned"]]
+
+
+def test_container_started_during_agent_downtime_is_reported_as_unpinned(tmp_path):
+    with gated(tmp_path, connect=False) as node:
+        connect(node)
+        assert pods_started_unpinned(node) == pods_started_unpinned(node) == ["db"]
+        assert [(each.reason, each.warning, each.pod.uid) for each in node.events] == [("StartedUnpinned", True, "db")]
+        assert "started unpinned: container app started before" in click.unstyle(
+            "\n".join(format_node_status(node.daemon.call("status", {})))
+        )
+        node.runtime.call("StopContainer", request("db"))
+        assert pods_started_unpinned(node) == []
+
+
+def test_agent_restart_does_not_repeat_late_start_event(tmp_path):
+    reasons = []
+    for _ in range(2):
+        with gated(tmp_path, connect=False) as node:
+            node.kubelet.instances = {ID: ContainerCgroup("db", "app")}
+            connect(node)
+            assert pods_started_unpinned(node) == ["db"]
+            reasons += [each.reason for each in node.events]
+    assert reasons == ["StartedUnpinned"]
+
+
+def test_container_pinned_by_start_gate_is_never_reported_as_late(tmp_path):
+    with gated(tmp_path, connect=False) as node:
+        connect(node, state=CREATED)
+        assert pods_started_unpinned(node) == []
+        node.runtime.call("StartContainer", request("db"))
+        node.list_pod(DB, running_containers=(ContainerCgroup("db", "app", ID),))
+        assert (pods_started_unpinned(node), node.events) == ([], [])
+
+
+def test_container_created_before_nri_connects_is_reported_as_late_start(tmp_path):
+    with gated(tmp_path, connect=False) as node:
+        connect(node, state=CREATED)
+        assert pods_started_unpinned(node) == []
+        node.list_pod(DB, running_containers=(ContainerCgroup("db", "app", ID),))
+        assert pods_started_unpinned(node) == ["db"]
+
+
+def test_shared_container_is_counted_as_late_after_gate_timeout(tmp_path):
+    with gated(tmp_path, wait=0.05) as node:
+        node.block_loop()
+        node.runtime.call("StartContainer", request("web", 0.5, "/kubepods/burstable/pod{uid}"))
+        node.kubelet.free.set()
+        assert node.started() == {"late": 1}
+
+
+def test_container_is_reported_as_late_start_after_gate_timeout(tmp_path):
+    with gated(tmp_path, wait=0.05) as node:
+        node.block_loop()
+        node.create_cgroup("db")
+        node.runtime.call("StartContainer", request("db"))
+        node.kubelet.free.set()
+        assert pods_started_unpinned(node) == ["db"]
+
+
+def test_cgroup_write_after_deadline_is_reported_as_late_start(tmp_path, monkeypatch):
+    with gated(tmp_path, wait=0.05) as node:
+        node.create_cgroup("db")
+        started, write = threading.Event(), node.kernel.write
+        monkeypatch.setattr(node.kernel, "write", lambda path, text: started.wait(60) and write(path, text))
+        node.runtime.call("StartContainer", request("db"))
+        started.set()
+        assert pods_started_unpinned(node) == ["db"]
+
+
+def test_late_start_appears_in_metrics_and_status_page(node):
+    assert node.views.read()[1].late_starts == {"db": ("app",)}
+    assert node.views.read()[1].status()["pods"][0]["startedUnpinned"].startswith("container app started before")
+
+
+def test_unplaced_container_is_reported_as_late_after_cpus_are_allocated(tmp_path):
+    with gated(tmp_path) as node:
+        node.list_pod(pod("large", cpu="7"))
+        node.create_cgroup("large")
+        node.runtime.call("StartContainer", request("large", 7))
+        assert pods_started_unpinned(node) == []
+        del node.kubelet.pods[0]
+        assert pods_started_unpinned(node) == ["large"]
+
+
+def test_release_and_resume_commands_cause_no_late_start_reports(tmp_path):
+    with gated(tmp_path) as node:
+        node.daemon.call("release", {"apply": True})
+        node.create_cgroup("db")
+        node.runtime.call("StartContainer", request("db"))
+        node.daemon.call("look", {})
+        node.daemon.call("pause", {"on": False})
+        assert pods_started_unpinned(node) == []
+
+
+@pytest.mark.parametrize(
+    ("container", "of_pod", "expected"),
+    [
+        pytest.param("0-7", "0-7", True, id="inherited"),
+        pytest.param("1-7", "1-7", True, id="inherited, with strict reservation"),
+        pytest.param("0,4-5", "0,2-7", True, id="inherited before the shared pool grew"),
+        pytest.param("2-3", "0,2-7", False, id="pinned"),
+        pytest.param("2-3", "2-3", False, id="inherited a pod-level allocation that is all its own"),
+        pytest.param("2", "0,2-7", False, id="grown"),
+        pytest.param("2-4", "0,2-7", False, id="shrunk"),
+    ],
+)
+def test_detects_unpinned_start_from_kernel_cpuset(container, of_pod, expected):
+    key = ContainerCgroup("db", "app", ID)
+    observed = {
+        each: Observed(effective=CPUSet.parse(text)) for each, text in ((key, container), (PodCgroup("db"), of_pod))
+    }
+    assert has_inherited_cpuset(key, CPUSet.parse("2-3"), observed, CPUSet.parse("0")) is expected
+
+
+# --- restarts ---
+
+
+def test_container_is_restarted_only_once_even_if_it_starts_unpinned_again(tmp_path):
+    stopped = []
+    for instance in (ID, OTHER_ID):
+        with gated(tmp_path, connect=False, outputs={"restart": stopped.append}) as node:
+            node.list_pod(DB, restartable=("app",))
+            connect(node, instance=instance)
+            assert pods_started_unpinned(node) == pods_started_unpinned(node) == ["db"]
+    assert stopped == [ContainerCgroup("db", "app", ID)]
+
+
+def test_restart_of_unpinned_container_waits_for_nri_connection(tmp_path):
+    stopped = []
+    with gated(tmp_path, connect=False, outputs={"restart": stopped.append}) as node:
+        node.kubelet.instances = {ID: ContainerCgroup("db", "app")}
+        node.create_cgroup("db")
+        node.list_pod(DB, restartable=("app",))
+        assert (pods_started_unpinned(node), stopped) == (["db"], [])
+        connect(node)
+        assert (pods_started_unpinned(node), len(stopped)) == (["db"], 1)
+
+
+@pytest.mark.parametrize("obstacle", ["restart policy", "terminating", "unsaved"])
+def test_unpinned_container_is_restarted_only_when_safe(tmp_path, obstacle):
+    stopped = []
+    with gated(tmp_path, connect=False, outputs={"restart": stopped.append}) as node:
+        listed = replace(DB, deletion_timestamp="2026-01-01T00:00:00Z") if obstacle == "terminating" else DB
+        node.list_pod(listed, restartable=() if obstacle == "restart policy" else ("app",))
+        if obstacle == "unsaved":
+            (tmp_path / "state/late_starts").mkdir()
+        connect(node)
+        assert (pods_started_unpinned(node), stopped) == (["db"], [])
+
+
+@pytest.mark.parametrize(
+    ("of_pod", "of_container", "expected"),
+    [
+        ("Always", None, ("side", "main")),
+        ("OnFailure", None, ("side",)),
+        ("Never", None, ("side",)),
+        ("Always", "Never", ("side",)),
+        ("Never", "Always", ("side", "main")),
+    ],
+)
+def test_identifies_containers_that_kubelet_always_restarts(of_pod, of_container, expected):
+    listed = servers.pod("db")
+    listed["spec"] |= {
+        "restartPolicy": of_pod,
+        "initContainers": [{"name": "init"}, {"name": "side", "restartPolicy": "Always"}],
+    }
+    listed["spec"]["containers"][0]["restartPolicy"] = of_container
+    assert decode_node_pod(listed).restartable == expected
+
+
+def test_late_starts_file_is_ignored_after_reboot(tmp_path):
+    late = LatePinnedContainers(
+        frozenset({ContainerCgroup("db", "app", ID)}), frozenset({ContainerCgroup("db", "app")})
+    )
+    file = LateStartsFile(tmp_path, FileOps(), "first")
+    file.save(late)
+    assert (file.load(), LateStartsFile(tmp_path, FileOps(), "second").load()) == (late, LatePinnedContainers())
+
+
+@pytest.mark.parametrize("content", ['{"schema": 1, "boo', "[]"])
+def test_damaged_late_starts_file_does_not_cause_second_container_restart(tmp_path, caplog, content):
+    stopped = []
+    for instance in (ID, OTHER_ID):
+        with gated(tmp_path, connect=False, outputs={"restart": stopped.append}) as node:
+            node.list_pod(DB, restartable=("app",))
+            connect(node, instance=instance)
+            assert pods_started_unpinned(node) == ["db"]
+        (tmp_path / "state/late_starts").write_text(content)
+    assert stopped == [ContainerCgroup("db", "app", ID)]
+    assert "earlier unpinned starts are unknown" in caplog.text

@@ -1,0 +1,240 @@
+"""Rate-limited eviction of unplaced pods, tested with a fake clock and with a running agent and API server."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agent.config.load import ConfigError, load
+from agent.daemon.enforce.unplaced_pods import EvictionScheduler
+from agent.daemon.preflight import config_errors
+from agent.kube.evictor import EvictionOutcome, EvictionResult
+from agent.model.pod import Pod
+from agent.policy.reconcile.events import PodEvent
+from agent.policy.reconcile.eviction import EvictionRule
+from agent.serve.series import Counters
+from tests.kube.servers import Answer, Asked, event, pod_list, served
+from tests.kube.servers import pod as listed
+from tests.policy.reconcile.test_eviction import node, pod
+from tests.serve.test_podresources_upstream import samples
+from tests.support.agents import Agent, running
+from tests.support.ports import reserve_port
+from tests.support.waiting import wait_until
+
+
+@dataclass
+class EvictionHarness:
+    """Drives evictions with a fake clock: pods are evicted after 100 s unplaced, at least 10 s apart."""
+
+    now: float = 0.0
+    evicted: list[str] = field(default_factory=list)
+    events: list[PodEvent] = field(default_factory=list)
+    pods: list[Pod] = field(default_factory=lambda: [pod("a"), pod("b", 5)])
+
+    def __post_init__(self) -> None:
+        self.evictions = EvictionScheduler(
+            EvictionRule(100.0, 10.0),
+            lambda each: self.evicted.append(each.name),
+            Counters(),
+            self.events.append,
+            lambda: self.now,
+        )
+
+    def update(self, now: float, *, ready: bool = True) -> list[str]:
+        """Run one update and return the pods whose eviction has started since the last one."""
+        self.now, self.evicted = now, []
+        self.evictions.update(*node(*self.pods), ready=ready)
+        return self.evicted
+
+    def answer(self, name: str, outcome: EvictionOutcome, retry_after: float | None = None) -> None:
+        self.evictions.submit_result(EvictionResult(pod(name), outcome, "said so", retry_after=retry_after))
+
+
+def test_pods_are_evicted_one_after_another() -> None:
+    bench = EvictionHarness()
+    assert [bench.update(now) for now in (0, 99, 100, 101, 150)] == [[], [], ["a"], [], []]  # "a" has not been answered
+    bench.answer("a", EvictionOutcome.EVICTED)
+    bench.pods = bench.pods[1:]
+    assert bench.update(151) == ["b"]
+    assert [each.message for each in bench.events] == ["unplaced on this node for 100 s: no room"]
+    bench.answer("b", EvictionOutcome.GONE)
+    assert bench.update(152) == []
+    assert [each.reason for each in bench.events] == ["EvictedUnplaced"]
+
+
+def test_evictions_are_separated_by_the_interval() -> None:
+    bench = EvictionHarness()
+    bench.update(0)
+    bench.update(100)
+    bench.answer("a", EvictionOutcome.EVICTED)
+    assert [bench.update(now) for now in (101, 109, 110)] == [[], [], ["b"]]
+
+
+def test_disruption_budget_does_not_delay_eviction_of_other_pods() -> None:
+    bench = EvictionHarness()
+    bench.update(0)
+    assert bench.update(100) == ["a"]
+    bench.answer("a", EvictionOutcome.REJECTED, retry_after=300.0)
+    assert bench.update(101) == []
+    assert bench.update(110) == ["b"]
+    bench.answer("b", EvictionOutcome.REJECTED)
+    assert [bench.update(now) for now in (111, 130, 131)] == [[], [], ["b"]]
+    bench.answer("b", EvictionOutcome.REJECTED)
+    assert [bench.update(now) for now in (132, 171, 172)] == [[], [], ["b"]]
+    bench.answer("b", EvictionOutcome.EVICTED)
+    bench.pods = bench.pods[:1]
+    assert [bench.update(now) for now in (300, 400, 401)] == [[], [], ["a"]]
+
+
+def test_server_error_delays_all_evictions() -> None:
+    bench = EvictionHarness()
+    bench.update(0)
+    assert bench.update(100) == ["a"]
+    bench.answer("a", EvictionOutcome.FAILED, retry_after=60.0)
+    assert [bench.update(now) for now in (101, 160, 161)] == [[], [], ["a"]]
+
+
+def test_eviction_timer_resets_while_agent_is_not_ready() -> None:
+    bench = EvictionHarness()
+    bench.update(0)
+    assert bench.update(100, ready=False) == []
+    assert [bench.update(now) for now in (101, 200, 201)] == [[], [], ["a"]]
+
+
+# --- a running agent ------------------------------------------------------------------------------------------------------
+
+
+def controller_owned_pod(name: str, kind: str = "ReplicaSet", cpu: str = "20") -> dict[str, Any]:
+    """Return a controller-owned pod; two pods of 20 CPUs do not fit on a machine with 32."""
+    owner = {"apiVersion": "apps/v1", "kind": kind, "name": "it", "uid": "o", "controller": True}
+    return listed(name, 1, cpu, metadata={"ownerReferences": [owner]} if kind else {})
+
+
+@dataclass
+class APIServer:
+    """A fake API server that lists its pods and deletes evicted ones, after first returning the errors in `refusals`."""
+
+    pods: dict[str, Any]
+    refusals: list[tuple[int, dict[str, str]]] = field(default_factory=list)
+    evictions: list[str] = field(default_factory=list)
+    events: list[tuple[str, str]] = field(default_factory=list)
+    deleted: list[Any] = field(default_factory=list)
+    over: threading.Event = field(default_factory=threading.Event)
+
+    def answer(self, asked: Asked, to: Answer) -> None:
+        if asked.path.endswith("/eviction"):
+            self._evict(asked, to)
+        elif asked.method == "POST":
+            self.events.append((asked.body["reason"], asked.body["involvedObject"]["name"]))
+            to.json(asked.body, 201)
+        elif asked.watch:
+            to.open()
+            told = 0
+            while not self.over.wait(0.02):
+                for each in self.deleted[told:]:
+                    to.send(event("DELETED", each))
+                    told += 1
+        else:
+            to.json(pod_list(*self.pods.values()))
+
+    def _evict(self, asked: Asked, to: Answer) -> None:
+        name = asked.body["metadata"]["name"]
+        self.evictions.append(name)
+        if self.refusals:
+            status, headers = self.refusals.pop(0)
+            to.json({"kind": "Status", "message": f"said {status}"}, status, **headers)
+            return
+        assert asked.body["deleteOptions"]["preconditions"]["uid"] == self.pods[name]["metadata"]["uid"]
+        gone = self.pods.pop(name)
+        gone["metadata"]["resourceVersion"] = str(100 + len(self.deleted))
+        to.json({"kind": "Status", "status": "Success"}, 201)
+        self.deleted.append(gone)
+
+
+@contextmanager
+def agent_with_api_server(tmp_path: Path, server: APIServer, **eviction: float) -> Iterator[tuple[Agent, int]]:
+    port = reserve_port()
+    with served(server.answer) as part:
+        config: dict[str, Any] = {
+            "sources": {"manifests": None, "apiserver": {"url": part.url}},
+            "enforcement": {"backend": "none", "periodSeconds": 0.1, "eviction": eviction},
+            "reports": {"kubernetes": {"nodeResourceTopology": False, "placementAnnotations": False}},
+            "node": {"root": str(Path(__file__).parents[3] / "fixtures" / "sysfs" / "two-socket-smt"), "name": "n1"},
+            "http": {"port": port},
+        }
+        try:
+            with running(tmp_path, **config) as agent:
+                yield agent, port
+        finally:
+            server.over.set()
+
+
+def unplaced_pod_names(agent: Agent) -> set[str]:
+    return {each["name"] for each in agent.status()["pods"] if each["unplaced"]}
+
+
+def test_evicts_unplaced_pod_but_not_exempt_pods(tmp_path: Path) -> None:
+    pods = {
+        name: controller_owned_pod(name, kind)
+        for name, kind in (("a-first", "Job"), ("web", "ReplicaSet"), ("bare", ""))
+    }
+    pods["daemon"] = controller_owned_pod("daemon", "DaemonSet")
+    server = APIServer(pods)
+    with agent_with_api_server(tmp_path, server, afterSeconds=0.5, intervalSeconds=0.2) as (agent, port):
+        agent.until(lambda status: len(status["pods"]) == 3 and server.evictions == ["web"])
+        wait_until(lambda: ("EvictedUnplaced", "web") in server.events)
+        agent.until(lambda status: {each["name"] for each in status["pods"]} == {"a-first", "bare", "daemon"})
+        assert unplaced_pod_names(agent) == {"bare", "daemon"}
+        assert {each.labels["outcome"]: each.value for each in samples(port, "pinfold_evictions_total")} == {
+            "evicted": 1.0,
+            "gone": 0.0,
+            "refused": 0.0,
+            "failed": 0.0,
+        }
+        assert server.evictions == ["web"]
+        agent.until_logged("unplaced on this node for")
+
+
+def test_rejected_or_failed_eviction_is_retried(tmp_path: Path) -> None:
+    server = APIServer(
+        {"first": controller_owned_pod("first"), "web": controller_owned_pod("web")},
+        [(429, {"Retry_After": "1"}), (500, {})],
+    )
+    with agent_with_api_server(tmp_path, server, afterSeconds=0.2, intervalSeconds=0.1) as (agent, port):
+        agent.until(lambda status: len(status["pods"]) == 1)
+        assert server.evictions == ["web", "web", "web"]
+        counts = {each.labels["outcome"]: each.value for each in samples(port, "pinfold_evictions_total")}
+        assert (counts["evicted"], counts["refused"], counts["failed"]) == (1.0, 1.0, 1.0)
+
+
+@pytest.mark.long
+def test_a_paused_agent_evicts_no_pod(tmp_path: Path) -> None:
+    server = APIServer({"first": controller_owned_pod("first"), "web": controller_owned_pod("web")})
+    with agent_with_api_server(tmp_path, server, afterSeconds=2.0, intervalSeconds=0.1) as (agent, _):
+        agent.until(lambda status: unplaced_pod_names(agent) == {"web"})
+        agent.control.call("pause", {"on": True})
+        for _ in range(60):  # looks, well beyond the time
+            agent.control.call("look", {})
+            threading.Event().wait(0.05)
+        assert server.evictions == []
+        agent.control.call("pause", {"on": False})
+        wait_until(lambda: server.evictions == ["web"])
+
+
+def test_eviction_config_requires_api_server_source() -> None:
+    with pytest.raises(ConfigError, match=r"only kubelet-managed pods can be evicted: configure sources\.apiserver"):
+        load(None, {"enforcement.eviction": {}})
+
+
+def test_agent_with_eviction_enabled_does_not_start_without_api_server() -> None:
+    flags = {"enforcement.eviction": {}, "enforcement.backend": "none", "sources.kubelet.url": "http://127.0.0.1:1"}
+    config = load(None, flags).config
+    assert [str(fault) for fault in config_errors(config) if "sources.apiserver" in str(fault)] == [
+        "sources.apiserver: neither url nor KUBERNETES_SERVICE_HOST is set"
+    ]

@@ -15,8 +15,8 @@ import click
 from agent.commands.environment import SOCKET_VARIABLE, find_ignored_variables
 from agent.commands.group import CommandGroup
 from agent.commands.output import format_hint, print_line, print_lines
+from agent.display.terminal_text import labelled
 from agent.errors import AgentError
-from agent.formats.terminal_text import labelled
 
 # Heading of --help -> command name -> (module[:attribute], summary). The summaries are kept here so that --help imports
 # no command.

@@ -15,8 +15,8 @@ import threading
 from datetime import UTC, datetime
 from typing import TextIO
 
-from agent.formats.safe_text import visible
-from agent.formats.table import Tone, toned
+from agent.display.table import Tone, toned
+from agent.model.safe_text import visible
 
 ERROR_PREFIX = "<3>"  # sd-daemon(3): the priority of a line, for the journal
 _DROPPED = "log lines dropped: their reader had stopped"

@@ -41,7 +41,7 @@ DEVICE_PLUGIN = (
     "agent/daemon/publish/tokens.py",
     "agent/device_plugin/",
     "agent/kube/token_withdrawal.py",
-    "agent/policy/reconcile/cpu_tokens.py",
+    "agent/policy/reconcile/tokens/cpu_tokens.py",
     "charts/pinfold/templates/device-plugin",
     "tests/e2e/device_outages.py",
     "tests/e2e/test_devices.py",
@@ -64,7 +64,7 @@ CHECKS = {
             "agent/daemon/enforce/host_isolation.py",
             "agent/node/host/",
             "agent/node/state/host_record.py",
-            "agent/policy/confinement.py",
+            "agent/policy/host_units/confinement.py",
             "agent/policy/host_isolation.py",
             "tests/node_vm/inside_isolation.py",
             "tests/node_vm/test_isolation.py",
@@ -75,7 +75,7 @@ CHECKS = {
         (
             "agent/commands/handover",
             "agent/daemon/enforce/inheritance.py",
-            "agent/formats/kubelet_files/",
+            "agent/formats/stored/kubelet_files/",
             "agent/migration/unpin.py",
             "agent/node/cgroups/runtime.py",
             "agent/node/state/kubelet_files.py",
@@ -91,7 +91,7 @@ CHECKS = {
     "chart-rollback": Check(
         "2",
         (
-            "agent/formats/state.py",
+            "agent/formats/stored/state.py",
             "charts/pinfold/templates/daemonset.yaml",
             "charts/pinfold/values.yaml",
             "docs/guides/upgrade.md",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
@@ -15,8 +16,9 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 AGENT = ROOT / "agent"
 
-PURE = ("model", "policy", "formats", "queues", "replay", "fleet")
+PURE = ("model", "policy", "formats", "display", "queues", "replay", "fleet")
 EDGES = ("node", "kube", "serve")
+MAX_MODULES = 25  # in one directory, including __init__.py
 
 # What each package or module at the root of agent/ may import, besides `errors`. It must be listed above.
 MAY_IMPORT = {
@@ -30,27 +32,29 @@ MAY_IMPORT = {
     "client": "model proto",
     "policy": "model",
     "formats": "proto model policy",
-    "queues": "model policy formats",
-    "replay": "model policy formats queues",
-    "fleet": "model policy formats queues replay",
+    "display": "model policy formats",
+    "queues": "model policy formats display",
+    "replay": "model policy formats display queues",
+    "fleet": "model policy formats display queues replay",
     "file_sizes": "formats",
     "file_types": "",
-    "log": "formats",
+    "log": "model display",
     "config": "model formats file_sizes file_types",
-    "node": "proto process model policy formats queues file_sizes file_types config",
+    "node": "proto process model policy formats display queues file_sizes file_types config",
     "kube": "proto process model policy formats queues file_sizes file_types",
-    "serve": "proto process model policy formats queues",
+    "serve": "proto process model policy formats display queues",
     "device_plugin": "proto process model policy log node serve",
     "setup": "process model policy formats log config node kube serve device_plugin",
-    "accountant": "proto process model formats queues file_sizes file_types log config kube serve",
+    "accountant": "proto process model formats display queues file_sizes file_types log config kube serve",
     "extender": "process formats fleet log kube serve",
-    "daemon": "process model policy formats replay fleet file_types log config node kube serve setup accountant device_plugin",
+    "daemon": """process model policy formats display replay fleet file_types log config node kube serve setup accountant
+        device_plugin""",
     "migration": "process model policy formats file_types log config node kube serve setup daemon",
     "installation": "model policy file_types config node setup device_plugin daemon migration",
     "commands": """version manual proto process model client policy formats queues replay file_sizes log config node kube
-        file_types serve setup accountant extender device_plugin daemon migration installation""",
-    "cli": "version formats log commands",
-    "kubectl": "version model policy formats fleet commands cli",
+        display file_types serve setup accountant extender device_plugin daemon migration installation""",
+    "cli": "version display log commands",
+    "kubectl": "version model policy formats display fleet commands cli",
     "moved": "model policy formats queues replay",
     "__init__": "moved",
     "__main__": "process cli",
@@ -59,9 +63,9 @@ MAY_IMPORT = {
 # The layers inside a package, lowest first. A subpackage or module may import only those of lower layers.
 LAYERS = {
     "policy": [
-        "confinement discovery feature_gates go_text migration pod_sources refusal shell_words startup_taint",
-        "cpumanager own_affinity pods shell_flow topologymanager",
-        "memorymanager node_fit start_commands",
+        "discovery feature_gates go_text migration pod_sources refusal startup_taint",
+        "cpumanager pods topologymanager",
+        "host_units memorymanager node_fit",
         "managers",
         "avoidance eligibility grants",
         "preferences",
@@ -73,8 +77,9 @@ LAYERS = {
         "repair",
         "cgroups",
         "host_isolation podresources reconcile runtime_status",
-        "interference_causes occupancy",
+        "dry_run interference_causes occupancy",
     ],
+    "formats": ["parsing", "served workloads", "queues results", "protocols stored"],
     "daemon": [
         "problems",
         "decide",
@@ -151,6 +156,12 @@ def test_package_imports_only_what_its_rule_allows(package: str) -> None:
 def test_rules_allow_only_lower_packages() -> None:
     for index, (package, allowed) in enumerate(MAY_IMPORT.items()):
         assert set(allowed.split()) <= set(list(MAY_IMPORT)[:index]), package
+
+
+def test_directories_are_small_enough_to_read() -> None:
+    sizes = Counter(str(path.parent.relative_to(AGENT)) for path in AGENT.rglob("*.py"))
+    del sizes["commands"]  # one module for each command
+    assert {directory: size for directory, size in sizes.items() if size > MAX_MODULES} == {}
 
 
 def test_io_packages_do_not_import_each_other() -> None:

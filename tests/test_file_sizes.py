@@ -13,7 +13,8 @@ from agent.accountant import object_files
 from agent.commands import pods as pod_files
 from agent.config import yaml_file
 from agent.errors import AgentError
-from agent.formats import documents, state
+from agent.formats.parsing import documents
+from agent.formats.stored import state
 from agent.kube.sources.manifests import ManifestDirectory
 from agent.node.state.store import StateStore
 from tests.support.agents import pod_text

@@ -24,12 +24,12 @@ from agent.accountant.queries import (
     UnknownNameError,
 )
 from agent.accountant.service import AccountantService
+from agent.display.terminal_text import MIN_WIDTH
 from agent.errors import AgentError, BadInputError
-from agent.formats.fields import Field, FieldError
-from agent.formats.occupancy import encode_queue_answers
-from agent.formats.safe_text import visible
-from agent.formats.terminal_text import MIN_WIDTH
+from agent.formats.parsing.fields import Field, FieldError
+from agent.formats.served.occupancy import encode_queue_answers
 from agent.model.eviction import Eviction
+from agent.model.safe_text import visible
 from agent.model.spelling import find_similar
 from agent.queues.accounting.node_report import MAX_BYTES as MAX_REPORT_BYTES
 from agent.queues.accounting.node_report import NodeReport, ReportError, decode_report

@@ -12,7 +12,7 @@ from agent.accountant.api import error_response
 from agent.accountant.forwarding import LEDGER_PATH, REVIEW_PATH
 from agent.config.schema import QueuesAuthSection
 from agent.errors import AgentError
-from agent.formats.access_review import User
+from agent.formats.protocols.access_review import User
 from agent.kube.access_reviews import AccessReviewClient
 from agent.queues.accounting.permissions import ACTIONS, NODE_PREFIX, Permission, has_permission, node_name_of_user
 from agent.serve.routes import Request, Response

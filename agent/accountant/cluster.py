@@ -7,7 +7,7 @@ from http import HTTPStatus
 from pathlib import Path
 
 from agent.accountant.kind_watch import KINDS, LIST_BOUNDS, WatchedKind
-from agent.formats.queue_objects import QueueObjects, decode_objects, joined
+from agent.formats.queues.queue_objects import QueueObjects, decode_objects, joined
 from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.kubeconfig import read_kubeconfig

@@ -13,9 +13,9 @@ from http import HTTPStatus
 from math import inf
 
 from agent.errors import AgentError
-from agent.formats.invalid_objects import InvalidObject
-from agent.formats.kai_settings import KAI_API, NODE_POOL_LABEL, TOPOLOGY_API
-from agent.formats.queue_objects import (
+from agent.formats.queues.invalid_objects import InvalidObject
+from agent.formats.queues.kai_settings import KAI_API, NODE_POOL_LABEL, TOPOLOGY_API
+from agent.formats.queues.queue_objects import (
     POD_GROUP_API,
     PRIORITY_CLASS_API,
     QUEUE_API,
@@ -24,7 +24,7 @@ from agent.formats.queue_objects import (
     joined,
     with_usable_parts,
 )
-from agent.formats.queue_warnings import BoundsEffect
+from agent.formats.queues.queue_warnings import BoundsEffect
 from agent.kube.access import AccessError, ConnectionSettings
 from agent.kube.client import StatusError
 from agent.kube.list_watch import ListLimits

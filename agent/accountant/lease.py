@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from math import inf
 
 from agent.errors import AgentError
-from agent.formats.lease import API, MAX_BYTES, LeaseRecord, decode_lease, encode_lease
+from agent.formats.protocols.lease import API, MAX_BYTES, LeaseRecord, decode_lease, encode_lease
 from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient, StatusError
 from agent.log import log_event

@@ -14,7 +14,7 @@ from typing import BinaryIO, TypeVar
 from agent.errors import BadInputError
 from agent.file_sizes import FileTooLargeError, check_file_size
 from agent.file_types import is_dir
-from agent.formats.documents import (
+from agent.formats.parsing.documents import (
     DocumentError,
     InvisibleCharacterError,
     check_json_keys,
@@ -24,7 +24,7 @@ from agent.formats.documents import (
     read_yaml_objects,
     split_documents,
 )
-from agent.formats.kubectl_yaml import is_kubectl_list, read_kubectl_list
+from agent.formats.parsing.kubectl_yaml import is_kubectl_list, read_kubectl_list
 
 SUFFIXES = (".yaml", ".yml", ".json")
 MAX_FILE_BYTES = 2 << 30  # the pods of the largest clusters, 150,000, are 1.2 GB as JSON

@@ -12,15 +12,15 @@ from pathlib import Path
 from agent.accountant.object_files import SUFFIXES, ObjectFiles
 from agent.config.schema import QueuesSection
 from agent.errors import AgentError
-from agent.formats.queue_objects import (
+from agent.formats.queues.queue_objects import (
     QueueObjects,
     add_file_name_to_errors,
     decode_objects,
     joined,
     with_usable_parts,
 )
-from agent.formats.queue_warnings import ObjectWarning
-from agent.formats.safe_text import visible
+from agent.formats.queues.queue_warnings import ObjectWarning
+from agent.model.safe_text import visible
 from agent.queues.accounting.mistakes import Mistakes, describe_wrong_queue, find_mistakes
 from agent.queues.rules.options import Profile
 from agent.queues.rules.tree import build

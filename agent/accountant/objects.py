@@ -14,8 +14,8 @@ from agent.accountant.object_files import ObjectFiles
 from agent.accountant.object_input import find_unused_input, read_object_files
 from agent.accountant.service import AccountantService
 from agent.errors import AgentError, BadInputError
-from agent.formats.queue_objects import QueueObjects, joined
-from agent.formats.queue_warnings import ObjectWarning
+from agent.formats.queues.queue_objects import QueueObjects, joined
+from agent.formats.queues.queue_warnings import ObjectWarning
 from agent.kube.access import ConnectionSettings
 from agent.log import log_event
 from agent.model.queue import QUEUE_LABEL

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from agent.accountant.lease import seconds_since_boot
 from agent.accountant.store import SLOW_SECONDS, AccountantStore, JournalStatus, LedgerJournal, StoreError
 from agent.errors import AgentError
-from agent.formats.queue_objects import QueueObjects
+from agent.formats.queues.queue_objects import QueueObjects
 from agent.log import log_event
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities

@@ -20,7 +20,7 @@ from agent.accountant.metrics import LEDGER_WRITE, NOT_A_RESIZE, REVIEW_SECONDS,
 from agent.accountant.queries import StandbyError
 from agent.accountant.service import AccountantService, ReviewResult
 from agent.accountant.store import SLOW_SECONDS, StoreError
-from agent.formats.admission_review import (
+from agent.formats.protocols.admission_review import (
     MAX_BYTES,
     AdmissionAnswer,
     AdmissionRequest,

@@ -22,13 +22,14 @@ from agent.daemon.decide.rules import build_local_rules
 from agent.daemon.observe.confined_units import avoid_local_units
 from agent.errors import BadInputError
 from agent.file_types import exists, is_file
-from agent.formats.kubelet_files.checksum import CheckpointError
-from agent.formats.kubelet_files.handover import (
+from agent.formats.results.status import encode_steps, render_steps
+from agent.formats.stored.kubelet_files.checksum import CheckpointError
+from agent.formats.stored.kubelet_files.handover import (
     CPU_FILE,
     MEMORY_FILE,
     read_files,
 )
-from agent.formats.kubelet_files.show import (
+from agent.formats.stored.kubelet_files.show import (
     FILE_NAMES,
     MANAGERS,
     CheckpointView,
@@ -37,8 +38,7 @@ from agent.formats.kubelet_files.show import (
     verdict_line,
     view,
 )
-from agent.formats.state import NewerStateError
-from agent.formats.status import encode_steps, render_steps
+from agent.formats.stored.state import NewerStateError
 from agent.node.state.direct_access import read_state, read_state_file
 from agent.node.state.store import NAME, StateStore
 from agent.policy.repair.apply import plan_repair, with_all_steps

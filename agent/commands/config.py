@@ -21,8 +21,8 @@ from agent.config.load import LoadedConfig, load
 from agent.config.schema import Section
 from agent.config.yaml_file import ConfigError
 from agent.daemon.preflight import check_nri_support, check_queue_input, config_errors, config_warnings
+from agent.display.terminal_text import unwrapped
 from agent.errors import AgentError
-from agent.formats.terminal_text import unwrapped
 from agent.model.byte_sizes import format_bytes
 from agent.model.machine import CPUTopology
 from agent.model.pod import MEMORY, is_hugepages

@@ -25,10 +25,10 @@ from agent.commands.demo_agent import WAIT_SECONDS, DemoAgent, DemoError, run_de
 from agent.commands.output import print_lines, terminal_width
 from agent.commands.run_directory import find_writable_cgroup_hierarchy, unpack_sample_machine
 from agent.commands.status import format_pod_table
+from agent.display.occupancy_text import format_pod_sizes
+from agent.display.table import WIDE_NOTE
+from agent.display.terminal_text import labelled, wrap_line
 from agent.errors import AgentError
-from agent.formats.occupancy_text import format_pod_sizes
-from agent.formats.table import WIDE_NOTE
-from agent.formats.terminal_text import labelled, wrap_line
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count, format_cpus
 from agent.node.machine.topology import read_topology

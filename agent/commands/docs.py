@@ -10,8 +10,8 @@ from pathlib import Path
 import click
 
 from agent.commands.output import print_document, print_line, print_lines
+from agent.display.terminal_text import labelled, unwrapped
 from agent.errors import AgentError, BadInputError
-from agent.formats.terminal_text import labelled, unwrapped
 from agent.manual import DATA_FORMATS, MERGED_PAGES, find_pages, section_of
 
 _PACKAGE = Path(__file__).resolve().parents[1]

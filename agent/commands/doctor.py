@@ -22,11 +22,11 @@ from agent.daemon.enforce.backends import parse_parent_cgroup_path, probe_system
 from agent.daemon.enforce.sandboxes import list_sandboxed_containers
 from agent.daemon.observe.confined_units import read_confined_units
 from agent.daemon.preflight import check_nri_support, check_queue_input, is_start_gate_enabled
+from agent.display.table import Tone, toned
+from agent.display.terminal_text import labelled
 from agent.errors import AgentError
-from agent.formats.node_resource_topology import SparseNUMAIdsError, check_numa_layout
-from agent.formats.status import select_problems
-from agent.formats.table import Tone, toned
-from agent.formats.terminal_text import labelled
+from agent.formats.results.status import select_problems
+from agent.formats.served.node_resource_topology import SparseNUMAIdsError, check_numa_layout
 from agent.kube.client import StatusError
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count

@@ -14,7 +14,7 @@ from pathlib import Path
 from agent import __version__
 from agent.config.schema import Config
 from agent.errors import AgentError
-from agent.formats.queue_objects import parse_rfc3339_time
+from agent.formats.queues.queue_objects import parse_rfc3339_time
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.token_policy import read_admission_policy, read_namespace_labels
@@ -22,7 +22,8 @@ from agent.model.plurals import format_count
 from agent.model.pod import Pod
 from agent.model.podresources import CPU_TOKENS
 from agent.node.doctor import CheckResult, Severity
-from agent.policy.reconcile.token_requests import (
+from agent.policy.reconcile.queueing.victims import join_names
+from agent.policy.reconcile.tokens.token_requests import (
     NAMESPACE_LABEL,
     POLICY_NAME,
     AdmissionPolicy,
@@ -31,7 +32,6 @@ from agent.policy.reconcile.token_requests import (
     classify_token_requests,
     predates_policy,
 )
-from agent.policy.reconcile.victims import join_names
 from agent.process.own_pod import hint_for_deployment, own_pod_name
 from agent.replay.snapshot import decode_snapshot
 from agent.serve.control_client import ControlClient

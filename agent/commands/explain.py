@@ -18,17 +18,17 @@ from agent.commands.output import add_output_option, join_paragraphs, print_line
 from agent.commands.pods import MAX_FILE_BYTES, add_filename_option, is_file_argument, read_manifest_files
 from agent.config.load import load
 from agent.config.schema import Config
+from agent.display.table import Tone, toned
 from agent.errors import AgentError, BadInputError
-from agent.formats.manifests import ManifestError
-from agent.formats.pod_names import full_names
-from agent.formats.pod_templates import (
+from agent.formats.workloads.manifests import ManifestError
+from agent.formats.workloads.pod_names import full_names
+from agent.formats.workloads.pod_templates import (
     DecodedTemplateFile,
     NoPodError,
     PodTemplate,
     decode_templates,
     describe_skipped_objects,
 )
-from agent.formats.table import Tone, toned
 from agent.model.plurals import format_count, replace_cores_with_cpus
 from agent.model.pod import Pod
 from agent.model.queue import QUEUE_LABEL

@@ -13,8 +13,8 @@ from dataclasses import asdict
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+from agent.display.interference import render_finding
 from agent.errors import AgentError, BadInputError
-from agent.formats.interference import render_finding
 from agent.model.cpuset import CPUSet, union
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.usage import read_cpu_counters, read_memory_by_node

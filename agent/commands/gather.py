@@ -26,13 +26,13 @@ from agent.commands.options import add_config_options, add_socket_option, parse_
 from agent.commands.output import print_line
 from agent.config.load import load
 from agent.config.schema import Config
+from agent.display.terminal_text import unwrapped
 from agent.errors import AgentError
 from agent.file_types import exists
-from agent.formats.redaction import Redaction
-from agent.formats.state import MAX_BYTES as MAX_STATE_BYTES
-from agent.formats.state import decode, encode
-from agent.formats.terminal_text import unwrapped
-from agent.formats.topology_json import render_json
+from agent.formats.results.topology_json import render_json
+from agent.formats.stored.redaction import Redaction
+from agent.formats.stored.state import MAX_BYTES as MAX_STATE_BYTES
+from agent.formats.stored.state import decode, encode
 from agent.node.machine.capture import capture_topology_files
 from agent.node.machine.devices import capture_device_files
 from agent.node.machine.topology import read_topology

@@ -20,18 +20,18 @@ from agent.config.load import DEFAULT_PATH, load
 from agent.config.schema import Config
 from agent.config.yaml_file import read_yaml
 from agent.daemon.decide.rules import build_local_rules
+from agent.display.terminal_text import unwrapped
 from agent.errors import BadInputError
 from agent.file_types import exists
-from agent.formats.kubelet_files.cpu_manager import ContainerKey
-from agent.formats.kubelet_files.handover import (
+from agent.formats.results.status import encode_steps, render_steps
+from agent.formats.stored.kubelet_files.cpu_manager import ContainerKey
+from agent.formats.stored.kubelet_files.handover import (
     CPU_FILE,
     read_files,
     record_pods,
     switched_off,
 )
-from agent.formats.node_pods import decode_node_pod
-from agent.formats.status import encode_steps, render_steps
-from agent.formats.terminal_text import unwrapped
+from agent.formats.workloads.node_pods import decode_node_pod
 from agent.migration.importing import (
     BACKUP_DIRECTORY,
     MANAGER_FILES,

@@ -14,13 +14,13 @@ from agent.commands.undo import explain_failure, undo_on_failure
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.load import load
 from agent.config.schema import Config
+from agent.display.terminal_text import unwrapped
 from agent.errors import BadInputError
-from agent.formats.kubelet_files.handover import (
+from agent.formats.stored.kubelet_files.handover import (
     add_isolated_cpus_to_shared_pool,
     export,
     forms_for,
 )
-from agent.formats.terminal_text import unwrapped
 from agent.migration.exporting import (
     drop_full_pcpus_only_if_unsafe,
     reset_cgroups_for_kubelet,

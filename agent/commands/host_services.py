@@ -16,17 +16,17 @@ from agent.config.load import ConfigError, load
 from agent.config.schema import Config
 from agent.daemon.enforce.backends import parse_parent_cgroup_path
 from agent.daemon.observe.confined_units import read_confined_units
+from agent.display.terminal_text import unwrapped
 from agent.errors import BadInputError
-from agent.formats.terminal_text import unwrapped
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count, format_cpus
 from agent.node import host_services as drop_in_files
 from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.host_services import HOST_UNITS, MARK, FileAction, FileChange, drop_ins, every_path, host_unit_of
 from agent.node.machine.topology import read_topology
-from agent.policy.confinement import PROCESS, is_system_service
 from agent.policy.discovery import policy_machine
 from agent.policy.host_isolation import workload_cgroups
+from agent.policy.host_units.confinement import PROCESS, is_system_service
 from agent.policy.managers import start
 from agent.process.own_pod import hint_for_deployment, own_pod_name
 from agent.serve.control_client import ControlClient

@@ -19,8 +19,8 @@ from agent.commands.agent_discovery import find_node_socket
 from agent.commands.options import add_namespace_option
 from agent.commands.output import add_output_option, print_document, print_line, print_result, terminal_width
 from agent.commands.pods import add_filename_option, read_pod_names, resolve_pod_name, warn_of_unused_name
+from agent.display.occupancy_text import format_occupancy, format_report_pods
 from agent.errors import AgentError
-from agent.formats.occupancy_text import format_occupancy, format_report_pods
 from agent.process.own_pod import SEE_AGENT_LOG, hint_for_deployment
 
 

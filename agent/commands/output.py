@@ -1,7 +1,7 @@
 """The output of the commands: the formats of `-o`, and the only functions that print.
 
 Every line is escaped here, so a name cannot send escape sequences or forge a line. On a terminal, it is also wrapped at
-words. `agent.formats.terminal_text` has the types for lines with colours, and for lines that must stay whole.
+words. `agent.display.terminal_text` has the types for lines with colours, and for lines that must stay whole.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import click
 
-from agent.formats.terminal_text import MIN_WIDTH, labelled, unwrapped, wrap_line
+from agent.display.terminal_text import MIN_WIDTH, labelled, unwrapped, wrap_line
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _DEFAULT_WIDTH = 80  # for a terminal that reports no size, such as a serial console

@@ -18,11 +18,11 @@ from agent.commands.agent_discovery import find_config
 from agent.commands.options import add_socket_option
 from agent.commands.output import print_line
 from agent.commands.pin_evictions import describe_eviction, describe_return, give_back_without_agent
+from agent.display.table import describe_granted
 from agent.errors import AgentError, BadInputError
 from agent.file_types import exists
-from agent.formats.manifests import decode_manifests
-from agent.formats.status import select_problems
-from agent.formats.table import describe_granted
+from agent.formats.results.status import select_problems
+from agent.formats.workloads.manifests import decode_manifests
 from agent.model.cpuset import MAX_CPUS, CPUSet
 from agent.model.plurals import format_count, format_cpus
 from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Pod, QOSClass

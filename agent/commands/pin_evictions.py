@@ -13,8 +13,8 @@ from agent.model.pod import Pod
 from agent.node.cgroups.evicted_units import read_unit_graph
 from agent.node.cgroups.systemd import SystemdBus, SystemdError
 from agent.node.evicted_services import EvictedServices, format_start_command
+from agent.policy.host_units.unit_graph import AGENT_UNIT, Workload, plan_stop
 from agent.policy.pods.host_workloads import loadable_unit, may_be_evicted, systemd_service_for_pod
-from agent.policy.reconcile.unit_graph import AGENT_UNIT, Workload, plan_stop
 
 Status = Mapping[str, Any]
 

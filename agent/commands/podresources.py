@@ -14,8 +14,8 @@ from agent.commands.agent_discovery import find_podresources_socket
 from agent.commands.group import CommandGroup
 from agent.commands.options import add_namespace_option, require_finite
 from agent.commands.output import add_output_option, print_result, terminal_width
-from agent.formats.pod_names import full_names
-from agent.formats.table import TableLayout, table_lines
+from agent.display.table import TableLayout, table_lines
+from agent.formats.workloads.pod_names import full_names
 from agent.model.byte_sizes import format_bytes
 from agent.proto import podresources_v1_pb2 as v1
 from agent.serve.podresources_client import (

@@ -12,7 +12,7 @@ import click
 from agent.commands.output import print_line
 from agent.errors import BadInputError
 from agent.file_sizes import FileTooLargeError, check_file_size
-from agent.formats.pod_names import KINDS, full_names, similar_pod
+from agent.formats.workloads.pod_names import KINDS, full_names, similar_pod
 
 MAX_FILE_BYTES = 16 << 20  # enough for the output of `kubectl get pods -o json` for a large node
 SUFFIXES = (".yaml", ".yml", ".json")
@@ -98,8 +98,8 @@ def read_manifest_files(paths: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
 def read_pod_names(paths: Iterable[Path]) -> Iterator[str]:
     """Yield NAMESPACE/NAME for each pod in these manifests. Raises BadInputError."""
     for name, data in read_manifest_files(paths):
-        from agent.formats.manifests import decode_manifests
-        from agent.formats.pod_templates import NoPodError
+        from agent.formats.workloads.manifests import decode_manifests
+        from agent.formats.workloads.pod_templates import NoPodError
 
         found = decode_manifests(data, name, max_bytes=MAX_FILE_BYTES)
         if found.problems:

@@ -30,10 +30,10 @@ from agent.commands.output import (
     print_result,
     terminal_width,
 )
+from agent.display.terminal_text import unwrapped
 from agent.errors import BadInputError
-from agent.formats.fields import FieldError
-from agent.formats.pods import encode_pod
-from agent.formats.queue_objects import (
+from agent.formats.parsing.fields import FieldError
+from agent.formats.queues.queue_objects import (
     QueueObjectError,
     QueueObjects,
     decode_objects,
@@ -41,8 +41,8 @@ from agent.formats.queue_objects import (
     record_file_name,
     with_usable_parts,
 )
-from agent.formats.queue_usage import USAGE_HINT, decode_usage
-from agent.formats.terminal_text import unwrapped
+from agent.formats.queues.queue_usage import USAGE_HINT, decode_usage
+from agent.formats.workloads.pods import encode_pod
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
 from agent.queues.accounting.known_objects import KnownObjects, compare

@@ -34,9 +34,9 @@ from agent.config.load import load
 from agent.config.schema import HTTPSection
 from agent.config.yaml_file import ConfigError, read_yaml
 from agent.daemon.run import run
+from agent.display.terminal_text import unwrapped
 from agent.errors import AgentError, BadInputError
 from agent.file_types import exists, is_dir
-from agent.formats.terminal_text import unwrapped
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.machine.capture import open_sample_machine

@@ -12,16 +12,14 @@ import click
 from agent.commands.options import add_namespace_option, add_socket_option
 from agent.commands.output import add_output_option, print_line, print_result, terminal_width
 from agent.commands.pods import add_filename_option, read_pod_names, resolve_pod_name, warn_of_unused_name
-from agent.formats.evictions import describe_pending_starts
-from agent.formats.interference import (
+from agent.display.interference import (
     MEASURES,
     attach_measurements_to_pods,
     format_percent,
     has_interference,
     summarize_measurement,
 )
-from agent.formats.resource_claims import describe_claimed_devices
-from agent.formats.table import (
+from agent.display.table import (
     POD_MARKS,
     Cell,
     TableLayout,
@@ -32,6 +30,8 @@ from agent.formats.table import (
     table_lines,
     toned,
 )
+from agent.formats.stored.evictions import describe_pending_starts
+from agent.formats.workloads.resource_claims import describe_claimed_devices
 from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet, union
 from agent.model.isolation import Isolation

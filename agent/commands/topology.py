@@ -10,9 +10,9 @@ import click
 from agent.commands.agent_discovery import find_config
 from agent.commands.options import add_sample_option
 from agent.commands.output import print_document, print_line, print_lines, serialize_json_or_yaml, terminal_width
-from agent.formats.topology_json import render_json
-from agent.formats.topology_svg import render_svg
-from agent.formats.topology_text import render_lines
+from agent.display.topology_svg import render_svg
+from agent.display.topology_text import render_lines
+from agent.formats.results.topology_json import render_json
 from agent.node.machine.capture import open_sample_machine, open_sysroot
 from agent.node.machine.devices import list_devices
 from agent.node.machine.topology import read_topology

@@ -8,8 +8,8 @@ from typing import Any
 
 from agent.errors import BadInputError
 from agent.file_sizes import FileTooLargeError, check_file_size
-from agent.formats.documents import DocumentError, Lines, read_document
-from agent.formats.safe_text import visible
+from agent.formats.parsing.documents import DocumentError, Lines, read_document
+from agent.model.safe_text import visible
 
 MAX_BYTES = 1024 * 1024
 MAX_VALUES = 10_000  # a complete KubeletConfiguration has a few hundred values

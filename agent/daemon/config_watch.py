@@ -21,9 +21,9 @@ from agent.config.schema import Config
 from agent.daemon.decide.rules import ConfiguredRules, is_reloadable
 from agent.daemon.preflight import setting_warnings
 from agent.errors import AgentError
-from agent.formats.safe_text import visible
 from agent.log import log_event
 from agent.model.problems import Problem, ProblemKind
+from agent.model.safe_text import visible
 from agent.process.bounded_calls import BoundedCalls
 from agent.process.own_pod import hint_for_deployment
 from agent.setup.ignored import find_ignored_settings

@@ -21,9 +21,9 @@ from agent.daemon.observe.host_workloads import (
     require_workload_slices,
 )
 from agent.errors import AgentError, BadInputError
-from agent.formats.manifests import decode_manifests
-from agent.formats.pod_names import full_names, similar_pod
-from agent.formats.status import encode_steps
+from agent.formats.results.status import encode_steps
+from agent.formats.workloads.manifests import decode_manifests
+from agent.formats.workloads.pod_names import full_names, similar_pod
 from agent.log import log_event
 from agent.model.cpuset import CPUSet
 from agent.model.eviction import Eviction
@@ -37,10 +37,10 @@ from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.intents import has_slice
 from agent.policy.cgroups.names import ContainerCgroup, QOSCgroup
 from agent.policy.cgroups.pins import RECLAIM_IN_PROGRESS, Pin
+from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.observation import Refused
 from agent.policy.reconcile.queue_gate import AWAITING_QUEUE
-from agent.policy.reconcile.waiting import WaitingPods
 from agent.serve.control import ControlRequestError
 from agent.serve.control_client import FINISHED, PREPARE, ExecFinished, ExecGrant, ExecRequest, PinRejectedError
 from agent.serve.health import HealthChecks

@@ -40,7 +40,7 @@ from agent.daemon.publish.publisher import KubeletCheckpointWriter, Publisher
 from agent.daemon.queries import QUERIES, ControlQueries
 from agent.daemon.queue_access import QueueAccess
 from agent.errors import AgentError
-from agent.formats.podresources import Answers
+from agent.formats.served.podresources import Answers
 from agent.kube.sources.manifests import ManifestListing
 from agent.model.eviction import Eviction, StopEffect
 from agent.node.cgroups.errors import CgroupError
@@ -51,12 +51,12 @@ from agent.node.state.mode import Mode
 from agent.node.state.store import NAME, NewerStateFileError, StateWriteError, detect_storage_problem, needs_saving
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.managers import isolcpus_warning
 from agent.policy.occupancy import find_pending_pods
 from agent.policy.pods.host_workloads import CONTAINER
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.observation import Decision, Observation
-from agent.policy.reconcile.waiting import WaitingPods
 from agent.process.bounded_calls import BoundedCalls
 from agent.process.own_weight import raise_own_cpu_weight
 from agent.serve.control import PATIENT_CALLER, Caller

@@ -24,7 +24,7 @@ from agent.node.host.settings import check_service_isolation_support
 from agent.node.state.store import check_directory
 from agent.policy.cpumanager.options import ALIGN_BY_SOCKET
 from agent.policy.feature_gates import known_gates, similar_gates_pattern
-from agent.policy.reconcile.queue_review import find_unknown_preemptibility
+from agent.policy.reconcile.queueing.queue_review import find_unknown_preemptibility
 from agent.serve.loop import ServingLoop
 from agent.serve.sockets import SocketFile
 from agent.setup.ineffective import find_ineffective_settings
@@ -33,7 +33,7 @@ from agent.setup.sources import build_pod_sources as pod_sources
 from agent.setup.sources import resolve_accountant_connection, resolve_apiserver_connection
 
 if TYPE_CHECKING:
-    from agent.formats.nri import NRIError
+    from agent.formats.protocols.nri import NRIError
     from agent.kube.sources.pods_api import EventLoop
     from agent.kube.sources.source import PodSourceRunner
 

@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from typing import Protocol
 
 from agent.errors import AgentError
-from agent.formats.safe_text import visible
 from agent.log import log_event
 from agent.model.plurals import format_count
+from agent.model.safe_text import visible
 from agent.model.state import State
 from agent.node.service_manager import ServiceManager
 from agent.node.state.store import StateWriteError

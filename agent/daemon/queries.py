@@ -17,9 +17,9 @@ from agent.daemon.inbox import Inbox, RequestCancelledError
 from agent.daemon.observe.confined_units import FOR_STATUS_SECONDS, ConfinedUnits
 from agent.daemon.observe.interference import InterferenceMeter
 from agent.daemon.queue_access import QueueAccess
-from agent.formats.explanation import Explanation
-from agent.formats.pod_names import full_names
-from agent.formats.pod_templates import decode_templates
+from agent.display.explanation import Explanation
+from agent.formats.workloads.pod_names import full_names
+from agent.formats.workloads.pod_templates import decode_templates
 from agent.node.machine.devices import locate_device
 from agent.process.bounded_calls import BoundedCalls
 from agent.serve.control import Caller

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 from agent.config.schema import Config
 from agent.daemon.decide.queue_review import QueueReview
 from agent.daemon.decide.state import StateManager
-from agent.formats.occupancy import encode_occupancy
-from agent.formats.safe_text import visible
+from agent.formats.served.occupancy import encode_occupancy
 from agent.model.occupancy import PendingPod
 from agent.model.pod import Pod
 from agent.model.problems import Problem, ProblemKind
 from agent.model.queue import QUEUE_LABEL
+from agent.model.safe_text import visible
 from agent.model.state import State
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.preview import QueuePreview

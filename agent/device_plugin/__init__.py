@@ -1,4 +1,4 @@
-"""The device plugin that advertises CPU tokens to the kubelet. `agent.policy.reconcile.cpu_tokens` computes them.
+"""The device plugin that advertises CPU tokens to the kubelet. `agent.policy.reconcile.tokens.cpu_tokens` computes them.
 
 The kubelet waits for a plugin without a timeout, and rejects pods while there is none. So the plugin is a small process of its
 own (`process`), which repeats the agent's last list. The agent registers itself only while no such process runs (`in_agent`).

@@ -11,7 +11,7 @@ from agent.device_plugin.registration import RETRY_SECONDS, describe_failure, is
 from agent.device_plugin.server import TokenServer
 from agent.errors import AgentError
 from agent.model.token_resource import CPU_TOKENS
-from agent.policy.reconcile.cpu_tokens import CPUToken
+from agent.policy.reconcile.tokens.cpu_tokens import CPUToken
 from agent.process.own_weight import share_cpu_weight
 from agent.proto import deviceplugin_v1beta1_pb2 as api
 from agent.serve.loop import ServingLoop

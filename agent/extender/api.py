@@ -15,8 +15,8 @@ from agent.extender.cluster import LiveCluster, NoRoomError
 from agent.extender.metrics import ExtenderMetrics
 from agent.fleet.pending import PendingPod, decode_pending_pod
 from agent.fleet.preemptions import Victims
-from agent.formats.fields import Field
-from agent.formats.json_text import compact, has_more_values
+from agent.formats.parsing.fields import Field
+from agent.formats.parsing.json_text import compact, has_more_values
 from agent.kube.objects import MAX_VALUES, without_managed_fields
 from agent.serve.routes import PostRoute, Request, Response
 

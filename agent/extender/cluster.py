@@ -19,9 +19,9 @@ from weakref import WeakValueDictionary
 from agent.errors import AgentError, BadInputError
 from agent.fleet.pending import PendingPod, build_not_pinned_event, decode_pending_pod, decode_selected_node
 from agent.fleet.placement import BINDING_VOLUMES, Placement
-from agent.formats.node_resource_topology import API_VERSION, KIND, PLURAL
-from agent.formats.pods import describe
-from agent.formats.resource_claims import decode_claim_references, is_reserved_for
+from agent.formats.served.node_resource_topology import API_VERSION, KIND, PLURAL
+from agent.formats.workloads.pods import describe
+from agent.formats.workloads.resource_claims import decode_claim_references, is_reserved_for
 from agent.kube.access import AccessError, ConnectionSettings
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.events import EventWriter

@@ -14,11 +14,11 @@ from functools import lru_cache
 
 from agent.errors import AgentError
 from agent.fleet.status import SCHEMA, parse_annotation
-from agent.formats.decision_record import decode_device_nodes, encode_config, encode_device_nodes
-from agent.formats.fields import Field, FieldError, integer, mapping, numbered
-from agent.formats.json_text import JSONText, compact, encode_object
-from agent.formats.resource_lists import decode_resources, encode_resources
-from agent.formats.state import decode_grants, decode_set, encode_grants
+from agent.formats.parsing.fields import Field, FieldError, integer, mapping, numbered
+from agent.formats.parsing.json_text import JSONText, compact, encode_object
+from agent.formats.stored.decision_record import decode_device_nodes, encode_config, encode_device_nodes
+from agent.formats.stored.state import decode_grants, decode_set, encode_grants
+from agent.formats.workloads.resource_lists import decode_resources, encode_resources
 from agent.model.cpuset import MAX_NODES, CPUSet, NodeMask
 from agent.model.device_counts import CountedDevices, count_by_nodes
 from agent.model.machine import CPUTopology, Machine, RawCPU, discover
@@ -27,7 +27,7 @@ from agent.model.podresources import DeviceNodes
 from agent.model.state import CPUState, Grants, MemoryState
 from agent.policy.managers import Managers, start
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
-from agent.policy.reconcile.device_choice import NO_INVENTORY, DeviceInventory
+from agent.policy.reconcile.tokens.device_choice import NO_INVENTORY, DeviceInventory
 from agent.policy.topologymanager.options import TopologyPolicyName
 from agent.replay.node import decode_config
 

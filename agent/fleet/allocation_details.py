@@ -13,10 +13,10 @@ from math import inf
 
 from agent.fleet.admission_inputs import decode_device_counts, encode_device_counts
 from agent.fleet.status import SCHEMA, parse_annotation
-from agent.formats.decision_record import encode_core_facts
-from agent.formats.fields import Field, integer, numbered
-from agent.formats.json_text import compact
-from agent.formats.state import decode_grants, decode_record, decode_set, encode_grants, encode_record
+from agent.formats.parsing.fields import Field, integer, numbered
+from agent.formats.parsing.json_text import compact
+from agent.formats.stored.decision_record import encode_core_facts
+from agent.formats.stored.state import decode_grants, decode_record, decode_set, encode_grants, encode_record
 from agent.model.pod import Pod, PodStatus
 from agent.model.podresources import DeviceNodes, NodeDevices
 from agent.model.state import CPUState, Grants, MemoryState, PodRecord, State

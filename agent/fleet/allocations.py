@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from agent.fleet.status import SCHEMA, parse_annotation
-from agent.formats.fields import Field
-from agent.formats.json_text import compact, encode_member, encode_object, join_object_members
-from agent.formats.state import decode_blocks, decode_set, encode_blocks
+from agent.formats.parsing.fields import Field
+from agent.formats.parsing.json_text import compact, encode_member, encode_object, join_object_members
+from agent.formats.stored.state import decode_blocks, decode_set, encode_blocks
 from agent.model.cpuset import CPUSet
 from agent.model.derived import IncrementalCache
 from agent.model.state import Blocks, Grants, PodRecord, ResizeState, State

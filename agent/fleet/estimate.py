@@ -19,7 +19,7 @@ from agent.model.pod import CPU, is_memory
 from agent.model.state import CPUState, Grants, MemoryState, MemoryTable, NUMANodeState
 from agent.policy.managers import ManagerConfig, start
 from agent.policy.memorymanager.static import MemoryManager
-from agent.policy.reconcile.device_choice import DeviceInventory
+from agent.policy.reconcile.tokens.device_choice import DeviceInventory
 
 _MAX_DEVICES = 1 << 16  # of one resource on one NUMA node; bounds what a damaged object can make us allocate
 _NO_CPUS = Amounts(0, 0, 0, 0)

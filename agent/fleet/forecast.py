@@ -31,8 +31,8 @@ from agent.model.resource_claims import is_driver_name
 from agent.model.state import PodProblem, PodRecord, nodes_of
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.memorymanager.tables import charged_blocks
-from agent.policy.reconcile.device_choice import Prediction, list_device_requests
 from agent.policy.reconcile.devices import requested_tokens
+from agent.policy.reconcile.tokens.device_choice import Prediction, list_device_requests
 from agent.policy.refusal import TopologyAffinityError
 
 AWAITS_REPORT = "pinfold: the node's next report is needed"

@@ -10,14 +10,14 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import lru_cache
 
+from agent.display.table import format_age
 from agent.errors import BadInputError
 from agent.fleet.admission_inputs import ADMISSION
 from agent.fleet.allocation_details import ALLOCATION_DETAILS
 from agent.fleet.status import AgentMode, AgentStatus, PodState, decode_agent_status
-from agent.formats.fields import Field
-from agent.formats.heartbeat import HEARTBEAT, Heartbeat, decode_heartbeat
-from agent.formats.pods import JSONObject
-from agent.formats.table import format_age
+from agent.formats.parsing.fields import Field
+from agent.formats.served.heartbeat import HEARTBEAT, Heartbeat, decode_heartbeat
+from agent.formats.workloads.pods import JSONObject
 from agent.model.occupancy import STATUS_ANNOTATION, Amounts, NodePolicies
 from agent.model.plurals import format_count
 from agent.model.quantity import Quantity

@@ -6,11 +6,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from agent.display.table import Cell, TableLayout, format_age
 from agent.fleet.fit import FitVerdict, NodeFit, WorkloadFit
 from agent.fleet.nodes import FleetNode
 from agent.fleet.pods import FleetPod
 from agent.fleet.status import AgentMode, ContainerPinning, PodState, encode_pinning
-from agent.formats.table import Cell, TableLayout, format_age
 from agent.model.byte_sizes import format_bytes
 from agent.model.plurals import format_count
 from agent.model.pod import CPU, MEMORY, is_hugepages

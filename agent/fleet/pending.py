@@ -7,9 +7,9 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from agent.fleet.shapes import Shape, decode_shape
-from agent.formats.fields import Field
-from agent.formats.json_text import compact
-from agent.formats.pods import JSONObject
+from agent.formats.parsing.fields import Field
+from agent.formats.parsing.json_text import compact
+from agent.formats.workloads.pods import JSONObject
 from agent.model.pod import Pod, most_at_once
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.feature_gates import FeatureGates

@@ -30,9 +30,9 @@ from agent.fleet.preemptions import Preemptions, Victims
 from agent.fleet.ranking import Strategy, Usage, choose_strategy, rank
 from agent.fleet.shapes import Shape, decode_shape, needs_key
 from agent.fleet.status import AgentMode
-from agent.formats.fields import Field
-from agent.formats.node_pods import MIRROR
-from agent.formats.pods import JSONObject
+from agent.formats.parsing.fields import Field
+from agent.formats.workloads.node_pods import MIRROR
+from agent.formats.workloads.pods import JSONObject
 
 SCHEDULER_NAME = "pinfold"
 MAX_FEASIBLE = 50  # `filter` stops after this many nodes that can pin the pod, because an admission takes about 0.3 ms

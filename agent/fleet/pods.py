@@ -13,10 +13,10 @@ from functools import lru_cache
 from agent.errors import BadInputError
 from agent.fleet.nodes import AgentHealth, FleetNode
 from agent.fleet.status import AgentMode, PodPinning, PodState, decode_pod_status
-from agent.formats.fields import Field, FieldError
-from agent.formats.json_text import compact
-from agent.formats.node_pods import MIRROR
-from agent.formats.pods import JSONObject, decode_pod
+from agent.formats.parsing.fields import Field, FieldError
+from agent.formats.parsing.json_text import compact
+from agent.formats.workloads.node_pods import MIRROR
+from agent.formats.workloads.pods import JSONObject, decode_pod
 from agent.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION
 from agent.model.pod import QOSClass
 from agent.policy.admission.sharing import find_sharing_reasons, main_sharing_reason

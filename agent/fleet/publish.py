@@ -36,8 +36,8 @@ from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.qos import pod_qos
 from agent.policy.preferences import describe_unmet
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
-from agent.policy.reconcile.device_choice import DeviceInventory
 from agent.policy.reconcile.late_starts import describe_unpinned_start
+from agent.policy.reconcile.tokens.device_choice import DeviceInventory
 from agent.policy.room import free_for_new_pods
 from agent.policy.runtime_status import AgentRuntimeStatus as AgentRuntimeStatus
 

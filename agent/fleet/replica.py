@@ -23,8 +23,13 @@ from agent.policy.grants import hold_back, holds, reserve_memory
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.beside_kubelet import lags_resize
 from agent.policy.reconcile.decide import decide
-from agent.policy.reconcile.device_choice import DeviceInventory, Prediction, list_kubelet_choices, predict_admission
 from agent.policy.reconcile.observation import DesiredPod, Observation
+from agent.policy.reconcile.tokens.device_choice import (
+    DeviceInventory,
+    Prediction,
+    list_kubelet_choices,
+    predict_admission,
+)
 from agent.policy.room import free_for_new_pods, reservations_in_force
 
 _CAPACITY = NodeCapacity({}, {}, has_kubelet=True)  # only the kubelet checks it

@@ -11,7 +11,7 @@ from agent.model.device_counts import count_by_nodes
 from agent.model.pod import MEMORY
 from agent.model.state import Grants
 from agent.policy.managers import Managers
-from agent.policy.reconcile.device_choice import DeviceInventory
+from agent.policy.reconcile.tokens.device_choice import DeviceInventory
 from agent.policy.topologymanager.options import TopologyPolicyName
 
 # The scheduler groups nodes by their reason in the pod's Event, so a reason names nothing that differs between nodes.

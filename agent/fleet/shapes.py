@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple
 
-from agent.formats.fields import Field
-from agent.formats.json_text import compact
-from agent.formats.pods import JSONObject, decode_pod
+from agent.formats.parsing.fields import Field
+from agent.formats.parsing.json_text import compact
+from agent.formats.workloads.pods import JSONObject, decode_pod
 from agent.model.pod import MEMORY, PLACEMENT_ANNOTATIONS, Pod, QOSClass, most_at_once
 from agent.model.podresources import CPU_TOKENS
 from agent.policy.eligibility import exclusive_requests_in_scope

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, TypeVar
 
-from agent.formats.fields import Field, FieldError
-from agent.formats.json_text import compact
-from agent.formats.state import decode_set
+from agent.formats.parsing.fields import Field, FieldError
+from agent.formats.parsing.json_text import compact
+from agent.formats.stored.state import decode_set
 from agent.model.cpuset import CPUSet
 
 SCHEMA = 1

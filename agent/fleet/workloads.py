@@ -6,17 +6,17 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from agent.errors import BadInputError
-from agent.formats.documents import MAX_BYTES
-from agent.formats.fields import Field
-from agent.formats.manifests import apply_defaults
-from agent.formats.pod_templates import (
+from agent.formats.parsing.documents import MAX_BYTES
+from agent.formats.parsing.fields import Field
+from agent.formats.queues.queue_pods import QueuePods
+from agent.formats.workloads.manifests import apply_defaults
+from agent.formats.workloads.pod_templates import (
     PodTemplate,
     decode_templates,
     describe_skipped_objects,
     find_unevaluated_constraints,
 )
-from agent.formats.pods import decode_pod
-from agent.formats.queue_pods import QueuePods
+from agent.formats.workloads.pods import decode_pod
 from agent.model.pod import Pod, Toleration
 from agent.policy.admission.lint import LintSeverity
 from agent.policy.feature_gates import FeatureGates

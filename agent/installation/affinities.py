@@ -18,7 +18,7 @@ from pathlib import Path, PurePosixPath
 from agent.errors import AgentError
 from agent.installation.host import UNIT, Host, read_text
 from agent.model.cpuset import CPUSet, union
-from agent.policy.confinement import AFFINITY, Confinement
+from agent.policy.host_units.confinement import AFFINITY, Confinement
 
 # A wrong match is harmless, because `decide_affinity` uses only CPUs that explain a thread's affinity.
 _CPU_LIST = re.compile(r"\b(?:taskset (?:-a )?(?:-a?c|--cpu-list)|numactl .*?(?:-C|--physcpubind))[= ]?([\d,-]+) ")

@@ -52,7 +52,7 @@ from agent.node.state.direct_access import lock_state
 from agent.node.state.evictions import EvictionsFileError
 from agent.node.state.store import StateLockedError
 from agent.policy.cgroups.systemd_units import exec_slice
-from agent.policy.confinement import Confinement
+from agent.policy.host_units.confinement import Confinement
 from agent.setup.foreign_state import has_kubelet_pods, is_state_foreign, read_state_or_empty
 from agent.setup.servers import configured_sockets
 

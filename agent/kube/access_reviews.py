@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Generic, TypeVar
 
 from agent.errors import AgentError
-from agent.formats.access_review import (
+from agent.formats.protocols.access_review import (
     ACCESS_REVIEWS,
     MAX_BYTES,
     TOKEN_REVIEWS,

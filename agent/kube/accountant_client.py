@@ -24,8 +24,8 @@ from dataclasses import replace
 from http import HTTPStatus
 
 from agent.errors import AgentError
-from agent.formats.fields import FieldError
-from agent.formats.occupancy import decode_queue_answers, encode_changes, encode_occupancy
+from agent.formats.parsing.fields import FieldError
+from agent.formats.served.occupancy import decode_queue_answers, encode_changes, encode_occupancy
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.newest_report import ReportMailbox

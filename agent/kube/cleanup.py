@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from http import HTTPStatus
 from urllib.parse import quote
 
-from agent.formats.node_resource_topology import API_VERSION, PLURAL
+from agent.formats.served.node_resource_topology import API_VERSION, PLURAL
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.objects import decode_json
 from agent.kube.paged_list import Object, list_items

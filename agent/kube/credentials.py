@@ -20,8 +20,8 @@ from math import inf
 from pathlib import Path
 from typing import IO
 
-from agent.formats.safe_text import visible
 from agent.kube.access import AccessError, ConnectionSettings, ExecPlugin
+from agent.model.safe_text import visible
 
 _MAX_TOKEN = 64 * 1024
 _PLUGIN_SECONDS = 60.0

@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from urllib3.util import make_headers
 
-from agent.formats.documents import DocumentError, read_document
+from agent.formats.parsing.documents import DocumentError, read_document
 from agent.kube.access import AccessConfigError, ConnectionSettings, ExecPlugin
 
 _MAX_BYTES = 16 << 20

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Generator, Mapping
 from typing import TypeVar
 
-from agent.formats.json_text import STRING, repeated
+from agent.formats.parsing.json_text import STRING, repeated
 from agent.kube.access import AccessError
 from agent.kube.objects import LARGE_BYTES, MAX_OBJECT_BYTES, WRONG_SERVER_HINT, decode_json, room_to_decode
 

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 
-from agent.formats.json_text import STRING, has_more_values, repeated
+from agent.formats.parsing.json_text import STRING, has_more_values, repeated
 from agent.kube.access import AccessError
 
 MAX_OBJECT_BYTES = 20 << 20  # the API server limits an object to 3 MiB, and writes `<` as six bytes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from agent.formats.pagination import read_pages
+from agent.formats.protocols.pagination import read_pages
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient
 from agent.kube.objects import decode_json

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from agent.errors import AgentError
-from agent.formats.node_pods import uid_on_node
-from agent.formats.occupancy import MEMORY_GROUPS, OBSERVED, encode_kai_annotations
+from agent.formats.served.occupancy import MEMORY_GROUPS, OBSERVED, encode_kai_annotations
+from agent.formats.workloads.node_pods import uid_on_node
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.newest_report import ReportMailbox

@@ -15,8 +15,8 @@ from math import inf
 from typing import NamedTuple
 
 from agent.errors import AgentError
-from agent.formats.fields import FieldError
-from agent.formats.resource_claims import decode_allocated_devices, decode_resource_slice
+from agent.formats.parsing.fields import FieldError
+from agent.formats.workloads.resource_claims import decode_allocated_devices, decode_resource_slice
 from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.list_watch import ListLimits, ListWatch, Object

@@ -15,7 +15,7 @@ from math import inf
 from urllib.parse import quote
 
 from agent.errors import AgentError
-from agent.formats.fields import Field, FieldError
+from agent.formats.parsing.fields import Field, FieldError
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.objects import MAX_OBJECT_BYTES, WRONG_SERVER_HINT, decode_object

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from http import HTTPStatus
 
-from agent.formats.fields import Field, FieldError
-from agent.formats.queue_objects import parse_rfc3339_time
+from agent.formats.parsing.fields import Field, FieldError
+from agent.formats.queues.queue_objects import parse_rfc3339_time
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.objects import WRONG_SERVER_HINT, decode_json
 from agent.kube.paged_list import list_items
 from agent.kube.report_parts import MAX_LIST
 from agent.policy.pods.known_keys import find_meant_key
-from agent.policy.reconcile.token_requests import NAMESPACE_LABEL, POLICY_NAME, AdmissionPolicy, NamespaceLabel
+from agent.policy.reconcile.tokens.token_requests import NAMESPACE_LABEL, POLICY_NAME, AdmissionPolicy, NamespaceLabel
 
 _API_PATHS = ("/apis/admissionregistration.k8s.io/v1", "/apis/admissionregistration.k8s.io/v1beta1")
 _POLICIES = "mutatingadmissionpolicies"

@@ -17,8 +17,8 @@ from typing import Any
 from urllib.parse import quote
 
 from agent.errors import AgentError
-from agent.formats.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
-from agent.formats.node_resource_topology import (
+from agent.formats.served.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
+from agent.formats.served.node_resource_topology import (
     API_VERSION,
     PLURAL,
     PodFingerprintCache,

@@ -39,7 +39,7 @@ from agent.fleet.output import (
 from agent.fleet.pods import decode_fleet_pod
 from agent.fleet.status import PodState
 from agent.fleet.workloads import Workload, WorkloadError, decode_workloads
-from agent.formats.queue_objects import decode_node
+from agent.formats.queues.queue_objects import decode_node
 from agent.kubectl.client import NODES, PODS, TOPOLOGIES, ForbiddenError, Kubectl
 from agent.kubectl.printer import FORMATS, Printer
 

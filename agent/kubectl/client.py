@@ -21,9 +21,9 @@ from urllib.parse import quote, urlencode, urlsplit
 
 from agent.commands.output import print_document
 from agent.errors import AgentError, BadInputError
-from agent.formats.node_resource_topology import API_VERSION, PLURAL
-from agent.formats.pagination import read_pages
-from agent.formats.safe_text import visible
+from agent.formats.protocols.pagination import read_pages
+from agent.formats.served.node_resource_topology import API_VERSION, PLURAL
+from agent.model.safe_text import visible
 
 _STATUS = re.compile(r"Error from server \((\w+)\): (.*)", re.DOTALL)
 _ERROR_PREFIXES = ("error:", "Error", "Unable to connect", "The connection to the server")

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from agent.commands.output import print_document, print_lines, print_result, terminal_width
+from agent.display.table import Cell, table_lines
 from agent.errors import BadInputError
 from agent.fleet.output import API_VERSION, NONE, TABLE_LAYOUT, OutputItem
-from agent.formats.safe_text import visible
-from agent.formats.table import Cell, table_lines
 from agent.kubectl.client import KubectlError, run_kubectl
+from agent.model.safe_text import visible
 
 _PLAIN = ("", "table", "wide", "json", "yaml", "name")
 _TEMPLATES = ("jsonpath", "jsonpath-as-json", "jsonpath-file", "go-template", "go-template-file")

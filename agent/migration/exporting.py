@@ -13,7 +13,7 @@ from agent.config.schema import Config
 from agent.daemon.decide.rules import read_machine
 from agent.errors import AgentError, BadInputError
 from agent.file_types import exists
-from agent.formats.kubelet_files.handover import (
+from agent.formats.stored.kubelet_files.handover import (
     ALLOCATED_FILE,
     add_isolated_cpus_to_shared_pool,
     ended_by_whole_cores,

@@ -15,7 +15,7 @@ from agent.config.schema import Config
 from agent.daemon.decide.state import NodeRules
 from agent.errors import AgentError, BadInputError
 from agent.file_types import is_file
-from agent.formats.kubelet_files.handover import (
+from agent.formats.stored.kubelet_files.handover import (
     ALLOCATED_FILE,
     CPU_FILE,
     MEMORY_FILE,
@@ -23,7 +23,7 @@ from agent.formats.kubelet_files.handover import (
     read_files,
     switched_off,
 )
-from agent.formats.kubelet_files.show import guess_manager, view
+from agent.formats.stored.kubelet_files.show import guess_manager, view
 from agent.model.state import Epoch, PodRecord, State
 from agent.node.state import file_names
 from agent.node.state.direct_access import read_state, read_state_file

@@ -17,7 +17,7 @@ from agent.config.kubelet.merged import DEFAULT_EVICTION_HARD, KubeletConfig, co
 from agent.config.load import LoadedConfig
 from agent.config.schema import Config
 from agent.errors import AgentError
-from agent.formats.kubelet_files.handover import CPU_FILE, MEMORY_FILE, Imported
+from agent.formats.stored.kubelet_files.handover import CPU_FILE, MEMORY_FILE, Imported
 from agent.model.cpuset import CPUSet
 from agent.model.pod import CPU, is_memory
 from agent.model.versions import OPTION_VERSIONS

@@ -71,7 +71,7 @@ class StatusList(StrEnum):
 class ResourceRequirements:
     """A container's or pod's requests and limits (core/v1 ResourceRequirements).
 
-    No defaults are applied here. `agent.formats.manifests` sets missing requests to the limits.
+    No defaults are applied here. `agent.formats.workloads.manifests` sets missing requests to the limits.
     """
 
     requests: ResourceList = field(default_factory=dict)
@@ -195,7 +195,7 @@ class Pod:
     generation: int = 0  # metadata.generation; 0 if not set
     scheduling_gates: tuple[str, ...] = ()  # gate names; a pod with any gate is not scheduled
     node_selector: Mapping[str, str] = field(default_factory=dict)
-    # Set only by `agent.formats.queue_pods`. A node must match all requirements of at least one affinity term.
+    # Set only by `agent.formats.queues.queue_pods`. A node must match all requirements of at least one affinity term.
     node_affinity: tuple[tuple[NodeRequirement, ...], ...] = ()
     tolerations: tuple[Toleration, ...] = ()
     unchecked_constraints: tuple[str, ...] = ()  # values of `agent.model.queue.Constraint`

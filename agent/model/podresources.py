@@ -1,6 +1,6 @@
 """The data model of the PodResources API: the exclusive CPUs, memory blocks and devices of each pod and container.
 
-`agent.policy.podresources` builds these values, and `agent.formats.podresources` serializes them.
+`agent.policy.podresources` builds these values, and `agent.formats.served.podresources` serializes them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The data model of KAI-Scheduler queues: quotas, limits, weights, allocations and pod groups.
 
 Amounts are floats in the scheduler's units, as upstream: CPU in millicores, memory in bytes, and GPUs in devices
-(fractions allowed). `agent.formats.queue_objects` decodes the objects, and `agent.queues` has the rules.
+(fractions allowed). `agent.formats.queues.queue_objects` decodes the objects, and `agent.queues` has the rules.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from dataclasses import replace
 from typing import NamedTuple
 
-from agent.formats.fields import Field, T
+from agent.formats.parsing.fields import Field, T
 from agent.model.machine import CPUTopology
 from agent.model.pod import Pod
 from agent.model.queue import ClusterNode, Queue, QueueShares, ResourceQuantities

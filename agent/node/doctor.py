@@ -16,10 +16,10 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+from agent.display.table import POD_MARKS
 from agent.errors import AgentError
 from agent.file_types import exists
-from agent.formats.status import select_problems
-from agent.formats.table import POD_MARKS
+from agent.formats.results.status import select_problems
 from agent.model.cpuset import CPUSet, union
 from agent.model.machine import CPUTopology
 from agent.model.plurals import format_count, format_cpus
@@ -33,7 +33,7 @@ from agent.node.kubelet_dependents import find_dependent_programs
 from agent.node.machine.activity import read_threads
 from agent.node.machine.processes import find_host_processes_on_cpus
 from agent.node.other_managers import PINNING_PROGRAMS, find_conflicting_programs, list_processes, read_process_name
-from agent.policy.confinement import CONFLICT_HINT, Confinement, describe_conflicts, is_narrow
+from agent.policy.host_units.confinement import CONFLICT_HINT, Confinement, describe_conflicts, is_narrow
 from agent.process.own_pod import hint_for_deployment
 
 

@@ -14,8 +14,8 @@ from agent.node.cgroups.systemd import SystemdBus
 from agent.node.state.evictions import EvictionsFile
 from agent.node.state.files import FileOps
 from agent.node.state.holds import set_holds
+from agent.policy.host_units.unit_graph import StartPlan, hand_over, plan_start
 from agent.policy.pods.host_workloads import is_host_workload
-from agent.policy.reconcile.unit_graph import StartPlan, hand_over, plan_start
 
 
 @dataclass(frozen=True, slots=True)

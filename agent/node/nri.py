@@ -17,8 +17,16 @@ from typing import Protocol
 
 from google.protobuf.message import Message
 
-from agent.formats import nri
-from agent.formats.nri import ContainerEvent, Event, MessageKind, MuxConnection, NRIContainer, NRIError, Runtime
+from agent.formats.protocols import nri
+from agent.formats.protocols.nri import (
+    ContainerEvent,
+    Event,
+    MessageKind,
+    MuxConnection,
+    NRIContainer,
+    NRIError,
+    Runtime,
+)
 from agent.policy.cgroups.settings import Settings
 from agent.process.worker import Worker, backoff_seconds
 

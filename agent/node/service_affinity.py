@@ -14,9 +14,14 @@ from agent.model.plurals import format_cpus
 from agent.node.cgroups.systemd import SystemdBus, UnknownPropertyError
 from agent.node.host.processes import AffinityReader
 from agent.node.services import ServiceError, list_cgroup_tree, list_service_cgroups
-from agent.policy.own_affinity import CgroupProcesses
+from agent.policy.host_units.own_affinity import CgroupProcesses
+from agent.policy.host_units.start_commands import (
+    AffinityCommand,
+    StartHost,
+    find_affinity_commands,
+    read_environment_file,
+)
 from agent.policy.pods.host_workloads import loadable_unit
-from agent.policy.start_commands import AffinityCommand, StartHost, find_affinity_commands, read_environment_file
 
 _BEFORE_START = ("ExecCondition", "ExecStartPre")
 _MAX_SCRIPT_BYTES = 1 << 18

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
 from agent.errors import BadInputError
-from agent.formats.unit_files import default_template_slice, unit_cgroup
+from agent.formats.protocols.unit_files import default_template_slice, unit_cgroup
 from agent.node.cgroups import realtime
 from agent.node.cgroups.files import KernelCgroupFiles, cgroup_and_descendants, parse_counters
 from agent.node.cgroups.limits import describe_unit_remedy, read_unit_limits

@@ -5,6 +5,7 @@ Each package imports only those above it. `tests/test_arrows.py` states the laye
 | package | decides |
 | --- | --- |
 | pods | a pod's requests, its QoS class, and whether the API server would reject it |
+| host_units | which host services confine themselves to CPUs, and which stop with an evicted one |
 | topologymanager, cpumanager, memorymanager | which CPUs and memory are allocated, on which NUMA nodes |
 | allocation | what the three managers together allocate to one pod |
 | resize | the in-place resize of a running pod |
@@ -12,15 +13,14 @@ Each package imports only those above it. `tests/test_arrows.py` states the laye
 | repair | how to repair a state that does not match the machine |
 | cgroups | the desired settings of every cgroup |
 | reconcile | the next state of all pods |
+| dry_run | what the node would decide for a pod, and why a pod waits |
 
 managers.py starts the three managers from the configuration, and discovery.py builds their model of the machine.
 eligibility.py finds the containers that get exclusive resources, and node_fit.py checks a pod against the node's allocatable
 resources. preferences.py restricts a decision to the CPUs that a pod accepts.
 grants.py releases a pod's allocation, room.py reserves what waiting resizes need, and available.py computes what one
 more pod could be allocated.
-confinement.py finds the host units that are confined to certain CPUs, and own_affinity.py the processes that confine
-themselves. avoidance.py keeps new allocations off those CPUs, and host_isolation.py keeps the host off exclusive CPUs.
-interference_causes.py identifies what still disturbs them.
-start_commands.py finds `taskset` in the commands of a service, whose scripts shell_words.py and shell_flow.py read.
+avoidance.py keeps new allocations off the CPUs of confined host units, and host_isolation.py keeps the host off exclusive
+CPUs. interference_causes.py identifies what still disturbs them.
 occupancy.py and podresources.py report the current allocations. startup_taint.py decides when a new node may get pods.
 """

@@ -1,4 +1,4 @@
-"""Keeps new exclusive CPUs off the CPUs to which host units are confined (`agent.policy.confinement`).
+"""Keeps new exclusive CPUs off the CPUs to which host units are confined (`agent.policy.host_units.confinement`).
 
 This is only a preference. A request is first decided as the kubelet decides it. If the result takes such CPUs, the request
 is repeated with some of them hidden, and the new result is used if it is aligned at least as well. The most important aim is
@@ -13,8 +13,8 @@ from typing import Generic, Protocol, TypeVar
 
 from agent.model.cpuset import CPUSet, union
 from agent.model.state import CPUState, Grants, nodes_of
-from agent.policy.confinement import Confinement, is_narrow
 from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
+from agent.policy.host_units.confinement import Confinement, is_narrow
 from agent.policy.managers import Managers
 from agent.policy.topologymanager.hints import Hint
 

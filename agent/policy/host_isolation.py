@@ -4,7 +4,7 @@ Each CPU affinity is computed only from its original value and the current exclu
 on earlier writes, so skipping or repeating a write is safe. If another program changes an affinity, the new value is
 treated as the original.
 
-A top-level cgroup is restricted as a whole. If a unit inside it needs an exclusive CPU (`agent.policy.confinement`), the
+A top-level cgroup is restricted as a whole. If a unit inside it needs an exclusive CPU (`host_units.confinement`), the
 unit's ancestors keep that CPU, and their other children are restricted instead.
 """
 
@@ -21,7 +21,7 @@ from pathlib import PurePosixPath
 from agent.model.cpuset import CPUSet, union
 from agent.policy.cgroups.names import CgroupNameError, Driver, KubepodsCgroup
 from agent.policy.cgroups.systemd_units import exec_slice
-from agent.policy.confinement import (
+from agent.policy.host_units.confinement import (
     AFFINITY,
     ALLOWED_CPUS,
     PROCESS,

@@ -2,7 +2,7 @@
 
 The report is built from the state and the applied policies. The daemon later overwrites the report's epoch and
 generation. To add a field, define it in `agent.model.occupancy`, fill it here, and encode it in
-`agent.formats.occupancy`.
+`agent.formats.served.occupancy`.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ Each subpackage imports only those listed before it:
 
 Example: a team has a limit of 10 cores, and its only pod uses 4. The pod may be resized to 8 cores, but not to 12.
 
->>> from agent.formats.pods import decode_pod
->>> from agent.formats.queue_objects import QueueObjects
+>>> from agent.formats.workloads.pods import decode_pod
+>>> from agent.formats.queues.queue_objects import QueueObjects
 >>> from agent.model.queue import ClusterNode, PodGroup, Queue, ResourceQuantities
 >>> from agent.queues.accounting.accountant import Accountant, AccountantOptions
 >>> from agent.queues.accounting.resize_check import decide

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from agent.errors import BadInputError
-from agent.formats.decision_record import decode_devices, decode_reservations
-from agent.formats.explanation import block_objects
-from agent.formats.pods import decode_pod
-from agent.formats.state import decode_grants
+from agent.formats.results.allocations import block_objects
+from agent.formats.stored.decision_record import decode_devices, decode_reservations
+from agent.formats.stored.state import decode_grants
+from agent.formats.workloads.pods import decode_pod
 from agent.model.cpuset import node_ids
 from agent.model.machine import Machine
 from agent.model.pod import Pod

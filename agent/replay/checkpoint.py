@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from agent.errors import BadInputError
-from agent.formats.kubelet_files.cpu_manager import read_cpu_checkpoint
-from agent.formats.kubelet_files.go_json import as_text
-from agent.formats.kubelet_files.memory_manager import read_memory_checkpoint
+from agent.formats.stored.kubelet_files.cpu_manager import read_cpu_checkpoint
+from agent.formats.stored.kubelet_files.go_json import as_text
+from agent.formats.stored.kubelet_files.memory_manager import read_memory_checkpoint
 from agent.replay.runner import Context, JSONObject
 
 READERS = {"cpu": read_cpu_checkpoint, "memory": read_memory_checkpoint}

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from agent.formats.fields import Field
-from agent.formats.pods import decode_pod
-from agent.formats.resource_lists import decode_resources
+from agent.formats.parsing.fields import Field
+from agent.formats.workloads.pods import decode_pod
+from agent.formats.workloads.resource_lists import decode_resources
 from agent.model.pod import CPU, Pod, ResourceList
 from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
 from agent.policy.pods.requests import (

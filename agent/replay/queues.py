@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from agent.formats.pods import decode_pod
-from agent.formats.queue_objects import decode_pod_group, decode_priority_class, decode_queue
+from agent.formats.queues.queue_objects import decode_pod_group, decode_priority_class, decode_queue
+from agent.formats.workloads.pods import decode_pod
 from agent.model.queue import DEFAULT_QUEUE_PRIORITY, RESOURCES, Queue, QueueShare, QueueShares, ResourceQuantities
 from agent.queues.output.encode import number
 from agent.queues.output.encode import quantities as by_resource

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias, cast
 
 from agent.errors import AgentError, BadInputError
-from agent.formats.fields import Field
+from agent.formats.parsing.fields import Field
 from agent.model.machine import Machine, RawCPU, discover
 
 JSONObject: TypeAlias = Mapping[str, Any]
@@ -75,7 +75,7 @@ def decode_machine(record: JSONObject) -> Machine:
     )
     if "core_types" not in record and "has_l3" not in record:
         return machine
-    from agent.formats.decision_record import with_core_facts  # most kinds of record need none of its imports
+    from agent.formats.stored.decision_record import with_core_facts  # most kinds of record need none of its imports
 
     return with_core_facts(machine, Field(record))
 

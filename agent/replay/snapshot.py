@@ -6,12 +6,17 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
-from agent.formats import state as state_format
-from agent.formats.decision_record import decode_device_nodes, encode_config, encode_device_nodes, topology_record
-from agent.formats.explanation import Explanation, explain_each
-from agent.formats.fields import Field
-from agent.formats.pod_templates import PodTemplate
-from agent.formats.resource_lists import decode_resources, encode_resources
+from agent.display.explanation import Explanation, explain_each
+from agent.formats.parsing.fields import Field
+from agent.formats.stored import state as state_format
+from agent.formats.stored.decision_record import (
+    decode_device_nodes,
+    encode_config,
+    encode_device_nodes,
+    topology_record,
+)
+from agent.formats.workloads.pod_templates import PodTemplate
+from agent.formats.workloads.resource_lists import decode_resources, encode_resources
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import NO_DEVICES, NodeDevices
 from agent.model.queue import QUEUE_LABEL

@@ -26,7 +26,7 @@ from types import TracebackType
 from typing import Any, Self, TypeAlias
 
 from agent.errors import AgentError, BadInputError
-from agent.formats.documents import MAX_BYTES as MAX_MANIFEST_BYTES
+from agent.formats.parsing.documents import MAX_BYTES as MAX_MANIFEST_BYTES
 from agent.serve.sockets import SocketAccess, SocketFile
 
 # an `explain` request contains a manifest, and JSON may escape each of its bytes as six (\u0000); other fields are

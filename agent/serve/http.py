@@ -23,7 +23,7 @@ from urllib.parse import parse_qs
 import h11
 
 from agent.errors import AgentError
-from agent.formats.safe_text import visible
+from agent.model.safe_text import visible
 from agent.serve.connections import HTTP
 from agent.serve.listener import Listener
 from agent.serve.loop import ServingLoop

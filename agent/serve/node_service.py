@@ -29,13 +29,13 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from agent import __version__
+from agent.display.explanation import Explanation, explain_each, with_warnings
 from agent.errors import AgentError
-from agent.formats.documents import MAX_BYTES
-from agent.formats.explanation import Explanation, explain_each, with_warnings
-from agent.formats.manifests import ManifestError, decode_manifests
-from agent.formats.node_messages import explanation_message, node_message, pod_message, position_message
-from agent.formats.occupancy import OccupancyEncoder, encode_changes
-from agent.formats.pod_templates import PodTemplate, decode_templates
+from agent.formats.parsing.documents import MAX_BYTES
+from agent.formats.served.node_messages import explanation_message, node_message, pod_message, position_message
+from agent.formats.served.occupancy import OccupancyEncoder, encode_changes
+from agent.formats.workloads.manifests import ManifestError, decode_manifests
+from agent.formats.workloads.pod_templates import PodTemplate, decode_templates
 from agent.model.occupancy import Occupancy
 from agent.model.state import Grants, PodRecord
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker

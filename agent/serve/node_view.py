@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
-from agent.formats.evictions import encode_eviction
-from agent.formats.explanation import Explanation, explain, with_queue_history, with_warnings
-from agent.formats.status import encode_status
+from agent.display.explanation import Explanation, explain, with_queue_history, with_warnings
+from agent.formats.results.status import encode_status
+from agent.formats.stored.evictions import encode_eviction
 from agent.model.eviction import Eviction, StopEffect
 from agent.model.occupancy import BoundPod, Occupancy, PendingPod
 from agent.model.pod import Pod
@@ -20,13 +20,13 @@ from agent.model.problems import Problem, ProblemKind
 from agent.model.queue import QUEUE_LABEL
 from agent.model.state import Epoch, State
 from agent.policy.cgroups.interference import NodeInterference
+from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import OccupancyMaker
 from agent.policy.reconcile.devices import alignment_notes
 from agent.policy.reconcile.observation import Refused
 from agent.policy.reconcile.preview import LocalWait, QueuePreview
-from agent.policy.reconcile.waiting import WaitingPods
 from agent.policy.runtime_status import AgentRuntimeStatus
 
 

@@ -17,7 +17,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
-from agent.formats.podresources import Answers
+from agent.formats.served.podresources import Answers
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto import podresources_v1alpha1_pb2 as v1alpha1
 from agent.serve.connections import POD_RESOURCES, ConnectionBudget

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
 
-from agent.formats.safe_text import visible
+from agent.model.safe_text import visible
 from agent.serve.health import HealthCheckResult, HealthChecks
 
 TEXT = "text/plain; charset=utf-8"

@@ -9,8 +9,8 @@ import secrets
 import threading
 from collections.abc import Callable, Mapping
 
-from agent.formats.cpu_owners import cpu_owners, pod_colours
-from agent.formats.status_page import HEADERS, PageContent, render_body, render_explanation, render_page
+from agent.display.cpu_owners import cpu_owners, pod_colours
+from agent.display.page.status_page import HEADERS, PageContent, render_body, render_explanation, render_page
 from agent.model.topology import Topology
 from agent.policy.cgroups.interference import NodeInterference
 from agent.serve.node_view import NodeSnapshots, NodeView, find_pod

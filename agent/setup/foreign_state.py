@@ -11,7 +11,7 @@ from pathlib import Path
 from agent.config.load import ConfigError
 from agent.config.schema import Config
 from agent.errors import AgentError
-from agent.formats.state import MAX_BYTES, decode
+from agent.formats.stored.state import MAX_BYTES, decode
 from agent.model.state import EMPTY_STATE, State
 from agent.node.state import file_names
 from agent.node.state.files import FileOps, read_first_bytes

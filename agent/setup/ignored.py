@@ -15,8 +15,8 @@ from pathlib import Path
 
 from agent.config.load import LoadedConfig
 from agent.config.schema import Config
-from agent.formats.safe_text import visible
 from agent.model.quantity import Quantity, QuantityError
+from agent.model.safe_text import visible
 from agent.model.versions import CPU_OPTIONS, find_newer_policy_options
 from agent.policy.feature_gates import known_gates, similar_gates_pattern
 from agent.policy.go_text import percentage

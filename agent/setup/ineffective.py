@@ -12,8 +12,8 @@ from ipaddress import ip_address
 from agent.config.load import LoadedConfig
 from agent.config.misplaced import find_misplaced_files
 from agent.config.schema import Config, Section
-from agent.formats.safe_text import visible
 from agent.model.quantity import Quantity, QuantityError
+from agent.model.safe_text import visible
 
 _MIN_PLAUSIBLE_BYTES = 1 << 20
 _MAX_PLAUSIBLE_CPUS = 99  # for a reservation; a larger number is probably in millicores

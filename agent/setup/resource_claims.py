@@ -8,7 +8,7 @@ from pathlib import Path
 
 from agent.config.schema import Config
 from agent.errors import AgentError
-from agent.formats.resource_claims import decode_resource_slice
+from agent.formats.workloads.resource_claims import decode_resource_slice
 from agent.model.machine import Machine
 from agent.node.doctor import CheckResult, Severity
 from agent.node.machine.devices import locate_slice_devices

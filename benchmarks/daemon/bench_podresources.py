@@ -26,7 +26,7 @@ from pathlib import Path
 import grpc
 import grpc.aio
 
-from agent.formats.podresources import AnswersEncoder, encode_allocatable, encode_get
+from agent.formats.served.podresources import AnswersEncoder, encode_allocatable, encode_get
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import ContainerView, PodResourcesView, PodView
 from agent.model.state import MemoryBlock

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from agent.formats.state import decode
+from agent.formats.stored.state import decode
 from benchmarks.daemon.big_node import prepared, until_ready
 from benchmarks.harness.figure import Figure, Scale, repeated
 from benchmarks.harness.problems import WrongResultError

@@ -11,7 +11,7 @@ from functools import partial
 from itertools import cycle
 from pathlib import Path
 
-from agent.formats.occupancy import OccupancyEncoder, encode_occupancy
+from agent.formats.served.occupancy import OccupancyEncoder, encode_occupancy
 from agent.model.occupancy import Occupancy
 from agent.model.state import Epoch, State
 from agent.node.state.store import StateStore

@@ -33,7 +33,7 @@ from typing import Any
 
 from agent.accountant.client import QueueClient, ServerAddress
 from agent.accountant.webhook import PATH
-from agent.formats.occupancy import SCHEMA
+from agent.formats.served.occupancy import SCHEMA
 from benchmarks.daemon.big_node import cpu_ms
 from benchmarks.harness.https_load import posts
 from tests.support.ports import reserve_port

@@ -23,8 +23,8 @@ from dataclasses import asdict, dataclass, replace
 from functools import cache, partial
 from itertools import count, cycle
 
-from agent.formats.pods import decode_pod
-from agent.formats.queue_objects import QueueObjects
+from agent.formats.queues.queue_objects import QueueObjects
+from agent.formats.workloads.pods import decode_pod
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.queue import QUEUE_LABEL, UNLIMITED, ClusterNode, PodGroup, Queue, QueueShare, ResourceQuantities

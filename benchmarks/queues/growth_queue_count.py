@@ -9,8 +9,8 @@ from itertools import count
 
 from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
 from agent.accountant.service import AccountantService
-from agent.formats.pods import decode_pod
-from agent.formats.queue_objects import QueueObjects, decode_objects
+from agent.formats.queues.queue_objects import QueueObjects, decode_objects
+from agent.formats.workloads.pods import decode_pod
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.node_report import NodeReport
 from agent.queues.rules.fair_share import divide_cluster

@@ -17,7 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from agent.formats.queue_objects import QueueObjects
+from agent.formats.queues.queue_objects import QueueObjects
 from agent.policy.reconcile.observation import Observation
 from agent.policy.reconcile.reclaim import decide_evictions
 from benchmarks.harness.disks import disks

@@ -20,7 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from agent.formats.node_pods import decode_node_pod
+from agent.formats.workloads.node_pods import decode_node_pod
 from agent.kube.access import AccessError, ConnectionSettings
 from agent.kube.client import HTTPClient
 from agent.policy.admission.pod import admit

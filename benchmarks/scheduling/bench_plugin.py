@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from agent.formats.heartbeat import Heartbeat
+from agent.formats.served.heartbeat import Heartbeat
 from agent.policy.managers import start
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import CannotRunError, WrongResultError

@@ -31,7 +31,7 @@ from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
 from agent.daemon.observe.observer import PodSources
 from agent.daemon.publish.publisher import Publisher
 from agent.daemon.publish.report import Reporter
-from agent.formats.podresources import Answers
+from agent.formats.served.podresources import Answers
 from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient
 from agent.kube.events import EventWriter

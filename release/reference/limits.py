@@ -9,8 +9,12 @@ from agent.accountant.server import API_LIMITS
 from agent.accountant.webhook import LARGE_REVIEW_BYTES, WEBHOOK_LIMITS
 from agent.commands import pods as pod_files
 from agent.config import yaml_file
-from agent.formats import admission_review, documents, manifests, nri, state, workload_manifests
-from agent.formats.kubelet_files import checksum
+from agent.formats.parsing import documents
+from agent.formats.protocols import admission_review, nri
+from agent.formats.queues import workload_manifests
+from agent.formats.stored import state
+from agent.formats.stored.kubelet_files import checksum
+from agent.formats.workloads import manifests
 from agent.kube import events, objects
 from agent.kube.sources import apiserver, kubelet, listed_pods, pods_api
 from agent.kube.sources import manifests as manifest_source

@@ -1,11 +1,11 @@
-"""The JSON Schema of the occupancy report that `agent.formats.occupancy` encodes."""
+"""The JSON Schema of the occupancy report that `agent.formats.served.occupancy` encodes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
 from agent.config.schema import POLICIES
-from agent.formats.occupancy import PENDING_SCHEMA, SCHEMA
+from agent.formats.served.occupancy import PENDING_SCHEMA, SCHEMA
 from agent.model.pod import ContainerKind, QOSClass
 from agent.model.state import PodPhase, ResizeState
 from agent.policy.topologymanager.options import TopologyScope

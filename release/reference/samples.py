@@ -6,8 +6,8 @@ from agent.accountant.object_files import read_objects
 from agent.accountant.service import AccountantService
 from agent.config.schema import Config
 from agent.daemon.decide.rules import build_local_rules
-from agent.formats.manifests import decode_manifests
-from agent.formats.queue_objects import decode_objects
+from agent.formats.queues.queue_objects import decode_objects
+from agent.formats.workloads.manifests import decode_manifests
 from agent.model.occupancy import Occupancy
 from agent.model.state import Epoch, State
 from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 
-from agent.formats.occupancy import encode_occupancy
-from agent.formats.status import encode_status
+from agent.formats.results.status import encode_status
+from agent.formats.served.occupancy import encode_occupancy
 from release.reference import samples
 from release.reference.config_schema import config_schema
 from release.reference.markdown import table

@@ -11,7 +11,7 @@ from typing import Any
 
 from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore
-from agent.formats.queue_objects import QueueObjects, decode_objects
+from agent.formats.queues.queue_objects import QueueObjects, decode_objects
 from agent.kube.access import create_tls_client_context
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch

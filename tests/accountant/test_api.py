@@ -19,8 +19,8 @@ from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
 from agent.accountant.queries import QueueQueries
 from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore
-from agent.formats.pods import decode_pod
-from agent.formats.queue_objects import decode_objects
+from agent.formats.queues.queue_objects import decode_objects
+from agent.formats.workloads.pods import decode_pod
 from agent.queues.accounting import node_report, what_if
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.ledger import LedgerOptions

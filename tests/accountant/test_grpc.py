@@ -25,8 +25,8 @@ from agent.accountant.grpc import SERVICE, QueueGRPCServer
 from agent.accountant.metrics import QUEUE_SERIES
 from agent.accountant.queries import QueueQueries
 from agent.accountant.service import AccountantService
-from agent.formats.pods import decode_pod
-from agent.formats.queue_objects import QueueObjects, decode_objects
+from agent.formats.queues.queue_objects import QueueObjects, decode_objects
+from agent.formats.workloads.pods import decode_pod
 from agent.proto import queues_v1_pb2 as v1
 from agent.proto.queues_v1_pb2_grpc import QueuesStub
 from agent.queues.accounting.accountant import AccountantOptions

@@ -19,7 +19,7 @@ from agent.accountant.replica import Replica
 from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore
 from agent.accountant.webhook import PATH, ResizeWebhook
-from agent.formats.queue_objects import QueueObjects, decode_objects
+from agent.formats.queues.queue_objects import QueueObjects, decode_objects
 from agent.kube.access import ConnectionSettings
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.election import ElectionOptions

@@ -17,7 +17,7 @@ import yaml
 from agent.accountant.client import QueueClient, ServerAddress
 from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore
-from agent.formats.queue_objects import QueueObjects
+from agent.formats.queues.queue_objects import QueueObjects
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.node_report import ReportError, decode_report
 from tests.daemon.queued_host import queue

@@ -17,7 +17,7 @@ from agent.accountant.metrics import QUEUE_SERIES
 from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore, LedgerJournal, StoreError
 from agent.accountant.webhook import ResizeWebhook
-from agent.formats.pods import decode_pod
+from agent.formats.workloads.pods import decode_pod
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.ledger import LedgerOptions, Reservation
 from agent.queues.rules.resize_admission import CPUMemory

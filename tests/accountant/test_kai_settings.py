@@ -12,8 +12,8 @@ from agent.accountant.queries import QueueQueries
 from agent.accountant.server import options_from_config
 from agent.accountant.service import AccountantService
 from agent.config.schema import QueuesSection
-from agent.formats.pods import decode_pod
-from agent.formats.queue_objects import decode_objects
+from agent.formats.queues.queue_objects import decode_objects
+from agent.formats.workloads.pods import decode_pod
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.rules.options import Profile, QueueOptions
 from agent.queues.scheduler.shards import ShardError

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.formats.queue_objects import QueueObjects, decode_objects
+from agent.formats.queues.queue_objects import QueueObjects, decode_objects
 from agent.model.queue import PodGroup, PriorityClass
 from agent.queues.accounting.known_objects import KnownObjects, compare
 from agent.queues.accounting.node_report import NodeReport

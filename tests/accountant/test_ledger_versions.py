@@ -11,7 +11,7 @@ import pytest
 
 from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore, JournalStatus
-from agent.formats.pods import decode_pod
+from agent.formats.workloads.pods import decode_pod
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.ledger import STORE_SECONDS, LedgerOptions, Reservation
 from agent.queues.accounting.ledger_file import SCHEMA, encode_head, encode_line

@@ -8,8 +8,8 @@ import pytest
 
 from agent.accountant.metrics import QUEUE_SERIES, QueueGauges, QueueMetrics
 from agent.accountant.service import AccountantService
-from agent.formats.pods import decode_pod
-from agent.formats.queue_objects import QueueObjects, decode_objects
+from agent.formats.queues.queue_objects import QueueObjects, decode_objects
+from agent.formats.workloads.pods import decode_pod
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.ledger import LedgerOptions
 from agent.serve.series import Counters

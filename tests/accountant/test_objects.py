@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from agent.accountant.objects import ClusterObjectCache
-from agent.formats.queue_objects import QueueObjects
+from agent.formats.queues.queue_objects import QueueObjects
 from agent.kube.access import ConnectionSettings
 from agent.model.pod import Pod
 from tests.accountant.clusters import pod, pod_group, queue

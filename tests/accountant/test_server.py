@@ -20,7 +20,7 @@ from agent.accountant.client import QueueClient, ServerAddress
 from agent.accountant.server import QueueServer, configured_total_capacity
 from agent.config.load import ConfigError
 from agent.config.schema import QueuesSection
-from agent.formats.queue_objects import decode_objects
+from agent.formats.queues.queue_objects import decode_objects
 from agent.model.pod import Pod
 from agent.queues.accounting.node_report import encode_report
 from agent.serve.loop import ServingLoop

@@ -10,7 +10,7 @@ import pytest
 
 from agent.accountant.objects import ClusterObjectCache, QueueObjectPoller
 from agent.accountant.service import AccountantService
-from agent.formats.pods import decode_pod
+from agent.formats.workloads.pods import decode_pod
 from agent.kube import supervised_watch
 from agent.kube.access import ConnectionSettings
 from agent.kube.list_watch import WatchTimeouts

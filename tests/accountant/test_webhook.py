@@ -22,8 +22,8 @@ from agent.accountant.metrics import QUEUE_SERIES, REVIEWS
 from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore
 from agent.accountant.webhook import LARGE_REVIEW_BYTES, PATH, WEBHOOK_LIMITS, ResizeWebhook
-from agent.formats.admission_review import MAX_BYTES
-from agent.formats.queue_objects import decode_objects
+from agent.formats.protocols.admission_review import MAX_BYTES
+from agent.formats.queues.queue_objects import decode_objects
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.ledger import LedgerOptions
 from agent.queues.rules.resize_admission import ResizeOptions

@@ -16,7 +16,7 @@ from agent.config.kubelet.locate import Kubelet
 from agent.config.schema import Config
 from agent.daemon.decide.rules import build_local_rules
 from agent.node.host.settings import HOST_MOUNTS
-from agent.policy.reconcile.token_requests import ADDED_ANNOTATION, NAMESPACE_LABEL, POLICY_NAME
+from agent.policy.reconcile.tokens.token_requests import ADDED_ANNOTATION, NAMESPACE_LABEL, POLICY_NAME
 from agent.policy.startup_taint import STARTUP_TAINT
 from agent.setup.kubelet.devices import upstream_socket
 from release.chart import CHART, ROOT, WITH_ACCOUNTANT, render

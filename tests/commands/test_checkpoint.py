@@ -13,8 +13,8 @@ import pytest
 
 from agent.cli import main
 from agent.config.load import load
-from agent.formats.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
-from agent.formats.state import decode, encode
+from agent.formats.stored.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
+from agent.formats.stored.state import decode, encode
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState, FirstGrant, State
 from agent.node.state.store import StateStore

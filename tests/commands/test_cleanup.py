@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agent.cli import main
-from agent.formats.state import encode
+from agent.formats.stored.state import encode
 from agent.kube.cleanup import DEVICE_PLUGINS
 from agent.policy.host_isolation import IsolationTarget
 from tests.kube.servers import served

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from agent.commands.doctor import command
 from agent.device_plugin.directory import PluginDirectory
 from agent.model.podresources import CPU_TOKENS
-from agent.policy.reconcile.token_requests import ADDED_ANNOTATION, NAMESPACE_LABEL, POLICY_NAME
+from agent.policy.reconcile.tokens.token_requests import ADDED_ANNOTATION, NAMESPACE_LABEL, POLICY_NAME
 from tests.daemon.observe.test_devices import ALL, GPU, pod_with_device
 from tests.daemon.publish.test_device_plugin import default_agent
 from tests.kube.servers import pod_list, served

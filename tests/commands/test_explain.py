@@ -10,8 +10,8 @@ import pytest
 import yaml
 
 from agent.cli import main
-from agent.formats.documents import MAX_BYTES
-from agent.formats.state import encode
+from agent.formats.parsing.documents import MAX_BYTES
+from agent.formats.stored.state import encode
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.support.agents import pod_text
 from tests.support.states import small_state

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from agent.commands.explain_interference import diagnose_interference
-from agent.formats.interference import encode_measurement, render_finding
+from agent.display.interference import render_finding
+from agent.formats.results.interference import encode_measurement
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod
 from agent.node.machine.activity import is_virtual_machine, read_cpu_times

@@ -13,11 +13,11 @@ import yaml
 
 from agent.cli import main
 from agent.commands.explain import _choose_tone
-from agent.formats.documents import MAX_BYTES
-from agent.formats.table import Tone
+from agent.display.table import Tone
+from agent.formats.parsing.documents import MAX_BYTES
 from tests.commands.test_explain import STATIC
-from tests.formats.test_embedded_pods import custom, ray, train_job
-from tests.formats.test_pod_templates import SPEC, workload
+from tests.formats.workloads.test_embedded_pods import custom, ray, train_job
+from tests.formats.workloads.test_pod_templates import SPEC, workload
 from tests.support.agents import Agent, pod_text, running
 
 Run = Callable[..., tuple[object, str, str]]
@@ -214,7 +214,7 @@ def test_lint_accepts_eviction_responders(run: Run) -> None:
 
 
 def test_explain_rejects_a_file_with_too_many_pods(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agent.formats.pod_templates.MAX_PODS", 1)
+    monkeypatch.setattr("agent.formats.workloads.pod_templates.MAX_PODS", 1)
     code, out, errors = run("explain", "--lint", "-", stdin="---\n".join(map(pod_text, "ab")))
     assert (code, out) == (2, "")
     assert "pod default/b exceeds the limit of 1 pods per file" in errors

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
-from agent.formats.state import decode
+from agent.formats.stored.state import decode
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.sysfs import MAX_FILE_BYTES
 from agent.node.machine.topology import read_topology

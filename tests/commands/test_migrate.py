@@ -8,8 +8,8 @@ from itertools import count
 import pytest
 
 from agent.config.schema import Config
-from agent.formats.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
-from agent.formats.kubelet_files.handover import CPU_FILE, read_files
+from agent.formats.stored.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
+from agent.formats.stored.kubelet_files.handover import CPU_FILE, read_files
 from agent.kube.access import AccessError
 from agent.migration.controller import MigrationController, NodeInfo
 from agent.model.cpuset import CPUSet

@@ -13,8 +13,8 @@ import jsonschema
 import pytest
 
 from agent.cli import main
-from agent.formats.occupancy_text import format_occupancy
-from agent.formats.terminal_text import display_width, wrap_line
+from agent.display.occupancy_text import format_occupancy
+from agent.display.terminal_text import display_width, wrap_line
 from tests.support.agents import Agent, pod_text, queued_pod_text, running
 
 REFERENCE = Path(__file__).resolve().parents[2] / "docs/reference"

@@ -39,8 +39,8 @@ from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.systemd import SystemdBus
 from agent.node.cgroups.units import UnitWriter
 from agent.node.host.processes import AffinityReader
+from agent.policy.host_units.own_affinity import RememberedAffinity
 from agent.policy.managers import ManagerConfig, start
-from agent.policy.own_affinity import RememberedAffinity
 from agent.policy.pods.cpu_preferences import parse_preferences
 from agent.serve.control import ControlServer
 from agent.serve.control_client import ControlClient

@@ -16,7 +16,7 @@ from agent.accountant.service import AccountantService
 from agent.commands.pin import pin
 from agent.daemon.queue_access import QueueAccess
 from agent.errors import AgentError
-from agent.formats.queue_objects import QueueObjects
+from agent.formats.queues.queue_objects import QueueObjects
 from agent.model.cpuset import CPUSet
 from agent.model.machine import RawCPU, discover
 from agent.model.pod import GRANTED_PREFERENCES

@@ -9,7 +9,7 @@ import yaml
 
 from agent.model.pod import CPU_PREFERENCES
 from tests.commands.test_explain_workloads import pod_spec_with_limits, run  # noqa: F401 - a fixture
-from tests.formats.test_pod_templates import workload
+from tests.formats.workloads.test_pod_templates import workload
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.node.machine.test_devices import add_devices
 from tests.support.agents import pod_text, running

@@ -12,7 +12,7 @@ import yaml
 from agent.cli import main
 from agent.commands.pods import is_file_argument
 from agent.commands.status import format_node_status
-from agent.formats.documents import MAX_BYTES
+from agent.formats.parsing.documents import MAX_BYTES
 from tests.support.agents import Agent, pod_text, running
 
 

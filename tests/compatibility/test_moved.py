@@ -122,9 +122,9 @@ def test_list_has_the_names_of_every_release() -> None:
 def test_exceptions_accept_the_keywords_of_each_release(reason: str, location: str) -> None:
     """Runs in a new process, because a program that uses these names has not imported `agent.moved`."""
     program = f"""
-from agent.formats.fields import FieldError
-from agent.formats.kubelet_files.go_types import GoCPUSetError
-from agent.formats.queue_objects import QueueObjectError
+from agent.formats.parsing.fields import FieldError
+from agent.formats.stored.kubelet_files.go_types import GoCPUSetError
+from agent.formats.queues.queue_objects import QueueObjectError
 print(GoCPUSetError("3-1", {reason}="descending range"))
 print(QueueObjectError("Queue", "team", FieldError("spec", "is missing"), {location}="queues.yaml:7"))
 """

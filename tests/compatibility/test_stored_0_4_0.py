@@ -12,9 +12,9 @@ from agent.fleet.allocation_details import decode_allocation_details
 from agent.fleet.allocations import decode_allocations
 from agent.fleet.nodes import decode_published_topology
 from agent.fleet.status import PodState, decode_pod_status
-from agent.formats import state as state_file
-from agent.formats.decision_record import with_core_facts
-from agent.formats.fields import Field
+from agent.formats.parsing.fields import Field
+from agent.formats.stored import state as state_file
+from agent.formats.stored.decision_record import with_core_facts
 from agent.model.podresources import NodeDevices
 from agent.model.state import ResizeState
 from agent.node.cgroups.drop_ins import TRANSIENT_UNITS, DropIns
@@ -23,7 +23,7 @@ from agent.node.state.files import FileOps
 from agent.policy.cgroups.settings import Settings
 from agent.policy.cgroups.systemd_units import assignments_of
 from agent.policy.pods.cpu_preferences import granted_preferences
-from agent.policy.reconcile.cpu_tokens import CPUToken, decide_tokens
+from agent.policy.reconcile.tokens.cpu_tokens import CPUToken, decide_tokens
 from agent.queues.accounting.node_report import decode_report
 from agent.queues.rules.charge import NANO, NO_AMOUNTS
 from tests.commands.test_pin import Node

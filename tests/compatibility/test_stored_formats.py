@@ -14,8 +14,8 @@ from agent.fleet.admission_inputs import decode_admission_inputs, encode_admissi
 from agent.fleet.allocations import ALLOCATIONS, decode_allocations
 from agent.fleet.nodes import decode_published_topology
 from agent.fleet.status import AgentMode, AgentStatus, ContainerPinning, PodPinning, PodState, decode_pod_status
-from agent.formats import state as state_file
-from agent.formats.heartbeat import Heartbeat
+from agent.formats.served.heartbeat import Heartbeat
+from agent.formats.stored import state as state_file
 from agent.model.occupancy import STATUS_ANNOTATION, NodePolicies
 from agent.model.podresources import NodeDevices
 from agent.model.state import Epoch, ResizeState
@@ -26,8 +26,8 @@ from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.report_epoch import ReportEpoch
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.host_isolation import IsolationTarget, OriginalHostAffinities, SavedAffinity
-from agent.policy.reconcile.cpu_tokens import decide_tokens
 from agent.policy.reconcile.late_starts import LatePinnedContainers
+from agent.policy.reconcile.tokens.cpu_tokens import decide_tokens
 from agent.queues.accounting.ledger import Reservation
 from agent.queues.accounting.node_report import decode_report, encode_report
 from agent.queues.rules.resize_admission import CPUMemory

@@ -12,11 +12,11 @@ from agent.daemon.decide.queue_review import QueueReview
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.reclaim import HostReclaim
 from agent.daemon.queue_access import QueueAccess
-from agent.formats.queue_objects import QueueObjects
+from agent.formats.queues.queue_objects import QueueObjects
 from agent.model.eviction import SavedUnit, StopEffect
 from agent.model.queue import Queue, ResourceQuantities
+from agent.policy.host_units.unit_graph import StartPlan, StopPlan
 from agent.policy.occupancy import NodeIdentity
-from agent.policy.reconcile.unit_graph import StartPlan, StopPlan
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.node_report import report_of_occupancy
 from agent.queues.rules.options import QueueOptions

@@ -31,7 +31,7 @@ from agent.daemon.observe.observer import PodSources
 from agent.daemon.publish.publisher import Publisher
 from agent.daemon.publish.report import Reporter
 from agent.daemon.queries import QUERIES
-from agent.formats.state import decode
+from agent.formats.stored.state import decode
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.tasks import TaskFinder

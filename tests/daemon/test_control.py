@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.formats.documents import MAX_BYTES
+from agent.formats.parsing.documents import MAX_BYTES
 from agent.serve.control_client import ExecFinished, ExecGrantError, RemoteError
 from tests.support.agents import TWO_SOCKETS, Agent, pod_text, running
 from tests.support.forked import run_pinfold

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.formats.state import decode
+from agent.formats.stored.state import decode
 from agent.model.state import State
 from agent.serve.control_client import RemoteError
 from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, running

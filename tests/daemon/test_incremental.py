@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from agent.formats import state as state_format
-from agent.formats.decision_record import SnapshotEncoder, decision_record
-from agent.formats.node_resource_topology import PodFingerprintCache, fingerprint
-from agent.formats.occupancy import OccupancyEncoder, encode_changes, encode_occupancy
-from agent.formats.podresources import AnswersEncoder
+from agent.formats.served.node_resource_topology import PodFingerprintCache, fingerprint
+from agent.formats.served.occupancy import OccupancyEncoder, encode_changes, encode_occupancy
+from agent.formats.served.podresources import AnswersEncoder
+from agent.formats.stored import state as state_format
+from agent.formats.stored.decision_record import SnapshotEncoder, decision_record
 from agent.kube.sources.listed_pods import PodCache
 from agent.model.cpuset import CPUSet
 from agent.model.pod import add

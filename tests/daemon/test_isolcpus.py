@@ -7,7 +7,7 @@ import pytest
 from agent.commands.config import describe_config_effects
 from agent.commands.status import format_node_status
 from agent.config.load import load
-from agent.formats.kubelet_files.handover import NEWEST, add_isolated_cpus_to_shared_pool, export
+from agent.formats.stored.kubelet_files.handover import NEWEST, add_isolated_cpus_to_shared_pool, export
 from tests.daemon.simulation import Simulation
 
 EXCLUSIVE = {"isolatedCPUs": "exclusive"}

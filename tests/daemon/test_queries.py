@@ -11,7 +11,7 @@ import pytest
 
 from agent.daemon.enforce.backends import build_observe_only_enforcement
 from agent.daemon.inbox import RequestCancelledError
-from agent.formats.pod_templates import decode_templates
+from agent.formats.workloads.pod_templates import decode_templates
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import NodeDevices
 from agent.model.resource_claims import ClaimedDevice, PodClaims

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from agent.daemon.decide.state import NodeRules
-from agent.formats.kubelet_files.checksum import CheckpointError
-from agent.formats.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
-from agent.formats.kubelet_files.handover import read_files, record_pods
+from agent.formats.stored.kubelet_files.checksum import CheckpointError
+from agent.formats.stored.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
+from agent.formats.stored.kubelet_files.handover import read_files, record_pods
 from agent.model.pod import Pod
 from agent.model.state import CPUState, Epoch, Grants, MemoryBlock, MemoryState, State
 from agent.policy.memorymanager.static import fresh_machine_state

@@ -12,12 +12,17 @@ from typing import Any
 
 import pytest
 
-from agent.formats.kubelet_files.allocated_pods import read_allocated_pods
-from agent.formats.kubelet_files.checksum import ChecksumResult
-from agent.formats.kubelet_files.cpu_manager import CPUVersion, cpu_state, read_cpu_checkpoint, write_cpu_checkpoint
-from agent.formats.kubelet_files.handover import ALLOCATED_FILE, CPU_FILE, MEMORY_FILE
-from agent.formats.kubelet_files.memory_manager import MemoryVersion, read_memory_checkpoint
-from agent.formats.state import SCHEMA, decode
+from agent.formats.stored.kubelet_files.allocated_pods import read_allocated_pods
+from agent.formats.stored.kubelet_files.checksum import ChecksumResult
+from agent.formats.stored.kubelet_files.cpu_manager import (
+    CPUVersion,
+    cpu_state,
+    read_cpu_checkpoint,
+    write_cpu_checkpoint,
+)
+from agent.formats.stored.kubelet_files.handover import ALLOCATED_FILE, CPU_FILE, MEMORY_FILE
+from agent.formats.stored.kubelet_files.memory_manager import MemoryVersion, read_memory_checkpoint
+from agent.formats.stored.state import SCHEMA, decode
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState
 from agent.serve.control_client import RemoteError

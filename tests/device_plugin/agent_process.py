@@ -10,7 +10,7 @@ from pathlib import Path
 
 from agent.device_plugin.directory import PluginDirectory
 from agent.device_plugin.in_agent import AgentPlugin
-from agent.policy.reconcile.cpu_tokens import CPUToken
+from agent.policy.reconcile.tokens.cpu_tokens import CPUToken
 from agent.serve.loop import ServingLoop
 
 

@@ -9,7 +9,7 @@ from itertools import count
 
 from agent.device_plugin.directory import PluginDirectory
 from agent.device_plugin.in_agent import AgentPlugin
-from agent.policy.reconcile.cpu_tokens import CPUToken
+from agent.policy.reconcile.tokens.cpu_tokens import CPUToken
 from agent.serve.loop import ServingLoop
 from tests.device_plugin.kubelet import DeviceManager
 from tests.support.forked import PINFOLD, start_process

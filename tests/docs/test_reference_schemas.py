@@ -12,7 +12,7 @@ from jsonschema import Draft202012Validator
 from pydantic import ValidationError
 
 from agent.config.schema import Config
-from agent.formats.occupancy import encode_changes, encode_occupancy
+from agent.formats.served.occupancy import encode_changes, encode_occupancy
 from agent.model.occupancy import Pinning
 from agent.model.podresources import NodeDevices
 from agent.model.state import PodProblem

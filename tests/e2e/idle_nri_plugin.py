@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
-from agent.formats.nri import Event
+from agent.formats.protocols.nri import Event
 from agent.node.nri import NRIClient
 
 

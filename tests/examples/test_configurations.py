@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from agent.config.load import load
-from agent.formats.manifests import decode_manifests
+from agent.formats.workloads.manifests import decode_manifests
 from agent.kube.sources import kubelet as kubelet_source
 from agent.model.pod import QOSClass
 from agent.policy.cpumanager.static import exclusive_cpus

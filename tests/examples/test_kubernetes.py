@@ -11,8 +11,8 @@ import yaml
 from agent.accountant.kind_watch import KINDS
 from agent.accountant.webhook import PATH
 from agent.config.schema import Config
-from agent.formats.access_review import ACCESS_REVIEWS, TOKEN_REVIEWS
-from agent.formats.lease import API
+from agent.formats.protocols.access_review import ACCESS_REVIEWS, TOKEN_REVIEWS
+from agent.formats.protocols.lease import API
 from agent.queues.accounting.permissions import ACTIONS, API_GROUP, Permission
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "kubernetes"

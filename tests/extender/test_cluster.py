@@ -12,7 +12,7 @@ import pytest
 from agent.extender import cluster as live
 from agent.extender.cluster import ClaimNotReservedError, LiveCluster, NotSyncedError
 from agent.fleet.placement import BINDING_VOLUMES
-from agent.formats.heartbeat import Heartbeat
+from agent.formats.served.heartbeat import Heartbeat
 from agent.kube import supervised_watch
 from agent.kube.access import ConnectionSettings
 from agent.kube.list_watch import WatchTimeouts

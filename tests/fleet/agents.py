@@ -8,9 +8,9 @@ from typing import Any
 from agent.daemon.publish.report import Reporter
 from agent.fleet.nodes import Fleet, FleetNode, decode_published_topology, index_agent_pods_by_node
 from agent.fleet.publish import StatusBuilder
-from agent.formats.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
-from agent.formats.node_resource_topology import encode_node_resource_topology
-from agent.formats.pods import encode_pod
+from agent.formats.served.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
+from agent.formats.served.node_resource_topology import encode_node_resource_topology
+from agent.formats.workloads.pods import encode_pod
 from agent.model.occupancy import STATUS_ANNOTATION, Occupancy, Pinning
 from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices

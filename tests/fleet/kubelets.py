@@ -6,12 +6,12 @@ import copy
 from dataclasses import replace
 
 from agent.fleet.placement import Placement, decode_pending_pod
-from agent.formats.pods import encode_pod
+from agent.formats.workloads.pods import encode_pod
 from agent.model.podresources import CPU_TOKENS, NodeDevices
 from agent.model.state import Resize, ResizeState
-from agent.policy.reconcile.cpu_tokens import decide_tokens
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
+from agent.policy.reconcile.tokens.cpu_tokens import decide_tokens
 from tests.fleet.agents import NOW, Worker
 from tests.support.nodes import named
 from tests.support.pods import app

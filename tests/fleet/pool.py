@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from agent.fleet.pending import decode_pending_pod
 from agent.fleet.placement import Placement
-from agent.formats.pods import encode_pod
+from agent.formats.workloads.pods import encode_pod
 from tests.fleet.agents import NOW, Worker
 from tests.support.nodes import named
 from tests.support.pods import guaranteed

@@ -11,8 +11,8 @@ from agent.fleet.admission_inputs import ADMISSION, decode_admission_inputs
 from agent.fleet.allocations import ALLOCATIONS
 from agent.fleet.publish import limit_node_annotations
 from agent.fleet.status import AgentMode, AgentStatus, PodPinning, PodState, decode_agent_status
-from agent.formats.decision_record import decode_devices, encode_devices
-from agent.formats.fields import FieldError
+from agent.formats.parsing.fields import FieldError
+from agent.formats.stored.decision_record import decode_devices, encode_devices
 from agent.model.device_counts import CountedDevices
 from agent.model.occupancy import STATUS_ANNOTATION
 from agent.model.podresources import NodeDevices, PodDevices

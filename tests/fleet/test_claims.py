@@ -7,11 +7,11 @@ import random
 from collections import Counter
 from dataclasses import replace
 
+from agent.display.explanation import explain_each
 from agent.fleet.fit import FitVerdict
 from agent.fleet.forecast import AWAITS_CLAIMS
 from agent.fleet.pending import decode_pending_pod
-from agent.formats.explanation import explain_each
-from agent.formats.pod_templates import decode_templates
+from agent.formats.workloads.pod_templates import decode_templates
 from agent.model.resource_claims import ClaimedDevice, PodClaims
 from tests.fleet.agents import NOW
 from tests.fleet.kubelets import Node, document, job

@@ -20,8 +20,8 @@ from agent.fleet.allocation_details import ALLOCATION_DETAILS
 from agent.fleet.fit import NodeFit, WorkloadFit, evaluate_workload_fit
 from agent.fleet.nodes import FleetNode
 from agent.fleet.workloads import Workload, decode_workloads
-from agent.formats.heartbeat import Heartbeat
-from agent.formats.queue_objects import decode_node
+from agent.formats.queues.queue_objects import decode_node
+from agent.formats.served.heartbeat import Heartbeat
 from agent.model.cpuset import CPUSet
 from agent.model.occupancy import Pinning
 from agent.model.pod import CPU_PREFERENCES

@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
+from agent.display.explanation import explain_each
 from agent.fleet.admission_inputs import ADMISSION
 from agent.fleet.fit import evaluate_workload_fit
-from agent.formats.explanation import explain_each
-from agent.formats.pod_templates import decode_templates
-from agent.formats.queue_objects import decode_node
+from agent.formats.queues.queue_objects import decode_node
+from agent.formats.workloads.pod_templates import decode_templates
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import CPU_TOKENS, NodeDevices
 from agent.policy.node_fit import NodeCapacity

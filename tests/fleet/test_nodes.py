@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from agent.fleet.output import build_node_output
-from agent.formats.heartbeat import HEARTBEAT, Heartbeat
+from agent.formats.served.heartbeat import HEARTBEAT, Heartbeat
 from agent.model.occupancy import STATUS_ANNOTATION, Pinning
 from agent.model.problems import Problem, ProblemKind
 from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification

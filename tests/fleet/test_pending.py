@@ -13,7 +13,7 @@ from agent.fleet.placement import (
     UNREPORTED_SECONDS,
     VOLUME_SECONDS,
 )
-from agent.formats.heartbeat import Heartbeat
+from agent.formats.served.heartbeat import Heartbeat
 from tests.fleet.agents import NOW, Worker, agent_pod
 from tests.fleet.pool import VOLUME, Pool, build_pod, pending
 

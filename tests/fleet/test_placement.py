@@ -14,8 +14,8 @@ from agent.fleet.admission_inputs import ADMISSION
 from agent.fleet.allocations import ALLOCATIONS, decode_allocations
 from agent.fleet.forecast import AWAITS_REPORT, NO_CPUS, NO_NUMA_NODE, PREEMPTING
 from agent.fleet.placement import UNREADABLE, UNREPORTED_SECONDS, Placement, decode_pending_pod
-from agent.formats.heartbeat import Heartbeat
-from agent.formats.pods import encode_pod
+from agent.formats.served.heartbeat import Heartbeat
+from agent.formats.workloads.pods import encode_pod
 from agent.model.cpuset import CPUSet
 from agent.model.machine import RawCPU, discover
 from agent.model.occupancy import Pinning

@@ -10,8 +10,8 @@ import pytest
 from agent.fleet.nodes import FleetNode
 from agent.fleet.output import build_pod_output
 from agent.fleet.pods import decode_fleet_pod
-from agent.formats.heartbeat import Heartbeat
-from agent.formats.node_pods import MIRROR
+from agent.formats.served.heartbeat import Heartbeat
+from agent.formats.workloads.node_pods import MIRROR
 from agent.model.occupancy import STATUS_ANNOTATION, Pinning
 from agent.policy.cgroups.verification import APPLIED, ContainerVerdict, EnforcementStatus, NodeVerification
 from tests.fleet.agents import NOW, Worker, agent_pod, node_view, small

@@ -1,11 +1,15 @@
-"""The page of `agent.formats` is correct and complete."""
+"""The pages of `agent.formats` and `agent.display` are correct and complete."""
 
 import doctest
-import re
-from fnmatch import fnmatch
+import importlib
 from pathlib import Path
 
+import pytest
+
 import agent.formats
+
+GROUPS = ("parsing", "workloads", "stored", "served", "queues", "protocols", "results")
+PACKAGES = ("formats", *(f"formats.{group}" for group in GROUPS), "display", "display.page")
 
 
 def test_example_on_package_page_runs() -> None:
@@ -14,7 +18,10 @@ def test_example_on_package_page_runs() -> None:
     assert not result.failed
 
 
-def test_package_page_names_every_module() -> None:
-    patterns = re.findall(r"[\w*]+\.py", agent.formats.__doc__)
-    modules = [each.name for each in Path(agent.formats.__file__).parent.glob("[a-z]*.py")]
-    assert [name for name in modules if not any(fnmatch(name, pattern) for pattern in patterns)] == []
+@pytest.mark.parametrize("name", PACKAGES)
+def test_package_page_names_every_module_and_package(name: str) -> None:
+    package = importlib.import_module(f"agent.{name}")
+    directory = Path(package.__file__).parent
+    members = [path.name for path in directory.glob("[a-z]*.py")]
+    members += [f"{path.parent.name}/" for path in directory.glob("*/__init__.py")]
+    assert [member for member in members if member not in package.__doc__] == []

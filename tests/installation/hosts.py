@@ -7,7 +7,7 @@ import shutil
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from agent.formats.state import encode
+from agent.formats.stored.state import encode
 from agent.installation.host import PACKAGED_UNIT, PLUGIN_UNIT, UNIT, Host, SystemctlError
 from tests.support.states import small_state
 

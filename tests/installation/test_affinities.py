@@ -9,7 +9,7 @@ import pytest
 
 from agent.installation.affinities import ThreadCPUs, decide_affinity, parse_command_affinity, preserving_affinities
 from agent.model.cpuset import CPUSet
-from agent.policy.confinement import AFFINITY, Confinement
+from agent.policy.host_units.confinement import AFFINITY, Confinement
 from tests.installation.hosts import FakeHost
 
 ALL = os.sched_getaffinity(0)

@@ -12,12 +12,12 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 from agent.errors import AgentError
-from agent.formats.occupancy import OBSERVED
+from agent.formats.served.occupancy import OBSERVED
 from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient
 from agent.kube.report_parts import WriterOptions
 from agent.kube.reports import ReportWriter
-from tests.formats.occupancy_reports import labelled_pod, report_of, small_node
+from tests.formats.served.occupancy_reports import labelled_pod, report_of, small_node
 from tests.policy.resizing import Node
 from tests.support.delays import delay
 from tests.support.nodes import named

@@ -8,7 +8,7 @@ import json
 
 import pytest
 
-from agent.formats.access_review import RBACAction, decode_token_review
+from agent.formats.protocols.access_review import RBACAction, decode_token_review
 from agent.kube.access import ConnectionSettings
 from agent.kube.access_reviews import ACCEPTED_SECONDS, REJECTED_SECONDS, AccessReviewClient
 from tests.accountant.api_server import AUDIENCE, APIServer, token

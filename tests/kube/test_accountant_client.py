@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from agent.errors import AgentError
-from agent.formats.occupancy import encode_queue_answers
+from agent.formats.served.occupancy import encode_queue_answers
 from agent.kube import accountant_client
 from agent.kube.access import ConnectionSettings
 from agent.kube.accountant_client import AccountantClient
@@ -23,7 +23,7 @@ from agent.kube.client import HTTPClient
 from agent.policy.reconcile.queue_gate import QueueVerdict, describe_claim
 from agent.queues.accounting.node_report import ReportedPod, decode_report
 from agent.queues.accounting.sources import Stamp
-from tests.formats.occupancy_reports import report_of, small_node
+from tests.formats.served.occupancy_reports import report_of, small_node
 from tests.policy.resizing import Node, sizes
 from tests.support.delays import delay
 from tests.support.nodes import named

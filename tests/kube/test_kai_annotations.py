@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from agent.formats.node_pods import MIRROR
-from agent.formats.occupancy import MEMORY_GROUPS, OBSERVED
+from agent.formats.served.occupancy import MEMORY_GROUPS, OBSERVED
+from agent.formats.workloads.node_pods import MIRROR
 from agent.model.occupancy import Pinning
-from tests.formats.occupancy_reports import labelled_pod, report_of, small_node
+from tests.formats.served.occupancy_reports import labelled_pod, report_of, small_node
 from tests.kube.report_cluster import VALUE, Cluster, busy_node, writing
 from tests.support.waiting import wait_until
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.formats.json_text import has_more_values
+from agent.formats.parsing.json_text import has_more_values
 from agent.kube.access import AccessError
 from agent.kube.list_reader import ListReader
 from agent.kube.objects import decode_object

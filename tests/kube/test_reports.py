@@ -10,12 +10,12 @@ from dataclasses import replace
 import pytest
 
 from agent.errors import AgentError
-from agent.formats.node_resource_topology import SparseNUMAIdsError
-from agent.formats.occupancy import OBSERVED
+from agent.formats.served.node_resource_topology import SparseNUMAIdsError
+from agent.formats.served.occupancy import OBSERVED
 from agent.kube.report_parts import WriterConflictError
 from agent.kube.topology_object import TopologyObjectWriter
 from agent.model.occupancy import BoundPod, Occupancy
-from tests.formats.occupancy_reports import labelled_pod, report_of, small_node
+from tests.formats.served.occupancy_reports import labelled_pod, report_of, small_node
 from tests.kube.report_cluster import VALUE, Cluster, RunningWriter, busy_node, writing
 from tests.policy.resizing import sizes
 from tests.support.faults import crash_once

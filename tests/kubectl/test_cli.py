@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.formats.heartbeat import Heartbeat
+from agent.formats.served.heartbeat import Heartbeat
 from tests.e2e import packages
 from tests.fleet.agents import Worker, agent_pod, small
 from tests.kube.tainted_node import DEDICATED, STARTUP

@@ -9,8 +9,8 @@ import pytest
 from agent.cli import main
 from agent.config.load import load
 from agent.daemon.decide.rules import build_local_rules
-from agent.formats.kubelet_files.handover import CPU_FILE, MEMORY_FILE, NEWEST, export, switched_off
-from agent.formats.pods import encode_pod
+from agent.formats.stored.kubelet_files.handover import CPU_FILE, MEMORY_FILE, NEWEST, export, switched_off
+from agent.formats.workloads.pods import encode_pod
 from agent.migration.controller import MigrationController, NodeInfo
 from agent.migration.importing import BACKUP_DIRECTORY
 from agent.model.cpuset import CPUSet

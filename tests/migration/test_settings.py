@@ -9,7 +9,7 @@ import pytest
 from agent.config.kubelet.locate import locate_kubelet
 from agent.config.load import load
 from agent.config.schema import Config
-from agent.formats.kubelet_files.handover import Imported
+from agent.formats.stored.kubelet_files.handover import Imported
 from agent.migration.settings import (
     build_kubelet_settings,
     format_settings_yaml,

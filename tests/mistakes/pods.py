@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from agent.daemon.observe.observer import PodSources
-from agent.formats.pod_templates import decode_templates
+from agent.formats.workloads.pod_templates import decode_templates
 from agent.kube.sources.listed_pods import PodCache
 from agent.kube.sources.source import PodSourceRunner
 from agent.model.queue import QUEUE_LABEL

@@ -10,7 +10,7 @@ import yaml
 
 from agent.accountant.queries import NotInSyncError, QueueQueries
 from agent.daemon.preflight import check_queue_input
-from agent.formats.queue_objects import decode_objects
+from agent.formats.queues.queue_objects import decode_objects
 from agent.queues.output.text import remark_lines
 from tests.mistakes import inputs
 from tests.mistakes.changes import make_mistakes

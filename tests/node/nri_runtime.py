@@ -10,7 +10,7 @@ from pathlib import Path
 
 from google.protobuf.message import Message
 
-from agent.formats.nri import MessageKind, MessageReader, MuxConnection, WireMessage
+from agent.formats.protocols.nri import MessageKind, MessageReader, MuxConnection, WireMessage
 from agent.proto import nri_v1alpha1_pb2 as nri
 from agent.proto import ttrpc_pb2 as ttrpc
 from tests.support.delays import delay

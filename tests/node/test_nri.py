@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.formats.nri import (
+from agent.formats.protocols.nri import (
     ContainerEvent,
     Event,
     MessageKind,

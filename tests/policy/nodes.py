@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from agent.formats.pods import decode_pod
+from agent.formats.workloads.pods import decode_pod
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine, RawCPU, discover
 from agent.model.pod import Pod

@@ -11,9 +11,9 @@ from agent.model.podresources import PodDevices
 from agent.model.state import FirstGrant, nodes_of
 from agent.policy.admission.pod import admit
 from agent.policy.avoidance import with_confined_cpus
-from agent.policy.confinement import AFFINITY, Confinement
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.grants import fresh
+from agent.policy.host_units.confinement import AFFINITY, Confinement
 from agent.policy.resize.pinned import resize_pinned
 from agent.policy.topologymanager.devices import device_hints
 from tests.policy.cpu_machines import drawn, regular

@@ -13,7 +13,7 @@ from agent.config.schema import Config
 from agent.daemon.decide.rules import ConfiguredRules
 from agent.daemon.decide.target import EnforcementTarget
 from agent.daemon.enforce.enforcement import Enforcement
-from agent.formats.status import encode_status
+from agent.formats.results.status import encode_status
 from agent.model.cpuset import CPUSet, node_ids
 from agent.model.machine import Machine
 from agent.model.pod import QOSClass

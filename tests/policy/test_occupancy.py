@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.formats.node_resource_topology import encode_node_resource_topology
+from agent.formats.served.node_resource_topology import encode_node_resource_topology
 from agent.model.cpuset import CPUSet
 from agent.model.occupancy import Amounts, Occupancy, Pinning
 from agent.model.pod import ContainerKind, Pod

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.formats.state import decode, encode
+from agent.formats.stored.state import decode, encode
 from agent.model.cpuset import CPUSet
 from agent.model.machine import RawCPU, discover
 from agent.model.pod import CPU_PREFERENCES, GRANTED_PREFERENCES, HIDE_HYPERTHREADS

@@ -9,7 +9,7 @@ import pytest
 
 from agent.config.load import ConfigError, load
 from agent.daemon.preflight import config_warnings
-from agent.formats.manifests import decode_manifests
+from agent.formats.workloads.manifests import decode_manifests
 from agent.model.cpuset import CPUSet
 from agent.node.machine.topology import read_topology
 from agent.policy.cpumanager.assignment import take_cpus

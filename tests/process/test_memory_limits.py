@@ -16,7 +16,8 @@ import pytest
 import yaml
 
 from agent.accountant.webhook import PATH
-from agent.formats import admission_review, nri, state
+from agent.formats.protocols import admission_review, nri
+from agent.formats.stored import state
 from agent.kube import objects
 from agent.kube.sources import kubelet, listed_pods, pods_api
 from agent.model.quantity import Quantity

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from agent.formats.queue_objects import QueueObjects
+from agent.formats.queues.queue_objects import QueueObjects
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.queue import ClusterNode, PodGroup, Preemptibility, PriorityClass, Queue

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from agent.formats.pods import decode_pod
+from agent.formats.workloads.pods import decode_pod
 from agent.model.pod import Pod
 
 Sizes = Mapping[str, str]

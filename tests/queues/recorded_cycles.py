@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.formats.queue_objects import decode_objects
+from agent.formats.queues.queue_objects import decode_objects
 from agent.queues.rules.options import QueueOptions
 from agent.queues.scheduler.cycle import Cycle
 from agent.queues.scheduler.snapshot import take_snapshot

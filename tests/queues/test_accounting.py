@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.formats.pods import decode_pod
+from agent.formats.workloads.pods import decode_pod
 from agent.model.pod import Pod
 from agent.model.queue import PodGroup, Preemptibility, Queue
 from agent.model.state import Epoch

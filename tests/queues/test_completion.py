@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from agent.formats.queue_objects import QueueObjects, decode_objects
+from agent.formats.queues.queue_objects import QueueObjects, decode_objects
 from agent.queues.rules.options import QueueOptions
 from agent.queues.scheduler.completion import completed
 from agent.queues.scheduler.shards import Part

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.formats.queue_objects import QueueObjects, decode_objects
+from agent.formats.queues.queue_objects import QueueObjects, decode_objects
 from agent.model.queue import Queue
 from agent.queues.rules.options import Profile, QueueOptions
 from agent.queues.rules.reclaim import Strategy

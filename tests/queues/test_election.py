@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.formats.lease import LeaseRecord
+from agent.formats.protocols.lease import LeaseRecord
 from agent.queues.accounting.election import (
     ElectionOptions,
     Standing,

@@ -8,7 +8,7 @@ import pytest
 
 from agent.accountant.object_files import read_objects
 from agent.cli import main
-from agent.formats.queue_objects import decode_objects
+from agent.formats.queues.queue_objects import decode_objects
 from agent.queues.rules.tree import build
 
 EXAMPLE = Path(__file__).parents[2] / "examples/queues/cluster.yaml"

@@ -12,7 +12,7 @@ from math import inf
 
 import pytest
 
-from agent.formats.queue_objects import QueueObjects
+from agent.formats.queues.queue_objects import QueueObjects
 from agent.model.cpuset import CPUSet
 from agent.model.machine import RawCPU, discover
 from agent.model.pod import CPU_PREFERENCES

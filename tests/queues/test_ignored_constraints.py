@@ -7,7 +7,7 @@ import pytest
 from agent.accountant.grpc import message_from_json
 from agent.accountant.queries import QueueQueries
 from agent.accountant.service import AccountantService
-from agent.formats.queue_objects import decode_objects
+from agent.formats.queues.queue_objects import decode_objects
 from agent.proto import queues_v1_pb2
 from agent.queues.accounting.accountant import AccountantOptions
 from tests.accountant.clusters import Clock

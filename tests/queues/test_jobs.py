@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from agent.formats.pods import decode_pod
+from agent.formats.workloads.pods import decode_pod
 from agent.model.pod import Pod
 from agent.model.queue import ZERO, PodGroup, ResourceQuantities
 from agent.moved.earlier import jobs_of

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.formats.fields import FieldError
+from agent.formats.parsing.fields import FieldError
 from agent.queues.accounting.ledger import Reservation
 from agent.queues.accounting.ledger_file import decode_reservation, encode_reservation
 from agent.queues.rules.resize_admission import CPUMemory

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.formats.queue_objects import decode_objects
+from agent.formats.queues.queue_objects import decode_objects
 from agent.model.pod import ContainerStatus, PodCondition, PodStatus
 from agent.model.queue import Queue
 from agent.model.state import ResizeState

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from agent.formats.queue_objects import QueueObjects, decode_objects
+from agent.formats.queues.queue_objects import QueueObjects, decode_objects
 from agent.model.queue import PodGroup, Preemptibility
 from agent.queues.rules.options import Profile
 from agent.queues.scheduler.completion import completed

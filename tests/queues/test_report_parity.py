@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.formats.occupancy import encode_occupancy
+from agent.formats.served.occupancy import encode_occupancy
 from agent.model.pod import Pod, PodStatus, ResourceList
 from agent.model.quantity import Quantity
 from agent.model.queue import PodGroup, Preemptibility

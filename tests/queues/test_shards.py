@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from agent.formats.queue_objects import QueueObjects, decode_objects
+from agent.formats.queues.queue_objects import QueueObjects, decode_objects
 from agent.queues.rules.options import Profile, QueueOptions
 from agent.queues.scheduler.shards import ShardError, narrowed, part_of, shard_of_job
 from agent.queues.scheduler.snapshot import Snapshot, take_snapshot

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.formats.queue_objects import decode_objects
+from agent.formats.queues.queue_objects import decode_objects
 from agent.model.queue import ZERO, Queue
 from agent.queues.rules.options import QueueOptions
 from agent.queues.rules.reclaim import Strategy

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from agent.formats.queue_objects import decode_objects
+from agent.formats.queues.queue_objects import decode_objects
 from agent.queues.output.text import status_lines
 from agent.queues.rules.capacity import violations
 from agent.queues.rules.options import Profile, QueueOptions

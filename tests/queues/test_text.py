@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.formats.pods import decode_pod
+from agent.formats.workloads.pods import decode_pod
 from agent.model.pod import Pod
 from agent.model.queue import PodGroup
 from agent.queues.output.text import fair_share_lines, resize_lines, tree_lines

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from agent.formats.pods import decode_pod
-from agent.formats.queue_objects import decode_objects, with_usable_parts
+from agent.formats.queues.queue_objects import decode_objects, with_usable_parts
+from agent.formats.workloads.pods import decode_pod
 from agent.model.quantity import Quantity
 from agent.queues.accounting.unchecked import Obstacle, ReplicaFacts, find_obstacle
 from agent.queues.rules.resize_admission import ResizeAnswer, ResizeReason

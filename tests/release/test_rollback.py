@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from agent.client import connect_pod_resources
-from agent.formats.pods import PodError, decode_pod, encode_pod
+from agent.formats.workloads.pods import PodError, decode_pod, encode_pod
 from agent.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS
 from tests.e2e import unusual_pods
 from tests.fleet.agents import NOW
@@ -272,7 +272,7 @@ def test_every_pod_that_can_be_stored_is_decoded_alike(previous):
             stored.append(json.loads(json.dumps(encode_pod(decode_pod(each)))))
     assert len(stored) > 500
     program = (
-        "import json, sys; from agent.formats.pods import decode_pod, encode_pod\n"
+        "import json, sys; from agent.formats.workloads.pods import decode_pod, encode_pod\n"
         "json.dump([encode_pod(decode_pod(each)) for each in json.load(sys.stdin)], sys.stdout)"
     )
     assert json.loads(run(previous, "-c", program, given=json.dumps(stored))) == stored

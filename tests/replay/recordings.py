@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from agent.formats.decision_record import can_follow, decision_record, topology_record
+from agent.formats.stored.decision_record import can_follow, decision_record, topology_record
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, State
 from agent.policy.grants import fresh

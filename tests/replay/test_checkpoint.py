@@ -7,7 +7,7 @@ import json
 import pytest
 
 from agent.errors import BadInputError
-from agent.formats.kubelet_files.go_types import fnv1a
+from agent.formats.stored.kubelet_files.go_types import fnv1a
 from agent.replay.checkpoint import replay
 from agent.replay.runner import Context
 from tests.support.shared import KUBELET, records

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.formats.decision_record import can_follow, decision_record
-from agent.formats.redaction import Redaction
-from agent.formats.state import encode_grants
+from agent.formats.stored.decision_record import can_follow, decision_record
+from agent.formats.stored.redaction import Redaction
+from agent.formats.stored.state import encode_grants
 from agent.model.pod import Pod
 from agent.model.podresources import NodeDevices
 from agent.model.state import Epoch, Grants, State

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.formats.pods import PodError
+from agent.formats.workloads.pods import PodError
 from agent.replay.pods import effective_requests as replay
 from agent.replay.runner import Context
 from tests.support.shared import KUBELET, records

@@ -14,7 +14,7 @@ from typing import BinaryIO
 import grpc
 import pytest
 
-from agent.formats.podresources import Answers, encode_get
+from agent.formats.served.podresources import Answers, encode_get
 from agent.model.podresources import PodView
 from agent.serve import node_service
 from agent.serve.loop import ServingLoop

@@ -13,7 +13,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from agent.formats.podresources import Answers, encode_get
+from agent.formats.served.podresources import Answers, encode_get
 from agent.model.podresources import PodView
 from agent.serve.loop import ServingLoop
 from agent.serve.podresources import BOUNDS, Endpoint, PodResourcesServer

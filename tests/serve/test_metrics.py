@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.parser import text_string_to_metric_families
 
-from agent.formats.kubelet_files.cpu_manager import cpu_state, read_cpu_checkpoint
-from agent.formats.kubelet_files.memory_manager import memory_state, read_memory_checkpoint
+from agent.formats.stored.kubelet_files.cpu_manager import cpu_state, read_cpu_checkpoint
+from agent.formats.stored.kubelet_files.memory_manager import memory_state, read_memory_checkpoint
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine, RawCPU, discover
 from agent.model.pod import Container, ContainerKind, Pod

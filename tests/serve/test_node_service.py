@@ -20,7 +20,7 @@ from agent.serve.loop import ServingLoop
 from agent.serve.node_service import SERVICE, NodeService
 from agent.serve.node_view import NodeSnapshots, NodeView
 from agent.serve.sockets import SocketAccess
-from tests.formats.test_embedded_pods import custom, ray, train_job
+from tests.formats.workloads.test_embedded_pods import custom, ray, train_job
 from tests.serve.views import CAPACITY, empty_view, exclusive, shared, with_pods
 from tests.support.agents import pod_text
 from tests.support.pods import amounts

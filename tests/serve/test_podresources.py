@@ -14,7 +14,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from agent.formats.podresources import Answers, AnswersEncoder
+from agent.formats.served.podresources import Answers, AnswersEncoder
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import ContainerView, PodResourcesView, PodView
 from agent.model.state import MemoryBlock
@@ -227,7 +227,7 @@ def test_server_cleans_up_after_socket_in_use_error(start: Start, loop: ServingL
 AGENT = """
 import sys, time
 from pathlib import Path
-from agent.formats.podresources import Answers
+from agent.formats.served.podresources import Answers
 from agent.serve.loop import ServingLoop
 from agent.serve.podresources import Endpoint, PodResourcesServer
 from agent.serve.sockets import SocketAccess

@@ -18,7 +18,7 @@ from click.testing import CliRunner
 
 from agent.commands.podresources import command
 from agent.errors import AgentError
-from agent.formats.podresources import Answers, AnswersEncoder
+from agent.formats.served.podresources import Answers, AnswersEncoder
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import ContainerView, PodResourcesView, PodView
 from agent.model.state import MemoryBlock

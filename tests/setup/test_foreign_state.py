@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from agent.config.schema import Config
-from agent.formats.state import encode
+from agent.formats.stored.state import encode
 from agent.setup.foreign_state import is_state_foreign
 from tests.installation.hosts import kubelet_state
 from tests.support.agents import PATIENCE_SECONDS, Agent

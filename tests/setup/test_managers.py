@@ -12,7 +12,7 @@ from agent.commands.config import describe_config_effects
 from agent.config.load import load
 from agent.config.schema import Config
 from agent.daemon.decide.rules import build_rules
-from agent.formats.node_resource_topology import _zones_with_machine_wide_memory
+from agent.formats.served.node_resource_topology import _zones_with_machine_wide_memory
 from agent.model.machine import Machine
 from agent.model.state import ResizeState, State
 from agent.policy.grants import fresh

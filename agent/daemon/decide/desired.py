@@ -15,7 +15,7 @@ from agent.daemon.problems import ProblemReporter
 from agent.errors import AgentError
 from agent.node.state.mode import Mode
 from agent.policy.avoidance import with_confined_cpus
-from agent.policy.confinement import Confinement
+from agent.policy.host_units.confinement import Confinement
 
 
 class RulesSource(Protocol):

@@ -8,14 +8,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from agent.daemon.decide.state import StateManager
-from agent.formats.safe_text import visible
 from agent.kube.sources.manifests import ManifestListing
 from agent.log import log_event
 from agent.model.pod import Pod
 from agent.model.problems import Problem, ProblemKind
+from agent.model.safe_text import visible
 from agent.node.state.queue_rejections import QueueRejectionsError, QueueRejectionsFile
 from agent.policy.reconcile.queue_gate import QueueGate
-from agent.policy.reconcile.queue_review import (
+from agent.policy.reconcile.queueing.queue_review import (
     StandingRejections,
     check_waiting_pods,
     describe_running_pods,

@@ -27,7 +27,7 @@ from agent.daemon.enforce.starts import (
     has_allocation_decision,
     start_outcome,
 )
-from agent.formats.nri import ContainerEvent, CreationRejectedError, Event, NRIContainer, NRIError, Runtime
+from agent.formats.protocols.nri import ContainerEvent, CreationRejectedError, Event, NRIContainer, NRIError, Runtime
 from agent.log import log_event
 from agent.model.derived import without_key
 from agent.model.pod import QOSClass

@@ -38,8 +38,8 @@ from agent.node.host.units import UnitReader
 from agent.node.host.watch import FILE_CHANGES, NEW_CHILDREN, WRITES, ChangeWatch
 from agent.node.state.host_record import HostRecordFile
 from agent.node.state.mode import Mode
-from agent.policy.confinement import Confinement, parent_cgroup
 from agent.policy.host_isolation import DesiredIsolation, IsolationTarget, is_pod_unit
+from agent.policy.host_units.confinement import Confinement, parent_cgroup
 from agent.process.own_pod import own_pod_name
 from agent.process.worker import Worker
 

@@ -27,14 +27,14 @@ from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.stopping import WorkloadStopper
 from agent.node.state.evictions import EvictionsFile, EvictionsFileError
 from agent.node.state.mode import Mode
+from agent.policy.host_units.unit_graph import StopPlan, hand_over
 from agent.policy.occupancy import find_waiting_pods
 from agent.policy.pods.host_workloads import is_host_workload, manifest_name, may_be_evicted, systemd_service_for_pod
-from agent.policy.reconcile.eviction_phases import follow_evictions
 from agent.policy.reconcile.observation import Observation
 from agent.policy.reconcile.queue_gate import ReclaimingGate
+from agent.policy.reconcile.queueing.eviction_phases import follow_evictions
+from agent.policy.reconcile.queueing.victims import describe_harm, index_pods
 from agent.policy.reconcile.reclaim import decide_evictions
-from agent.policy.reconcile.unit_graph import StopPlan, hand_over
-from agent.policy.reconcile.victims import describe_harm, index_pods
 from agent.process.bounded_calls import BoundedCalls
 from agent.serve.series import Counters
 

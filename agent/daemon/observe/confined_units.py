@@ -26,9 +26,9 @@ from agent.node.host.settings import HostSettingError
 from agent.node.host.units import UnitSettings, UnitsPendingError
 from agent.node.state.mode import Mode
 from agent.policy.avoidance import with_confined_cpus
-from agent.policy.confinement import CONFLICT_HINT, Confinement, describe_conflicts
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.host_isolation import workload_cgroups
+from agent.policy.host_units.confinement import CONFLICT_HINT, Confinement, describe_conflicts
 from agent.policy.managers import Managers
 from agent.policy.reconcile.observation import Observation
 from agent.process.bounded_calls import BoundedCalls

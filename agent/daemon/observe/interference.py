@@ -14,7 +14,7 @@ from typing import Any
 
 from agent.daemon.decide.target import EnforcementTarget
 from agent.daemon.enforce.enforcement import Enforcement
-from agent.formats.interference import encode_measurement
+from agent.formats.results.interference import encode_measurement
 from agent.model.cpuset import CPUSet, union
 from agent.node.cgroups.usage import read_cpu_counters
 from agent.node.machine.activity import is_virtual_machine, read_cpu_times

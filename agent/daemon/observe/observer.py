@@ -12,7 +12,7 @@ from agent.daemon.decide.state import StateManager
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.observe.devices import DeviceWatch
 from agent.daemon.observe.host_workloads import PinWatch
-from agent.formats.ignored_keys import describe_ignored_keys
+from agent.formats.workloads.ignored_keys import describe_ignored_keys
 from agent.kube.sources.manifests import ManifestDirectory, ManifestListing
 from agent.kube.sources.source import PodSourceRunner, SourceView
 from agent.log import log_event

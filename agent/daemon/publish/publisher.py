@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from agent.daemon.decide.state import StateManager
 from agent.daemon.problems import ProblemReporter
 from agent.daemon.publish.report import Reporter
-from agent.formats.podresources import Answers, AnswersEncoder
+from agent.formats.served.podresources import Answers, AnswersEncoder
 from agent.model.cpuset import CPUSet
 from agent.model.occupancy import BoundPod, Pinning
 from agent.model.podresources import PassedDevices
@@ -165,7 +165,7 @@ class KubeletCheckpointWriter:
         files, state = self._files, self._state_manager.state
         if files is None or (self._last is not None and not self._last[1].result.done()):
             return
-        from agent.formats.kubelet_files.handover import (  # slow, and rarely enabled
+        from agent.formats.stored.kubelet_files.handover import (  # slow, and rarely enabled
             NEWEST,
             add_isolated_cpus_to_shared_pool,
             export,

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from agent.config.schema import Config, KubernetesReportsSection
 from agent.errors import AgentError
-from agent.formats.occupancy import OccupancyEncoder
+from agent.formats.served.occupancy import OccupancyEncoder
 from agent.log import log_event
 from agent.model.occupancy import BoundPod, Occupancy
 from agent.model.problems import Problem, ProblemKind

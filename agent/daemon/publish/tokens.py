@@ -14,7 +14,7 @@ from agent.errors import AgentError
 from agent.log import log_event
 from agent.model.occupancy import Pinning
 from agent.model.problems import Problem, ProblemKind
-from agent.policy.reconcile.cpu_tokens import CPUToken, decide_tokens
+from agent.policy.reconcile.tokens.cpu_tokens import CPUToken, decide_tokens
 from agent.process.own_pod import own_pod_name
 from agent.serve.loop import ServingLoop
 from agent.serve.node_view import NodeView

@@ -14,8 +14,8 @@ from itertools import chain
 from typing import Any
 
 from agent.errors import AgentError
-from agent.formats.node_pods import NodePod, decode_node_pod, without_details
-from agent.formats.pods import describe
+from agent.formats.workloads.node_pods import NodePod, decode_node_pod, without_details
+from agent.formats.workloads.pods import describe
 from agent.kube.access import AccessError
 from agent.kube.objects import uid_of
 from agent.kube.sources.source import SourceView

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from agent.file_sizes import FileTooLargeError, check_file_size
-from agent.formats.documents import MAX_BYTES
-from agent.formats.manifests import decode_manifests
+from agent.formats.parsing.documents import MAX_BYTES
+from agent.formats.workloads.manifests import decode_manifests
 from agent.model.problems import Problem, ProblemKind
 from agent.model.queue import QUEUE_LABEL
 from agent.policy.admission.lint import LintSeverity

@@ -30,8 +30,8 @@ import grpc
 import grpc.aio
 
 from agent.errors import AgentError
-from agent.formats.pod_messages import PodMessageError, decode_pod_message
-from agent.formats.pods import JSONObject, describe
+from agent.formats.workloads.pod_messages import PodMessageError, decode_pod_message
+from agent.formats.workloads.pods import JSONObject, describe
 from agent.kube.access import AccessError
 from agent.kube.objects import uid_of
 from agent.kube.sources.listed_pods import MAX_LISTED_PODS, DeletedPod, PodCache

@@ -1,4 +1,4 @@
-"""Reads systemd's units for `agent.policy.reconcile.unit_graph`, and starts the units that an eviction has stopped."""
+"""Reads systemd's units for `agent.policy.host_units.unit_graph`, and starts the units that an eviction has stopped."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from agent.node.cgroups.systemd import (
     SystemdUnreachableError,
     UnsupportedCallError,
 )
-from agent.policy.reconcile.unit_graph import AGENT_UNIT, StartPlan, Unit, UnitGraph
+from agent.policy.host_units.unit_graph import AGENT_UNIT, StartPlan, Unit, UnitGraph
 
 _RUNTIME_UNITS = "run/systemd/system"
 _RUNNING_STATES = ("active", "activating", "reloading", "refreshing")

@@ -23,8 +23,8 @@ from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.systemd import SystemdBus
 from agent.policy.cgroups.names import CgroupNameError
+from agent.policy.host_units.unit_graph import StartPlan, StopPlan, Workload, plan_start, plan_stop
 from agent.policy.pods.host_workloads import is_host_workload, is_template, loadable_unit, systemd_service_for_pod
-from agent.policy.reconcile.unit_graph import StartPlan, StopPlan, Workload, plan_start, plan_stop
 
 _FOREIGN_PID = 0  # how the kernel lists a process of another PID namespace
 _LISTED_FAILURES = 3

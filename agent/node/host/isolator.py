@@ -26,15 +26,6 @@ from agent.node.host.settings import (
 )
 from agent.node.host.units import UnitReader, UnitSettings, UnitsPendingError
 from agent.node.state.host_record import DamagedHostRecordError, HostRecordError, HostRecordFile
-from agent.policy.confinement import (
-    AFFINITY,
-    CONFLICT_HINT,
-    PROCESS,
-    Confinement,
-    find_confinements,
-    is_system_service,
-    parent_cgroup,
-)
 from agent.policy.host_isolation import (
     DEFAULT_IRQ,
     AffinitySetting,
@@ -50,7 +41,16 @@ from agent.policy.host_isolation import (
     original_cpus,
     plan_affinity_writes,
 )
-from agent.policy.own_affinity import (
+from agent.policy.host_units.confinement import (
+    AFFINITY,
+    CONFLICT_HINT,
+    PROCESS,
+    Confinement,
+    find_confinements,
+    is_system_service,
+    parent_cgroup,
+)
+from agent.policy.host_units.own_affinity import (
     CgroupProcesses,
     RememberedAffinity,
     find_confined_services,

@@ -1,4 +1,4 @@
-"""Reads the CPU affinities of running processes. `agent.policy.own_affinity` interprets them."""
+"""Reads the CPU affinities of running processes. `agent.policy.host_units.own_affinity` interprets them."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from pathlib import Path
 
 from agent.model.cpuset import CPUListError, CPUSet
 from agent.node.cgroups.files import CgroupFiles, KernelCgroupFiles
-from agent.policy.confinement import parent_cgroup
-from agent.policy.own_affinity import CgroupProcesses, find_own_affinities
+from agent.policy.host_units.confinement import parent_cgroup
+from agent.policy.host_units.own_affinity import CgroupProcesses, find_own_affinities
 
 _KERNEL_THREAD = 0x00200000  # PF_KTHREAD, in the flags of /proc/PID/stat
 

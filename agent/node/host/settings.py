@@ -20,7 +20,6 @@ from agent.model.cpuset import CPUListError, CPUSet
 from agent.model.plurals import format_cpus
 from agent.node.cgroups.files import MAX_DEPTH, CgroupFiles, KernelCgroupFiles
 from agent.node.machine.sysfs import parse_mask
-from agent.policy.confinement import parent_cgroup
 from agent.policy.host_isolation import (
     DEFAULT_IRQ,
     AffinitySetting,
@@ -29,6 +28,7 @@ from agent.policy.host_isolation import (
     contains_workload_cgroup,
     is_workload_cgroup,
 )
+from agent.policy.host_units.confinement import parent_cgroup
 from agent.process.own_pod import hint_for_deployment
 
 # The unit and the chart mount the host's directories here, because the usual paths are read-only for the agent.

@@ -1,4 +1,4 @@
-"""Reads systemd's unit files and system.conf. `agent.formats.unit_files` interprets them.
+"""Reads systemd's unit files and system.conf. `agent.formats.protocols.unit_files` interprets them.
 
 The files show the units that systemd has not loaded, and reading them costs systemd nothing. Transient units and the
 properties of `systemctl set-property` are files too.
@@ -15,9 +15,16 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
-from agent.formats.unit_files import WITH_CGROUP, Assignment, DropIn, UnitFiles, decode_assignments, template_of
-from agent.policy.confinement import AFFINITY
+from agent.formats.protocols.unit_files import (
+    WITH_CGROUP,
+    Assignment,
+    DropIn,
+    UnitFiles,
+    decode_assignments,
+    template_of,
+)
 from agent.policy.host_isolation import is_pod_unit
+from agent.policy.host_units.confinement import AFFINITY
 
 RUNTIME_DIRECTORY = "run/systemd"  # a daemon-reload replaces the generators' directories in it
 _SEARCH_PATH = (  # systemd.unit(5), in order of precedence

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
 from agent.errors import AgentError
-from agent.formats.unit_files import WITH_COMMANDS, find_unit_settings, unit_cgroup
+from agent.formats.protocols.unit_files import WITH_COMMANDS, find_unit_settings, unit_cgroup
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.systemd import (
     BACKOFF_SECONDS,
@@ -22,8 +22,8 @@ from agent.node.cgroups.systemd import (
     SystemdUnreachableError,
 )
 from agent.node.host.unit_files import RUNTIME_DIRECTORY, UnitFileReader, UnitFileScan
-from agent.policy.confinement import AFFINITY, ALLOWED_CPUS, Confinement
 from agent.policy.host_isolation import is_pod_unit, is_workload_cgroup
+from agent.policy.host_units.confinement import AFFINITY, ALLOWED_CPUS, Confinement
 
 _TYPES = (*WITH_COMMANDS, ".slice")  # a scope exists only while it runs, so its cgroup shows its setting
 _CALL_SECONDS = 60.0  # systemd reads every unit file to list them

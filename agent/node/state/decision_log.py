@@ -10,7 +10,8 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from agent.formats.decision_record import (
+from agent.formats.parsing.json_text import compact
+from agent.formats.stored.decision_record import (
     SnapshotEncoder,
     can_follow,
     decision_record,
@@ -18,7 +19,6 @@ from agent.formats.decision_record import (
     is_complete,
     topology_record,
 )
-from agent.formats.json_text import compact
 from agent.model.machine import Machine
 from agent.model.state import State
 from agent.node.state import file_names

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from agent.errors import BadInputError
 from agent.file_types import is_dir
-from agent.formats.state import MAX_BYTES, DamagedStateError, NewerStateError, UnreadableStateError, decode
+from agent.formats.stored.state import MAX_BYTES, DamagedStateError, NewerStateError, UnreadableStateError, decode
 from agent.model.state import State
 from agent.node.state.files import FileOps, read_first_bytes
 from agent.node.state.store import NAME, StateLockedError, StateStore

@@ -11,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.errors import AgentError
-from agent.formats.evictions import decode_eviction, encode_eviction
-from agent.formats.fields import Field, FieldError
+from agent.formats.parsing.fields import Field, FieldError
+from agent.formats.stored.evictions import decode_eviction, encode_eviction
 from agent.model.eviction import Eviction
 from agent.node.state import file_names
 from agent.node.state.files import FileOps, read_first_bytes, replace_file, sync_directory

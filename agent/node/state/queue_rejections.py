@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.errors import AgentError
-from agent.formats.fields import Field, FieldError
+from agent.formats.parsing.fields import Field, FieldError
 from agent.node.state import file_names
 from agent.node.state.files import FileOps, read_first_bytes, replace_file, sync_directory
 

@@ -1,4 +1,4 @@
-"""Locks, loads and atomically saves `pinfold_state`. agent.formats.state defines its format.
+"""Locks, loads and atomically saves `pinfold_state`. agent.formats.stored.state defines its format.
 
 Files in the state directory:
     pinfold_state                         the current state
@@ -28,7 +28,7 @@ from typing import Self
 from agent.errors import AgentError
 from agent.file_sizes import check_file_size
 from agent.file_types import is_dir
-from agent.formats.state import (
+from agent.formats.stored.state import (
     MAX_BYTES,
     DamagedStateError,
     NewerStateError,

@@ -63,7 +63,7 @@ def require_valid(pod: Pod, *, pod_level_resources: bool) -> None:
 def validate_pod(pod: Pod, *, pod_level_resources: bool) -> tuple[Violation, ...]:
     """Return all validation errors in a pod's resources.
 
-    pod: the pod to validate, with API defaults applied by `agent.formats.manifests`.
+    pod: the pod to validate, with API defaults applied by `agent.formats.workloads.manifests`.
     pod_level_resources: whether the PodLevelResources feature gate is enabled. If not, `.spec.resources` is ignored.
     """
     return tuple(_find_pod_violations(pod, pod_level_resources))

@@ -40,11 +40,8 @@ Pod a terminates, and the list has b and c:
 Other files: desired.py decides which pods continue, completeness.py when a list proves that a pod is gone, steady.py
 which pods can be skipped, devices.py which wait for their devices, holding.py which containers wait for CPUs, and
 eviction.py which pods may be evicted. preferences.py tracks the CPU preferences that a pod was granted.
-eviction_phases.py follows the victims of a reclaim until they have returned. victims.py says which pods can be evicted,
-deficits.py what their reclaimer lacks, and overtaking.py which pods wait for an earlier one of their queue. All three ask
-trial.py whether a pod would fit. waiting.py says why each pod waits.
+deficits.py says what a reclaimer lacks, and queueing/ has the other rules for pods that wait in queues.
 events.py and resize_events.py define the messages of Kubernetes Events. adoption.py adopts the pods that run without a
-state, and late_starts.py tracks the containers that started unpinned. cpu_tokens.py computes the tokens that guide the
-kubelet's choice of devices, and device_choice.py predicts that choice. claimed_devices.py finds the devices of resource
-claims, and claim_admission.py admits a pod beside them. token_requests.py finds the pods that lack tokens.
+state, and late_starts.py tracks the containers that started unpinned. claimed_devices.py finds the devices of resource
+claims, and claim_admission.py admits a pod beside them. tokens/ guides the kubelet's choice of devices.
 """

@@ -19,13 +19,13 @@ from agent.model.pod import Pod
 from agent.model.state import PodPhase, State
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity
-from agent.policy.reconcile.eviction_phases import hash_inputs
 from agent.policy.reconcile.observation import DesiredPod, Observation
-from agent.policy.reconcile.overtaking import line_up
 from agent.policy.reconcile.queue_gate import ReclaimingGate, Victim
+from agent.policy.reconcile.queueing.eviction_phases import hash_inputs
+from agent.policy.reconcile.queueing.overtaking import line_up
+from agent.policy.reconcile.queueing.trial import Trial
+from agent.policy.reconcile.queueing.victims import VictimFinder
 from agent.policy.reconcile.steps import Reconciliation, try_admit
-from agent.policy.reconcile.trial import Trial
-from agent.policy.reconcile.victims import VictimFinder
 
 
 def decide_evictions(

@@ -47,7 +47,6 @@ from agent.policy.reconcile.devices import asks_for_a_place, awaited, awaiting, 
 from agent.policy.reconcile.observation import DUPLICATE_UID as DUPLICATE_UID
 from agent.policy.reconcile.observation import WAITING as WAITING
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Refused
-from agent.policy.reconcile.overtaking import WaitingLines
 from agent.policy.reconcile.preferences import follow_preferences, needs_new_cpus
 from agent.policy.reconcile.queue_gate import (
     AWAITING_QUEUE,
@@ -58,8 +57,9 @@ from agent.policy.reconcile.queue_gate import (
     is_queued,
 )
 from agent.policy.reconcile.queue_gate import OVER_QUEUE as OVER_QUEUE
+from agent.policy.reconcile.queueing.overtaking import WaitingLines
+from agent.policy.reconcile.queueing.trial import Trial
 from agent.policy.reconcile.resize_events import resize_decisions
-from agent.policy.reconcile.trial import Trial
 from agent.policy.repair.replacement import awaits_replacement, replace_allocation
 from agent.policy.resize.decide import ResizeResult, decide_resize, retry_order
 from agent.policy.resize.feasibility import find_device_affinities

@@ -19,7 +19,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from math import inf
 
-from agent.formats.lease import LeaseRecord, micro_time
+from agent.formats.protocols.lease import LeaseRecord, micro_time
 
 RELEASED_SECONDS = 1  # leaseDurationSeconds of a Lease without a holder, as client-go writes it; 0 is not valid
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
-from agent.formats.queue_objects import QueueObjects
+from agent.formats.queues.queue_objects import QueueObjects
 from agent.model.pod import Pod
 from agent.model.queue import PodGroup
 from agent.queues.rules.tree import QueueProblem, QueueTree, build

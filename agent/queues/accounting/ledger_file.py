@@ -21,7 +21,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from agent.errors import AgentError
-from agent.formats.fields import Field, FieldError
+from agent.formats.parsing.fields import Field, FieldError
 from agent.queues.accounting.ledger import Reservation
 from agent.queues.rules.resize_admission import CPUMemory
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from agent.errors import AgentError, BadInputError
-from agent.formats.queue_objects import QueueObjects
-from agent.formats.queue_warnings import ObjectWarning
+from agent.formats.queues.queue_objects import QueueObjects
+from agent.formats.queues.queue_warnings import ObjectWarning
 from agent.model.queue import RESOURCES, Queue, ResourceName
 from agent.model.spelling import find_similar
 from agent.queues.rules.tree import QueueRefusal, QueueTree, build

@@ -18,7 +18,7 @@ not charged.
 Schema 2 adds `"pending": [{"uid", "awaitsQueue", ...}]`, whose other keys are those of a pod. A pending pod without an allocation
 becomes one of `pods`, so stored reports keep schema 1. One with `awaitsQueue` is also a claim (`agent.queues.host.claims`).
 
-Other keys that an agent writes (`agent.formats.occupancy`) are ignored.
+Other keys that an agent writes (`agent.formats.served.occupancy`) are ignored.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from math import inf
 from typing import NamedTuple, TypeGuard
 
 from agent.errors import BadInputError
-from agent.formats.fields import Field, FieldError
-from agent.formats.json_text import has_more_values
-from agent.formats.occupancy import PENDING_SCHEMA
-from agent.formats.resource_lists import decode_resources
+from agent.formats.parsing.fields import Field, FieldError
+from agent.formats.parsing.json_text import has_more_values
+from agent.formats.served.occupancy import PENDING_SCHEMA
+from agent.formats.workloads.resource_lists import decode_resources
 from agent.model.occupancy import GPUMemory, Occupancy, PendingPod, PodOccupancy
 from agent.model.pod import ResourceList
 from agent.model.quantity import Quantity

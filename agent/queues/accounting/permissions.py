@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from enum import StrEnum
 
-from agent.formats.access_review import RBACAction, User
+from agent.formats.protocols.access_review import RBACAction, User
 
 NODE_PREFIX = "system:node:"  # prefix of a kubelet's user name
 API_GROUP = "queues.pinfold.dev"  # exists only in RBAC rules

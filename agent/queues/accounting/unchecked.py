@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from agent.formats.invalid_objects import InvalidObject
-from agent.formats.queue_warnings import BoundsEffect
+from agent.formats.queues.invalid_objects import InvalidObject
+from agent.formats.queues.queue_warnings import BoundsEffect
 from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION
 from agent.queues.accounting.known_objects import KnownObjects

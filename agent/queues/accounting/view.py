@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from agent.errors import AgentError
-from agent.formats.queue_objects import QueueObjects
+from agent.formats.queues.queue_objects import QueueObjects
 from agent.model.pod import Pod
 from agent.model.queue import PodGroup, PriorityClass, QueueShare, QueueShares, ResourceQuantities, Topology
 from agent.queues.accounting.accountant import Accountant

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from agent.formats.queue_pods import QueuePods
+from agent.formats.queues.queue_pods import QueuePods
 from agent.model.pod import Pod
 from agent.queues.rules.workloads import filter_queue_annotations, filter_queue_labels, kept_once, slim
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from agent.errors import AgentError, BadInputError
-from agent.formats.fields import Field, FieldError
-from agent.formats.pods import decode_pod
+from agent.formats.parsing.fields import Field, FieldError
+from agent.formats.workloads.pods import decode_pod
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.queue import MAX_AMOUNT, RESOURCES, ResourceQuantities

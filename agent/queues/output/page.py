@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 
-from agent.formats.evictions import describe_pending_starts, encode_eviction
-from agent.formats.html_text import safe
+from agent.display.page.html_text import safe
+from agent.formats.stored.evictions import describe_pending_starts, encode_eviction
 from agent.model.byte_sizes import format_compared_bytes
 from agent.model.eviction import EvictionPhase
 from agent.model.plurals import format_count, replace_cores_with_cpus

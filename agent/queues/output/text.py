@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from functools import wraps
 from typing import ParamSpec
 
-from agent.formats.table import Cell, FittedTable, TableLayout, Tone, fit_table
+from agent.display.table import Cell, FittedTable, TableLayout, Tone, fit_table
 from agent.model.plurals import format_count, replace_cores_with_cpus
 from agent.model.queue import (
     RESOURCES,

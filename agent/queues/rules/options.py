@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Any, Self
 
 from agent.errors import BadInputError
-from agent.formats.kai_settings import ACTIONS
+from agent.formats.queues.kai_settings import ACTIONS
 from agent.model.queue import ResourceQuantities
 
 HOST_ACTIONS = ("allocate", "reclaim")  # an agent moves no pod, and evicts none for a pod of the same queue

@@ -10,13 +10,18 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import count
 
-from agent.formats.fields import FieldError
-from agent.formats.kai_settings import DEFAULTS_CONFIG_MAP, WorkloadKindDefaults, decode_workload_defaults
-from agent.formats.queue_objects import QueueObjects, parse_rfc3339_time
-from agent.formats.safe_text import visible
-from agent.formats.workload_manifests import MIN_MEMBER_ANNOTATION, SKIP_GROUPER_ANNOTATION, Workload, parse_min_member
+from agent.formats.parsing.fields import FieldError
+from agent.formats.queues.kai_settings import DEFAULTS_CONFIG_MAP, WorkloadKindDefaults, decode_workload_defaults
+from agent.formats.queues.queue_objects import QueueObjects, parse_rfc3339_time
+from agent.formats.queues.workload_manifests import (
+    MIN_MEMBER_ANNOTATION,
+    SKIP_GROUPER_ANNOTATION,
+    Workload,
+    parse_min_member,
+)
 from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, PriorityClass
+from agent.model.safe_text import visible
 from agent.queues.rules.options import Profile
 from agent.queues.rules.workloads import GroupKey
 from agent.queues.scheduler.jobs import Job, workload_of

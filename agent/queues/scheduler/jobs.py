@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from agent.formats.workload_manifests import SKIP_GROUPER_ANNOTATION
+from agent.formats.queues.workload_manifests import SKIP_GROUPER_ANNOTATION
 from agent.model.plurals import format_count
 from agent.model.pod import Pod
 from agent.model.queue import ZERO, PodGroup, Preemptibility, ResourceQuantities

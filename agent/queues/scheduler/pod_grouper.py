@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from agent.formats.go_durations import duration
-from agent.formats.kai_settings import WorkloadKindDefaults
-from agent.formats.workload_manifests import MIN_MEMBER_ANNOTATION, Workload, parse_min_member
+from agent.formats.parsing.go_durations import duration
+from agent.formats.queues.kai_settings import WorkloadKindDefaults
+from agent.formats.queues.workload_manifests import MIN_MEMBER_ANNOTATION, Workload, parse_min_member
 from agent.model.pod import Pod
 from agent.model.queue import PodGroup, Preemptibility
 from agent.policy.pods.kai import PREEMPTIBILITY_LABEL, PRIORITY_CLASS_LABEL

@@ -10,11 +10,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 from agent.errors import BadInputError
-from agent.formats.kai_settings import DEFAULTS_CONFIG_MAP, NODE_POOL_LABEL, Shard
-from agent.formats.queue_objects import QueueObjects
-from agent.formats.safe_text import visible
+from agent.formats.queues.kai_settings import DEFAULTS_CONFIG_MAP, NODE_POOL_LABEL, Shard
+from agent.formats.queues.queue_objects import QueueObjects
 from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL, PodGroup
+from agent.model.safe_text import visible
 from agent.queues.rules.options import LATER_SETTINGS, READ_SETTINGS, Profile, QueueOptions
 from agent.queues.rules.workloads import SCHEDULER_NAME
 from agent.queues.scheduler.jobs import Job, first_pod_name, workload_of

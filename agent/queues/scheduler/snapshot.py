@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 from agent.errors import AgentError
-from agent.formats.queue_objects import QueueObjectError, QueueObjects
+from agent.formats.queues.queue_objects import QueueObjectError, QueueObjects
 from agent.model.queue import (
     POD_GROUP_ANNOTATION,
     RESOURCES,

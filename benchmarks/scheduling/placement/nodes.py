@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from agent.fleet.publish import AgentRuntimeStatus, StatusBuilder
-from agent.formats.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
-from agent.formats.node_pods import decode_node_pod
-from agent.formats.node_resource_topology import encode_node_resource_topology
+from agent.formats.served.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
+from agent.formats.served.node_resource_topology import encode_node_resource_topology
+from agent.formats.workloads.node_pods import decode_node_pod
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.list_watch import ListLimits, ListWatch
 from agent.model.cpuset import CPUSet

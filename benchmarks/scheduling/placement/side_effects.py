@@ -10,7 +10,7 @@ from copy import copy
 from functools import partial
 from typing import Any
 
-from agent.formats.node_pods import decode_node_pod
+from agent.formats.workloads.node_pods import decode_node_pod
 from agent.policy.reconcile.observation import DesiredPod
 from benchmarks.scheduling.placement.control_plane import MERGE, PINFOLD, PODS, ControlPlane
 from benchmarks.scheduling.placement.nodes import NodeSettings, SimulatedNodes, pod_manifest, simulated_nodes

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.formats.occupancy import encode_occupancy
+from agent.formats.served.occupancy import encode_occupancy
 from agent.model.queue import ResourceName, ResourceQuantities
 from agent.model.state import ResizeState
 from tests.daemon.queued_host import QueuedHost, queue

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from agent.accountant.queries import QueueQueries
-from agent.formats.queue_objects import QueueObjects
+from agent.formats.queues.queue_objects import QueueObjects
 from agent.model.eviction import StopEffect
 from agent.model.pod import CPU_PREFERENCES
 from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, Preemptibility, ResourceQuantities

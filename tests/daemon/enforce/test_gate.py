@@ -19,7 +19,7 @@ from agent.daemon.enforce.gate import GateOptions, StartGate
 from agent.daemon.enforce.starts import StartRequest
 from agent.daemon.inbox import Inbox
 from agent.daemon.observe.observer import PodSources
-from agent.formats.nri import Event, NRIError
+from agent.formats.protocols.nri import Event, NRIError
 from agent.kube.sources.source import SourceView
 from agent.model.pod import QOSClass
 from agent.node.cgroups.enforcer import CgroupEnforcer

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.formats.nri import Runtime
+from agent.formats.protocols.nri import Runtime
 from agent.node.service_manager import ServiceManager
 from agent.policy.reconcile.holding import ANNOTATION
 from agent.proto import nri_v1alpha1_pb2 as nri

@@ -9,7 +9,7 @@ import click
 import pytest
 
 from agent.commands.status import format_node_status
-from agent.formats.node_pods import decode_node_pod
+from agent.formats.workloads.node_pods import decode_node_pod
 from agent.model.cpuset import CPUSet
 from agent.node.state.files import FileOps
 from agent.node.state.late_starts import LateStartsFile

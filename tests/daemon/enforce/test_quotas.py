@@ -9,9 +9,9 @@ import click
 import pytest
 
 from agent.commands.status import format_node_status
-from agent.formats.node_pods import decode_node_pod
-from agent.formats.pod_messages import decode_pod_message
-from agent.formats.redaction import Redaction
+from agent.formats.stored.redaction import Redaction
+from agent.formats.workloads.node_pods import decode_node_pod
+from agent.formats.workloads.pod_messages import decode_pod_message
 from agent.policy.cgroups.settings import Settings
 from agent.policy.pods.cpu_limits import has_claimed_cpu
 from agent.proto import core_v1_pb2

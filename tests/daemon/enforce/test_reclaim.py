@@ -9,7 +9,7 @@ import pytest
 
 from agent.cli import main
 from agent.commands.status import _format_status_lines
-from agent.formats.redaction import Redaction
+from agent.formats.stored.redaction import Redaction
 from agent.model.queue import ZERO
 from agent.model.state import PodPhase, ResizeState
 from agent.node.state.decision_log import DecisionLog

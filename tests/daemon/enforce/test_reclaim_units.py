@@ -9,13 +9,13 @@ from itertools import product
 
 import pytest
 
-from agent.formats.queue_objects import QueueObjects
-from agent.formats.redaction import Redaction
+from agent.formats.queues.queue_objects import QueueObjects
+from agent.formats.stored.redaction import Redaction
 from agent.model.eviction import StopEffect
 from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, Preemptibility
 from agent.node.state.holds import hold_path
+from agent.policy.host_units.unit_graph import StartPlan, StopPlan
 from agent.policy.pods.host_workloads import may_be_evicted
-from agent.policy.reconcile.unit_graph import StartPlan, StopPlan
 from agent.queues.accounting.activity import Activity
 from agent.queues.output.page import render_page
 from tests.daemon.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue

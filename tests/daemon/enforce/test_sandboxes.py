@@ -9,7 +9,7 @@ import pytest
 
 from agent.config.schema import EnforcementSection
 from agent.daemon.enforce.sandboxes import start_sandbox_updater
-from agent.formats.nri import Event
+from agent.formats.protocols.nri import Event
 from agent.model.cpuset import CPUSet
 from agent.proto import cri_runtime_v1_pb2 as cri
 from agent.proto import nri_v1alpha1_pb2 as nri

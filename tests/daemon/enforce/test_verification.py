@@ -11,9 +11,9 @@ import pytest
 
 from agent.commands.status import format_node_status
 from agent.daemon.enforce.backends import build_observe_only_enforcement
-from agent.formats.node_messages import node_message, pod_message
-from agent.formats.redaction import Redaction
-from agent.formats.status_page import PageContent, render_body
+from agent.display.page.status_page import PageContent, render_body
+from agent.formats.served.node_messages import node_message, pod_message
+from agent.formats.stored.redaction import Redaction
 from agent.node.doctor import Severity, check_container_enforcement
 from agent.policy.cgroups.names import Driver, KubepodsCgroup
 from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus

@@ -22,7 +22,7 @@ from agent.model.cpuset import CPUSet
 from agent.policy.reconcile.observation import Observation
 from agent.proto import podresources_v1_pb2 as v1
 from agent.serve.podresources_upstream import extract_devices
-from tests.formats.test_podresources import recorded
+from tests.formats.served.test_podresources import recorded
 from tests.kube.servers import Answer, Asked, pod_list, served
 from tests.kube.servers import pod as listed
 from tests.serve.kubelets import Kubelet, device, holding, serving

@@ -8,7 +8,7 @@ import click
 import pytest
 
 from agent.commands.status import filter_status, format_node_status
-from agent.formats.redaction import Redaction
+from agent.formats.stored.redaction import Redaction
 from agent.model.cpuset import CPUSet
 from agent.node.machine.topology import read_topology
 from agent.policy.cgroups.settings import Settings

@@ -16,7 +16,7 @@ from agent.cli import cli
 from agent.config.schema import Config
 from agent.daemon.observe.observer import PodSources
 from agent.daemon.observe.resource_claims import ClaimWatch
-from agent.formats.status_page_pods import render_pods
+from agent.display.page.pods import render_pods
 from agent.kube.resource_claims import SLICES
 from agent.kube.sources.listed_pods import PodCache
 from agent.model.resource_claims import ClaimReference

@@ -10,7 +10,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from agent.formats.status import select_problems
+from agent.formats.results.status import select_problems
 from agent.model.problems import ProblemKind
 from agent.model.state import Epoch
 from agent.queues.accounting.node_report import NodeReport, decode_report

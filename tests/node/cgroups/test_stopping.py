@@ -21,8 +21,8 @@ from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.stopping import WorkloadStopper
 from agent.node.cgroups.systemd import SystemdBus
+from agent.policy.host_units.unit_graph import StopPlan
 from agent.policy.pods.host_workloads import UNIT_ANNOTATION
-from agent.policy.reconcile.unit_graph import StopPlan
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.cgroups.scripted_manager import RefusalError, ScriptedManager, describe_unit
 from tests.support.waiting import wait_until

@@ -12,7 +12,7 @@ from agent.daemon.observe.confined_units import BEFORE_ALLOCATING_SECONDS, Confi
 from agent.model.cpuset import CPUSet
 from agent.node.host.processes import AffinityReader
 from agent.policy.host_isolation import IsolationTarget
-from agent.policy.own_affinity import REMEMBERED_SECONDS
+from agent.policy.host_units.own_affinity import REMEMBERED_SECONDS
 from agent.process.bounded_calls import BoundedCalls
 from tests.node.host.scripted_host import ScriptedHost, goal
 

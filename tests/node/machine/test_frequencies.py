@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.formats.topology_text import render_text
+from agent.display.topology_text import render_text
 from agent.node.machine.capture import capture_topology_files
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine

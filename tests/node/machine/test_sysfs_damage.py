@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.formats.topology_json import render_json
-from agent.formats.topology_svg import render_svg
-from agent.formats.topology_text import render_text
+from agent.display.topology_svg import render_svg
+from agent.display.topology_text import render_text
+from agent.formats.results.topology_json import render_json
 from agent.model.cpuset import CPUSet, union
 from agent.model.topology import Topology
 from agent.node.machine.sysfs import SysfsError

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from agent.formats.topology_json import render_json
-from agent.formats.topology_text import render_text
+from agent.display.topology_text import render_text
+from agent.formats.results.topology_json import render_json
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
 from tests.node.machine.sysfs_machines import EXAMPLE_ARCHIVE, FIXTURES, MACHINES, tree_files

@@ -11,8 +11,8 @@ from agent.model.pod import PREFER_ISOLATED
 from agent.model.state import State
 from agent.node.state.decision_log import CURRENT, PREVIOUS, DecisionLog
 from agent.policy.avoidance import with_confined_cpus
-from agent.policy.confinement import AFFINITY, Confinement
 from agent.policy.grants import fresh
+from agent.policy.host_units.confinement import AFFINITY, Confinement
 from agent.policy.managers import start
 from agent.policy.reconcile.decide import decide as decide_pods
 from agent.policy.reconcile.observation import DesiredPod, Observation, Plan

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.formats.state import SCHEMA, encode
+from agent.formats.stored.state import SCHEMA, encode
 from agent.model.state import State
 from agent.node.state.files import FileOps
 from agent.node.state.store import (

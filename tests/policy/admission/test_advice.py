@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from agent.formats.explanation import explain
+from agent.display.explanation import explain
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, PodRecord, State

@@ -9,10 +9,10 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli import cli
+from agent.display.explanation import explain_each
 from agent.fleet.fit import evaluate_workload_fit
-from agent.formats.explanation import explain_each
-from agent.formats.pod_templates import decode_templates
-from agent.formats.queue_objects import decode_node
+from agent.formats.queues.queue_objects import decode_node
+from agent.formats.workloads.pod_templates import decode_templates
 from agent.model.cpuset import CPUSet
 from agent.model.pod import CPU_PREFERENCES
 from agent.model.podresources import CPU_TOKENS, NodeDevices

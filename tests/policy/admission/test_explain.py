@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from agent.formats.explanation import explain
-from agent.formats.topology_text import format_bytes
+from agent.display.explanation import explain
+from agent.display.topology_text import format_bytes
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, Grants, PodRecord, State

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.formats.manifests import apply_defaults
+from agent.formats.workloads.manifests import apply_defaults
 from agent.model.pod import Container, Pod, ResourceRequirements
 from agent.policy.admission.lint import LintFinding, LintSeverity, lint_pod
 from agent.policy.feature_gates import FeatureGates

@@ -13,7 +13,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from agent.config.schema import Config
-from agent.formats.manifests import decode_manifests
+from agent.formats.workloads.manifests import decode_manifests
 from agent.model.isolation import Isolation
 from agent.model.pod import ContainerKind, Pod, PodStatus
 from agent.model.state import Epoch, Grants, PodProblem, PodRecord, State

@@ -9,9 +9,9 @@ from itertools import islice
 
 import pytest
 
-from agent.formats.manifests import apply_defaults
-from agent.formats.pods import decode_pod
-from agent.formats.status import encode_status
+from agent.formats.results.status import encode_status
+from agent.formats.workloads.manifests import apply_defaults
+from agent.formats.workloads.pods import decode_pod
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.state import EMPTY_STATE, Grants, PodRecord

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from agent.formats.decision_record import decision_record, topology_record
-from agent.formats.explanation import explain
+from agent.display.explanation import explain
+from agent.formats.stored.decision_record import decision_record, topology_record
 from agent.model.pod import Pod
 from agent.model.state import PodRecord, Resize, ResizeState
 from agent.policy.pods.charge import pod_with_admission_requests

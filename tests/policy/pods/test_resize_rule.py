@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.formats.decision_record import SnapshotEncoder, decision_record, topology_record
+from agent.formats.stored.decision_record import SnapshotEncoder, decision_record, topology_record
 from agent.model.pod import Pod, maximum
 from agent.model.state import PodRecord, Resize, ResizeState
 from agent.model.versions import ResizeRule

@@ -10,7 +10,7 @@ from itertools import product
 
 import pytest
 
-from agent.formats.decision_record import decision_record, topology_record
+from agent.formats.stored.decision_record import decision_record, topology_record
 from agent.model.cpuset import CPUSet
 from agent.model.pod import ContainerKind
 from agent.model.podresources import NodeDevices

@@ -13,10 +13,10 @@ from agent.policy.available import available
 from agent.policy.cgroups.intents import CgroupOptions, intent
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.grants import fresh
-from agent.policy.reconcile.cpu_tokens import free_cpus
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.events import PodEvents
 from agent.policy.reconcile.observation import DesiredPod, Observation
+from agent.policy.reconcile.tokens.cpu_tokens import free_cpus
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import capacity

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from agent.formats.node_pods import decode_node_pod
-from agent.formats.redaction import Redaction
+from agent.formats.stored.redaction import Redaction
+from agent.formats.workloads.node_pods import decode_node_pod
 from agent.kube.sources.listed_pods import PodCache
 from agent.model.state import Resize, ResizeState
 from agent.policy.reconcile.observation import DesiredPod

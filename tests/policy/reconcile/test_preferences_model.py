@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.formats.state import decode, encode
+from agent.formats.stored.state import decode, encode
 from agent.model.cpuset import CPUSet
 from agent.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS, ContainerKind
 from agent.node.machine.capture import open_sysroot

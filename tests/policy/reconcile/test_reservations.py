@@ -8,7 +8,7 @@ import click
 import pytest
 
 from agent.commands.status import format_node_status
-from agent.formats.status import encode_status
+from agent.formats.results.status import encode_status
 from agent.model.state import Resize, ResizeState, State
 from agent.policy.grants import fresh
 from agent.policy.reconcile.decide import decide

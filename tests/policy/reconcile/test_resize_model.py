@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 
-from agent.formats.state import decode, encode
+from agent.formats.stored.state import decode, encode
 from agent.model.cpuset import CPUSet, node_ids, node_mask, union
 from agent.model.pod import ContainerKind
 from agent.model.podresources import NodeDevices

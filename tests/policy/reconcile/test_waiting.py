@@ -8,11 +8,11 @@ from agent.model.cpuset import CPUSet
 from agent.model.machine import RawCPU, discover
 from agent.model.pod import PREFER_ISOLATED
 from agent.model.state import EMPTY_STATE
+from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.grants import fresh
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
-from agent.policy.reconcile.waiting import WaitingPods
 from tests.support.nodes import named, node
 from tests.support.pods import guaranteed
 

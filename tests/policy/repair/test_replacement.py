@@ -11,7 +11,7 @@ from agent.model.state import nodes_of
 from agent.policy.avoidance import with_confined_cpus
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.verification import APPLIED, mark_lost_allocations
-from agent.policy.confinement import AFFINITY, Confinement
+from agent.policy.host_units.confinement import AFFINITY, Confinement
 from agent.policy.reconcile.observation import DesiredPod
 from tests.policy.nodes import machine, managers, pod
 from tests.support.state_managers import reconcile, rules, started

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from agent.formats.pods import decode_pod
+from agent.formats.workloads.pods import decode_pod
 from agent.model.pod import Pod, PodCondition
 from agent.model.state import PodRecord, Resize, ResizeState, Shortfall
 from agent.policy.reconcile.observation import DecisionKind

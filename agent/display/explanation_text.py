@@ -1,0 +1,193 @@
+"""Renders the text of `pinfold explain`: the verdict and what would fit, followed by the reasons."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from agent.display.table import format_core_types
+from agent.model.byte_sizes import format_bytes
+from agent.model.cpuset import union_of
+from agent.model.plurals import format_count, format_cpus
+from agent.model.state import Grants
+from agent.policy.admission.explain import Derivation, NUMAReport, aligned_nodes
+from agent.policy.admission.placements import placements
+from agent.policy.admission.sharing import SharedPoolCause, SharingReason
+from agent.policy.feature_gates import FeatureGates
+from agent.policy.go_text import print_bytes
+from agent.policy.node_fit import in_words
+from agent.policy.topologymanager.hints import CapacityHints, Hint, ResourceHints
+from agent.policy.topologymanager.providers import enumerate_hints
+
+_LISTED_NODES = 4  # with more NUMA nodes, hints are summarized instead of listed
+_LISTED_HINTS = 6
+_LISTED_PODS = 3
+
+
+def render_explanation(
+    derivation: Derivation,
+    grants: Grants,
+    gates: FeatureGates,
+    kind: str = "Pod",
+    outcome: str = "",
+    core_types: Mapping[str, Mapping[str, str]] | None = None,
+    *,
+    brief: bool = False,
+    part: str = "",
+) -> Iterator[str]:
+    """Yield the lines of the text output of `pinfold explain`.
+
+    grants: the node's allocations after the admission decision.
+    outcome: the text to show in the heading instead of "admitted" or "rejected".
+    core_types: the CPUs of each core type, by container.
+    brief: list the pods that hold a resource only if it is lacking, and only a few of the pods that could make room.
+    part: the path of the pod's template, if the heading needs it.
+    """
+    pod, outcome = derivation.pod, outcome or ("admitted" if derivation.admitted else "rejected")
+    subject = f"{kind.lower()} {pod.namespaced_name} {part}".rstrip()
+    yield f"{subject}  {derivation.exclusive_requests.qos}, {outcome}"
+    yield from _render_what_would_fit(derivation, brief=brief)
+    if derivation.admitted:
+        for placed in placements(grants, pod, gates):
+            memory = "".join(
+                f"  {block.type} {_format_amount(block.type, block.size)} on {aligned_nodes(block.nodes)}"
+                for block in placed.memory
+            )
+            types = core_types and core_types.get(placed.container)
+            cores = f"  cores: {format_core_types(types)}" if types else ""
+            yield f"  {placed.container}  {format_cpus(placed.cpus)} ({placed.isolation.words}){cores}{memory}"
+        if derivation.reason:
+            yield f"  unplaced: {derivation.reason}: {derivation.message}"
+        yield from _render_shared_pool_reasons(derivation.shared)
+    else:
+        yield f"  {derivation.reason}: {derivation.message}"
+    if derivation.hint:
+        yield f"  hint: {derivation.hint}"
+    yield f"  rule: {derivation.rule}"
+    lacking = _find_lacking_resources(derivation)
+    for report in derivation.resources:
+        with_owners = not brief or report.resource in lacking
+        yield f"  {report.resource}: {_describe_request(report.resource, report.asked)}"
+        for node in [each for each in report.nodes if each.capacity or each.held] or report.nodes:
+            yield f"    NUMA {node.node}: {_describe_numa_node(report.resource, node, with_owners=with_owners)}"
+    for step in derivation.merges:
+        best, there = step.merged.best, derivation.cpu_nodes.get(step.container, 0)
+        elsewhere = best.affinity is not None and there & ~best.affinity
+        note = f"; its CPUs are on {aligned_nodes(there)}" if elsewhere else ""
+        yield f"  alignment of {step.container or 'the pod'}: {_describe_hint(best)}{note}"
+        for considered in step.merged.considered:
+            if considered.resource:
+                yield f"    {considered.resource} hints: {_describe_hints(considered.hints)}"
+    if not derivation.exact:
+        yield "  the hint search reached its work limit: the result is valid, but may not be optimal"
+
+
+def _render_what_would_fit(derivation: Derivation, *, brief: bool) -> Iterator[str]:
+    if derivation.nearest is not None:
+        near = derivation.nearest
+        who = f"container {near.container}" if near.container else "the pod"
+        fits, asked = (
+            _format_manifest_quantity(near.resource, near.fits),
+            _format_manifest_quantity(near.resource, near.asked),
+        )
+        yield f"  would fit: {near.resource} {fits} instead of {asked} for {who}"
+    if pods := derivation.pods_in_the_way:
+        yield f"  would fit after deleting any one of: {_join_first(pods, _LISTED_PODS if brief else len(pods))}"
+    if derivation.all_in_the_way:
+        yield f"  would fit after deleting all of: {', '.join(derivation.all_in_the_way)}"
+
+
+def _find_lacking_resources(derivation: Derivation) -> Collection[str]:
+    """Return the resources that keep the pod from its allocation.
+
+    If each one fits on some NUMA node, but other pods are in the way, they are lacking together.
+    """
+    if derivation.admitted and not derivation.reason:
+        return ()
+    asked = [each for each in derivation.resources if each.asked]
+    lacking = {each.resource for each in asked if all(node.free < each.asked for node in each.nodes)}
+    lacking |= {derivation.nearest.resource} if derivation.nearest is not None else set()
+    is_blocked = derivation.pods_in_the_way or derivation.all_in_the_way
+    return lacking or [each.resource for each in asked if is_blocked]
+
+
+def _render_shared_pool_reasons(reasons_by_container: Mapping[str, SharingReason]) -> Iterator[str]:
+    """Yield the reasons why containers have no exclusive CPUs, grouping the containers that have the same reason."""
+    containers: dict[tuple[str, str], list[str]] = {}
+    for name, reason in reasons_by_container.items():
+        if reason.cause is not SharedPoolCause.NO_ROOM:  # shown as `unplaced`
+            label = "for exclusive CPUs" if reason.is_optional else "to fix"
+            containers.setdefault((reason.message, reason.advice and f"{label}: {reason.advice}"), []).append(name)
+    for (message, advice), names in containers.items():
+        yield f"  no exclusive CPUs for {', '.join(names)}: {message}"
+        if advice:
+            yield f"    {advice}"
+
+
+def _format_amount(resource: str, amount: int) -> str:
+    return in_words("cpu", amount) if resource == "cpu" else format_bytes(amount)
+
+
+def _format_manifest_quantity(resource: str, amount: int) -> str:
+    """Format an amount as it would be written in a manifest."""
+    return str(amount) if resource == "cpu" else print_bytes(amount)
+
+
+def _describe_request(resource: str, amount: int) -> str:
+    if not amount:
+        return "no exclusive allocation requested"
+    if resource == "cpu":
+        return f"requests {format_count(amount, 'exclusive CPU')}"
+    return f"requests {format_bytes(amount)}"
+
+
+def _describe_numa_node(resource: str, node: NUMAReport, *, with_owners: bool) -> str:
+    """Describe the free and allocated amounts of one resource on a NUMA node. Reserved amounts are not counted."""
+    free = node.free_in_group or node.free
+    if resource == "cpu":
+        text = f"{free} of {format_count(node.capacity, 'assignable CPU')} free"
+    else:
+        text = f"{format_bytes(free)} of {format_bytes(node.capacity)} free"
+    if node.group:
+        text += f", usable only by allocations that span {aligned_nodes(node.group)}"
+    owners = ", ".join(f"{owner} ({_format_amount(resource, amount)})" for owner, amount in sorted(node.held.items()))
+    return f"{text}; allocated to {owners}" if owners and with_owners else text
+
+
+def _describe_hint(hint: Hint) -> str:
+    return f"{aligned_nodes(hint.affinity)}{'' if hint.preferred else ', not preferred'}"
+
+
+def _describe_hints(hints: ResourceHints) -> str:
+    """Describe the topology hints of one resource, preferred hints first."""
+    if hints is None:
+        return "any NUMA node"
+    if isinstance(hints, CapacityHints):
+        if (hints.nodes | union_of(hints.others)).bit_count() > _LISTED_NODES:
+            return (
+                f"{_describe_capacity_hints(hints)}{_describe_extra_topology_hints(hints)}"
+                if hints.is_open() or hints.others
+                else "none"
+            )
+        hints = enumerate_hints(hints)
+    preferred = [f"{aligned_nodes(hint.affinity)} (preferred)" for hint in hints if hint.preferred]
+    others = [f"{aligned_nodes(hint.affinity)} (not preferred)" for hint in hints if not hint.preferred]
+    return ", ".join(map(_join_hints, filter(None, (preferred, others)))) or "none"
+
+
+def _describe_capacity_hints(hints: CapacityHints) -> str:
+    required = f" including {aligned_nodes(hints.required)}" if hints.required else ""
+    size = format_count(hints.preferred_size, "node")
+    return f"subsets of {aligned_nodes(hints.nodes)}{required} (preferred size: {size})"
+
+
+def _describe_extra_topology_hints(hints: CapacityHints) -> str:
+    return f", {_join_hints([aligned_nodes(mask) for mask in hints.others])}" if hints.others else ""
+
+
+def _join_hints(hints: Sequence[str]) -> str:
+    return _join_first(hints, _LISTED_HINTS)
+
+
+def _join_first(items: Sequence[str], count: int) -> str:
+    omitted = len(items) - count
+    return ", ".join(items[:count]) + (f" and {omitted} more" if omitted > 0 else "")

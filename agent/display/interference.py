@@ -1,0 +1,72 @@
+"""Formats CPU interference measurements as text for `pinfold status`, the status page and `pinfold explain`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from agent.model.cpuset import CPUSet
+from agent.model.plurals import format_cpus
+from agent.model.safe_text import visible
+from agent.policy.cgroups.interference import WHOLE_POD, InterferenceLevel, InterferenceMeasures
+
+MEASURES = InterferenceMeasures._fields
+
+
+def format_percent(fraction: float | None) -> str:
+    """Format a fraction as a percentage, such as "17%", or as "unknown" if it is None."""
+    return "unknown" if fraction is None else f"{fraction:.0%}"
+
+
+def summarize_measurement(measurement: Mapping[str, Any]) -> str:
+    """Return a short label for a CPU interference measurement.
+
+    The label is "quiet", "unknown", or the metric that exceeds its threshold, such as "lost 17%".
+    """
+    excess = measurement["excess"]
+    return f"{excess} {format_percent(measurement[excess])}" if excess else str(measurement["level"])
+
+
+def describe_measured_container(measurement: Mapping[str, Any]) -> str:
+    """Describe the container or pod whose interference was measured, such as "container main on CPUs 2-3"."""
+    who = "the whole pod" if measurement["container"] == WHOLE_POD else f"container {measurement['container']}"
+    return f"{who} on {format_cpus(CPUSet.parse(measurement['cpus']))}"
+
+
+def describe_measurement(measurement: Mapping[str, Any]) -> str:
+    """Describe all metrics of a CPU interference measurement. If some are unknown, include the reason."""
+    if all(measurement[name] is None for name in MEASURES):
+        return f"{InterferenceLevel.UNKNOWN}: {measurement['reason']}"
+    shares = ", ".join(f"{name} {format_percent(measurement[name])}" for name in MEASURES)
+    why = f" ({measurement['reason']})" if measurement["reason"] else ""
+    return f"{measurement['level']} in the last {measurement['windowSeconds']:.0f} s: {shares}{why}"
+
+
+def attach_measurements_to_pods(status: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the node status with each pod's interference measurements added as `readings`, keyed by container.
+
+    For each pod, the pod-level measurement precedes those of its containers.
+    """
+    by_pod: dict[str, dict[str, Mapping[str, Any]]] = {}
+    for each in status.get("interference", ()):  # absent in the status of older agents
+        by_pod.setdefault(each["uid"], {})[each["container"]] = each
+    return {**status, "pods": [{**pod, "readings": by_pod.get(pod["uid"], {})} for pod in status["pods"]]}
+
+
+def has_interference(pod: Mapping[str, Any]) -> bool:
+    """Return whether a pod or any of its containers suffers CPU interference.
+
+    pod: a status entry from `attach_measurements_to_pods`.
+    """
+    return any(reading["level"] == InterferenceLevel.DISTURBED for reading in pod.get("readings", {}).values())
+
+
+def render_finding(finding: Mapping[str, Any]) -> Iterator[str]:
+    """Render one entry of the `interference` list of `pinfold explain -o json` as text lines."""
+    lines = [f"  interference for {describe_measured_container(finding)}: {describe_measurement(finding)}"]
+    for cause in finding["causes"] or ():
+        lines += [f"    cause: {cause['message']}", f"      remedy: {cause['remedy']}"]
+    if finding["causes"] == []:
+        lines.append("    no cause found in a one-second sample")
+    lines += [f"    not checked: {each}" for each in finding["notChecked"]]
+    return map(visible, lines)

@@ -1,0 +1,69 @@
+"""The HTML elements and attributes that several sections of the status page use."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from agent.display.interference import has_interference
+from agent.display.page.html_text import query_value, safe
+from agent.display.table import POD_MARKS
+from agent.model.cpuset import CPUSet
+
+# a pod's status omits the last key if it is empty
+PAGE_MARKS = {**POD_MARKS, "unmetPreferences": "preferences not met"}
+_MAX_MESSAGE_LENGTH = 600  # characters; the explanation page has the full message
+
+
+def format_pod_name(pod: Mapping[str, Any]) -> str:
+    """Return the pod's "namespace/name"."""
+    return f"{pod['namespace']}/{pod['name']}"
+
+
+def get_exclusive_cpus(pod: Mapping[str, Any]) -> CPUSet:
+    """Return the CPUs that are allocated exclusively to a pod or its containers."""
+    if pod["cpus"]:
+        return CPUSet.parse(pod["cpus"])
+    mask = 0
+    for container in pod["containers"]:
+        mask |= CPUSet.parse(container["cpus"]).mask if container["isolation"] != "host" else 0
+    return CPUSet(mask)
+
+
+def get_free_amount(numa_node: Mapping[str, Any], resource: str) -> int:
+    """Return the free CPUs or bytes of an entry of `numa` in the status."""
+    if resource == "cpu":
+        return len(CPUSet.parse(numa_node["shared"]) | CPUSet.parse(numa_node["freeIsolated"]))
+    return sum(table["free"] for table in numa_node["memory"] if table["type"] == resource)
+
+
+def truncate_message(text: str) -> str:
+    """Cut off a message that is too long for the page."""
+    return text if len(text) <= _MAX_MESSAGE_LENGTH else text[:_MAX_MESSAGE_LENGTH] + " …"
+
+
+def render_colour_swatch(classes: str) -> str:
+    """Render a small square in the colours of these CSS classes."""
+    return (
+        '<svg class="swatch" viewBox="0 0 13 13" aria-hidden="true">'
+        f'<rect class="{safe(classes)}" x=".5" y=".5" width="12" height="12" rx="2"/></svg>'
+    )
+
+
+def render_explain_link(pod: Mapping[str, Any], text: str) -> str:
+    """Render a link to the pod's explanation page."""
+    return f'<a href="explain?{safe("pod=" + query_value(format_pod_name(pod)))}">{text}</a>'
+
+
+def render_highlight_attributes(key: str, cpus: CPUSet) -> str:
+    """Return the HTML attributes that let the page's script highlight these CPUs on hover or keyboard focus."""
+    return f'data-cpus="{cpus}" data-key="{safe(key)}" tabindex="0"' if cpus else ""
+
+
+def render_search_attributes(pod: Mapping[str, Any], *extra_keywords: str) -> str:
+    """Return the HTML attributes that the page's search box uses to filter pods: the pod's name and keywords."""
+    containers = [container["name"] for container in pod.get("containers", ())]
+    marks = [word for mark, word in PAGE_MARKS.items() if pod.get(mark)]
+    marks += ["disturbed"] if has_interference(pod) else []
+    text = " ".join([format_pod_name(pod), *containers, pod["qos"], pod.get("phase", ""), *marks, *extra_keywords])
+    return f'data-pod="{safe(format_pod_name(pod))}" data-words="{safe(text.lower())}"'

@@ -1,0 +1,357 @@
+"""Builds the JSON output of `pinfold status` and `pinfold checkpoint repair`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from agent.formats.results.allocations import block_objects, encode_core_types, encode_idle_cpus, encode_preferences
+from agent.formats.results.interference import encode_measurement
+from agent.formats.workloads.resource_claims import encode_claimed_devices
+from agent.model.cpuset import CPUSet, NodeMask, node_ids, union
+from agent.model.derived import without_key
+from agent.model.isolation import Isolation
+from agent.model.pod import MEMORY
+from agent.model.podresources import NO_DEVICES, NodeDevices
+from agent.model.problems import Problem, ProblemKind
+from agent.model.state import Blocks, MemoryBlock, PodPhase, PodProblem, PodRecord, State
+from agent.policy.admission.explain import asked_amounts
+from agent.policy.admission.placements import find_allocated_limit_excess, placements, with_shared_pool
+from agent.policy.admission.sharing import (
+    SharedPoolCause,
+    SharingReason,
+    appears_to_request_exclusive_cpus,
+    find_sharing_reasons,
+    main_sharing_reason,
+)
+from agent.policy.cgroups.interference import NodeInterference
+from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
+from agent.policy.cpumanager.isolated import describe_missing_load_balancing
+from agent.policy.grants import Reservation
+from agent.policy.managers import Managers
+from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.pods.qos import pod_qos
+from agent.policy.reconcile.late_starts import describe_unpinned_start
+from agent.policy.reconcile.observation import Refused
+from agent.policy.reconcile.preview import hint_for_infeasible_resize
+from agent.policy.repair.plan import RepairPlan
+from agent.policy.resize.state import conditions
+from agent.policy.room import describe_blocking_pods, reservations_in_force, waiting_target
+
+_EARLIER_PROBLEMS = (  # the messages of 0.3.0; do not update them
+    ("a setting is ignored|the configuration files differ", ProblemKind.CONFIGURATION),
+    ("reports are not delivered to", ProblemKind.REPORTS),
+    ("CPU conflict: ", ProblemKind.CPU_CONFLICT),
+    (r".*pinfold\.dev/exclusive-cpus", ProblemKind.CPU_TOKENS),
+)
+_NO_PROBLEMS: Mapping[str, PodProblem] = {}
+_UNVERIFIED = NodeVerification()
+_UNMEASURED = NodeInterference()
+_SHOWN_ELSEWHERE = (SharedPoolCause.CPU_POLICY, SharedPoolCause.ALL_RESERVED, SharedPoolCause.NO_ROOM)
+
+
+def encode_status(
+    state: State,
+    managers: Managers,
+    refused: Mapping[str, Refused],
+    problems: Sequence[str],
+    *,
+    ready: bool,
+    paused: bool = False,
+    released: bool = False,
+    pods: bool = True,
+    misaligned: Mapping[str, PodProblem] = _NO_PROBLEMS,
+    late_starts: Mapping[str, tuple[str, ...]] | None = None,
+    verification: NodeVerification = _UNVERIFIED,
+    interference: NodeInterference = _UNMEASURED,
+    devices: NodeDevices = NO_DEVICES,
+) -> dict[str, Any]:
+    """Return the node's status, with CPU lists in kernel list format and sizes in bytes.
+
+    problems: the node's problems, one sentence each.
+    released: whether all pods have been unpinned. Their allocations are retained, and still listed under `numa`.
+    pods: whether to include the list of pods.
+    misaligned: the reason why each pod's devices are not aligned with its CPUs, by pod UID.
+    late_starts: the containers that started before their cpuset was applied, by pod UID.
+    """
+    late = late_starts or {}
+    reservations = reservations_in_force(managers, state.grants, state.pods.values()) if pods else ()
+    shown = [
+        _add_enforcement_results(
+            _encode_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())), record, verification
+        )
+        | {"reservation": _encode_reservation(record, reservations)}
+        | ({"claimedDevices": encode_claimed_devices(devices.claims[uid].devices)} if uid in devices.claims else {})
+        for uid, record in (state.pods.items() if pods else ())
+    ]
+    counts = verification.count_by_outcome(state)
+    reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
+    return {
+        "epoch": str(state.epoch),
+        "generation": state.generation,
+        "ready": ready,
+        "paused": paused,
+        "released": released,
+        "problems": list(map(str, problems)),
+        "problemDetails": list(map(_encode_problem, problems)),
+        "notEnforced": verification.not_enforced_reason(paused=paused, released=released),
+        "enforcement": {str(outcome): counts[outcome] for outcome in EnforcementStatus},
+        "policy": {
+            "cpuManagerPolicy": "none" if managers.cpu is None else "static",
+            "memoryManagerPolicy": "None" if managers.memory is None else "Static",
+            "topologyManagerPolicy": state.policy.topology_policy,
+            "topologyManagerScope": state.policy.topology_scope,
+        },
+        "cpus": {
+            "online": str(managers.machine.topology.all),
+            "reserved": str(reserved),
+            "shared": str(with_shared_pool(managers, state.grants).cpu.default),
+            "isolated": str(managers.online_isolated_cpus),
+        },
+        "memory": {
+            str(node): {
+                resource: {"allocatable": table.allocatable, "reserved": table.reserved, "free": table.free}
+                for resource, table in numa.memory.items()
+            }
+            for node, numa in state.grants.memory.machine.items()
+        },
+        "numa": _encode_numa_nodes(state, managers),
+        "pods": [_clear_pinning_fields(pod, managers.machine.topology.all) for pod in shown] if released else shown,
+        # separate from `pods`, which clients compare to detect changes
+        "interference": [
+            {"uid": pod.uid, "namespace": pod.namespace, "name": pod.name, **encode_measurement(container, reading)}
+            for pod, container, reading in (
+                interference.iter_readings(state, verification) if pods and not released else ()
+            )
+        ],
+        "refused": [
+            {
+                "uid": each.pod.uid,
+                "namespace": each.pod.namespace,
+                "name": each.pod.name,
+                "qos": str(pod_qos(each.pod, pod_level_resources=managers.gates.pod_level_resources)),
+                "reason": each.reason,
+                "message": each.message,
+                "hint": each.hint,
+                "asked": dict(asked_amounts(managers, each.pod)),
+            }
+            for each in refused.values()
+        ],
+    }
+
+
+def _encode_pod(
+    record: PodRecord,
+    state: State,
+    managers: Managers,
+    misalignment: PodProblem | None,
+    late_started_containers: tuple[str, ...],
+) -> dict[str, Any]:
+    pod = record.pod
+    pod_cpus = state.grants.cpu.pod_entries.get(pod.uid)
+    shared = find_sharing_reasons(pod, managers, (record, state.grants))
+    blocking = describe_blocking_pods(managers, state, record)
+    excess = find_allocated_limit_excess(managers, state.grants, pod)
+    is_short = waiting_target(record) is pod  # and not deferred
+    return {
+        "uid": pod.uid,
+        "namespace": pod.namespace,
+        "name": pod.name,
+        "qos": str(pod_qos(pod, pod_level_resources=managers.gates.pod_level_resources)),
+        "phase": str(record.phase),
+        "admittedSeconds": record.admitted_seconds,
+        "cpus": None if pod_cpus is None else str(pod_cpus),
+        **encode_core_types(managers.machine, pod_cpus or CPUSet(), Isolation.POD),
+        "memory": block_objects(state.grants.memory.pod_entries.get(pod.uid, ())),
+        "resize": str(record.resize.state),
+        "resizeMessage": (record.resize.message or record.resize.error) + ("" if is_short else blocking),
+        "resizeHint": hint_for_infeasible_resize(record.resize),
+        "conditions": [
+            {"type": each.type, "status": each.status, "reason": each.reason, "message": each.message}
+            for each in conditions(record.resize)
+        ],
+        "unplaced": record.unplaced.message if record.unplaced else "",
+        "degraded": record.degraded.message + (blocking if is_short else "") if record.degraded else "",
+        "misaligned": misalignment.message if misalignment else "",
+        "unbalanced": describe_missing_load_balancing(managers.cpu, state.grants.cpu, pod),
+        "canExceedLimit": str(excess) if excess is not None and excess.is_lasting else "",
+        **encode_preferences(managers, state.grants, pod),
+        "startedUnpinned": describe_unpinned_start(late_started_containers),
+        **_explain_missing_exclusive_cpus(record, {} if state.grants.cpu.held_by(pod.uid) else shared),
+        "containers": [
+            {
+                "name": placed.container,
+                "isolation": str(placed.isolation),
+                "cpus": str(placed.cpus),
+                "memory": block_objects(placed.memory),
+                "whyShared": str(shared.get(placed.container, "")),
+                **encode_core_types(managers.machine, placed.cpus, placed.isolation),
+                **encode_idle_cpus(managers.machine, state.grants, pod, placed.container),
+            }
+            for placed in placements(with_shared_pool(managers, state.grants), pod, managers.gates)
+        ],
+    }
+
+
+def _encode_reservation(record: PodRecord, reservations: Sequence[Reservation]) -> dict[str, Any] | None:
+    """Encode the free CPUs and memory that are kept for a pod's waiting resize; None if nothing is kept."""
+    name = record.pod.namespaced_name
+    found = next((each for each in reservations if each.pod == name), None) if waiting_target(record) else None
+    if found is None:
+        return None
+    blocks = tuple(MemoryBlock(MEMORY, size, 1 << node) for node, size in sorted(found.memory.items()))
+    return {"cpus": str(found.cpus), "memory": block_objects(blocks)}
+
+
+def _explain_missing_exclusive_cpus(record: PodRecord, reasons: Mapping[str, SharingReason]) -> dict[str, str]:
+    """Return the status fields that explain why a pod has no exclusive CPUs.
+
+    `notPinned` is set if recreating the pod would give it exclusive CPUs. `whyShared` is set if the pod appears to
+    request exclusive CPUs but does not qualify for them. Reasons that appear elsewhere in the status are omitted.
+    """
+    pod, fields = record.pod, {"notPinned": "", "whyShared": ""}
+    if record.phase is PodPhase.TERMINAL or (reason := main_sharing_reason(pod, reasons)) is None:
+        return fields
+    if earlier := [each for each in reasons.values() if each.cause is SharedPoolCause.ADMITTED_EARLIER]:
+        return {**fields, "notPinned": str(earlier[0])}
+    resources = [*(each.resources for each in pod.containers), *([pod.resources] if pod.resources else [])]
+    if reason.cause in _SHOWN_ELSEWHERE or not any(map(appears_to_request_exclusive_cpus, resources)):
+        return fields
+    return {**fields, "whyShared": str(reason)}
+
+
+def _add_enforcement_results(
+    pod_entry: Mapping[str, Any], record: PodRecord, verification: NodeVerification
+) -> dict[str, Any]:
+    """Return a pod's status entry plus fields that report whether its allocation is applied to its cgroups.
+
+    Ephemeral containers have no entries of their own, so their results appear only in the pod-level fields.
+    """
+    verdicts = verification.verdicts_for_pod(record.pod)
+
+    def describe_containers_with_outcome(outcome: EnforcementStatus) -> str:
+        return "; ".join(
+            f"container {name}: {each.reason}" for name, each in verdicts.items() if each.outcome is outcome
+        )
+
+    def encode_enforcement_fields(verdict: ContainerVerdict | None) -> dict[str, str | None]:
+        return {
+            "enforcement": str(verdict.outcome) if verdict else None,
+            "enforcementReason": verdict.reason if verdict else "",
+        }
+
+    return {
+        **pod_entry,
+        "notApplied": describe_containers_with_outcome(EnforcementStatus.NOT_APPLIED),
+        "unverified": "" if verification.disabled else describe_containers_with_outcome(EnforcementStatus.UNKNOWN),
+        "containers": [
+            {**each, **encode_enforcement_fields(verdicts.get(each["name"]))} for each in pod_entry["containers"]
+        ],
+    }
+
+
+def _clear_pinning_fields(pod_entry: Mapping[str, Any], online_cpus: CPUSet) -> dict[str, Any]:
+    """Return a pod's status entry with its CPU and memory pinning cleared. Used when all pods on the node are unpinned."""
+    anywhere = {"isolation": str(Isolation.HOST), "cpus": str(online_cpus), "memory": []}
+    return {
+        **without_key(pod_entry, "coreTypes"),
+        "cpus": None,
+        "memory": [],
+        "canExceedLimit": "",
+        "notPinned": pod_entry["notPinned"] or "the node is released; `pinfold pause --off` pins the pod again",
+        "containers": [{**without_key(container, "coreTypes"), **anywhere} for container in pod_entry["containers"]],
+    }
+
+
+def _encode_numa_nodes(state: State, managers: Managers) -> list[dict[str, Any]]:
+    """Encode the allocations on each NUMA node, including memory-only nodes.
+
+    The `held` field lists exclusive allocations in admission order. A memory block that spans NUMA nodes is listed in
+    full on each of them, because the memory policy does not determine how the block is split. CPU lists use the
+    kernel's format, and sizes are in bytes.
+    """
+    reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
+    names = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
+    names |= {uid: f"unknown/{uid}" for uid in state.grants.holders if uid not in names}  # no pod record
+    cpus = [(name, held) for uid, name in names.items() if (held := state.grants.cpu.held_by(uid))]
+    blocks = [(name, own) for uid, name in names.items() if (own := charged_blocks(state.grants.memory, uid))]
+    masks = managers.machine.topology.numa_masks
+    free_isolated = managers.online_isolated_cpus - reserved - union(held for _, held in cpus)
+    return [
+        {
+            "node": node,
+            "cpus": str(CPUSet(masks.get(node, 0))),
+            "reserved": str(reserved & CPUSet(masks.get(node, 0))),
+            "shared": str((state.grants.cpu.default - reserved) & CPUSet(masks.get(node, 0))),
+            "freeIsolated": str(free_isolated & CPUSet(masks.get(node, 0))),
+            "held": [
+                {"pod": name, "cpus": str(mine)} for name, held in cpus if (mine := held & CPUSet(masks.get(node, 0)))
+            ],
+            "memory": _encode_numa_memory(state, node, blocks),
+            "hasMemory": bool(managers.machine.nodes_with_memory >> node & 1),
+        }
+        for node in managers.machine.numa_nodes
+    ]
+
+
+def _encode_numa_memory(state: State, node: int, blocks: Sequence[tuple[str, Blocks]]) -> list[dict[str, Any]]:
+    tables = state.grants.memory.machine.get(node)
+    held: dict[str, dict[tuple[str, NodeMask], int]] = {}  # resource -> (pod, nodes of the block) -> bytes
+    for name, own in blocks:
+        for block in own:
+            if block.size and block.nodes >> node & 1:
+                of = held.setdefault(block.type, {})
+                of[name, block.nodes] = of.get((name, block.nodes), 0) + block.size
+    return [
+        {
+            "type": resource,
+            "allocatable": table.allocatable,
+            "free": table.free,
+            "held": [
+                {"pod": pod, "size": size, "numa": list(node_ids(nodes))}
+                for (pod, nodes), size in held.get(resource, {}).items()
+            ],
+        }
+        for resource, table in (sorted(tables.memory.items()) if tables is not None else ())
+    ]
+
+
+def encode_steps(plan: RepairPlan) -> list[dict[str, Any]]:
+    """Encode repair steps for `-o json`. The format is stable: `pods` has UIDs, and `cpus` is a kernel CPU list."""
+    return [
+        {"rule": str(step.rule), "safe": step.safe, "text": step.text, "pods": list(step.pods), "cpus": str(step.cpus)}
+        for step in plan.steps
+    ]
+
+
+def render_steps(steps: Sequence[Mapping[str, Any]], *, applied: bool = False) -> Iterator[str]:
+    """Yield one line of text per checkpoint repair step, or "nothing to repair" if there are no steps."""
+    for step in steps:
+        done = "done " if applied else "safe " if step["safe"] else "waits"
+        yield f"{done} {step['rule']}: {step['text']}"
+    if not steps:
+        yield "nothing to repair"
+
+
+def _encode_problem(message: str) -> dict[str, Any]:
+    problem = message if isinstance(message, Problem) else Problem(message)
+    return {"kind": str(problem.kind), "pods": list(problem.pods)}
+
+
+def _decode_earlier_problem(message: str) -> Problem:
+    """Recover the fields of a problem from an agent before 0.4.0, which runs until it is restarted after an upgrade."""
+    kind = next((kind for pattern, kind in _EARLIER_PROBLEMS if re.match(pattern, message)), ProblemKind.OTHER)
+    return Problem(message, kind, re.findall(r" pod (\S+)", message) if kind is ProblemKind.CPU_CONFLICT else ())
+
+
+def select_problems(status: Mapping[str, Any], kind: ProblemKind, pod: str = "") -> list[str]:
+    """Return the messages of a status's problems of one kind.
+
+    pod: the "namespace/name" of a pod that the problems must affect.
+    """
+    if "problemDetails" not in status:
+        earlier = map(_decode_earlier_problem, status["problems"])
+        return [str(each) for each in earlier if each.kind is kind and (not pod or pod in each.pods)]
+    described = zip(status["problems"], status["problemDetails"], strict=False)
+    return [message for message, each in described if each["kind"] == kind and (not pod or pod in each["pods"])]

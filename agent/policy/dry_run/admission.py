@@ -1,0 +1,398 @@
+"""Admits or resizes a pod on a copy of the node, for `pinfold explain`. `agent.display.explanation` presents the result."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Protocol
+
+from agent.model.derived import without_key
+from agent.model.pod import Pod
+from agent.model.podresources import CPU_TOKENS, NO_DEVICES, NodeDevices, PodDevices
+from agent.model.quantity import Quantity
+from agent.model.resource_claims import NO_CLAIMS, ClaimedDevice
+from agent.model.state import Grants, PodRecord, ResizeState, State
+from agent.policy.admission.advice import advised
+from agent.policy.admission.device_preferences import find_uncounted_preferences, lint_device_preferences
+from agent.policy.admission.explain import Derivation, derive
+from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, lint_pod
+from agent.policy.admission.pod import INVALID_POD, admit_pod
+from agent.policy.admission.sharing import find_sharing_reasons
+from agent.policy.allocation.result import AdmissionResult
+from agent.policy.dry_run.queue_finding import QueueFinding
+from agent.policy.dry_run.replicas import ReplicaFit, count_replicas
+from agent.policy.eligibility import exclusive_requests
+from agent.policy.grants import holds, remove
+from agent.policy.managers import Managers
+from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, missing_hugepages
+from agent.policy.node_fit import NodeCapacity, PodAmounts
+from agent.policy.pods.cpu_preferences import valid_preferences, with_granted
+from agent.policy.pods.foreign_annotations import describe_ignored_annotations
+from agent.policy.pods.requests import SizingOptions, pod_requests
+from agent.policy.preferences import with_whole_cores
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, reject_if_exclusive
+from agent.policy.reconcile.devices import devices_for_admission
+from agent.policy.reconcile.edits import describe_misspelled_fields
+from agent.policy.reconcile.observation import DesiredPod
+from agent.policy.reconcile.preview import (
+    QueuePreview,
+    ResizeOutcome,
+    changes_pin_preferences,
+    hint_for_infeasible_resize,
+    is_in_place_resize,
+    preview_resize,
+)
+from agent.policy.reconcile.queue_gate import OVER_QUEUE, ROOM_RESERVED, charged_pod, is_in_same_queue
+from agent.policy.reconcile.tokens.device_choice import NO_INVENTORY, DeviceInventory, predict_admission
+from agent.policy.resize.state import same_sizes
+from agent.policy.topologymanager.options import TopologyScope
+
+_QUEUE_RULE = (
+    "the pod must fit the limits of its queue and the queue's ancestors, and their quotas unless it is preemptible"
+)
+_ORDER_RULE = "a pod must leave the first waiting pod of its queue the room that it needs"
+_UNLIMITED = Quantity.of(2**62)
+
+
+class LintNote(str):
+    """A note that is a lint finding. It begins with its severity, and so needs no label."""
+
+    __slots__ = ()
+
+
+@dataclass(frozen=True, slots=True)
+class NodeSnapshot:
+    """The state of the node against which a pod's admission is checked."""
+
+    managers: Managers
+    capacity: NodeCapacity
+    state: State
+    hugepages: FreeHugepages | None
+    is_paused: bool
+    devices: NodeDevices = NO_DEVICES
+    inventory: DeviceInventory = NO_INVENTORY
+    unchecked_devices: tuple[str, ...] = ()
+    queues: QueuePreview | None = None
+
+
+class Template(Protocol):
+    """What a dry run needs to know about the workload that creates a pod."""
+
+    @property
+    def kind(self) -> str: ...
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def replicas(self) -> int | None: ...
+
+    @property
+    def idle(self) -> str: ...
+
+    def prefix_finding_paths(self, findings: Iterable[LintFinding]) -> list[LintFinding]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class DryRun:
+    """What the node would decide for one pod, and why."""
+
+    verdict: AdmissionResult
+    derivation: Derivation
+    notes: Sequence[str]
+    queue: QueueFinding = field(default_factory=QueueFinding)
+    record: PodRecord | None = None  # the pod's new record; None keeps its current one
+    inventory: DeviceInventory | None = None  # the node's devices after the admission; None if they are unchanged
+    resize: ResizeOutcome | None = None  # if the manifest resizes a running pod
+    replicas: ReplicaFit | None = None  # if the workload has several
+    claimed: Sequence[ClaimedDevice] = ()  # the devices of an admitted pod's resource claims
+
+
+def try_pod(node: NodeSnapshot, desired: DesiredPod, enforcement_notes: Iterable[str] = ()) -> DryRun:
+    """Try a pod that the node may have already. If it is admitted with these sizes, it keeps its allocation."""
+    pod = desired.pod
+    here = _find_running_pod(node.state, pod)
+    if here is not None and (same_sizes(pod, here.pod) or same_sizes(pod, here.resize.desired or here.pod)):
+        return _review_admitted_pod(node.managers, node.capacity, node.state, here, node.devices, enforcement_notes)
+    return _try_new_pod(node, desired, here)
+
+
+def try_template(node: NodeSnapshot, desired: DesiredPod, template: Template) -> DryRun:
+    """Try the first pod of a workload, and count how many of its replicas fit."""
+    return _try_new_pod(_assume_unlimited_devices(node, desired.pod), desired, template=template)
+
+
+def try_manifest(node: NodeSnapshot, desired: DesiredPod) -> DryRun:
+    """Try a Pod manifest. A manifest with the name of a running pod is treated as an update."""
+    here = _find_running_pod(node.state, desired.pod)
+    if here is None or not is_in_place_resize(here, desired):
+        return _try_new_pod(
+            _assume_unlimited_devices(node, desired.pod) if node.capacity.has_kubelet else node, desired, here
+        )
+    notes = format_lint_findings(desired.findings)
+    gate = None if node.queues is None else node.queues.gate
+    keeps_cpus = same_sizes(here.pod, desired.pod) and not changes_pin_preferences(node.state, here, desired.pod)
+    if keeps_cpus and (gate is None or is_in_same_queue(here.pod, desired.pod, gate.label)):
+        return _review_admitted_pod(node.managers, node.capacity, node.state, here, node.devices, notes)
+    managers = node.managers
+    preview = preview_resize(
+        managers, node.capacity, node.state, here, desired.pod, is_paused=node.is_paused, queues=gate
+    )
+    accepted, record = preview.outcome is ResizeOutcome.ACCEPTED, preview.state.pods[here.pod.uid]
+    pod, grants = record.resize.desired or record.pod, preview.state.grants
+    rule = "a pod with this name is running, so the edit is an in-place resize"
+    verdict = AdmissionResult(True, grants, exclusive_requests(pod, managers.gates), rule=rule)
+    derivation = _analyze_admission(managers, None, node.state, pod, verdict, None, None, PodAmounts())
+    derivation = replace(
+        derivation,
+        admitted=accepted,
+        reason=preview.reason,
+        message=preview.message,
+        hint=preview.hint,
+        shared=find_sharing_reasons(record.pod, managers, (record, grants)) if accepted else {},
+    )
+    verdict = replace(verdict, admitted=accepted, reason=preview.reason, message=preview.message, hint=preview.hint)
+    queue = QueueFinding()
+    if gate is not None and not admitted_by_kubelet(here.source):
+        held = charged_pod(here, managers.resize_rule) if is_in_same_queue(here.pod, desired.pod, gate.label) else None
+        queue = QueueFinding(gate.check(node.state, replace(desired.pod, uid=here.pod.uid), held))
+    notes += [*queue.notes(), *_collect_pod_warnings(managers, pod)]
+    return DryRun(verdict, derivation, notes, queue, record, resize=preview.outcome)
+
+
+def _find_running_pod(state: State, pod: Pod) -> PodRecord | None:
+    return next((each for each in state.pods.values() if each.pod.namespaced_name == pod.namespaced_name), None)
+
+
+def _assume_unlimited_devices(node: NodeSnapshot, pod: Pod) -> NodeSnapshot:
+    """Return a copy of the snapshot in which the pod's unknown extended resources have unlimited capacity.
+
+    These are the resources that the node does not report as allocatable. Only the kubelet can check them.
+    """
+    allocatable = node.capacity.allocatable
+    requests = pod_requests(pod, SizingOptions())
+    devices = sorted(name for name, amount in requests.items() if "/" in name and amount and name not in allocatable)
+    capacity = replace(node.capacity, allocatable={**allocatable, **dict.fromkeys(devices, _UNLIMITED)})
+    known = {CPU_TOKENS, *node.inventory.allocatable}
+    return replace(node, capacity=capacity, unchecked_devices=tuple(name for name in devices if name not in known))
+
+
+def _try_new_pod(
+    node: NodeSnapshot,
+    desired: DesiredPod,
+    replaced_pod: PodRecord | None = None,
+    *,
+    template: Template | None = None,
+) -> DryRun:
+    """Try the admission of a new pod.
+
+    replaced_pod: the running pod that the new one replaces.
+    """
+    managers, capacity, state, hugepages, pod = node.managers, node.capacity, node.state, node.hugepages, desired.pod
+    notes: list[str] = []
+    if replaced_pod is not None:
+        uid = replaced_pod.pod.uid
+        state = replace(state, grants=remove(managers, state.grants, uid), pods=without_key(state.pods, uid))
+        pod = replace(pod, uid=uid)
+        notes.append("a pod with this name is running and would be recreated; this is the result for the new pod")
+    if not pod.uid or template is not None:
+        pod = replace(pod, uid=f"explained-{len(state.pods)}-{pod.namespace}-{pod.name}")
+    pod = with_granted(pod, valid_preferences(pod))  # as in its record, if it is admitted
+    amounts, inventory = PodAmounts(), node.inventory
+    is_workload = template is not None and template.kind != "Pod"  # only a kubelet runs its pods
+    if replaced_pod is not None:  # its devices become free
+        inventory = DeviceInventory.of(replace(node.devices, pods=without_key(node.devices.pods, replaced_pod.pod.uid)))
+    admit = partial(
+        admit_pod, managers, capacity, state, pod, hugepages, amounts=amounts, is_standalone=not is_workload
+    )
+    predicted = predict_admission(managers, state, pod, inventory, admit)
+    verdict, held_devices = predicted.verdict, predicted.devices
+    if not predicted.is_rejected_by_kubelet:
+        verdict = advised(managers, capacity, state, pod, verdict, held_devices, amounts)
+    notes += filter(None, (predicted.caveat, predicted.misaligned and f"misaligned: {predicted.misaligned}"))
+    if node.is_paused:
+        verdict = reject_if_exclusive(verdict, pod)
+    derivation = _analyze_admission(
+        managers, capacity, state, pod, verdict, hugepages, held_devices, amounts, is_paused=node.is_paused
+    )
+    names_numa_node = valid_preferences(pod).names_numa_node
+    if names_numa_node and capacity.has_kubelet and not is_workload:
+        notes.append("a pod can choose its NUMA node only in the agent's manifest directory, and not through a kubelet")
+    # the trial admissions know nothing about the kubelet's choice, or about where the pod comes from
+    if predicted.is_rejected_by_kubelet or (names_numa_node and is_workload):
+        derivation = replace(derivation, nearest=None, pods_in_the_way=(), all_in_the_way=())
+    if (
+        replaced_pod is not None
+        and not admitted_by_kubelet(replaced_pod.source)
+        and (mistakes := describe_misspelled_fields(desired))
+    ):
+        rule = "the running pod is not replaced if its new manifest has a misspelt field"
+        verdict = AdmissionResult(False, node.state.grants, verdict.claims, INVALID_POD, mistakes)
+        derivation = replace(derivation, admitted=False, reason=INVALID_POD, message=mistakes, rule=rule, merges=())
+    queue = _check_queue(node, state, pod, verdict)
+    if queue.verdict.allowed is False:
+        notes += (
+            [] if verdict.admitted else [f"the node would also reject the pod: {verdict.reason}: {verdict.message}"]
+        )
+        verdict = AdmissionResult(
+            False, node.state.grants, verdict.claims, OVER_QUEUE, queue.verdict.message, queue.verdict.hint
+        )
+        derivation = _as_rejected(derivation, verdict, _QUEUE_RULE)
+    elif queue.wait.held_back and verdict.admitted:
+        verdict = AdmissionResult(False, node.state.grants, verdict.claims, ROOM_RESERVED, queue.wait.held_back)
+        derivation = _as_rejected(derivation, verdict, _ORDER_RULE)
+    if queue.wait.advice and not verdict.admitted:
+        verdict = replace(verdict, hint=queue.wait.advice)
+        derivation = replace(derivation, hint=queue.wait.advice, nearest=None)
+    notes += queue.notes()
+    notes += format_lint_findings(desired.findings)
+    notes += _collect_pod_warnings(managers, pod, template)
+    may_have_local_devices = node.unchecked_devices or (held_devices is not None and held_devices.containers)
+    if may_have_local_devices and verdict.admitted and not predicted.misaligned:  # otherwise it has the remedy already
+        notes += _warn_about_device_preferences(managers, pod, template)
+    if node.unchecked_devices:
+        notes.append(
+            f"{', '.join(node.unchecked_devices)} is not checked: only a kubelet assigns devices, "
+            "and their NUMA nodes can change which CPUs the pod is allocated"
+        )
+    if hugepages is not None and verdict.admitted and hugepages.rule is FreeHugepagesRule.WARN:
+        notes += [f"too few free hugepages, {each}" for each in missing_hugepages(verdict.grants, pod, hugepages.free)]
+    replicas = None
+    if (
+        template is not None
+        and (count := template.replicas or 0) > 1
+        and not template.idle
+        and queue.verdict.allowed is not False
+    ):
+        replicas = count_replicas(managers, capacity, state, pod, count, inventory, hugepages, is_paused=node.is_paused)
+    # cannot clash with a Pod's name
+    named = pod if template is None else replace(pod, name=template.name)
+    record = PodRecord(named, fingerprint=desired.fingerprint)
+    return DryRun(verdict, derivation, notes, queue, record, predicted.inventory, replicas=replicas)
+
+
+def _warn_about_device_preferences(managers: Managers, pod: Pod, template: Template | None) -> list[str]:
+    uncounted = find_uncounted_preferences(valid_preferences(pod), managers)
+    findings = list(lint_device_preferences(pod, managers.gates, uncounted))
+    return [*format_lint_findings(findings if template is None else template.prefix_finding_paths(findings))]
+
+
+def _check_queue(node: NodeSnapshot, state: State, pod: Pod, verdict: AdmissionResult) -> QueueFinding:
+    if node.queues is None or verdict.reason == INVALID_POD:
+        return QueueFinding()
+    queue = node.queues.gate.check(state, pod)
+    wait = node.queues.preview_wait(state, pod)
+    return QueueFinding(
+        queue, wait, {victim.uid: state.pods[victim.uid].pod.namespaced_name for victim in wait.victims}
+    )
+
+
+def _as_rejected(derivation: Derivation, verdict: AdmissionResult, rule: str) -> Derivation:
+    """Return the derivation of a pod that is rejected whatever room the node has."""
+    rejected = replace(
+        derivation, admitted=False, reason=verdict.reason, message=verdict.message, hint=verdict.hint, rule=rule
+    )
+    return replace(rejected, merges=(), nearest=None, pods_in_the_way=(), all_in_the_way=())
+
+
+def format_lint_findings(findings: Iterable[LintFinding]) -> list[str]:
+    return [LintNote(f"{each}: {each.advice}") for each in findings]
+
+
+def _review_admitted_pod(
+    managers: Managers,
+    capacity: NodeCapacity,
+    state: State,
+    record: PodRecord,
+    devices: NodeDevices,
+    enforcement_notes: Iterable[str],
+) -> DryRun:
+    """Explain the allocation of an admitted pod. If the pod runs without the allocation that it requested, explain why."""
+    pod, mark = record.pod, record.unplaced
+    rule = "already admitted; its allocation is unchanged"
+    if managers.cpu is None:
+        rule = "cpuManagerPolicy none: no container is allocated exclusive CPUs"
+    verdict = AdmissionResult(True, state.grants, exclusive_requests(pod, managers.gates), rule=rule)
+    why = verdict
+    node = None if admitted_by_kubelet(record.source) else capacity
+    own = devices_for_admission(pod, devices)
+    if mark is not None:
+        why = admit_pod(managers, node, state, pod, devices=own)
+    derivation = _analyze_admission(managers, node, state, pod, why, None, own, PodAmounts())
+    derivation = replace(derivation, shared=find_sharing_reasons(pod, managers, (record, state.grants)))
+    if mark is not None:
+        verdict = replace(verdict, reason=mark.reason, message=mark.message)
+        derivation = replace(derivation, admitted=True, reason=mark.reason, message=mark.message, hint="")
+    notes = [*enforcement_notes, *_describe_resize(record), *_collect_pod_warnings(managers, pod)]
+    return DryRun(verdict, derivation, notes, claimed=devices.claims.get(pod.uid, NO_CLAIMS).devices)
+
+
+def _describe_resize(record: PodRecord) -> Iterator[str]:
+    resize = record.resize
+    if resize.state is not ResizeState.NONE:
+        why = "; ".join(filter(None, (resize.message or resize.error, hint_for_infeasible_resize(resize))))
+        yield f"resize {resize.state}" + (f": {why}" if why else "")
+
+
+def _analyze_admission(
+    managers: Managers,
+    capacity: NodeCapacity | None,
+    state: State,
+    pod: Pod,
+    admission_result: AdmissionResult,
+    hugepages: FreeHugepages | None,
+    devices: PodDevices | None,
+    amounts: PodAmounts,
+    *,
+    is_paused: bool = False,
+) -> Derivation:
+    owners = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
+
+    def try_admission(grants: Grants, candidate_pod: Pod) -> AdmissionResult:
+        """Run admission as a dry run against the allocations in `grants`.
+
+        To simulate deleting a pod, omit its allocation from `grants`.
+        """
+        here = {uid: record for uid, record in state.pods.items() if holds(grants, uid) or not holds(state.grants, uid)}
+        here_now = replace(state, grants=grants, pods=here)
+        found = admit_pod(managers, capacity, here_now, candidate_pod, hugepages, devices, amounts)
+        return reject_if_exclusive(found, candidate_pod) if is_paused else found
+
+    return derive(
+        managers,
+        state.grants,
+        pod,
+        admission_result,
+        owners,
+        try_admission,
+        state.pods.values(),
+        hugepages,
+        is_paused=is_paused,
+    )
+
+
+def _collect_pod_warnings(managers: Managers, pod: Pod, template: Template | None = None) -> list[str]:
+    asked = exclusive_requests(pod, managers.gates)
+    # the pod's limit is checked later, by the allocation instead of the spec
+    linted = lint_pod(pod, managers.gates, managers.effective_scope, removes_pod_quota=False)
+    findings = [finding for finding in linted if finding.rule != NEEDS_POD_SCOPE]
+    notes: list[str] = [
+        # the other findings are followed by a rejection's hint, or by the fix for a missing exclusive CPU
+        LintNote(f"{each}: {each.advice}" if each.rule in ("too-few-bytes", "too-many-cpus") else each)
+        for each in (findings if template is None else template.prefix_finding_paths(findings))
+    ]
+    notes += describe_ignored_annotations(pod)
+    if asked.pod_level and managers.config.topology_scope == TopologyScope.POD and not managers.aligned:
+        notes.append(
+            "containers are allocated individually: topologyManagerScope `pod` has no effect when topologyManagerPolicy is `none`"
+        )
+    manager = with_whole_cores(managers, valid_preferences(pod)).cpu
+    if manager is not None and managers.effective_scope is TopologyScope.POD:
+        loose = [name for name, cpus in asked.cpus.items() if asked.pod_level and not manager.allows(cpus)]
+        if loose:
+            notes.append(
+                f"{', '.join(loose)} shares a core with the rest of the pod: "
+                "full-pcpus-only applies to the whole pod, not to each container"
+            )
+    return notes

@@ -1,0 +1,31 @@
+"""The queue's part of `pinfold explain`: its verdict on a manifest, and the pods that would be evicted for it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from agent.policy.reconcile.preview import WaitPreview
+from agent.policy.reconcile.queue_gate import QueueVerdict
+
+
+@dataclass(frozen=True, slots=True)
+class QueueFinding:
+    """What a pod's queue decides. The default stands for a pod in no queue."""
+
+    verdict: QueueVerdict = field(default_factory=QueueVerdict)
+    wait: WaitPreview = field(default_factory=WaitPreview)
+    names: Mapping[str, str] = field(default_factory=dict)  # "namespace/name" of each victim, by UID
+
+    def notes(self) -> list[str]:
+        """Return the notes of the explanation. A rejection is its result, and not a note."""
+        verdict = self.verdict
+        notes = [self.wait.obstacle] if self.wait.obstacle else []
+        for victim in self.wait.victims:
+            units = f"; {', '.join(victim.units)} would stop with it" if victim.units else ""
+            notes.append(f"{self.names[victim.uid]} would be evicted for the pod: {victim.message}{units}")
+        if self.wait.held_back:
+            return notes
+        if verdict.allowed and verdict.is_unchecked:
+            return [f"warning: {verdict.message}", *notes]
+        return [f"queue {verdict.queue} has room for the pod", *notes] if verdict.allowed and verdict.queue else notes

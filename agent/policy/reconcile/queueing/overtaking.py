@@ -1,0 +1,217 @@
+"""Keeps later pods from overtaking the first waiting pod of their queue forever.
+
+The first pod waits for its predecessors: the pods of its queue that ran when it began to hold back others. A later pod starts
+only if the first one can still start, by a reclaim if necessary, once they have ended. That covers the queue's limits and quotas,
+and the node's room. A pod that could not start even then holds nothing back, and the next pod takes its place.
+A pod that requests nothing is never held back.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Hashable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from agent.model.pod import Pod, ResourceList
+from agent.model.quantity import ZERO
+from agent.model.queue import POD_GROUP_ANNOTATION
+from agent.model.state import PodRecord, State
+from agent.policy.pods.host_workloads import is_host_workload
+from agent.policy.pods.requests import SizingOptions, pod_requests
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+from agent.policy.reconcile.observation import Admission, Refused
+from agent.policy.reconcile.queue_gate import ROOM_RESERVED, QueueGate, ReclaimRules, is_queued
+from agent.policy.reconcile.queueing.trial import Trial
+from agent.policy.reconcile.queueing.victims import VictimFinder, join_names
+
+
+@dataclass(frozen=True, slots=True)
+class Hold:
+    """The room that the first waiting pod of a queue keeps from the later ones."""
+
+    first: Pod
+    queue: str
+    ending: frozenset[str]  # the UIDs of the predecessors that still run, and of the victims that it would then need
+    future: State  # the state without them
+    awaited: Sequence[str]  # the names of those predecessors; none if it waits for its reclaim or a resume instead
+    overtakers: tuple[Pod, ...]  # the queue's other pods
+    rules: ReclaimRules | None  # those for the node without the queue's pods, if it needs victims
+    # later pods that take too much of the queue, with their requests; larger ones need no check
+    too_large: list[tuple[Pod, ResourceList]] = field(default_factory=list)
+
+    @property
+    def key(self) -> Hashable:
+        """A value that changes if the node may have more room beside the first pod, although no pod was released."""
+        return self.first.uid, self.ending
+
+    @property
+    def message(self) -> str:
+        """Why a later pod waits."""
+        return f"the pod would take room that {self.first.namespaced_name} needs, which is ahead of it in queue {self.queue}"
+
+    def advise(self, pod: Pod) -> str:
+        """Return what to do about a later pod that waits. A predecessor may be a service that never ends."""
+        name = self.first.namespaced_name
+        choices = "or delete it" if is_host_workload(pod.uid) else "delete it, or give this pod a higher priority"
+        if not self.awaited:
+            return f"wait until {name} is admitted, {choices}"
+        return (
+            f"{name} waits for running pods to end ({join_names(self.awaited)}); wait until it is admitted, {choices}"
+        )
+
+
+class _EmptiedQueue(NamedTuple):
+    """The node without one queue's running pods. All waiting pods of the queue share it, and its finder's limit of effort."""
+
+    before: State
+    pods: frozenset[Admission]
+    after: State
+    finder: VictimFinder | None
+
+
+class WaitingLines:
+    """The waiting pods of each queue, during one pass in queue order. No pod may be released during the pass.
+
+    waiting: all pods whose requests count for the fair shares.
+    """
+
+    def __init__(self, trial: Trial, queues: QueueGate, waiting: Sequence[Pod]) -> None:
+        self._trial = trial
+        self._queues = queues
+        self._waiting = waiting
+        self._unsorted: list[Refused] = []  # not in `_lines` yet; most passes need no line
+        self._lines: dict[str, deque[Refused]] = {}
+        self._names: dict[Hashable, str] = {}
+        self._holds: dict[str, tuple[State, Hold]] = {}  # by queue, for the last state
+        self._emptied: dict[str, _EmptiedQueue] = {}  # likewise
+        self.predecessors: dict[str, frozenset[Admission] | None] = {}  # by name: new values for `Refused`
+
+    def add(self, rejection: Refused) -> None:
+        """Append a pod that stays waiting to the line of its queue."""
+        if rejection.claims_room and is_queued(rejection.pod, self._queues.label):
+            self._unsorted.append(rejection)
+
+    def find_hold(self, state: State, pod: Pod) -> Hold | None:
+        """Return the hold of the pods that are ahead of this one in its queue, if there is one."""
+        if not (self._unsorted or self._lines) or not (queue := self._find_queue(state, pod)):
+            return None
+        for rejection in self._unsorted:
+            self._lines.setdefault(self._find_queue(state, rejection.pod), deque()).append(rejection)
+        self._unsorted.clear()
+        if (known := self._holds.get(queue)) is not None and known[0] is state:
+            return known[1]
+        line = self._lines.get(queue)
+        if not line or (hold := self._find_first(state, queue, line)) is None:
+            return None
+        self._holds[queue] = state, hold
+        return hold
+
+    def find_violated_hold(self, state: State, pod: Pod, admitted: State | None = None) -> Hold | None:
+        """Return the hold that keeps this pod waiting, if there is one.
+
+        admitted: the state with the pod; None if it has no room yet, and would reclaim.
+        """
+        hold = self.find_hold(state, pod)
+        if hold is None or not any(pod_requests(pod, SizingOptions()).values()):
+            return None
+        if self.takes_queue_room(state, pod):
+            return hold
+        trial = self._trial
+        future = trial.admit(hold.future, pod) if admitted is None else trial.release(admitted, hold.ending)
+        return hold if future is None or trial.admit(future, hold.first) is None else None
+
+    def describe_violated_hold(self, state: State, pod: Pod) -> str:
+        """Return why a pod that has no room may not reclaim before another pod of its queue; "" if it may."""
+        if reason := self.describe_known_hold(pod):
+            return reason
+        hold = self.find_violated_hold(state, pod)
+        return "" if hold is None else hold.message
+
+    def describe_known_hold(self, pod: Pod) -> str:
+        """Return why the last reconciliation has held this pod back; "" if it has not."""
+        known = self._trial.seen.rejected.get(pod.namespaced_name)
+        return known.message if known is not None and known.reason == ROOM_RESERVED and known.pod is pod else ""
+
+    def takes_queue_room(self, state: State, pod: Pod) -> bool:
+        """Return whether a pod would take what the first one needs of its queue's limit, quota or fair share."""
+        if (hold := self.find_hold(state, pod)) is None:
+            return False
+        requests = pod_requests(pod, SizingOptions())
+        for other, amounts in hold.too_large:
+            is_alike = (other.labels, other.annotations) == (pod.labels, pod.annotations)
+            if is_alike and all(requests.get(name, ZERO) >= amount for name, amount in amounts.items()):
+                return True
+        future = replace(hold.future, pods={**hold.future.pods, pod.uid: PodRecord(pod)})
+        is_too_large = self._queues.check(future, hold.first).allowed is False or bool(
+            hold.rules is not None and hold.rules.find_obstacle(hold.first, (*hold.overtakers, pod))
+        )
+        if is_too_large:
+            hold.too_large.append((pod, requests))
+        return is_too_large
+
+    def _find_first(self, state: State, queue: str, line: deque[Refused]) -> Hold | None:
+        """Drop the pods from the front of the line that could not start without the queue's running pods either."""
+        trial = self._trial
+        _, own, emptied, finder = self._empty_queue(state, queue)
+        while line:
+            first = line[0]
+            victims: Collection[str] | None = None
+            if trial.fits(emptied, first.pod):
+                victims = ()
+            elif finder is not None:
+                victims = [victim.uid for victim in finder.find(first.pod).victims] or None
+            if victims is None:
+                self.predecessors[line.popleft().pod.namespaced_name] = None
+                continue
+            predecessors = own if first.predecessors is None else first.predecessors & own
+            self.predecessors[first.pod.namespaced_name] = predecessors
+            line[0] = replace(first, predecessors=predecessors)
+            ending = frozenset((*victims, *(uid for uid, _ in predecessors)))
+            overtakers = tuple(state.pods[uid].pod for uid, _ in sorted(own - predecessors))
+            rules = finder.rules if finder is not None and victims else None
+            awaited = self._name_awaited(state, first.pod, predecessors)
+            return Hold(first.pod, queue, ending, trial.release(state, ending), awaited, overtakers, rules)
+        return None
+
+    def _empty_queue(self, state: State, queue: str) -> _EmptiedQueue:
+        known = self._emptied.get(queue)
+        if known is not None and known.before is state:
+            return known
+        own = set()
+        for uid, record in state.pods.items():
+            if not admitted_by_kubelet(record.source) and self._find_queue(state, record.pod) == queue:
+                own.add((uid, record.admitted_seconds))
+        trial, reclaim = self._trial, self._trial.seen.reclaim
+        emptied = trial.release(state, [uid for uid, _ in own])
+        finder = None if reclaim is None else VictimFinder(trial, reclaim, emptied, self._waiting)
+        self._emptied[queue] = _EmptiedQueue(state, frozenset(own), emptied, finder)
+        return self._emptied[queue]
+
+    def _name_awaited(self, state: State, first: Pod, predecessors: Collection[Admission]) -> list[str]:
+        seen = self._trial.seen
+        reclaimers = [eviction.reclaimer for eviction in seen.evictions if eviction.is_in_progress(state)]
+        if seen.paused or first.namespaced_name in reclaimers:
+            return []
+        return sorted(state.pods[uid].pod.namespaced_name for uid, _ in predecessors)
+
+    def _find_queue(self, state: State, pod: Pod) -> str:
+        label = self._queues.label
+        if not is_queued(pod, label):
+            return ""
+        group = pod.annotations.get(POD_GROUP_ANNOTATION)
+        key = (pod.labels.get(label), group and (pod.namespace, group))
+        if key not in self._names:
+            self._names[key] = self._queues.check(state, pod).queue
+        return self._names[key]
+
+
+def line_up(
+    trial: Trial, queues: QueueGate, state: State, waiting: Sequence[Pod]
+) -> Iterator[tuple[Pod, WaitingLines]]:
+    """Yield the waiting pods in queue order, each with the lines of the pods that are ahead of it."""
+    lines = WaitingLines(trial, queues, waiting)
+    for pod in queues.order(trial.node, state, waiting):
+        yield pod, lines
+        known = trial.seen.rejected.get(pod.namespaced_name)
+        lines.add(Refused(pod, "", "") if known is None else known)

@@ -1,0 +1,303 @@
+"""Predicts which devices the kubelet will assign to a new pod, and admits the pod with them.
+
+With a topology policy, the kubelet merges the hints of the free devices, and takes devices from the resulting NUMA nodes. Its
+choice within those nodes is arbitrary, and so is its whole choice under the policy none. Every possible choice is then tried.
+Source: kubelet cm/devicemanager, generateDeviceTopologyHints and devicesToAllocate.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import NamedTuple
+
+from agent.model.cpuset import NodeMask, node_ids
+from agent.model.device_counts import (
+    CountedDevices,
+    combine_devices,
+    count_by_nodes,
+    count_on_nodes,
+    select_devices,
+    subtract_devices,
+)
+from agent.model.pod import ContainerKind, Pod
+from agent.model.podresources import CPU_TOKENS, DeviceNodes, NodeDevices, PodDevices
+from agent.model.state import State
+from agent.policy.admission.device_preferences import add_misalignment_advice
+from agent.policy.allocation.result import AdmissionResult
+from agent.policy.eligibility import exclusive_requests, exclusive_requests_in_scope
+from agent.policy.managers import Managers
+from agent.policy.reconcile.claim_admission import admit_without_claims
+from agent.policy.reconcile.devices import describe_misalignment, requested_tokens, with_local_devices
+from agent.policy.reconcile.tokens.cpu_tokens import count_cpus, count_free_tokens
+from agent.policy.topologymanager.devices import free_device_hints
+from agent.policy.topologymanager.merge import merge
+from agent.policy.topologymanager.options import TopologyPolicy, TopologyPolicyName, TopologyScope
+
+_MAX_CHOICES = 64  # bounds the trial admissions of one pod; the choices on the fewest NUMA nodes come first
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceInventory:
+    """The devices of a node, and what determines how its kubelet assigns them."""
+
+    allocatable: DeviceNodes = field(default_factory=dict)
+    free: DeviceNodes = field(default_factory=dict)
+    kubelet_policy: str = ""  # the kubelet's topologyManagerPolicy; "" if unknown
+    kubelet_scope: str = ""
+    has_tokens: bool = False  # the agent advertises CPU tokens
+    leaves_room: bool = True  # pods without devices avoid the devices' NUMA nodes; False for an agent of 0.2.0
+
+    @classmethod
+    def of(cls, devices: NodeDevices) -> DeviceInventory:
+        """Return the inventory of the devices that a kubelet has reported."""
+        allocatable = {resource: masks for resource, masks in (devices.allocatable or {}).items() if masks}
+        # Claimable devices only steer pods without devices, so their number does not matter.
+        allocatable |= {driver: tuple(count_by_nodes(masks)) for driver, masks in devices.claimable.items()}
+        empty = cls(allocatable, allocatable, devices.kubelet_policy, devices.kubelet_scope, devices.has_tokens)
+        return empty.without([held for containers in devices.pods.values() for held in containers.values()])
+
+    def without(self, assigned: Collection[DeviceNodes]) -> DeviceInventory:
+        """Return the inventory after these devices have been assigned."""
+        free = {
+            resource: subtract_devices(masks, combine_devices(held.get(resource, ()) for held in assigned))
+            for resource, masks in self.free.items()
+        }
+        return replace(self, free=free)
+
+
+NO_INVENTORY = DeviceInventory()
+
+
+@dataclass(frozen=True, slots=True)
+class Prediction:
+    """The predicted admission of a pod."""
+
+    verdict: AdmissionResult
+    devices: PodDevices | None  # the input of that admission
+    inventory: DeviceInventory  # after the admission
+    caveat: str = ""  # why the result can differ; "" if it is certain
+    misaligned: str = ""  # how the pod's devices would be misaligned with its CPUs
+    is_rejected_by_kubelet: bool = False
+    may_not_fit: bool = False  # another choice of the kubelet would not admit the pod
+
+    @property
+    def is_certain(self) -> bool:
+        """Whether the pod is admitted with every choice that was tried."""
+        return self.verdict.admitted and not self.may_not_fit
+
+
+class DeviceRequest(NamedTuple):
+    """One container's request for one device resource."""
+
+    container: str
+    resource: str
+    amount: int
+
+
+def list_device_requests(pod: Pod, inventory: DeviceInventory) -> list[DeviceRequest]:
+    """Return the requests of a pod's sidecars and app containers for the node's devices."""
+    return [
+        DeviceRequest(each.name, resource, amount.value())
+        for each in pod.containers
+        if each.kind is not ContainerKind.INIT
+        for resource, amount in each.resources.limits.items()
+        if resource in inventory.allocatable and amount.number > 0
+    ]
+
+
+def list_kubelet_choices(
+    managers: Managers, state: State, pod: Pod, inventory: DeviceInventory
+) -> list[Mapping[str, DeviceNodes]]:
+    """Return the devices that the kubelet may assign to a stored pod, by container; none if it has none or is rejected."""
+    if not (requests := list_device_requests(pod, inventory)) or _describe_lacking_devices(requests, inventory):
+        return []
+    (seen,) = _requests_with_and_without_tokens(managers, pod, requests, inventory, is_stored=True)
+    return list(islice(_kubelet_choices(managers, state, seen, inventory), _MAX_CHOICES))
+
+
+def predict_admission(
+    managers: Managers,
+    state: State,
+    pod: Pod,
+    inventory: DeviceInventory,
+    admit: Callable[[PodDevices | None], AdmissionResult],
+    *,
+    is_stored: bool = False,
+) -> Prediction:
+    """Admit a pod with the devices that the kubelet would choose. If it has several choices, return the best outcome.
+
+    admit: admits the pod with the given devices.
+    is_stored: the pod is from the API server, so no admission policy will add CPU tokens to it.
+    """
+    if not (requests := list_device_requests(pod, inventory)):
+        devices = with_local_devices({}, inventory.allocatable) if inventory.leaves_room else None
+        verdict = admit_without_claims(devices, admit)
+        return Prediction(verdict, verdict.devices, inventory)
+    if lacking := _describe_lacking_devices(requests, inventory):
+        return _rejected_by_kubelet(managers, state, pod, inventory, "UnexpectedAdmissionError", lacking)
+    variants = _requests_with_and_without_tokens(managers, pod, requests, inventory, is_stored=is_stored)
+    found = [list(islice(_kubelet_choices(managers, state, each, inventory), _MAX_CHOICES + 1)) for each in variants]
+    outcomes = [_try(managers, pod, choice, inventory, admit) for choices in found for choice in choices]
+    if not outcomes:
+        why = _describe_kubelet_rejection(managers, state, variants[0], inventory)
+        return _rejected_by_kubelet(managers, state, pod, inventory, "TopologyAffinityError", why)
+    best = min(outcomes, key=lambda each: (not each.verdict.admitted, bool(each.misaligned)))
+    best = replace(best, may_not_fit=not (all(found) and all(each.verdict.admitted for each in outcomes)))
+    names = ", ".join(sorted({each.resource for each in requests}))
+    if any(len(choices) > _MAX_CHOICES for choices in found) or _has_init_container_devices(pod, inventory):
+        return replace(best, caveat=f"the kubelet's choice of {names} is not predicted exactly")
+    if best.verdict.admitted and (
+        not all(found) or any(each.verdict.grants != best.verdict.grants for each in outcomes)
+    ):
+        effect = "whether the pod fits" if best.may_not_fit else "which CPUs the pod gets"
+        unless = f", and on whether {CPU_TOKENS} is added to the pod" if len(variants) > 1 else ""
+        return replace(
+            best, caveat=f"{effect} depends on the NUMA nodes from which the kubelet assigns {names}{unless}"
+        )
+    return best
+
+
+def _try(
+    managers: Managers,
+    pod: Pod,
+    choice: Mapping[str, DeviceNodes],
+    inventory: DeviceInventory,
+    admit: Callable[[PodDevices | None], AdmissionResult],
+) -> Prediction:
+    verdict = admit_without_claims(with_local_devices(choice, inventory.allocatable), admit)
+    devices = verdict.devices
+    if not verdict.admitted:
+        return Prediction(verdict, devices, inventory)
+    misaligned = describe_misalignment(managers, verdict.grants, pod.uid, PodDevices(choice, inventory.allocatable))
+    misaligned = add_misalignment_advice(managers, pod, misaligned)
+    return Prediction(verdict, devices, inventory.without(list(choice.values())), misaligned=misaligned)
+
+
+def _rejected_by_kubelet(
+    managers: Managers, state: State, pod: Pod, inventory: DeviceInventory, reason: str, message: str
+) -> Prediction:
+    hint, rule = "request less, or delete other pods", "the kubelet must be able to assign the pod's devices"
+    verdict = AdmissionResult(
+        False, state.grants, exclusive_requests(pod, managers.gates), reason, message, hint, rule=rule
+    )
+    return Prediction(verdict, None, inventory, is_rejected_by_kubelet=True)
+
+
+def _totals(requests: Sequence[DeviceRequest]) -> Counter[str]:
+    return sum((Counter({each.resource: each.amount}) for each in requests), Counter[str]())
+
+
+def _describe_lacking_devices(requests: Sequence[DeviceRequest], inventory: DeviceInventory) -> str:
+    return "; ".join(
+        f"{resource}: requested {amount}, but the node has {len(inventory.free[resource])} free"
+        for resource, amount in _totals(requests).items()
+        if amount > len(inventory.free[resource])
+    )
+
+
+def _describe_kubelet_rejection(
+    managers: Managers, state: State, requests: Sequence[DeviceRequest], inventory: DeviceInventory
+) -> str:
+    free = _with_tokens(managers, state, inventory).free
+    amounts = (
+        f"{resource}: requested {amount}, free "
+        + ", ".join(
+            f"{count_on_nodes(free[resource], 1 << node)} on NUMA node {node}"
+            for node in node_ids(managers.machine.numa_mask)
+        )
+        for resource, amount in _totals(requests).items()
+    )
+    return f"the kubelet (topologyManagerPolicy {inventory.kubelet_policy}) cannot align {'; '.join(amounts)}"
+
+
+def _has_init_container_devices(pod: Pod, inventory: DeviceInventory) -> bool:
+    """Return whether an ordinary init container has devices, which the kubelet then reuses for later containers."""
+    init = (each for each in pod.containers if each.kind is ContainerKind.INIT)
+    return any(resource in inventory.allocatable for each in init for resource in each.resources.limits)
+
+
+def _requests_with_and_without_tokens(
+    managers: Managers, pod: Pod, requests: Sequence[DeviceRequest], inventory: DeviceInventory, *, is_stored: bool
+) -> list[Sequence[DeviceRequest]]:
+    """Return the requests that the kubelet may see. The chart's admission policy adds tokens only in some namespaces."""
+    if not inventory.has_tokens or (is_stored and not requested_tokens(pod)):
+        return [requests]
+    if is_requested := bool(requested_tokens(pod)):
+        counts = {each.name: n.value() for each in pod.containers if (n := each.resources.limits.get(CPU_TOKENS))}
+    else:
+        asked = exclusive_requests_in_scope(managers, pod)
+        counts = {requests[0].container: asked.pod_cpus} if asked.pod_cpus else dict(asked.cpus)
+    names = [each.name for each in pod.containers if each.kind is not ContainerKind.INIT]
+    tokens = [DeviceRequest(name, CPU_TOKENS, counts[name]) for name in names if counts.get(name)]
+    both = sorted((*requests, *tokens), key=lambda each: names.index(each.container))
+    return [both] if is_requested or not tokens else [both, requests]
+
+
+def _with_tokens(managers: Managers, state: State, inventory: DeviceInventory) -> DeviceInventory:
+    """Return the inventory as the kubelet sees it, with the CPU tokens as one more resource."""
+    if not inventory.has_tokens:
+        return inventory
+    every, free = (
+        tuple(1 << node for node, amount in amounts.items() for _ in range(amount))
+        for amounts in (count_cpus(managers), count_free_tokens(managers, state))
+    )
+    free += (0,) * len(every)  # a policy that admits an unaligned pod assigns tokens without a NUMA node
+    return replace(
+        inventory, allocatable={**inventory.allocatable, CPU_TOKENS: every}, free={**inventory.free, CPU_TOKENS: free}
+    )
+
+
+def _kubelet_choices(
+    managers: Managers, state: State, requests: Sequence[DeviceRequest], inventory: DeviceInventory
+) -> Iterator[Mapping[str, DeviceNodes]]:
+    """Yield each assignment that the kubelet may make, by container and without the tokens; none if it rejects the pod."""
+    machine = managers.machine
+    policy = TopologyPolicy(TopologyPolicyName(inventory.kubelet_policy or TopologyPolicyName.NONE))
+    is_pod_scope = inventory.kubelet_scope == TopologyScope.POD
+
+    def assign(index: int, left: DeviceInventory, affinity: NodeMask) -> Iterator[Mapping[str, DeviceNodes]]:
+        if index == len(requests):
+            yield {}
+            return
+        container, resource, amount = requests[index]
+        if index == 0 or not (is_pod_scope or requests[index - 1].container == container):
+            totals = _totals([each for each in requests if is_pod_scope or each.container == container])
+            hints = {
+                name: free_device_hints(machine.numa_mask, left.free[name], left.allocatable[name], total)
+                for name, total in totals.items()
+            }
+            merged = merge(machine.numa_mask, machine.distances, policy, [hints])
+            if not merged.admit:
+                return
+            affinity = merged.best.affinity or 0
+        near = select_devices(left.free[resource], affinity)
+        forced = near if len(near) < amount else ()
+        pool = subtract_devices(left.free[resource], near) if len(near) < amount else near
+        selections = _selections(count_by_nodes(pool).most_common(), amount - len(forced))
+        for selected in islice(selections, 1 if resource == CPU_TOKENS else None):
+            held = {resource: combine_devices((forced, selected))}
+            for rest in islice(assign(index + 1, left.without([held]), affinity), _MAX_CHOICES + 1):
+                yield rest if resource == CPU_TOKENS else {**rest, container: {**rest.get(container, {}), **held}}
+
+    return assign(0, _with_tokens(managers, state, inventory), 0)
+
+
+def _selections(groups: Sequence[tuple[NodeMask, int]], amount: int) -> Iterator[CountedDevices]:
+    """Yield every way to select `amount` devices from groups of equal devices, given as (NUMA nodes, size).
+
+    The selections from a single group come first.
+    """
+
+    def mixed(rest: Sequence[tuple[NodeMask, int]], needed: int) -> Iterator[dict[NodeMask, int]]:
+        if not needed:
+            yield {}
+        elif sum(size for _, size in rest) >= needed:
+            mask, size = rest[0]
+            for taken in range(min(size, needed), -1, -1):
+                yield from ({mask: taken, **each} for each in mixed(rest[1:], needed - taken))
+
+    yield from (CountedDevices({mask: amount}) for mask, size in sorted(groups) if size >= amount)
+    yield from (each for each in map(CountedDevices, mixed(groups, amount)) if len(each.counts) > 1)

@@ -1,0 +1,47 @@
+"""Commands select the problems of a status by their fields, whatever their messages say."""
+
+from __future__ import annotations
+
+import json
+
+from agent.formats.results.status import encode_status, select_problems
+from agent.model.problems import Problem, ProblemKind
+from agent.model.state import EMPTY_STATE
+from tests.policy.cpu_machines import regular
+from tests.support.nodes import node
+
+
+def test_problems_are_selected_by_kind_and_pod() -> None:
+    problems = (
+        "CPU conflict: a plain message about pod default/db",
+        Problem("first", ProblemKind.CPU_CONFLICT, ["default/db", "default/web"]).with_hint("hint"),
+        Problem("second", ProblemKind.CPU_CONFLICT, ["default/db2"]),
+        Problem("third", ProblemKind.REPORTS),
+    )
+    status = json.loads(json.dumps(encode_status(EMPTY_STATE, node(regular(4)), {}, problems, ready=True)))
+    assert status["problems"] == list(problems)
+    assert select_problems(status, ProblemKind.CPU_CONFLICT) == ["first (hint)", "second"]
+    assert select_problems(status, ProblemKind.CPU_CONFLICT, "default/db") == ["first (hint)"]
+    assert select_problems(status, ProblemKind.CONFIGURATION) == []
+
+
+def test_problems_of_a_0_3_0_agent_are_selected_too() -> None:
+    conflict = (
+        "CPU conflict: cron shares exclusive CPU 2 with pod default/db2 and pod default/web because it has no other CPU"
+    )
+    problems = {
+        ProblemKind.CONFIGURATION: [
+            "a setting is ignored: enforcement.containersOnly",
+            "the configuration files differ from the running configuration: devices (restart the agent)",
+        ],
+        ProblemKind.REPORTS: ["reports are not delivered to reports.http: timed out (check the receiver)"],
+        ProblemKind.CPU_TOKENS: ["pinfold.dev/exclusive-cpus is not advertised"],
+        ProblemKind.CPU_CONFLICT: [conflict],
+        ProblemKind.QUEUES: [],
+        ProblemKind.POD_METADATA: [],
+        ProblemKind.OTHER: ["NRI: not connected yet"],
+    }
+    status = {"problems": [each for messages in problems.values() for each in messages]}
+    assert {kind: select_problems(status, kind) for kind in ProblemKind} == problems
+    for pod, expected in (("default/db2", [conflict]), ("default/web", [conflict]), ("default/db", [])):
+        assert select_problems(status, ProblemKind.CPU_CONFLICT, pod) == expected

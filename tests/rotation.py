@@ -120,6 +120,8 @@ CHECKS = {
             "agent/daemon/decide/target.py",
             "agent/daemon/enforce/enforcement.py",
             "agent/daemon/enforce/inheritance.py",
+            "agent/daemon/enforce/last_pass.py",
+            "agent/daemon/enforce/reader.py",
             "agent/daemon/enforce/scope.py",
             "agent/node/cgroups/",
             "agent/node/host_services.py",

@@ -486,7 +486,7 @@ class Daemon:
         with self._catch_and_report_errors("enforcement"):
             done = self._enforcement.apply(target, only_changes=True)
             if self._outputs.sandboxes is not None:
-                self._outputs.sandboxes.update(target, self._enforcement.located[1])
+                self._outputs.sandboxes.update(target, self._enforcement.located.tasks)
             narrow = self._enforcement.parent_cpuset_error(target.machine.topology.all)
             for line in self._recorder.record_drift(done):
                 self._outputs.publisher.record_reverted_drift(line)

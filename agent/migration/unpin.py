@@ -137,7 +137,7 @@ def _clear_stored_cpusets(
     stale: set[str] = set()
     if (units := enforcement.units) is not None:
         units.clear_cpuset_properties(cpus)
-        for key, group in enforcement.located[0].paths.items():
+        for key, group in enforcement.located.seen.paths.items():
             if isinstance(key, ContainerCgroup) and key.instance in containers and is_runtime_scope(group):
                 scopes.add(key.instance)
                 if not cpus <= (units.read_loaded_cpus(group) or cpus):

@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 
 from agent.daemon.decide.target import EnforcementTarget, compute_cgroup_intents
 from agent.daemon.enforce.inheritance import Inheritance
+from agent.daemon.enforce.last_pass import LastPass, SteadyPass
+from agent.daemon.enforce.reader import CgroupReader, Located
 from agent.daemon.enforce.scope import (
-    find_changed_pods,
     find_pods_to_read,
     replace_pods,
-    select_pods_in_qos_cgroups,
 )
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
 from agent.model.pod import QOSClass
-from agent.model.state import PodRecord, State
+from agent.model.state import State
 from agent.node.cgroups.enforcer import CgroupSnapshot, Enforcer
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError
 from agent.node.cgroups.exec import ExecCgroups
@@ -49,13 +49,10 @@ from agent.policy.cgroups.verification import (
     verify_inherited_affinity,
 )
 from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
-from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.late_starts import has_inherited_cpuset
 from agent.policy.resize.state import Actuation, in_progress
 
-_EVERY_POD = "/all"  # not a valid UID
 _MANAGER_CGROUP = PurePosixPath("init.scope")
-_MAX_SCOPE = 32  # with more changed pods, one scan of all cgroups is faster than a lookup for each
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,15 +68,13 @@ class EnforcementResult:
     actuation: Actuation = field(default_factory=Actuation)  # the progress of resizes
 
 
-@dataclass(slots=True, eq=False)
-class _CachedApplyResult:
-    """The result of an enforcement pass that had nothing to write. It is reused until the inputs change."""
+@dataclass(frozen=True, slots=True)
+class _PassInput:
+    """What a pass has read."""
 
-    target: EnforcementTarget
-    seen: CgroupSnapshot
-    tasks: Mapping[ContainerCgroup, ContainerTaskLocation]
-    settings: Mapping[CgroupKey, Settings]
-    verdicts: Mapping[ContainerCgroup, ContainerVerdict]
+    located: Located
+    scope: set[str] | None = None  # the UIDs of the pods that it visits; None for all
+    pool_change: PoolChange | None = None  # written to the other pods without reading them
 
 
 @dataclass(slots=True, kw_only=True)
@@ -102,38 +97,38 @@ class Enforcement:
     conflicting_manager: Callable[[], str] = lambda: ""
     # for each exclusive container of a kubelet pod: whether it was unpinned when first observed
     found_unpinned: dict[ContainerCgroup, bool] = field(default_factory=dict)
-    # the verification result of each running container in the last `apply`; empty if that call failed
-    verdicts: Mapping[ContainerCgroup, ContainerVerdict] = field(default_factory=dict)
     running_containers: Collection[ContainerCgroup] = ()  # kubelet containers that the pod status reports as running
-    # the cgroups and tasks as the last `apply` found them, before its writes
-    located: tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]] = field(
-        default_factory=lambda: (CgroupSnapshot(), {})
-    )
-    _steady: _CachedApplyResult | None = None
-    _applied: EnforcementTarget | None = None  # the target of the last `apply`
-    _unsettled: set[str] = field(default_factory=set)  # UIDs of the pods that the next `apply` visits in any case
-    _stale: set[str] = field(default_factory=set)  # likewise, and they make it due
-    _known_running: frozenset[ContainerCgroup] = frozenset()  # `running_containers` of the last `apply`
+    _last: LastPass = field(default_factory=LastPass)
+    _stale: set[str] = field(default_factory=set)  # UIDs of the pods that make an `apply` due, and that it visits
     _opened_for: Machine | None = None
     _intents: tuple[EnforcementTarget, Intents] | None = None
-    _known_containers: Instances = field(default_factory=dict)  # the kubelet containers known to the last `apply`
     _weight_problems: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if self.tasks is None and self.hierarchy is not None:
             self.tasks = TaskFinder(self.hierarchy)
 
+    @property
+    def verdicts(self) -> Mapping[ContainerCgroup, ContainerVerdict]:
+        """The verification result of each running container in the last `apply`; empty if that call failed."""
+        return self._last.verdicts
+
+    @property
+    def located(self) -> Located:
+        """The cgroups and tasks as the last `apply` found them, before its writes."""
+        return self._last.located
+
     def needs_apply(self, target: EnforcementTarget) -> bool:
         """Return whether the desired cgroup state has changed, or a container has started, since the last `apply`."""
-        started = self.kubelet is not None and not self.kubelet.listed.keys() <= self._known_containers.keys()
-        return started or bool(self._stale) or not target.is_same_as(self._applied)
+        started = self.kubelet is not None and not self.kubelet.listed.keys() <= self._last.containers.keys()
+        return started or bool(self._stale) or not target.is_same_as(self._last.target)
 
     def invalidate_cache(self) -> None:
         """Make the next reconcile iteration check all cgroups again.
 
         This is needed, for example, when a timed-out write completes, because it may have overwritten newer settings.
         """
-        self._applied = None
+        self._last = replace(self._last, target=None)
 
     def invalidate_pods(self, uids: Collection[str]) -> None:
         """Make the next reconcile iteration check the cgroups of these pods again."""
@@ -149,15 +144,15 @@ class Enforcement:
         self.kubelet.listed = {**self.kubelet.listed, container_id: key}
         key = replace(key, instance=container_id)
         with self.kubelet.restrict_to_pod(key.pod):
-            wanted = self._get_cached_cgroup_intents(target)
-            seen = self.enforcer.observe(key.pod, lambda each: wanted.of(each).settings)
-            tasks = self._locate_tasks(seen, {}, (key,) if key in seen.groups else ())
+            reader = self._build_reader(target)
+            seen = self.enforcer.observe(key.pod, lambda each: reader.intents.of(each).settings)
+            tasks = reader.locate_tasks(seen, {}, (key,) if key in seen.groups else ())
             self._record_unpinned_starts(target, seen.groups, tasks)
             intents, sources = self._adjust_intents(target, seen, tasks, expects_writes=False)
             self._record_inheritance(seen, sources)
             if (plan := pins_of(intents, seen.groups)).pins:
                 self.enforcer.apply(plan)
-                seen = self.enforcer.read(seen.paths, lambda each: wanted.of(each).settings)
+                seen = reader.read(seen.paths)
         if key not in seen.groups:
             raise CgroupGoneError(str(key), "the container has no cgroup")
         if pins_of(
@@ -194,9 +189,9 @@ class Enforcement:
             the shared pool is written to the others, unless they inherit it.
         """
         first = self._run_pass(target, only_changes=only_changes)
-        if self.inheritance is None or not self.inheritance.check_sources(self.located[0].paths, first.faults):
+        if self.inheritance is None or not self.inheritance.check_sources(self.located.seen.paths, first.faults):
             return first
-        self._steady = None
+        self._last = replace(self._last, steady=None)
         second = self._run_pass(target, only_changes=False)
         return replace(
             second,
@@ -207,103 +202,91 @@ class Enforcement:
         )
 
     def _run_pass(self, target: EnforcementTarget, *, only_changes: bool) -> EnforcementResult:
-        known = self.kubelet.listed if self.kubelet is not None else {}
+        last = self._last
+        stale = self._stale
+        containers = self.kubelet.listed if self.kubelet is not None else {}
         running = frozenset(self.running_containers)
-        pool_change = self._find_pool_change(target)
-        scope = self._select_pods(target, known, running, pool_change) if only_changes else None
-        idle = self._find_idle_pods(target, scope or (), known)
-        verdicts, last = self.verdicts, self._steady
-        self._applied, self.verdicts, self._steady, self._stale = None, {}, None, set()
+        scope = last.select_pods(target, containers, running, stale) if only_changes else None
+        self._last = LastPass(located=last.located)  # this remains if the pass fails
+        self._stale = set()
+        unstarted = self._prepare_parent_cgroups(target)
+
+        steady = last.steady if scope is None and last.steady and target.is_same_as(last.steady.target) else None
+        if scope is None:
+            read = _PassInput(self._build_reader(target).read_all(steady))
+        elif (pool_change := last.find_pool_change(target)) is not None:
+            read = self._read_after_pool_change(target, last, scope, pool_change)
+        else:
+            busy = {key.pod for key in (*containers.values(), *running)} | stale
+            idle = last.find_idle_pods(target, scope - busy)
+            read = _PassInput(self._build_reader(target).read_pods(scope - idle), scope)
+        located = read.located if read.scope is None else last.merge_located(read.scope, read.located)
+        self._last = LastPass(located=located)
+
+        if steady is not None and read.located == steady.located:
+            steady.located = read.located  # identical objects are compared faster
+            self.enforcer.mark_converged(steady.settings)
+            result, verdicts = EnforcementResult(), steady.verdicts
+        else:
+            result, verdicts, steady = self._write_and_verify(target, read)
+        if inherited := self._find_inherited_affinities(target, read.located.seen, verdicts):
+            verdicts = {**verdicts, **inherited}
+        if read.scope is not None:
+            verdicts = replace_pods(last.verdicts, read.scope, verdicts)
+        faults = {**unstarted, **result.faults}
+        self._last = LastPass(
+            target=target,
+            located=located,
+            verdicts=verdicts,
+            containers=containers,
+            running=running,
+            failed=(*faults, *result.starved),
+            steady=steady,
+        )
+        return replace(result, faults={**faults, **self._remove_stale_cgroups(target.state)})
+
+    def _prepare_parent_cgroups(self, target: EnforcementTarget) -> Mapping[CgroupKey, AgentError]:
+        """Adapt pinfold's parent cgroup to the target, and start the pins' slices. Return those that did not start."""
         if self._opened_for is not None and self._opened_for is not target.machine:
             self.ensure_parent_cgroup()
         self._opened_for = target.machine
-        unstarted = (
-            self.slices.start(target.state.pods, self._get_cached_cgroup_intents(target))
-            if self.slices is not None
-            else {}
-        )
+        unstarted: Mapping[CgroupKey, AgentError] = {}
+        if self.slices is not None:
+            unstarted = self.slices.start(target.state.pods, self._get_cached_cgroup_intents(target))
         self._set_parent_cpu_weight(target)
-        if scope is not None or (last is not None and not target.is_same_as(last.target)):
-            last = None
-        if scope is not None and pool_change is not None:
-            paths = self._find_all_cgroups(target)
-            scope |= find_pods_to_read(target.state, paths, self.located, verdicts)
-            unread = {key for key in paths if not isinstance(key, QOSCgroup) and key.pod not in scope}
-            inheriting = () if self.inheritance is None else self.inheritance
-            pool_change = replace(pool_change, cgroups=[key for key in unread if key not in inheriting])
-            seen, tasks = self._read_found_cgroups(target, scope, [key for key in paths if key not in unread])
-        else:
-            pool_change = None
-            seen, tasks = self._read_cgroups_and_tasks(target, scope and scope - idle, last)
-        self.located = (seen, tasks) if scope is None else self._merge_located(scope, seen, tasks)
-        self._known_containers, self._known_running = known, running
-        if last is not None and (seen, tasks) == (last.seen, last.tasks):
-            last.seen, last.tasks = seen, tasks  # identical objects are compared faster
-            self.enforcer.mark_converged(last.settings)
-            self._steady, self.verdicts, done = last, last.verdicts, EnforcementResult()
-        else:
-            done = self._write_and_verify(target, seen, tasks, scope, pool_change)
-        if inherited := self._find_inherited_affinities(target, seen):
-            self.verdicts = {**self.verdicts, **inherited}
-        if scope is not None:
-            self.verdicts = replace_pods(verdicts, scope, self.verdicts)
-        faults = {**unstarted, **done.faults}
-        failed = (*faults, *done.starved)
-        self._unsettled = {_EVERY_POD if isinstance(key, QOSCgroup) else key.pod for key in failed}
-        self._applied = target
-        return replace(done, faults={**faults, **self._remove_stale_cgroups(target.state)})
+        return unstarted
 
-    def _select_pods(
-        self,
-        target: EnforcementTarget,
-        containers: Instances,
-        running: frozenset[ContainerCgroup],
-        change: PoolChange | None,
-    ) -> set[str] | None:
-        """Return the UIDs of the pods whose cgroups may need a write or a new verdict; None for all cgroups."""
-        before = self._applied
-        if before is None or not replace(target, state=before.state).is_same_as(before):
-            return None
-        if (uids := find_changed_pods(before.state, target.state)) is None:
-            return None
-        known = self._known_containers
-        uids.update((containers.get(each) or known[each]).pod for each in containers.keys() ^ known.keys())
-        uids.update(key.pod for key in running ^ self._known_running)
-        uids.update(self._unsettled, self._stale, in_progress(target.state))
-        if _EVERY_POD in uids or (len(uids) > _MAX_SCOPE if change is None else not change.before & change.after):
-            return None
-        return uids
+    def _read_after_pool_change(
+        self, target: EnforcementTarget, last: LastPass, scope: set[str], change: PoolChange
+    ) -> _PassInput:
+        """Read the pods in `scope` and the unusual ones. The others only need the new pool, unless they inherit it."""
+        reader = self._build_reader(target)
+        paths = reader.find_all()
+        scope = scope | find_pods_to_read(target.state, paths, last.located, last.verdicts)
+        unread = {key for key in paths if not isinstance(key, QOSCgroup) and key.pod not in scope}
+        inheriting = () if self.inheritance is None else self.inheritance
+        change = replace(change, cgroups=[key for key in unread if key not in inheriting])
+        return _PassInput(reader.read_found(scope, [key for key in paths if key not in unread]), scope, change)
 
-    def _find_idle_pods(self, target: EnforcementTarget, uids: Collection[str], containers: Instances) -> set[str]:
-        """Return the pods among these that have nothing to enforce, because they have no container yet, or no longer."""
-        if self._applied is None or not uids:
-            return set()
-        busy = {key.pod for key in (*containers.values(), *self.running_containers)}.union(self._unsettled, self._stale)
-        return select_pods_in_qos_cgroups(self._applied.state, target.state, set(uids) - busy)
-
-    def _find_pool_change(self, target: EnforcementTarget) -> PoolChange | None:
-        """Return how the CPUs of the shared containers have changed since the last `apply`; None if they have not."""
-        if self._applied is None or target.released:
-            return None
-        old, new = (each.state.grants.cpu.default & target.machine.topology.all for each in (self._applied, target))
-        return None if old == new else PoolChange(old, new)
-
-    def _merge_located(
-        self, uids: Collection[str], seen: CgroupSnapshot, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]
-    ) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]]:
-        before, tasks_before = self.located
-        groups, paths = replace_pods(before.groups, uids, seen.groups), replace_pods(before.paths, uids, seen.paths)
-        return replace(seen, groups=groups, paths=paths), replace_pods(tasks_before, uids, tasks)
+    def _build_reader(self, target: EnforcementTarget) -> CgroupReader:
+        return CgroupReader(
+            enforcer=self.enforcer,
+            tasks=self.tasks,
+            kubelet=self.kubelet,
+            slices=self.slices,
+            files=self.files,
+            pods=target.state.pods,
+            running_containers=self.running_containers,
+            intents=self._get_cached_cgroup_intents(target),
+        )
 
     def _write_and_verify(
-        self,
-        target: EnforcementTarget,
-        snapshot: CgroupSnapshot,
-        tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
-        scope: Collection[str] | None,
-        pool_change: PoolChange | None,
-    ) -> EnforcementResult:
+        self, target: EnforcementTarget, read: _PassInput
+    ) -> tuple[EnforcementResult, Mapping[ContainerCgroup, ContainerVerdict], SteadyPass | None]:
         """Plan the cgroup writes, perform them and verify the result."""
+        snapshot, tasks = read.located
+        scope = read.scope
+        pool_change = read.pool_change
         self.found_unpinned = {
             key: late
             for key, late in self.found_unpinned.items()
@@ -327,17 +310,21 @@ class Enforcement:
                 faults[limit.key] = AgentError(str(limit), hint="raise the limit, or make the workload free memory")
         if failed := {key.pod for key in applied.failed if key not in pinned and not isinstance(key, QOSCgroup)}:
             # pods that were written without being read
-            pinned.update(key for key in self.located[0].groups if not isinstance(key, QOSCgroup) and key.pod in failed)
-            tasks = {**tasks, **{key: each for key, each in self.located[1].items() if key.pod in failed}}
+            pinned.update(
+                key for key in self.located.seen.groups if not isinstance(key, QOSCgroup) and key.pod in failed
+            )
+            tasks = {**tasks, **{key: each for key, each in self.located.tasks.items() if key.pod in failed}}
         wanted = self._get_cached_cgroup_intents(target)
         changed = pinned.union(key for key in sources if snapshot.groups[key].effective != wanted.of(key).settings.cpus)
-        self.verdicts = self._verify_containers(target, snapshot, tasks, changed, faults)
+        verdicts = self._verify_containers(target, snapshot, tasks, changed, faults)
+        steady = None
         if scope is None and not (pinned or faults or resizing or plan.starved or snapshot.drift):
-            self._steady = _CachedApplyResult(target, snapshot, tasks, settings, self.verdicts)
+            steady = SteadyPass(target, Located(snapshot, tasks), settings, verdicts)
         actuation = self._read_resize_progress(resizing, target, {**faults, **{each.key: each for each in held}})
-        return EnforcementResult(
+        result = EnforcementResult(
             applied.written, snapshot.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
         )
+        return result, verdicts, steady
 
     def _adjust_intents(
         self,
@@ -358,60 +345,6 @@ class Enforcement:
         if self.inheritance is not None:
             self.inheritance.record(seen.paths, sources)
 
-    def _read_cgroups_and_tasks(
-        self, target: EnforcementTarget, scope: Collection[str] | None = None, steady: _CachedApplyResult | None = None
-    ) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]]:
-        """Read the cgroups of these pods, or all cgroups, and find the containers' tasks. Raises CgroupError.
-
-        steady: the last pass, if it had this target and nothing to write.
-        """
-        pods, intents = target.state.pods, self._get_cached_cgroup_intents(target)
-
-        def get_settings(key: CgroupKey) -> Settings:
-            return intents.of(key).settings
-
-        if scope is None:
-            paths, running = self._find_all_cgroups(target), [key for key in self.running_containers if key.pod in pods]
-
-            def read() -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]]:
-                seen = self.enforcer.read(paths, get_settings)
-                return seen, self.tasks.locate(seen.paths, running) if self.tasks is not None else {}
-
-            files = self.files if steady is not None else None
-            seen, tasks = read() if files is None else files.reuse_if_unchanged((steady, paths, running), read)
-            return seen, self._add_workload_tasks(tasks, pods)
-        keys: list[CgroupKey] = []
-        for uid in sorted(scope):
-            with self.kubelet.restrict_to_pod(uid, may_be_absent=True) if self.kubelet is not None else nullcontext():
-                keys += self.enforcer.find(uid)
-        return self._read_found_cgroups(target, scope, keys)
-
-    def _find_all_cgroups(self, target: EnforcementTarget) -> Mapping[CgroupKey, PurePosixPath]:
-        if self.kubelet is not None:
-            self.kubelet.pods = [uid for uid, record in target.state.pods.items() if admitted_by_kubelet(record.source)]
-        return self.enforcer.find()
-
-    def _read_found_cgroups(
-        self, target: EnforcementTarget, uids: Collection[str], keys: Collection[CgroupKey]
-    ) -> tuple[CgroupSnapshot, Mapping[ContainerCgroup, ContainerTaskLocation]]:
-        """Read some of the cgroups that the enforcer has just found, and find the tasks of these pods."""
-        intents, pods = self._get_cached_cgroup_intents(target), target.state.pods
-        seen = self.enforcer.read(keys, lambda key: intents.of(key).settings)
-        pods = {uid: pods[uid] for uid in uids if uid in pods}
-        return seen, self._locate_tasks(seen, pods, [key for key in self.running_containers if key.pod in pods])
-
-    def _locate_tasks(
-        self, snapshot: CgroupSnapshot, pods: Mapping[str, PodRecord], running_containers: Collection[ContainerCgroup]
-    ) -> Mapping[ContainerCgroup, ContainerTaskLocation]:
-        found = self.tasks.locate(snapshot.paths, running_containers) if self.tasks is not None else {}
-        return self._add_workload_tasks(found, pods)
-
-    def _add_workload_tasks(
-        self, tasks: Mapping[ContainerCgroup, ContainerTaskLocation], pods: Mapping[str, PodRecord]
-    ) -> Mapping[ContainerCgroup, ContainerTaskLocation]:
-        found = self.slices.locate_workload_tasks(pods) if self.slices is not None else {}
-        return {**tasks, **found} if found else tasks
-
     def _verify_containers(
         self,
         target: EnforcementTarget,
@@ -423,10 +356,11 @@ class Enforcement:
         """Re-read the cgroups that were just written, and return for each container whether its allocation is enforced."""
         groups, intents = snapshot.groups, self._get_cached_cgroup_intents(target)
         if written_cgroups:
+            reader = self._build_reader(target)
             groups = {key: each for key, each in groups.items() if key not in written_cgroups}
-            groups |= self.enforcer.read(written_cgroups, lambda key: intents.of(key).settings).groups
+            groups |= reader.read(written_cgroups).groups
             if any(each.place is not TaskLocation.OWN or each.problem for each in tasks.values()):
-                tasks = self._locate_tasks(
+                tasks = reader.locate_tasks(
                     snapshot, target.state.pods, [key for key in tasks if not is_host_workload(key.pod)]
                 )
         errors = {key: str(error) for key, error in faults.items()}
@@ -442,7 +376,7 @@ class Enforcement:
         )
 
     def _find_inherited_affinities(
-        self, target: EnforcementTarget, snapshot: CgroupSnapshot
+        self, target: EnforcementTarget, snapshot: CgroupSnapshot, verdicts: Mapping[ContainerCgroup, ContainerVerdict]
     ) -> Mapping[ContainerCgroup, ContainerVerdict]:
         """Return the applied containers that systemd's own affinity keeps on a part of their exclusive CPUs."""
         manager, allowed = self.affinities.read_thread(1), target.machine.topology.all
@@ -453,7 +387,7 @@ class Enforcement:
         if allowed <= manager:
             return {}
         found, intents = {}, self._get_cached_cgroup_intents(target)
-        for key in (key for key, each in self.verdicts.items() if each is APPLIED and key in snapshot.paths):
+        for key in (key for key, each in verdicts.items() if each is APPLIED and key in snapshot.paths):
             if may_inherit_manager_affinity(own := intents.of(key).own, manager, allowed):
                 with suppress(CgroupError):
                     pids = self.hierarchy.list_pids(snapshot.paths[key])
@@ -571,7 +505,8 @@ class Enforcement:
 
     def plan_writes(self, target: EnforcementTarget, uids: Collection[str] | None = None) -> tuple[Pin, ...]:
         """Dry-run `apply`, for these pods or for all, and return the planned cgroup writes. Raises CgroupError."""
-        seen, tasks = self._read_cgroups_and_tasks(target, uids)
+        reader = self._build_reader(target)
+        seen, tasks = reader.read_all() if uids is None else reader.read_pods(uids)
         intents, _ = self._adjust_intents(target, seen, tasks)
         return pins_of(intents, seen.groups).pins
 

@@ -138,7 +138,7 @@ class InterferenceMeter:
                 owners.append(owner)
         containers = {
             str(group): f"{state.pods[key.pod].pod.namespaced_name}/{key.container}"
-            for key, group in self._enforcement.located[0].paths.items()
+            for key, group in self._enforcement.located.seen.paths.items()
             if owners and isinstance(key, ContainerCgroup) and key.pod in state.pods
         }
         paths = {"root": str(self._root.absolute()), "cgroupRoot": str(self._cgroup_root.absolute())}

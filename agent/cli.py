@@ -139,8 +139,8 @@ def run_command(command: click.Command, program: str, args: list[str] | None) ->
     if isinstance(stdout, io.TextIOWrapper):  # do not fail on names that the locale cannot encode
         stdout.reconfigure(errors="backslashreplace")
     try:
-        colour = False if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb" else None
-        result = command.main(args=args, prog_name=program, standalone_mode=False, color=colour)
+        color = False if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb" else None
+        result = command.main(args=args, prog_name=program, standalone_mode=False, color=color)
     except click.ClickException as error:
         _print_usage_error(error)
         sys.exit(2)

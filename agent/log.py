@@ -47,7 +47,7 @@ class PlainFormatter(logging.Formatter):
     def __init__(self, *, journal: bool) -> None:
         super().__init__()
         self._journal = journal
-        self._coloured = not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+        self._colored = not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
     def format(self, record: logging.LogRecord) -> str:
         text = " ".join(
@@ -59,7 +59,7 @@ class PlainFormatter(logging.Formatter):
         if record.exc_info:
             text = f"{text}\n{self.formatException(record.exc_info)}"
         if not self._journal:
-            tone = _TONES.get(record.levelno, Tone.PLAIN) if self._coloured else Tone.PLAIN
+            tone = _TONES.get(record.levelno, Tone.PLAIN) if self._colored else Tone.PLAIN
             level = toned(f"{record.levelname.lower():7}", tone)
             return f"{datetime.now(UTC).astimezone():%H:%M:%S} {level} {text}"
         prefix = f"<{_PRIORITIES.get(record.levelno, 6)}>"

@@ -151,17 +151,17 @@ write(30, 40, resource.RLIM_INFINITY)
     assert int(found[lost]["lines"]) == 30 - lost
 
 
-@pytest.mark.parametrize("colour", [True, False])
+@pytest.mark.parametrize("color", [True, False])
 def test_terminal_output_is_plain_text_with_control_characters_escaped(
-    monkeypatch: pytest.MonkeyPatch, *, colour: bool
+    monkeypatch: pytest.MonkeyPatch, *, color: bool
 ) -> None:
     monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.setenv("NO_COLOR", "" if colour else "1")
+    monkeypatch.setenv("NO_COLOR", "" if color else "1")
     record = logging.makeLogRecord(
         {"levelno": logging.WARNING, "levelname": "WARNING", "msg": "refused", "facts": {"pod": "a\x1b[2J\nb"}}
     )
     line = PlainFormatter(journal=False).format(record).partition(" ")[2]
-    level = "\x1b[33mwarning\x1b[0m" if colour else "warning"
+    level = "\x1b[33mwarning\x1b[0m" if color else "warning"
     assert line == f"{level} refused pod=a\\u001b[2J\\nb"
 
 

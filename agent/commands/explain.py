@@ -140,7 +140,7 @@ def command(
 
 
 def _format_explanation(result: Mapping[str, Any], form: str) -> list[str]:
-    """Return the lines of an explanation, and colour the verdict, such as "admitted", at the end of the first line."""
+    """Return the lines of an explanation, and color the verdict, such as "admitted", at the end of the first line."""
     text = result.get(form, result["text"])  # older agents send no brief text
     first, *rest = replace_cores_with_cpus(text).split("\n")
     subject, comma, verdict = first.rpartition(", ")

@@ -1,7 +1,7 @@
 """The output of the commands: the formats of `-o`, and the only functions that print.
 
 Every line is escaped here, so a name cannot send escape sequences or forge a line. On a terminal, it is also wrapped at
-words. `agent.display.terminal_text` has the types for lines with colours, and for lines that must stay whole.
+words. `agent.display.terminal_text` has the types for lines with colors, and for lines that must stay whole.
 """
 
 from __future__ import annotations

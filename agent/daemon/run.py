@@ -21,7 +21,7 @@ from agent.config.load import LoadedConfig
 from agent.config.schema import Config
 from agent.daemon.config_watch import ConfigWatch
 from agent.daemon.decide.state import NodeRules, Snapshot, StateManager
-from agent.daemon.enforce.backends import Backend, build_observe_only_enforcement, parse_parent_cgroup_path
+from agent.daemon.enforce.backends import Backend, build_no_op_enforcement, parse_parent_cgroup_path
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.host_isolation import HostIsolation, build_isolator
 from agent.daemon.enforce.late_starts import start_restart_worker
@@ -240,7 +240,7 @@ def _build_observe_only_backend(backend: Backend, health_checks: HealthChecks) -
     if conflicts:
         health_checks.set("kubelet", HealthCheckResult(True, f"observe-only mode: {conflicts}"))
         log_event(_log, logging.WARNING, "only observing", why=conflicts)
-    return build_observe_only_enforcement(conflicts)
+    return build_no_op_enforcement(conflicts)
 
 
 def _build_host_isolation(

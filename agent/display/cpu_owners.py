@@ -12,7 +12,7 @@ from agent.model.state import State
 from agent.policy.admission.placements import placements
 from agent.policy.managers import Managers
 from agent.policy.preferences import find_idle_cpus
-from agent.policy.room import reservations_in_force
+from agent.policy.room import effective_reservations
 
 RESERVED = CPUOwner("reserved for the system", "reserved")
 SHARED = CPUOwner("shared pool", "shared")
@@ -25,17 +25,17 @@ def pod_colours(state: State) -> Mapping[str, str]:
     Each of the 32 classes combines a hue with a border style. The hue is derived from the pod's UID; if another pod
     already has that hue, the next free one is used. Once all hues are taken, they are reused with the next border style.
     """
-    colours: dict[str, str] = {}
+    colors: dict[str, str] = {}
     free: list[int] = []
     for uid in state.pods:
         if state.grants.cpu.held_by(uid):
-            turn = len(colours) // HUES * HUES
+            turn = len(colors) // HUES * HUES
             free = free or list(range(HUES))
             first = sum(map(ord, uid))
             hue = min(free, key=lambda each: (each - first) % HUES)
             free.remove(hue)
-            colours[uid] = f"owner-{(turn + hue) % OWNER_LOOKS}"
-    return colours
+            colors[uid] = f"owner-{(turn + hue) % OWNER_LOOKS}"
+    return colors
 
 
 def cpu_owners(state: State, managers: Managers) -> Mapping[int, CPUOwner]:
@@ -43,25 +43,25 @@ def cpu_owners(state: State, managers: Managers) -> Mapping[int, CPUOwner]:
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     owners = dict.fromkeys(managers.online_isolated_cpus, ISOLATED) | dict.fromkeys(state.grants.cpu.default, SHARED)
     owners |= dict.fromkeys(reserved, RESERVED)
-    colours = pod_colours(state)
-    for uid, colour in colours.items():
+    colors = pod_colours(state)
+    for uid, color in colors.items():
         pod = state.pods[uid].pod
         name = pod.namespaced_name
         own: dict[int, CPUOwner] = {}
         if pod_cpus := state.grants.cpu.pod_entries.get(uid, CPUSet()):
-            own = dict.fromkeys(pod_cpus, CPUOwner(f"{name}: pod shared pool", colour, pooled=True))
+            own = dict.fromkeys(pod_cpus, CPUOwner(f"{name}: pod shared pool", color, pooled=True))
         init = {container.name for container in pod.containers if container.kind is ContainerKind.INIT}
         placed = [each for each in placements(state.grants, pod, managers.gates) if each.assigned is not None]
         # init containers first, so that app containers overwrite them
         for each in sorted(placed, key=lambda each: each.container not in init):
             if each.isolation is Isolation.CONTAINER:
-                own |= dict.fromkeys(each.cpus, CPUOwner(f"{name}: exclusive, container {each.container}", colour))
-                idle = CPUOwner(f"{name}: idle SMT sibling, container {each.container}", colour, use="idle")
+                own |= dict.fromkeys(each.cpus, CPUOwner(f"{name}: exclusive, container {each.container}", color))
+                idle = CPUOwner(f"{name}: idle SMT sibling, container {each.container}", color, use="idle")
                 own |= dict.fromkeys(find_idle_cpus(managers.machine, state.grants, pod, each.container), idle)
         owners |= own
-    colours_by_name = {state.pods[uid].pod.namespaced_name: colour for uid, colour in colours.items()}
-    for reservation in reservations_in_force(managers, state.grants, state.pods.values()):
-        colour = colours_by_name.get(reservation.pod, SHARED.css_class)
-        awaited = CPUOwner(f"{reservation.pod}: reserved for its resize", colour, use="awaited")
+    colors_by_name = {state.pods[uid].pod.namespaced_name: color for uid, color in colors.items()}
+    for reservation in effective_reservations(managers, state.grants, state.pods.values()):
+        color = colors_by_name.get(reservation.pod, SHARED.css_class)
+        awaited = CPUOwner(f"{reservation.pod}: reserved for its resize", color, use="awaited")
         owners |= dict.fromkeys(reservation.cpus, awaited)
     return {cpu: owners[cpu] for cpu in sorted(owners)}

@@ -7,7 +7,7 @@ Given a terminal's width, a table that is too wide is narrowed in these steps, u
 3. Optional columns are omitted.
 4. The widest columns shrink. Names lose their middle, and other cells continue on the next line.
 
-Colours are ANSI escape codes, which `click.echo` strips if the output is not a terminal. Control characters in cells
+Colors are ANSI escape codes, which `click.echo` strips if the output is not a terminal. Control characters in cells
 are escaped.
 
 No table library is used, because every command would import it. Beside click, rich 15 takes about 30 ms to import,
@@ -48,7 +48,7 @@ POD_MARKS = {
 
 
 class Tone(StrEnum):
-    """The colour or emphasis of a text. The values are ECMA-48 SGR codes."""
+    """The color or emphasis of a text. The values are ECMA-48 SGR codes."""
 
     PLAIN = ""
     GOOD = "32"
@@ -59,7 +59,7 @@ class Tone(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """A table cell with a colour or a brief form. A plain cell can be a `str` instead."""
+    """A table cell with a color or a brief form. A plain cell can be a `str` instead."""
 
     text: str
     tone: Tone = Tone.PLAIN
@@ -106,7 +106,7 @@ class FittedTable:
 
 
 def toned(text: str, tone: Tone) -> Styled:
-    """Escape the text, and wrap it in the ANSI codes for a colour or emphasis. Extend the result with `+`."""
+    """Escape the text, and wrap it in the ANSI codes for a color or emphasis. Extend the result with `+`."""
     return Styled(f"\x1b[{tone}m{visible(text)}\x1b[0m" if tone else visible(text))
 
 

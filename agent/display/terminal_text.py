@@ -1,4 +1,4 @@
-"""Lines of terminal output: their width in columns, word wrapping, and the types that may contain colours.
+"""Lines of terminal output: their width in columns, word wrapping, and the types that may contain colors.
 
 A plain `str` is untrusted: `agent.commands.output` escapes its control characters and newlines. Only a `Styled` line is
 printed as it is. As with MarkupSafe, `+` escapes the plain operand and keeps the type, while an f-string loses it:
@@ -18,15 +18,15 @@ from agent.model.safe_text import visible
 
 MIN_WIDTH = 20  # narrower terminals get lines of this width
 _INDENT = 4  # of a continuation line; nested lines are indented by 2
-_COLOUR = re.compile(r"\x1b\[[0-9;]*m")
-_CHARACTER = re.compile(rf"{_COLOUR.pattern}|.")
+_COLOR = re.compile(r"\x1b\[[0-9;]*m")
+_CHARACTER = re.compile(rf"{_COLOR.pattern}|.")
 # A word with its leading spaces. A command in backquotes counts as one word, so that it can be copied.
 _WORD = re.compile(r"( *)((?:`[^`]*`|[^ ])+)")
 _COPIED = re.compile(r"""`|://|^[("']?\.{0,2}/""")  # commands, URLs and paths
 
 
 class Styled(str):
-    """A line that is already escaped, and may contain colours."""
+    """A line that is already escaped, and may contain colors."""
 
     indent: int | None = None  # the column of continuation lines; None indents them relative to the first line
 
@@ -64,7 +64,7 @@ def labelled(label: str, text: str) -> Styled:
 
 def display_width(text: str) -> int:
     """Return the number of columns that a line occupies: 2 for a wide (CJK) character, 0 for a combining one."""
-    plain = _COLOUR.sub("", text) if "\x1b" in text else text
+    plain = _COLOR.sub("", text) if "\x1b" in text else text
     return len(plain) if plain.isascii() else sum(map(_character_width, plain))
 
 

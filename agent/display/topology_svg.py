@@ -1,7 +1,7 @@
-"""Renders the CPU topology as an SVG diagram: sockets, NUMA nodes, caches, cores, and CPUs coloured by owner.
+"""Renders the CPU topology as an SVG diagram: sockets, NUMA nodes, caches, cores, and CPUs colored by owner.
 
 `pinfold topology -o svg` prints it. It has no script or external asset, and all text is escaped.
-Colours follow the viewer's light or dark theme. Each CPU square has `data-cpu`, its CSS classes and a tooltip.
+Colors follow the viewer's light or dark theme. Each CPU square has `data-cpu`, its CSS classes and a tooltip.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _FILLS = {
 }
 _FRAMES = ("#a9b5c1", "#4a5663")
 HUES = 8  # owner-0 to owner-7
-# Each further group of eight owners reuses the hues with another border, which is visible without colour too.
+# Each further group of eight owners reuses the hues with another border, which is visible without color too.
 _BORDERS = ("", "stroke-width:1.5", "stroke-width:3", "stroke-width:2;stroke-dasharray:1 2")
 OWNER_LOOKS = HUES * len(_BORDERS)  # the n-th owner gets the class owner-(n mod 32)
 
@@ -87,7 +87,7 @@ class CPUOwner:
 def render_svg(topology: Topology, owners: Mapping[int, CPUOwner] | None = None, *, legend: bool = True) -> str:
     """Render the topology as one <svg> element.
 
-    owners: the owner of each CPU. CPUs without an owner get a neutral colour.
+    owners: the owner of each CPU. CPUs without an owner get a neutral color.
     legend: whether to list the owners below the diagram.
     """
     owners = owners or {}
@@ -107,31 +107,29 @@ def render_svg(topology: Topology, owners: Mapping[int, CPUOwner] | None = None,
 
 
 def owner_fills(*scopes: str) -> str:
-    """Return CSS rules that apply the topology diagram's colours to other page elements, such as legend swatches.
+    """Return CSS rules that apply the topology diagram's colors to other page elements, such as legend swatches.
 
     scopes: the CSS selectors under which the rules apply.
     """
 
-    def render_scheme_rules(colour_scheme: int) -> str:
+    def render_scheme_rules(color_scheme: int) -> str:
         names = [
             name for name in _FILLS if name.startswith("owner-") or name in ("shared", "reserved", "alarm", "doubt")
         ]
-        return (
-            f"{_render_css_fill_rules(names, scopes, colour_scheme)}{_render_css_border_rules(scopes, colour_scheme)}"
-        )
+        return f"{_render_css_fill_rules(names, scopes, color_scheme)}{_render_css_border_rules(scopes, color_scheme)}"
 
     return f"{render_scheme_rules(0)}@media (prefers-color-scheme:dark){{{render_scheme_rules(1)}}}"
 
 
-def _render_css_fill_rules(css_classes: Iterable[str], parent_selectors: Sequence[str], colour_scheme: int) -> str:
+def _render_css_fill_rules(css_classes: Iterable[str], parent_selectors: Sequence[str], color_scheme: int) -> str:
     return "".join(
-        f"{_build_css_selector(parent_selectors, _find_css_classes_with_same_fill(name))}{{fill:{_FILLS[name][colour_scheme]}}}"
+        f"{_build_css_selector(parent_selectors, _find_css_classes_with_same_fill(name))}{{fill:{_FILLS[name][color_scheme]}}}"
         for name in css_classes
     )
 
 
-def _render_css_border_rules(parent_selectors: Sequence[str], colour_scheme: int) -> str:
-    ink = f"stroke:{_FILLS['ink'][colour_scheme]}"
+def _render_css_border_rules(parent_selectors: Sequence[str], color_scheme: int) -> str:
+    ink = f"stroke:{_FILLS['ink'][color_scheme]}"
     rules = [
         f"{_build_css_selector(parent_selectors, [f'owner-{number}' for number in range(turn * HUES, (turn + 1) * HUES)])}"
         f"{{{ink};vector-effect:non-scaling-stroke;{edge}}}"
@@ -142,7 +140,7 @@ def _render_css_border_rules(parent_selectors: Sequence[str], colour_scheme: int
 
 
 def _find_css_classes_with_same_fill(css_class: str) -> list[str]:
-    """Return the CSS classes that share the fill colour of this class."""
+    """Return the CSS classes that share the fill color of this class."""
     if not css_class.startswith("owner-"):
         return [css_class]
     return [f"owner-{number}" for number in range(int(css_class.removeprefix("owner-")), OWNER_LOOKS, HUES)]
@@ -173,16 +171,16 @@ def _render_style_element(cell_pixels: int) -> str:
         "font-family:system-ui,-apple-system,'Segoe UI',Roboto,'DejaVu Sans',sans-serif}"
         ".pinfold-machine .name{font-weight:600}"
         f".pinfold-machine .number{{font-size:{digits:.1f}px;text-anchor:middle;pointer-events:none}}"
-        f"{_render_css_colour_rules(0)}@media (prefers-color-scheme:dark){{{_render_css_colour_rules(1)}}}</style>"
+        f"{_render_css_color_rules(0)}@media (prefers-color-scheme:dark){{{_render_css_color_rules(1)}}}</style>"
     )
 
 
-def _render_css_colour_rules(colour_scheme: int) -> str:
+def _render_css_color_rules(color_scheme: int) -> str:
     scope = (".pinfold-machine",)
     frames = _build_css_selector(scope, ("socket", "die", "node"))
     return (
-        f"{_render_css_fill_rules(_FILLS, scope, colour_scheme)}{frames}{{stroke:{_FRAMES[colour_scheme]}}}"
-        f"{_render_css_border_rules(scope, colour_scheme)}"
+        f"{_render_css_fill_rules(_FILLS, scope, color_scheme)}{frames}{{stroke:{_FRAMES[color_scheme]}}}"
+        f"{_render_css_border_rules(scope, color_scheme)}"
     )
 
 

@@ -13,7 +13,7 @@ from http import HTTPStatus
 from agent.errors import AgentError, BadInputError
 from agent.extender.cluster import LiveCluster, NoRoomError
 from agent.extender.metrics import ExtenderMetrics
-from agent.fleet.pending import PendingPod, decode_pending_pod
+from agent.fleet.pending import UnscheduledPod, decode_pending_pod
 from agent.fleet.preemptions import Victims
 from agent.formats.parsing.fields import Field
 from agent.formats.parsing.json_text import compact, has_more_values
@@ -62,7 +62,7 @@ def _parse(body: bytes) -> Field:
         raise BadInputError("it is not JSON") from error
 
 
-def _decode_pod(arguments: Field) -> PendingPod | None:
+def _decode_pod(arguments: Field) -> UnscheduledPod | None:
     if not isinstance(document := arguments["Pod"].value, dict):
         raise arguments["Pod"].error("must be an object")
     return decode_pending_pod(document)

@@ -1,4 +1,4 @@
-"""Keeps a `Placement` up to date from the API server, and makes the extender's writes: bindings, wake-ups and Events."""
+"""Keeps a `PodPlacer` up to date from the API server, and makes the extender's writes: bindings, wake-ups and Events."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from urllib.parse import quote
 from weakref import WeakValueDictionary
 
 from agent.errors import AgentError, BadInputError
-from agent.fleet.pending import PendingPod, build_not_pinned_event, decode_pending_pod, decode_selected_node
-from agent.fleet.placement import BINDING_VOLUMES, Placement
+from agent.fleet.pending import UnscheduledPod, build_not_pinned_event, decode_pending_pod, decode_selected_node
+from agent.fleet.placement import BINDING_VOLUMES, PodPlacer
 from agent.formats.served.node_resource_topology import API_VERSION, KIND, PLURAL
 from agent.formats.workloads.pods import describe
 from agent.formats.workloads.resource_claims import decode_claim_references, is_reserved_for
@@ -84,7 +84,7 @@ class LiveCluster:
     """
 
     def __init__(self, settings: ConnectionSettings, agent_namespace: str = "") -> None:
-        self._settings, self._placement = settings, Placement(agent_namespace)
+        self._settings, self._placement = settings, PodPlacer(agent_namespace)
         self._lock = threading.Lock()  # never held during I/O
         self._node_locks: WeakValueDictionary[str, threading.Semaphore] = WeakValueDictionary()
         self._local = threading.local()
@@ -97,7 +97,7 @@ class LiveCluster:
         )
         self._events = EventWriter(HTTPClient(settings), "", self._on_event_result)
         self._threads = (self._reports, self._pods, self._waker, self._claims, self._events)
-        self._to_wake: PendingPod | None = None
+        self._to_wake: UnscheduledPod | None = None
         self._expired_at = self._next_burst_wait = self._bind_due = self._choice_due = -inf
         self._unbound = ""  # the UID of the last pod that passed `filter`, until `bind` has checked it
         self._checked = threading.Condition(self._lock)
@@ -118,7 +118,7 @@ class LiveCluster:
         return _find_problem(self._reports) or _find_problem(self._pods)
 
     @contextmanager
-    def locked(self) -> Iterator[Placement]:
+    def locked(self) -> Iterator[PodPlacer]:
         """Give one thread at a time access to the placement, however current it is."""
         with self._lock:
             yield self._placement
@@ -126,7 +126,7 @@ class LiveCluster:
                 self._waker.run_now()
 
     @contextmanager
-    def synced(self) -> Iterator[Placement]:
+    def synced(self) -> Iterator[PodPlacer]:
         """As `locked`, but raise NotSyncedError if the placement is incomplete or outdated."""
         if problem := self.problem:
             raise NotSyncedError(problem)
@@ -184,7 +184,7 @@ class LiveCluster:
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
         return server.send(method, path, json.dumps(body).encode(), kind, limit=MAX_OBJECT_BYTES)
 
-    def filter(self, pod: PendingPod, names: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+    def filter(self, pod: UnscheduledPod, names: Sequence[str]) -> tuple[list[str], dict[str, str]]:
         """Return the nodes that pass, and the reasons of those that fail. Raises NotSyncedError.
 
         The scheduler binds in the background, so this first waits a moment for the previous pod's binding. Otherwise the pods
@@ -206,7 +206,7 @@ class LiveCluster:
         return passed, failed
 
     def _filter_after_choices(
-        self, placement: Placement, pod: PendingPod, names: Sequence[str]
+        self, placement: PodPlacer, pod: UnscheduledPod, names: Sequence[str]
     ) -> tuple[list[str], dict[str, str]]:
         """Before a pod is rejected, and may preempt, wait to learn where the pods with volumes have gone."""
         while True:

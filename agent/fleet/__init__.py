@@ -18,7 +18,7 @@ This package is the pure half of the kubectl plugin and of the scheduler extende
 | output.py | formats results as objects and table rows |
 | shapes.py | the fields of a pod that determine its allocation |
 | room.py | rejects a node by counts alone |
-| replica.py | an agent's state as its report shows it, on which the agent's own decisions run |
+| rebuilt_state.py | an agent's state as its report shows it, on which the agent's own decisions run |
 | forecast.py | a node's report plus the pod events that it does not reflect yet, and admission on the result |
 | preemptions.py | the preemptions that the extender has allowed |
 | pending.py | pods that need a node: their requirements and volumes, and the extender's records about them |

@@ -20,11 +20,11 @@ from agent.formats.stored.state import decode_grants, decode_record, decode_set,
 from agent.model.pod import Pod, PodStatus
 from agent.model.podresources import DeviceNodes, NodeDevices
 from agent.model.state import CPUState, Grants, MemoryState, PodRecord, State
-from agent.policy.grants import Reservation
+from agent.policy.grants import ResizeReservation
 from agent.policy.managers import Managers
 from agent.policy.reconcile.beside_kubelet import lags_resize
 from agent.policy.reconcile.devices import is_awaiting
-from agent.policy.room import reservations_in_force, waiting_target
+from agent.policy.room import effective_reservations, waiting_target
 
 ALLOCATION_DETAILS = "pinfold.dev/allocation-details"
 
@@ -34,7 +34,7 @@ class AllocationDetails:
     """The parts of an agent's state that decide who gets released resources. All keys are pod UIDs."""
 
     devices: Mapping[str, Mapping[str, DeviceNodes]] = field(default_factory=dict)  # by container, in any QoS class
-    reservations: tuple[Reservation, ...] = ()  # named by UID; the admission inputs do not count them as free
+    reservations: tuple[ResizeReservation, ...] = ()  # named by UID; the admission inputs do not count them as free
     waiting: Mapping[str, PodRecord] = field(default_factory=dict)  # unplaced or being resized, in admission order
     grants: Grants = field(default_factory=Grants)  # the waiting pods' allocations, by container
     admitted: Mapping[str, float] = field(default_factory=dict)  # Unix times of the admissions during a resize's wait
@@ -61,7 +61,7 @@ def encode_allocation_details(managers: Managers, state: State, devices: NodeDev
         fields |= {
             "reservations": {
                 uids[each.pod]: {"cpus": str(each.cpus), "memory": {str(node): n for node, n in each.memory.items()}}
-                for each in reservations_in_force(managers, state.grants, state.pods.values())
+                for each in effective_reservations(managers, state.grants, state.pods.values())
             },
             "waiting": [encode_record(uid, _without_identity(each)) for uid, each in waiting.items()],
             "grants": encode_grants(_select_grants(state.grants, waiting)),
@@ -127,7 +127,7 @@ def decode_allocation_details(annotation: str) -> AllocationDetails:
             for uid, containers in root.get("devices").entries()
         },
         tuple(
-            Reservation(uid, each["cpus"].decoded(decode_set), each["memory"].decoded(_decode_bytes_by_numa_node))
+            ResizeReservation(uid, each["cpus"].decoded(decode_set), each["memory"].decoded(_decode_bytes_by_numa_node))
             for uid, each in root.get("reservations").entries()
         ),
         {each["uid"].text(): _decode_waiting_pod(each) for each in root.get("waiting").elements()},

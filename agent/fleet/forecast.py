@@ -1,6 +1,6 @@
 """Predicts a node's free resources: its agent's last report, plus the pod events that the report does not reflect yet.
 
-Every admission and release is the agent's own decision (replica.py). This module only enumerates the orders of the events.
+Every admission and release is the agent's own decision (rebuilt_state.py). This module only enumerates the orders of the events.
 The agent admits pods in the order of their bindings, but can release a pod earlier or later than the watch shows: one pass
 releases before it admits, and a release waits for the pod's containers. A pod with devices is admitted only when the kubelet has
 reported them, so later pods can overtake it. A new pod must fit in all of these orders.
@@ -18,9 +18,9 @@ from typing import TypeVar
 from agent.fleet.admission_inputs import AdmissionInputs
 from agent.fleet.allocation_details import AllocationDetails
 from agent.fleet.allocations import WAITING, Allocation
-from agent.fleet.replica import Replica
+from agent.fleet.rebuilt_state import RebuiltState
 from agent.fleet.room import NO_CPUS as NO_CPUS
-from agent.fleet.room import NO_DEVICES, SPLIT_WASTE, Room, find_free_cpus
+from agent.fleet.room import NO_DEVICES, SPLIT_WASTE, NUMARoom, find_free_cpus
 from agent.fleet.room import NO_NUMA_NODE as NO_NUMA_NODE
 from agent.fleet.room import Verdict as Verdict
 from agent.fleet.shapes import Needs, Shape, find_needs
@@ -120,9 +120,9 @@ class Forecast:
         self._ended = [uid for uid, each in pods.items() if each.stage is Stage.ENDED]
         self._ending = [uid for uid, each in pods.items() if each.is_ending]
         if self._new or self._ended or self._ending:
-            self._room = Room(self._inputs.managers, self._current[0].free, self._current[0].inventory)
-        else:  # most nodes are only estimated, and need no replica
-            self._room = Room(self._inputs.managers, self._inputs.free, self._inputs.devices)
+            self._room = NUMARoom(self._inputs.managers, self._current[0].free, self._current[0].inventory)
+        else:  # most nodes are only estimated, and need no rebuilt state
+            self._room = NUMARoom(self._inputs.managers, self._inputs.free, self._inputs.devices)
         self.room = self._room.amounts  # by NUMA node, in one of the states
         self.estimate = self._room.estimate
 
@@ -204,8 +204,8 @@ class Forecast:
         return _named(self._pods[uid].shape, uid)
 
     @cached_property
-    def _start(self) -> Replica:
-        return Replica.of(self._inputs, self._held, self._report.details or self._infer_details())
+    def _start(self) -> RebuiltState:
+        return RebuiltState.of(self._inputs, self._held, self._report.details or self._infer_details())
 
     def _infer_details(self) -> AllocationDetails:
         """Return what follows from the watch if the agent publishes no details. A pod's devices are beside its CPUs."""
@@ -235,7 +235,7 @@ class Forecast:
         )
 
     @cached_property
-    def _replayed(self) -> list[Replica]:
+    def _replayed(self) -> list[RebuiltState]:
         """The outcome of every order in which the agent may handle the events; none if there are too many."""
         bindings = sorted(self._new, key=lambda uid: self._pods[uid].bound)
         while bindings and bindings[-1] in self._ended:  # it has left no trace
@@ -247,48 +247,48 @@ class Forecast:
         ending = [self._pod(uid) for uid in self._ending]
         return [each.terminate([pod for pod in ending if pod.uid in self._held]) for each in found]
 
-    def _replay(self, bindings: Sequence[str], *, is_late: bool) -> list[Replica]:
+    def _replay(self, bindings: Sequence[str], *, is_late: bool) -> list[RebuiltState]:
         ended = [uid for uid in self._ended if self._start.has(uid) and uid not in bindings]
         paths = [(self._start, tuple(ended))]  # each with the releases that are still to come
         for uid in bindings:
             for gone in ended:
                 paths += [
                     (after, tuple(each for each in rest if each != gone))
-                    for replica, rest in paths
+                    for rebuilt, rest in paths
                     if gone in rest
-                    for after in self._release(replica, [gone])
+                    for after in self._release(rebuilt, [gone])
                 ]
                 if len(paths := _distinct(paths)) > _MAX_ORDERS:
                     return []
             pod, own = self._pod(uid), (uid,) if uid in self._ended else ()
-            paths = [(after, rest + own) for replica, rest in paths for after in replica.bind(pod, is_late=is_late)]
+            paths = [(after, rest + own) for rebuilt, rest in paths for after in rebuilt.bind(pod, is_late=is_late)]
             ended += own
             if len(paths) > _MAX_ORDERS:
                 return []
-        return _distinct([after for replica, rest in paths for after in self._release(replica, rest)])
+        return _distinct([after for rebuilt, rest in paths for after in self._release(rebuilt, rest)])
 
-    def _release(self, replica: Replica, uids: Sequence[str]) -> list[Replica]:
+    def _release(self, rebuilt: RebuiltState, uids: Sequence[str]) -> list[RebuiltState]:
         """Return the states after these pods have ended. Their order matters only if a pod waits for room."""
         if not uids or not self._knows_releases:
-            return [replica]
-        found = [replica.release(uids)]
-        if len(uids) > 1 and replica.has_waiting_pods:
+            return [rebuilt]
+        found = [rebuilt.release(uids)]
+        if len(uids) > 1 and rebuilt.has_waiting_pods:
             for uid in uids:
-                first, rest = replica.release([uid]), [each for each in uids if each != uid]
+                first, rest = rebuilt.release([uid]), [each for each in uids if each != uid]
                 found += self._release(first, rest) if len(uids) <= _MAX_PERMUTED else [first.release(rest)]
         return _distinct(found)
 
     @cached_property
-    def _current(self) -> list[Replica]:
+    def _current(self) -> list[RebuiltState]:
         return _distinct([each.catch_up() for each in self._replayed]) or [self._start]
 
     @cached_property
-    def _eventual(self) -> list[Replica]:
+    def _eventual(self) -> list[RebuiltState]:
         """The states after the terminating pods have ended."""
         return _distinct([after for each in self._current for after in self._release(each, self._ending)])
 
     @cached_property
-    def _possible(self) -> list[Replica]:
+    def _possible(self) -> list[RebuiltState]:
         """The states in which a new pod may arrive. A waiting pod can leave less room after one release than after all."""
         waiting = (each for each in self._current if each.has_waiting_pods and len(self._ending) > 1)
         between = (after for each in waiting for uid in self._ending for after in self._release(each, [uid]))
@@ -305,9 +305,9 @@ class Forecast:
             return Verdict(AWAITS_REPORT)
         pod = _named(shape, _NEW)
         results = [each.predict(pod) for each in self._possible]
-        for replica, result in zip(self._possible, results, strict=True):
+        for rebuilt, result in zip(self._possible, results, strict=True):
             if not result.verdict.admitted:
-                remedy = replica.advise(pod, result)
+                remedy = rebuilt.advise(pod, result)
                 return Verdict(f"pinfold: {remedy}" if remedy else _describe_rejection(result))
         if not self._has_devices(shape) and any(_displaces(pod, each) for each in self._replayed if each.late):
             return Verdict(AWAITS_REPORT)
@@ -365,22 +365,22 @@ def _named(shape: Shape, uid: str) -> Pod:
     return replace(shape.pod, uid=uid, name=uid)
 
 
-def _terminating(replica: Replica, uids: Collection[str]) -> Replica:
-    return replica.terminate([each.pod for uid, each in replica.state.pods.items() if uid in uids])
+def _terminating(rebuilt: RebuiltState, uids: Collection[str]) -> RebuiltState:
+    return rebuilt.terminate([each.pod for uid, each in rebuilt.state.pods.items() if uid in uids])
 
 
-def _displaces(pod: Pod, replica: Replica) -> bool:
+def _displaces(pod: Pod, rebuilt: RebuiltState) -> bool:
     """Return whether a pod that overtakes the late pods would leave itself or one of them unplaced."""
-    return any(each.catch_up().unplaced - replica.catch_up().unplaced for each in replica.bind(pod))
+    return any(each.catch_up().unplaced - rebuilt.catch_up().unplaced for each in rebuilt.bind(pod))
 
 
-def _add_fitting(replica: Replica, shapes: Sequence[Shape]) -> tuple[Replica, int]:
+def _add_fitting(rebuilt: RebuiltState, shapes: Sequence[Shape]) -> tuple[RebuiltState, int]:
     """Bind each of these pods that is certain to fit. Return the resulting state, and the number of those pods."""
     count = 0
     for shape in shapes:
-        if replica.predict(pod := _named(shape, f"{_NEW}-{count}")).is_certain:
-            replica, count = replica.bind(pod)[0], count + 1
-    return replica, count
+        if rebuilt.predict(pod := _named(shape, f"{_NEW}-{count}")).is_certain:
+            rebuilt, count = rebuilt.bind(pod)[0], count + 1
+    return rebuilt, count
 
 
 def _describe_rejection(found: Prediction) -> str:

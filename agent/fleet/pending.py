@@ -24,7 +24,7 @@ _GATES = FeatureGates.of({"PodLevelResourceManagers": True})
 
 
 @dataclass(frozen=True, slots=True)
-class PendingPod:
+class UnscheduledPod:
     """A Guaranteed pod that needs a node."""
 
     uid: str
@@ -60,7 +60,7 @@ class Demand(NamedTuple):
 class Rejection:
     """A pod that no node has passed."""
 
-    pod: PendingPod
+    pod: UnscheduledPod
     nodes: int  # the bits of the nodes that have rejected it
     time: float
     expires: float
@@ -72,19 +72,19 @@ class Rejection:
 class Choice:
     """A pod with volumes that has passed `filter`. The scheduler binds its volumes before it names the node to `bind`."""
 
-    pod: PendingPod
+    pod: UnscheduledPod
     nodes: frozenset[str]  # the nodes that the scheduler may have chosen; each keeps room for the pod
     expires: float
     is_confirmed: bool = False  # a claim has named the node
 
 
-def decode_pending_pod(document: JSONObject) -> PendingPod | None:
+def decode_pending_pod(document: JSONObject) -> UnscheduledPod | None:
     """Return None if the pod's QoS class rules out an allocation. Raises BadInputError."""
     if (shape := decode_shape(document)) is None:
         return None
     root = Field(document)
     metadata, conditions = root["metadata"], root.get("status").get("conditions").elements()
-    return PendingPod(
+    return UnscheduledPod(
         metadata["uid"].text(),
         metadata["namespace"].text(),
         metadata["name"].text(),
@@ -164,7 +164,7 @@ def list_orders(shapes: Sequence[Shape]) -> Iterator[tuple[Shape, ...]]:
         yield from ((first, *each) for each in list_orders(rest))
 
 
-def build_not_pinned_event(pod: PendingPod, node: str) -> PodEvent:
+def build_not_pinned_event(pod: UnscheduledPod, node: str) -> PodEvent:
     """Return the Event for a pod that was bound to a node without an agent."""
     message = (
         f"node {node} has no pinfold agent, so pinfold gives the pod no exclusive CPUs; "

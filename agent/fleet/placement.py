@@ -25,7 +25,15 @@ from agent.fleet.nodes import (
     decode_published_topology,
     index_agent_pods_by_node,
 )
-from agent.fleet.pending import Choice, Demand, PendingPod, Rejection, decode_pending_pod, find_daemon_node, list_orders
+from agent.fleet.pending import (
+    Choice,
+    Demand,
+    Rejection,
+    UnscheduledPod,
+    decode_pending_pod,
+    find_daemon_node,
+    list_orders,
+)
 from agent.fleet.preemptions import Preemptions, Victims
 from agent.fleet.ranking import Strategy, Usage, choose_strategy, rank
 from agent.fleet.shapes import Shape, decode_shape, needs_key
@@ -62,8 +70,8 @@ class _Node:
     agents: dict[str, tuple[AgentPod, float]] = field(default_factory=dict)  # by UID, with the Unix time of its start
     unavailable: str = ""  # why it can pin no pod
     pods: dict[str, WatchedPod] = field(default_factory=dict)
-    preemptors: dict[str, PendingPod] = field(default_factory=dict)
-    chosen: dict[str, PendingPod] = field(default_factory=dict)  # pods with a `Choice` that includes this node
+    preemptors: dict[str, UnscheduledPod] = field(default_factory=dict)
+    chosen: dict[str, UnscheduledPod] = field(default_factory=dict)  # pods with a `Choice` that includes this node
     recheck_at: float = inf
     kept_until: float = -inf  # a `Rejection` may have its bit until then
     forecast: Forecast | None = None
@@ -74,7 +82,7 @@ class _Node:
     orders: dict[tuple[Shape, ...], bool] = field(default_factory=dict)  # whether the last pod fits after the others
 
 
-class Placement:
+class PodPlacer:
     """The nodes' reports and pods. All times are Unix times. Not thread-safe.
 
     agent_namespace: the namespace of the agents' pods; "" for any.
@@ -95,8 +103,8 @@ class Placement:
         self._strategy = (
             Strategy.SPREAD
         )  # that of the last `filter`; the scheduler scores a pod before it filters the next
-        self._missed: dict[str, PendingPod] = {}  # by UID: pods that an earlier process may have rejected
-        self._preemptions: Preemptions[PendingPod] = Preemptions()
+        self._missed: dict[str, UnscheduledPod] = {}  # by UID: pods that an earlier process may have rejected
+        self._preemptions: Preemptions[UnscheduledPod] = Preemptions()
         self._changed: set[str] = set()  # the nodes on which a rejected pod may fit now
         self._unfinished: set[str] = set()  # changed nodes on which only the first rejected pods have been checked
 
@@ -119,7 +127,7 @@ class Placement:
         return bool(self._changed or self._unfinished or self._missed or self._find_unwoken())
 
     @property
-    def unconfirmed_pods(self) -> list[PendingPod]:
+    def unconfirmed_pods(self) -> list[UnscheduledPod]:
         """The pods that have passed `filter`, and whose claims may name the chosen node."""
         return [each.pod for each in self._choices.values() if not each.is_confirmed]
 
@@ -314,7 +322,7 @@ class Placement:
                 del self._nodes[name].chosen[uid]
             self._mark_changed(choice.nodes)
 
-    def confirm_choice(self, pod: PendingPod, name: str, now: float) -> None:
+    def confirm_choice(self, pod: UnscheduledPod, name: str, now: float) -> None:
         """Keep room for one of the `unconfirmed_pods` only on the node that its claim names."""
         if (choice := self._choices.get(pod.uid)) is not None and choice.pod is pod:
             self.forget_choice(pod.uid)
@@ -335,7 +343,7 @@ class Placement:
             self._invalidate(name)
             self._check_health(name, now)
 
-    def assume_binding(self, pod: PendingPod, name: str, now: float) -> None:
+    def assume_binding(self, pod: UnscheduledPod, name: str, now: float) -> None:
         """Count a pod as bound until the watch shows it."""
         self._forget_pending_pod(pod.uid)
         self.forget_binding(pod.uid)
@@ -389,7 +397,7 @@ class Placement:
             node.free_cpus = sum(each.cpus for each in node.forecast.room)
         return node.forecast
 
-    def _estimate(self, pod: PendingPod, node: _Node | None) -> Verdict:
+    def _estimate(self, pod: UnscheduledPod, node: _Node | None) -> Verdict:
         """Judge a node without running an admission."""
         if node is None or node.report is None:
             # A node gets its label before it gets its agent.
@@ -403,7 +411,7 @@ class Placement:
             Verdict(node.unavailable) if node.unavailable else (node.forecast or self._forecast(node)).estimate(needed)
         )
 
-    def _admit(self, pod: PendingPod, node: _Node) -> Verdict:
+    def _admit(self, pod: UnscheduledPod, node: _Node) -> Verdict:
         if preemptors := _preemptors_before(pod, node):
             return self._forecast(node).check(pod.shape, preemptors)
         return self._admit_shape(pod.shape, node)
@@ -415,7 +423,7 @@ class Placement:
             node.verdicts[shape] = self._forecast(node).check(shape)
         return node.verdicts[shape]
 
-    def _admit_beside_waiting_pods(self, pod: PendingPod, name: str) -> Verdict:
+    def _admit_beside_waiting_pods(self, pod: UnscheduledPod, name: str) -> Verdict:
         """As `_admit`, but leave their room to the pods that wait for volumes, and to woken pods of higher priority."""
         node = self._nodes[name]
         if (verdict := self._admit(pod, node)).reason or pod.uid in node.chosen:
@@ -427,7 +435,7 @@ class Placement:
             return Verdict(HIGHER_PRIORITY)
         return verdict
 
-    def _fits_beside_chosen_pods(self, pod: PendingPod, node: _Node) -> bool:
+    def _fits_beside_chosen_pods(self, pod: UnscheduledPod, node: _Node) -> bool:
         """Return whether all of them fit, whichever volumes are ready first. A pod without volumes is bound at once."""
         if not (
             shapes := [each.shape for each in node.chosen.values() if not self._admit_shape(each.shape, node).reason]
@@ -446,7 +454,7 @@ class Placement:
             node.orders[shapes] = not Forecast(node.report, node.pods | earlier).check(shapes[-1]).reason
         return node.orders[shapes]
 
-    def check(self, pod: PendingPod, name: str) -> Verdict:
+    def check(self, pod: UnscheduledPod, name: str) -> Verdict:
         """Return whether a node can pin a pod. A node passes if the pod gets no allocation there."""
         estimate = self._estimate(pod, self._nodes.get(name))
         return estimate if estimate.reason or estimate.waste is None else self._admit_beside_waiting_pods(pod, name)
@@ -466,7 +474,7 @@ class Placement:
                     largest = node.numa_cpus
         return Usage(total, total - free, largest)
 
-    def _choose_strategy(self, pod: PendingPod, names: Sequence[str], now: float) -> Strategy:
+    def _choose_strategy(self, pod: UnscheduledPod, names: Sequence[str], now: float) -> Strategy:
         pending = (
             each.cpus
             for uid, each in self._demands.items()
@@ -479,7 +487,7 @@ class Placement:
         rank_of, nodes = cache(partial(rank, strategy)), self._nodes
         return sorted(wastes, key=lambda name: (rank_of(wastes[name]), -nodes[name].free_cpus))
 
-    def filter(self, pod: PendingPod, names: Sequence[str], now: float) -> tuple[list[str], dict[str, str]]:
+    def filter(self, pod: UnscheduledPod, names: Sequence[str], now: float) -> tuple[list[str], dict[str, str]]:
         """Return the nodes that pass, and the reasons of those that fail. The nodes that rank best are tried first."""
         self.forget_binding(pod.uid)  # from an attempt that timed out
         self.forget_choice(pod.uid)
@@ -514,19 +522,19 @@ class Placement:
             rejection.is_woken = True  # it keeps its precedence until it is bound
         return passed + pinning, failed
 
-    def _reject(self, pod: PendingPod, names: Collection[str], now: float) -> None:
+    def _reject(self, pod: UnscheduledPod, names: Collection[str], now: float) -> None:
         self._forget_rejection(pod.uid)
         bits, expires = 0, now + _RETRY_SECONDS
         for node in map(self._get_node, names):
             bits, node.kept_until = bits | 1 << node.bit, expires
         self._rejected[pod.uid] = Rejection(pod, bits, now, expires)
 
-    def is_idle_retry(self, pod: PendingPod, now: float) -> bool:
+    def is_idle_retry(self, pod: UnscheduledPod, now: float) -> bool:
         """Return whether the scheduler repeats an attempt before its backoff has ended, while no pod is known to have room."""
         before, since = self._rejected.get(pod.uid), now - _REPEAT_SECONDS
         return before is not None and self.released_at < since < before.time and not (self._untried or self._with_room)
 
-    def score(self, pod: PendingPod, names: Sequence[str]) -> dict[str, int]:
+    def score(self, pod: UnscheduledPod, names: Sequence[str]) -> dict[str, int]:
         """Score the nodes: MAX_SCORE for those that rank best. Nodes on which the pod is not pinned are omitted."""
         strategy = self._strategy
         estimates = ((self._estimate(pod, self._nodes.get(name)), name) for name in names)
@@ -536,7 +544,7 @@ class Placement:
         places = {key: place for place, key in enumerate(sorted(set(keys.values())))}
         return {name: max(MAX_SCORE - places[key], 1) for name, key in keys.items()}
 
-    def is_worth_preempting(self, pod: PendingPod, name: str, victims: Collection[str]) -> bool:
+    def is_worth_preempting(self, pod: UnscheduledPod, name: str, victims: Collection[str]) -> bool:
         """Return whether a pod will pass on a node once these pods, given by UID, have ended."""
         node = self._nodes.get(name)
         if pod.may_share or node is None or self._estimate(pod, node) is _PASSED:
@@ -546,7 +554,7 @@ class Placement:
             victims, pod.shape, [*earlier, *_preemptors_before(pod, node)]
         )
 
-    def awaits_room(self, pod: PendingPod, nominated: str, now: float, proposed: Collection[str] = ()) -> bool:
+    def awaits_room(self, pod: UnscheduledPod, nominated: str, now: float, proposed: Collection[str] = ()) -> bool:
         """Return whether an earlier preemption is about to make room for a pod.
 
         nominated: the pod's nominated node, as the scheduler sees it.
@@ -565,7 +573,7 @@ class Placement:
                 return True
         return False
 
-    def select_victims(self, pod: PendingPod, nominated: str, proposed: Victims, now: float) -> Victims:
+    def select_victims(self, pod: UnscheduledPod, nominated: str, proposed: Victims, now: float) -> Victims:
         """Return those of the scheduler's proposals that make room; none while the pod awaits room. See `awaits_room`."""
         if self.awaits_room(pod, nominated, now, proposed):
             self._preemptions.postpone(pod.uid, pod, now)
@@ -578,7 +586,7 @@ class Placement:
             self._preemptions.postpone(pod.uid, pod, now)
         return kept
 
-    def pop_pod_with_room(self) -> PendingPod | None:
+    def pop_pod_with_room(self) -> UnscheduledPod | None:
         """Return a pod that all nodes had rejected and that fits now, highest priority first."""
         if self._missed:
             return self._missed.popitem()[1]
@@ -615,7 +623,7 @@ class Placement:
         return set(islice((name for name in rejecting if not self.check(rejection.pod, name).reason), MAX_FEASIBLE))
 
 
-def _preemptors_before(pod: PendingPod, node: _Node) -> list[Shape]:
+def _preemptors_before(pod: UnscheduledPod, node: _Node) -> list[Shape]:
     """Return the other pods that are nominated for the node, unless their priority is lower, as the scheduler does."""
     return [each.shape for each in node.preemptors.values() if each.uid != pod.uid and each.priority >= pod.priority]
 

@@ -37,7 +37,7 @@ def find_free_cpus(managers: Managers, grants: Grants) -> CPUSet:
     return managers.cpu.unallocated_cpus(grants.cpu) - managers.cpu.reserved if managers.cpu is not None else CPUSet()
 
 
-class Room:
+class NUMARoom:
     """What is free on each NUMA node of one node."""
 
     __slots__ = ("_cpus", "_devices", "_has_tokens", "_is_single", "_kubelet_policy", "_most_aligned", "amounts")

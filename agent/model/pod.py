@@ -17,11 +17,12 @@ ResourceList = Mapping[str, Quantity]  # resource name ("cpu", "memory", "hugepa
 # The annotations by which a pod requests isolated CPUs. Both accept a "/" suffix that selects a container.
 PREFER_ISOLATED = "prefer-isolated-cpus.resource-policy.nri.io"
 LOAD_BALANCING = "cpu-load-balancing.crio.io"
-# The annotations of CPU preferences (`agent.policy.pods.cpu_preferences`). The agent itself adds the last two, to its own copy.
+# The annotations of CPU preferences (`agent.policy.pods.cpu_preferences`). The agent itself adds the last three to its own copy.
 CPU_PREFERENCES = "pinfold.dev/cpu-preferences"
 HIDE_HYPERTHREADS = "hide-hyperthreads.resource-policy.nri.io"
 GRANTED_PREFERENCES = "pinfold.dev/granted-cpu-preferences"
-DEVICE_NUMA_NODE = "pinfold.dev/device-numa-node"  # the NUMA node of the device in `near=`, or why it is unknown
+DEVICE_NUMA_NODE = "pinfold.dev/device-numa-node"  # the NUMA node of the device in `near=`
+DEVICE_NUMA_ERROR = f"{DEVICE_NUMA_NODE}-error"  # why that node is unknown; the prefixes below cover this key too
 # The prefixes of all annotations that affect which CPUs a pod gets. One omits its last letter, to find that misspelling.
 PLACEMENT_ANNOTATIONS = (
     *(PREFER_ISOLATED, LOAD_BALANCING),

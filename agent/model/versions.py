@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from enum import Enum, auto
 from typing import NamedTuple
 
-OLDEST_MINOR = 36  # the oldest `kubeletVersion`; behaviour matches 1.36 unless a later version changes it
+OLDEST_MINOR = 36  # the oldest `kubeletVersion`; behavior matches 1.36 unless a later version changes it
 NEWEST_MINOR = 37  # the latest release whose changes have been reviewed
 _VERSION = re.compile(r"v?1\.(\d{1,3})(?:\.\d+)?(?:[-+].*)?", re.ASCII)
 

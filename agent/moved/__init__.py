@@ -351,7 +351,7 @@ NAMES: Mapping[str, str] = {
     "agent.formats.page_parts.listed": "agent.display.page.status_page._format_wrappable_cpu_list",
     "agent.formats.page_parts.pod_cpus": "agent.display.page.parts.get_exclusive_cpus",
     "agent.formats.page_parts.pod_name": "agent.display.page.parts.format_pod_name",
-    "agent.formats.page_parts.swatch": "agent.display.page.parts.render_colour_swatch",
+    "agent.formats.page_parts.swatch": "agent.display.page.parts.render_color_swatch",
     "agent.formats.page_parts.why_link": "agent.display.page.parts.render_explain_link",
     "agent.formats.page_pods.render_pods": "agent.display.page.status_page._render_pod_table",
     "agent.formats.pods.MAX_ANNOTATION": "agent.moved.earlier.MAX_ANNOTATION",

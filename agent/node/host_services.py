@@ -77,7 +77,7 @@ def _format_drop_in(section: str, key: str, value: str) -> str:
 _MAX_BYTES = 64 * 1024
 
 
-class DropInError(AgentError):
+class HostServicesError(AgentError):
     """A drop-in cannot be read or written."""
 
     hint = "run as root, with /etc/systemd writable"
@@ -112,7 +112,7 @@ def plan_drop_in_changes(
     directory: /etc/systemd.
     marker: the header line that identifies pinfold's files. Only files that start with it are replaced or removed.
 
-    Raises DropInError.
+    Raises HostServicesError.
     """
     changes: list[FileChange] = []
     for name in sorted({*managed_paths, *desired}):
@@ -133,7 +133,7 @@ def apply_drop_in_changes(changes: Iterable[FileChange], files: FileOps | None =
 
     prune: also remove directories that become empty.
 
-    Raises DropInError.
+    Raises HostServicesError.
     """
     files = files or FileOps()
     for change in changes:
@@ -143,7 +143,7 @@ def apply_drop_in_changes(changes: Iterable[FileChange], files: FileOps | None =
             elif change.verb is not FileAction.KEEP:
                 _write_drop_in(change.path, change.content, files)
         except OSError as error:
-            raise DropInError(f"{change.path}: {error.strerror}") from error
+            raise HostServicesError(f"{change.path}: {error.strerror}") from error
 
 
 def _read_drop_in(path: Path, marker: str) -> str | None:
@@ -152,11 +152,11 @@ def _read_drop_in(path: Path, marker: str) -> str | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise DropInError(
+        raise HostServicesError(
             f"{path}: {error.strerror}", hint="remove the path, or replace it with a regular file"
         ) from error
     if not text.startswith(marker):
-        raise DropInError(f"{path}: not written by pinfold", hint="move or rename the file first")
+        raise HostServicesError(f"{path}: not written by pinfold", hint="move or rename the file first")
     return text
 
 

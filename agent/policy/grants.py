@@ -28,7 +28,7 @@ RESERVED_UID = "/reserved"  # not a valid UID; the owner of the CPUs that `agent
 
 
 @dataclass(frozen=True, slots=True)
-class Reservation:
+class ResizeReservation:
     """The free CPUs and memory that are kept for one waiting resize."""
 
     pod: str  # namespace/name
@@ -221,7 +221,7 @@ def reserve_memory(grants: Grants, bytes_by_node: Mapping[int, int]) -> Grants:
     return replace(grants, memory=replace(grants.memory, machine=machine))
 
 
-def without_reserved(grants: Grants, reservations: Iterable[Reservation]) -> Grants:
+def without_reserved(grants: Grants, reservations: Iterable[ResizeReservation]) -> Grants:
     """Return the allocations with the reserved CPUs and memory marked as used. `free_again` undoes this."""
     for each in reservations:
         if each.cpus:

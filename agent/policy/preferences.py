@@ -11,7 +11,7 @@ from dataclasses import replace
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
 from agent.model.plurals import format_count
-from agent.model.pod import CPU_PREFERENCES, DEVICE_NUMA_NODE, ContainerKind, Pod, most_at_once
+from agent.model.pod import CPU_PREFERENCES, DEVICE_NUMA_ERROR, DEVICE_NUMA_NODE, ContainerKind, Pod, most_at_once
 from agent.model.state import Grants, nodes_of
 from agent.policy.cpumanager.static import check_whole_cores
 from agent.policy.eligibility import exclusive_requests_in_scope
@@ -45,7 +45,7 @@ def count_exclusive_cpus(managers: Managers, pod: Pod) -> int:
     return peak if managers.cpu is not None else 0
 
 
-def preferences_in_force(managers: Managers, grants: Grants, pod: Pod) -> CPUPreferences:
+def effective_preferences(managers: Managers, grants: Grants, pod: Pod) -> CPUPreferences:
     """Return the granted preferences of a pod that has exclusive CPUs, and the requested ones of a pod that needs its first.
 
     Raises InvalidPreferenceError.
@@ -98,7 +98,8 @@ def find_accepted_cpus(machine: Machine, pod: Pod, wanted: CPUPreferences) -> li
             hint="upgrade the agent, and let it publish its status",
         )
     if wanted.device and wanted.numa_node is None:
-        why = pod.annotations.get(DEVICE_NUMA_NODE, "it was not looked up")
+        # The states and decision logs of 0.4.0 have the error in place of the node.
+        why = pod.annotations.get(DEVICE_NUMA_ERROR) or pod.annotations.get(DEVICE_NUMA_NODE, "it was not looked up")
         raise UnavailablePreferenceError(
             "the NUMA node of the pod's device is unknown",
             hint=f"{wanted.device}: {why[:200]}; see `pinfold topology`, or use {NUMA_NODE}=ID",
@@ -179,7 +180,7 @@ def restrict_managers(
 def restrict_for_pod(managers: Managers, grants: Grants, pod: Pod) -> list[Managers]:
     """Return the managers that decide the pod's next request, or the node's own if its preferences rule that out."""
     try:
-        if not (wanted := preferences_in_force(managers, grants, pod)):
+        if not (wanted := effective_preferences(managers, grants, pod)):
             return [managers]
         count = count_exclusive_cpus(managers, pod) - len(grants.cpu.held_by(pod.uid))
         return restrict_managers(managers, grants, pod, wanted, count=count)

@@ -20,7 +20,7 @@ from agent.model.state import Blocks, Grants, PodPhase, PodRecord, ResizeState, 
 from agent.policy.cpumanager.growth import grow
 from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.eligibility import exclusive_requests_in_scope
-from agent.policy.grants import Reservation, hold_back, holds, without_reserved
+from agent.policy.grants import ResizeReservation, hold_back, holds, without_reserved
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import pod_request
 from agent.policy.memorymanager.tables import charged_blocks
@@ -61,7 +61,7 @@ def waiting_target(record: PodRecord) -> Pod | None:
 
 def find_reservations(
     managers: Managers, grants: Grants, pods: Iterable[PodRecord], *, before: str = ""
-) -> tuple[Reservation, ...]:
+) -> tuple[ResizeReservation, ...]:
     """Return the reservations of the waiting resizes. Pods with an allocation reserve first, then by priority.
 
     before: the UID of an unplaced pod. If it is waiting too, only the reservations that precede its own are returned.
@@ -100,7 +100,7 @@ def _numa_nodes_of_pod(managers: Managers, grants: Grants, uid: str) -> NodeMask
 
 def _reserve_for_pod(
     managers: Managers, grants: Grants, record: PodRecord, target: Pod, avoided: NodeMask
-) -> Reservation | None:
+) -> ResizeReservation | None:
     """Return None if there is nothing to reserve, or if the new size would not fit even without other pods.
 
     avoided: the NUMA nodes of the pods that have arrived since the resize began to wait. A reservation that moved there would
@@ -115,10 +115,12 @@ def _reserve_for_pod(
         memory |= {node: memory.get(node, 0) + size for node, size in part.memory.items()}
     if not (cpus or memory) or not fits_alone(managers, grants, record, target):
         return None
-    return Reservation(target.namespaced_name, cpus, memory, _is_soft(record, target))
+    return ResizeReservation(target.namespaced_name, cpus, memory, _is_soft(record, target))
 
 
-def reservations_in_force(managers: Managers, grants: Grants, pods: Iterable[PodRecord]) -> tuple[Reservation, ...]:
+def effective_reservations(
+    managers: Managers, grants: Grants, pods: Iterable[PodRecord]
+) -> tuple[ResizeReservation, ...]:
     """Return the reservations that a new pod finds."""
     records = list(pods)
     return find_reservations(managers, hold_back(grants, records), records)
@@ -131,13 +133,13 @@ def free_for_new_pods(managers: Managers, grants: Grants, pods: Iterable[PodReco
     return without_reserved(held, find_reservations(managers, held, records))
 
 
-def describe_reservations(managers: Managers, reservations: Sequence[Reservation]) -> str:
+def describe_reservations(managers: Managers, reservations: Sequence[ResizeReservation]) -> str:
     """Describe the reservations, as the end of a rejection message."""
     texts = [f"the deferred resize of {each.pod} ({', '.join(_describe(managers, each))})" for each in reservations]
     return HELD_BY + _first(texts)
 
 
-def _describe(managers: Managers, reservation: Reservation) -> Iterator[str]:
+def _describe(managers: Managers, reservation: ResizeReservation) -> Iterator[str]:
     if nodes := numa_nodes_of(managers.machine.topology, reservation.cpus):
         yield f"{in_words('cpu', len(reservation.cpus))} on NUMA node {format_list(nodes)}"
     if memory := reservation.memory:
@@ -206,7 +208,7 @@ def _lacking_bytes(unit: _Unit) -> int:
     return unit.memory_target - unit.reused_bytes - sum(block.size for block in unit.memory if block.type == MEMORY)
 
 
-def _reserve_for_unit(managers: Managers, grants: Grants, unit: _Unit, avoided: NodeMask) -> Reservation | None:
+def _reserve_for_unit(managers: Managers, grants: Grants, unit: _Unit, avoided: NodeMask) -> ResizeReservation | None:
     manager, cpus, nodes = managers.cpu, CPUSet(), 0
     if manager is not None and (count := unit.cpu_target - len(unit.cpus)) > 0:
         pool = manager.usable(manager.cpu_pool_for_resize(unit.cpus) - manager.reserved)
@@ -219,7 +221,7 @@ def _reserve_for_unit(managers: Managers, grants: Grants, unit: _Unit, avoided: 
         if (count > len(pool - unit.cpus) and manager.unaccepted is None) or not manager.allows(unit.cpu_target):
             return None
         cpus = _nearest_cpus(manager, free, unit.cpus, count, nodes or own or None)
-    return Reservation("", cpus, _memory_for_unit(managers, grants, unit, nodes, avoided))
+    return ResizeReservation("", cpus, _memory_for_unit(managers, grants, unit, nodes, avoided))
 
 
 def _nearest_cpus(manager: CPUManager, free: CPUSet, held: CPUSet, count: int, nodes: NodeMask | None) -> CPUSet:

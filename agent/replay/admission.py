@@ -20,7 +20,7 @@ from agent.model.state import EMPTY_STATE, Grants, PodRecord
 from agent.policy.admission.placements import placements
 from agent.policy.admission.pod import admit, admit_pod
 from agent.policy.allocation.result import AdmissionResult
-from agent.policy.grants import Reservation, container_started, fresh, refit, remove
+from agent.policy.grants import ResizeReservation, container_started, fresh, refit, remove
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.pods.qos import pod_qos
@@ -48,7 +48,7 @@ class _SimulatedNode:
     fit: NodeCapacity | None = None  # the node's capacity; None skips the node fit check
     records: dict[str, PodRecord] = field(default_factory=dict)  # cached records of `pods`
     amounts: PodAmounts = field(default_factory=PodAmounts)
-    reserved: tuple[Reservation, ...] = ()  # for the current operation
+    reserved: tuple[ResizeReservation, ...] = ()  # for the current operation
 
 
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:

@@ -224,7 +224,7 @@ def test_explain_rejects_a_file_with_too_many_pods(run: Run, monkeypatch: pytest
     ("cpu", "replicas", "tone"),
     [("1", 1, Tone.GOOD), ("1", 2, Tone.GOOD), ("2", 5000, Tone.WARNING), ("5000", 1, Tone.BAD), ("5000", 2, Tone.BAD)],
 )
-def test_verdict_is_coloured_by_how_many_replicas_fit(run: Run, cpu: str, replicas: int, tone: Tone) -> None:
+def test_verdict_is_colored_by_how_many_replicas_fit(run: Run, cpu: str, replicas: int, tone: Tone) -> None:
     template = {"metadata": {}, "spec": pod_spec_with_limits(cpu=cpu)}
     spec = {"replicas": replicas, "template": template}
     manifest = chart({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": spec})

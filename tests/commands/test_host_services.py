@@ -17,7 +17,7 @@ from click.testing import CliRunner, Result
 from agent.commands.host_services import command
 from agent.config.load import ConfigError
 from agent.model.cpuset import CPUSet
-from agent.node.host_services import FILE_NAME, HOST_UNITS, MARK, DropInError
+from agent.node.host_services import FILE_NAME, HOST_UNITS, MARK, HostServicesError
 from tests.support.agents import TWO_SOCKETS, pod_text, running
 from tests.support.files import copy_fixture, fail_rename
 
@@ -141,7 +141,7 @@ def test_unrelated_drop_ins_are_neither_replaced_nor_removed(host: Host) -> None
     theirs.write_text("[Slice]\nCPUWeight=50\n")
     for mode in ("--plan", "--apply", "--remove"):
         result = host.run(mode)
-        assert isinstance(result.exception, DropInError), result.output
+        assert isinstance(result.exception, HostServicesError), result.output
         assert f"{theirs}: not written by pinfold" in str(result.exception)
     assert host.files() == {f"system/user.slice.d/{FILE_NAME}": "[Slice]\nCPUWeight=50\n"}
     theirs.rename(theirs.with_name("10-weight.conf"))
@@ -157,7 +157,7 @@ def test_symlink_at_a_drop_in_path_is_not_followed(host: Host, tmp_path: Path) -
     link.parent.mkdir(parents=True)
     link.symlink_to(elsewhere)
     result = host.run("--apply")
-    assert isinstance(result.exception, DropInError)
+    assert isinstance(result.exception, HostServicesError)
     assert elsewhere.read_text() == f"{MARK}\n"
 
 

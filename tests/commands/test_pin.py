@@ -21,7 +21,7 @@ from click.testing import CliRunner
 from agent.commands.pin import HostClients, pin, pin_workload, unpin_workload
 from agent.commands.status import format_pod_table
 from agent.daemon.decide.state import LoopOptions
-from agent.daemon.enforce.backends import build_observe_only_enforcement
+from agent.daemon.enforce.backends import build_no_op_enforcement
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.host_isolation import HostIsolation
 from agent.daemon.observe.confined_units import ConfinedUnits
@@ -1000,7 +1000,7 @@ def test_an_unsupported_node_is_rejected(machine):
     v1 = Enforcement(enforcer=NoOpEnforcer(), hierarchy=SimpleNamespace(version=1))
     cases = (
         (without_systemd, "through systemd"),
-        (build_observe_only_enforcement(), "backend is none"),
+        (build_no_op_enforcement(), "backend is none"),
         (v1, "cgroup v1"),
     )
     for enforcement, message in cases:

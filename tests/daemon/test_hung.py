@@ -11,7 +11,7 @@ from pathlib import Path, PurePosixPath
 import pytest
 
 from agent.daemon.decide.state import LoopOptions
-from agent.daemon.enforce.backends import build_observe_only_enforcement
+from agent.daemon.enforce.backends import build_no_op_enforcement
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.inbox import ChangedInput, Inbox
 from agent.kube.sources.manifests import ManifestDirectory, ManifestListing
@@ -74,7 +74,7 @@ def test_hung_disk_does_not_block_status_requests(tmp_path: Path, disk: CallGate
     kubelet, inbox = Kubelet([pod("a")]), Inbox()
     with (
         started(tmp_path, files=StruckOps(disk.pass_through), calls=BoundedCalls(SOON, inbox.notify)) as state_manager,
-        looping(state_manager, build_observe_only_enforcement(), kubelet, inbox=inbox) as daemon,
+        looping(state_manager, build_no_op_enforcement(), kubelet, inbox=inbox) as daemon,
     ):
         wait_until(lambda: state_manager.state.pods.keys() == {"a"})
         disk.open.clear()
@@ -99,7 +99,7 @@ def test_agent_is_not_ready_while_disk_hangs(tmp_path: Path, disk: CallGate, mon
     kubelet, inbox = Kubelet([pod("a")]), Inbox()
     with (
         started(tmp_path, files=StruckOps(disk.pass_through), calls=BoundedCalls(SOON, inbox.notify)) as state_manager,
-        looping(state_manager, build_observe_only_enforcement(), kubelet, inbox=inbox) as daemon,
+        looping(state_manager, build_no_op_enforcement(), kubelet, inbox=inbox) as daemon,
     ):
         disk.open.clear()
         kubelet.pods.append(pod("b"))
@@ -244,7 +244,7 @@ def test_pods_are_kept_while_manifest_file_system_hangs(
     inbox, options = Inbox(), LoopOptions(manifests=tmp_path / "manifests")
     with (
         started(tmp_path / "state", rules(options=options), calls=BoundedCalls(SOON, inbox.notify)) as state_manager,
-        looping(state_manager, build_observe_only_enforcement(), inbox=inbox) as daemon,
+        looping(state_manager, build_no_op_enforcement(), inbox=inbox) as daemon,
     ):
 
         def names() -> list[str]:

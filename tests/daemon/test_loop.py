@@ -2,7 +2,7 @@
 
 import threading
 
-from agent.daemon.enforce.backends import build_observe_only_enforcement
+from agent.daemon.enforce.backends import build_no_op_enforcement
 from agent.daemon.inbox import ChangedInput
 from agent.kube.sources.source import SourceView
 from agent.process.worker import Worker
@@ -34,7 +34,7 @@ def test_liveness_check_fails_while_loop_is_stalled(tmp_path, monkeypatch):
     monkeypatch.setattr("agent.daemon.loop._STALLED_SECONDS", 1.0)
     monkeypatch.setattr("agent.daemon.loop._LONGEST_WAIT_SECONDS", 0.1)
     source = HungSource()
-    with started(tmp_path) as state_manager, looping(state_manager, build_observe_only_enforcement(), source) as daemon:
+    with started(tmp_path) as state_manager, looping(state_manager, build_no_op_enforcement(), source) as daemon:
         live = daemon.health_checks.liveness_results
         assert wait_until(lambda: "loop" in live())
         source.free.clear()
@@ -48,7 +48,7 @@ def test_liveness_check_fails_while_loop_is_stalled(tmp_path, monkeypatch):
 def test_wakeup_backlog_does_not_delay_control_request(tmp_path, monkeypatch):
     """Wakeups must not queue ahead of requests, because under constant pod churn that backlog would never drain."""
     source = HungSource()
-    with started(tmp_path) as state_manager, looping(state_manager, build_observe_only_enforcement(), source) as daemon:
+    with started(tmp_path) as state_manager, looping(state_manager, build_no_op_enforcement(), source) as daemon:
         assert daemon.call("status", {})["ready"]
         monkeypatch.setattr(daemon._observer, "is_unchanged", lambda listing: False)  # pods come and go without end
         source.free.clear()
@@ -71,7 +71,7 @@ def test_wakeup_backlog_does_not_delay_control_request(tmp_path, monkeypatch):
 def test_readiness_check_fails_after_worker_crash(tmp_path):
     done = threading.Event()
     worker = Worker("report-writer", crash_once(done.wait), done.set)
-    with started(tmp_path) as state_manager, looping(state_manager, build_observe_only_enforcement()) as daemon:
+    with started(tmp_path) as state_manager, looping(state_manager, build_no_op_enforcement()) as daemon:
         assert daemon.call("status", {})["ready"]
         worker.start()
         try:
@@ -83,7 +83,7 @@ def test_readiness_check_fails_after_worker_crash(tmp_path):
 
 def test_changes_of_shared_pods_wait_for_their_batch_or_for_an_urgent_change(tmp_path, monkeypatch):
     monkeypatch.setattr("agent.daemon.loop._BATCH_SECONDS", 3600.0)
-    with started(tmp_path) as manager, looping(manager, build_observe_only_enforcement(), HungSource()) as daemon:
+    with started(tmp_path) as manager, looping(manager, build_no_op_enforcement(), HungSource()) as daemon:
         inbox = daemon.inbox
         inbox.notify(ChangedInput.SHARED_PODS)
         daemon.call("repair", {})  # the loop answers it after the wakeup

@@ -34,7 +34,7 @@ from agent.node.machine.capture import open_sysroot
 from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.memorymanager.tables import charged_blocks
-from agent.policy.room import reservations_in_force
+from agent.policy.room import effective_reservations
 from tests.daemon.simulation import FAULTS, Simulation
 from tests.support.machines import UNUSUAL, UNUSUAL_SHARED
 
@@ -328,7 +328,7 @@ class NodeModel(RuleBasedStateMachine):
     def check_reservations(self) -> None:
         """A deferred resize reserves no more than its pod lacks, which includes what a repair has taken."""
         state = self.node.state
-        for each in reservations_in_force(self.node.manager.managers, state.grants, state.pods.values()):
+        for each in effective_reservations(self.node.manager.managers, state.grants, state.pods.values()):
             record = state.pods[each.pod.removeprefix("default/")]
             wanted, held = requests(record.resize.desired), state.grants.cpu.held_by(record.pod.uid)
             assert len(each.cpus) <= max(wanted["cpu"] - len(held), 0)

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.daemon.enforce.backends import build_observe_only_enforcement
+from agent.daemon.enforce.backends import build_no_op_enforcement
 from agent.daemon.inbox import RequestCancelledError
 from agent.formats.workloads.pod_templates import decode_templates
 from agent.model.cpuset import CPUSet
@@ -36,7 +36,7 @@ MANY = "---\n".join(pod_text(f"p{number}", "1") for number in range(20))
 @pytest.fixture
 def daemon(tmp_path):
     source = HungSource()
-    with started(tmp_path) as manager, looping(manager, build_observe_only_enforcement(), source) as daemon:
+    with started(tmp_path) as manager, looping(manager, build_no_op_enforcement(), source) as daemon:
         daemon.source, daemon.manager = source, manager
         daemon.call("look", {})
         yield daemon

@@ -16,7 +16,7 @@ def test_columns_fit_longest_cell_without_trailing_spaces() -> None:
     ]
 
 
-def test_colour_codes_do_not_affect_column_width() -> None:
+def test_color_codes_do_not_affect_column_width() -> None:
     _, first, second = table_lines(("A", "B"), [(Cell("bad", Tone.BAD), "x"), ("fine", "y")])
     assert first == "\x1b[31mbad\x1b[0m   x"
     assert second == "fine  y"

@@ -37,7 +37,7 @@ def test_cpu_list_continues_on_the_next_line_after_a_comma() -> None:
 
 
 def test_shortened_names_stay_distinct() -> None:
-    rows = [[f"some-very-long-deployment-{colour}-7d9f8-x7k2p"] for colour in ("blue", "pink")]
+    rows = [[f"some-very-long-deployment-{color}-7d9f8-x7k2p"] for color in ("blue", "pink")]
     assert table("POD", rows[:1], 30, names=("POD",))[1] == "some-very-long-deploy...-x7k2p"
     first, second = table("POD", rows, 30, names=("POD",))[1:3]
     assert first != second
@@ -78,6 +78,6 @@ def test_line_wraps_at_words_but_not_within_a_command_or_path(line: str, expecte
     assert wrap_line(line, 20) == expected
 
 
-def test_own_colours_are_kept_but_those_in_a_name_are_escaped() -> None:
+def test_own_colors_are_kept_but_those_in_a_name_are_escaped() -> None:
     (line,) = wrap_line("\x1b[31m " + toned("ok", Tone.GOOD) + "\n", None)
     assert (line, display_width(line)) == ("\\u001b[31m \x1b[32mok\x1b[0m\\n", 15)

@@ -79,16 +79,16 @@ def test_blocks_stay_inside_parent_and_do_not_overlap(machine: str) -> None:
                 assert apart or y + box_height <= other_y or other_y + other_height <= y
 
 
-def test_cpus_are_coloured_by_owner_and_owners_appear_in_legend() -> None:
+def test_cpus_are_colored_by_owner_and_owners_appear_in_legend() -> None:
     topology = read_topology(FIXTURES / "two-socket-smt")
     owners = {cpu: CPUOwner("shared pool", "shared") for cpu in range(32)} | {
         cpu: CPUOwner("default/db: main", "owner-0") for cpu in (1, 17)
     }
     picture = render_svg(topology, owners)
-    coloured = {
+    colored = {
         int(square.get("data-cpu", "")) for square in cpu_squares(picture) if square.get("class") == "cpu owner-0"
     }
-    assert coloured == {1, 17}
+    assert colored == {1, 17}
     assert ">default/db: main: 2 CPUs</text>" in picture
     assert ">shared pool: 30 CPUs</text>" in picture
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from dataclasses import replace
 
-from agent.fleet.placement import Placement, decode_pending_pod
+from agent.fleet.placement import PodPlacer, decode_pending_pod
 from agent.formats.workloads.pods import encode_pod
 from agent.model.podresources import CPU_TOKENS, NodeDevices
 from agent.model.state import Resize, ResizeState
@@ -52,7 +52,7 @@ class Node:
         devices = NodeDevices({}, every, True, wait_seconds=1e9, **kubelet)
         self.worker, self.placement = (
             Worker(managers, name=name, in_pod=False, devices=devices),
-            placement or Placement(),
+            placement or PodPlacer(),
         )
         self.gpus, self.assigned, self.tokens = gpus, {}, {}
         self.pods, self.deferred, self.clock = {}, {}, 0.0
@@ -61,7 +61,7 @@ class Node:
     def copy(self):
         """Return the node as it is, with an extender of its own."""
         other = copy.copy(self)
-        other.worker, other.placement = copy.copy(self.worker), Placement()
+        other.worker, other.placement = copy.copy(self.worker), PodPlacer()
         for name in ("assigned", "tokens", "pods", "deferred"):
             setattr(other, name, dict(getattr(self, name)))
         return other

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from agent.fleet.pending import decode_pending_pod
-from agent.fleet.placement import Placement
+from agent.fleet.placement import PodPlacer
 from agent.formats.workloads.pods import encode_pod
 from tests.fleet.agents import NOW, Worker
 from tests.support.nodes import named
@@ -27,7 +27,7 @@ class Pool:
     """nodes: the CPUs of each node's pods, in the order of their arrival. The pods of node a are named a0, a1 and so on."""
 
     def __init__(self, managers=None, **nodes):
-        self.placement, self.workers = Placement(), {}
+        self.placement, self.workers = PodPlacer(), {}
         for name, sizes in nodes.items():
             pods = [build_pod(f"{name}{index}", cpus) for index, cpus in enumerate(sizes)]
             self.workers[name] = Worker(managers, *pods, name=name, in_pod=False)

@@ -13,7 +13,7 @@ from agent.fleet import allocations
 from agent.fleet.admission_inputs import ADMISSION
 from agent.fleet.allocations import ALLOCATIONS, decode_allocations
 from agent.fleet.forecast import AWAITS_REPORT, NO_CPUS, NO_NUMA_NODE, PREEMPTING
-from agent.fleet.placement import UNREADABLE, UNREPORTED_SECONDS, Placement, decode_pending_pod
+from agent.fleet.placement import UNREADABLE, UNREPORTED_SECONDS, PodPlacer, decode_pending_pod
 from agent.formats.served.heartbeat import Heartbeat
 from agent.formats.workloads.pods import encode_pod
 from agent.model.cpuset import CPUSet
@@ -43,7 +43,7 @@ class Cluster:
     """One node and the extender's view of it. Nothing reaches the agent or the extender until a test says so."""
 
     def __init__(self, *pods, managers=None, **options):
-        self.worker, self.placement = Worker(managers, *pods, **{"in_pod": False, **options}), Placement()
+        self.worker, self.placement = Worker(managers, *pods, **{"in_pod": False, **options}), PodPlacer()
         for pod in pods:
             self.show(pod, is_initial=True)
         self.report()
@@ -294,7 +294,7 @@ def test_agent_in_a_pod_is_available_from_its_first_report():
 
 
 def test_only_an_agent_in_the_given_namespace_makes_a_node_managed():
-    placement, pod = Placement("kube-system"), pending(pinned("a", 1))
+    placement, pod = PodPlacer("kube-system"), pending(pinned("a", 1))
     show_agent(placement, "stranger")
     assert placement.check(pod, "n1").reason == ""
     show_agent(placement)
@@ -342,7 +342,7 @@ def test_report_with_inconsistent_tables_does_not_affect_other_nodes():
 
 def test_report_of_release_0_2_0_is_used():
     path = Path(__file__).parents[2] / "fixtures/stored-0.2.0/kubernetes/noderesourcetopology.json"
-    document, placement = json.loads(path.read_text()), Placement()
+    document, placement = json.loads(path.read_text()), PodPlacer()
     annotations = document["metadata"]["annotations"]
     status = json.loads(annotations["pinfold.dev/status"]) | {"mode": "Enforcing", "inPod": False, "ready": True}
     annotations |= {"pinfold.dev/status": json.dumps(status)}
@@ -355,7 +355,7 @@ def test_report_of_release_0_2_0_is_used():
 
 def test_report_of_release_0_3_0_is_used():
     path = Path(__file__).parents[2] / "fixtures/stored-0.3.0/kubernetes/noderesourcetopology.json"
-    placement = Placement()
+    placement = PodPlacer()
     assert placement.put_report(json.loads(path.read_text()), NOW) == ""
     assert [placement.check(pending(pinned("a", cpus)), "n1").reason for cpus in (2, 3)] == ["", NO_CPUS]
     assert placement.count_nodes() == {"exact": 1, "estimated": 0, "unavailable": 0}
@@ -363,7 +363,7 @@ def test_report_of_release_0_3_0_is_used():
 
 def test_report_of_release_0_4_0_is_used_with_its_reservation():
     path = Path(__file__).parents[2] / "fixtures/stored-0.4.0/kubernetes/noderesourcetopology.json"
-    placement = Placement()
+    placement = PodPlacer()
     assert placement.put_report(json.loads(path.read_text()), NOW) == ""
     assert placement.check(pending(pinned("a", 1)), "n1").reason == NO_CPUS  # a resize has reserved the last CPU
     assert placement.count_nodes() == {"exact": 1, "estimated": 0, "unavailable": 0}

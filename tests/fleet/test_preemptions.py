@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agent.fleet.forecast import PREEMPTING
-from agent.fleet.placement import Placement
+from agent.fleet.placement import PodPlacer
 from agent.fleet.preemptions import MEMORY_SECONDS, RETRY_SECONDS
 from tests.fleet.agents import NOW
 from tests.fleet.kubelets import Node, document, job, pending
@@ -17,7 +17,7 @@ BOTH, OTHER = {"n1": ["n1-large"], "n2": ["n2-large"]}, {"n2": ["n2-large"]}
 @pytest.fixture
 def node():
     """The node n1, after the extender has allowed a preemption on either node."""
-    placement = Placement()
+    placement = PodPlacer()
     nodes = [
         Node(name=name, placement=placement).run(job(f"{name}-large", 4), job(f"{name}-small", 3)) for name in BOTH
     ]

@@ -13,11 +13,11 @@ import unicodedata
 from collections.abc import Iterable, Mapping, Sequence
 
 PINFOLD = (sys.executable, "-m", "agent")
-_OWN_COLOURS = re.compile(r"\x1b\[(?:0|1|3[123])m")
+_OWN_COLORS = re.compile(r"\x1b\[(?:0|1|3[123])m")
 
 
 def in_terminal(command: Sequence[str], columns: int, environment: Mapping[str, str] = os.environ) -> list[str]:
-    """Return the lines of standard output and standard error, without pinfold's own colours."""
+    """Return the lines of standard output and standard error, without pinfold's own colors."""
     controller, terminal = pty.openpty()
     termios.tcsetwinsize(terminal, (24, columns))
     variables = {name: value for name, value in environment.items() if name != "COLUMNS"}
@@ -28,7 +28,7 @@ def in_terminal(command: Sequence[str], columns: int, environment: Mapping[str, 
             while data := os.read(controller, 1 << 16):
                 output += data
     os.close(controller)
-    return _OWN_COLOURS.sub("", output.decode()).split("\r\n")[:-1]
+    return _OWN_COLORS.sub("", output.decode()).split("\r\n")[:-1]
 
 
 def columns_of(line: str) -> int:

@@ -92,10 +92,10 @@ def build_backend(
     """
     section = config.enforcement
     if not section.backend_traits.enforces_allocations:
-        return Backend(build_observe_only_enforcement())
+        return Backend(build_no_op_enforcement())
     get_kubelet = get_kubelet or cache(partial(discover_kubelet, config))
     if found := check_kubelet_conflicts(config, get_kubelet()):
-        return Backend(build_observe_only_enforcement(), found)
+        return Backend(build_no_op_enforcement(), found)
     watch = KubeletPolicyWatch(get_kubelet)
     calls = BoundedCalls(on_late_completion=on_late_write)
     files = TimeLimitedCgroupFiles(calls, KernelCgroupFiles())
@@ -141,10 +141,10 @@ def build_backend(
     return Backend(enforcement, manager=manager)
 
 
-def build_observe_only_enforcement(reason: str = "") -> Enforcement:
+def build_no_op_enforcement(reason: str = "") -> Enforcement:
     """Return a backend that neither reads nor writes cgroups.
 
-    reason: why the agent is observe-only; shown by `pinfold status`.
+    reason: why the agent is observe-only, for `pinfold status`; empty with backend `none`.
     """
     return Enforcement(enforcer=NoOpEnforcer(), observe_reason=reason)
 

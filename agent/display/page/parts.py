@@ -42,8 +42,8 @@ def truncate_message(text: str) -> str:
     return text if len(text) <= _MAX_MESSAGE_LENGTH else text[:_MAX_MESSAGE_LENGTH] + " …"
 
 
-def render_colour_swatch(classes: str) -> str:
-    """Render a small square in the colours of these CSS classes."""
+def render_color_swatch(classes: str) -> str:
+    """Render a small square in the colors of these CSS classes."""
     return (
         '<svg class="swatch" viewBox="0 0 13 13" aria-hidden="true">'
         f'<rect class="{safe(classes)}" x=".5" y=".5" width="12" height="12" rx="2"/></svg>'

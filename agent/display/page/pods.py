@@ -11,7 +11,7 @@ from agent.display.page.parts import (
     PAGE_MARKS,
     format_pod_name,
     get_exclusive_cpus,
-    render_colour_swatch,
+    render_color_swatch,
     render_explain_link,
     render_highlight_attributes,
     render_search_attributes,
@@ -30,13 +30,13 @@ _PINNED_COLUMNS = ("Pod", "CPUs", "NUMA", "Containers", "Memory", "State")
 _SHARED_COLUMNS = ("Pod", "QoS", "Reason", "State")
 
 
-def render_pods(status: Mapping[str, Any], colours: Mapping[str, str]) -> str:
+def render_pods(status: Mapping[str, Any], colors: Mapping[str, str]) -> str:
     """Render the sections of pinned and shared pods. Pods with a problem come first, and the others are sorted by name."""
     pods = sorted(status["pods"], key=lambda pod: (not _has_problem(pod), format_pod_name(pod)))
     if not pods:
         return '<section><h2>Pods</h2><p class="soft">No pods are admitted.</p></section>'
     numa = {node["node"]: CPUSet.parse(node["cpus"]) for node in status["numa"]}
-    pinned = [_render_pinned_row(pod, colours.get(pod["uid"], ""), numa) for pod in pods if _is_pinned(pod)]
+    pinned = [_render_pinned_row(pod, colors.get(pod["uid"], ""), numa) for pod in pods if _is_pinned(pod)]
     shared = [_render_shared_row(pod) for pod in pods if not _is_pinned(pod)]
     content = _render_table(_PINNED_COLUMNS, pinned[:_EXPANDED_PODS]) or '<p class="soft">No pod is pinned.</p>'
     if more := pinned[_EXPANDED_PODS:]:
@@ -84,9 +84,9 @@ def _render_cell(column: str, text: str, html: str | None = None) -> str:
     return f'<td class="{column}-column" title="{safe(text)}">{safe(text) if html is None else html}</td>'
 
 
-def _render_name_cell(pod: PodStatus, colour: str = "") -> str:
+def _render_name_cell(pod: PodStatus, color: str = "") -> str:
     """Render a pod's name. If it does not fit, it loses its middle, because its end tells replicas apart."""
-    name, swatch = format_pod_name(pod), f"{render_colour_swatch(colour)} " if colour else ""
+    name, swatch = format_pod_name(pod), f"{render_color_swatch(color)} " if color else ""
     text = safe(name)
     if len(name) > _MAX_WHOLE_NAME:
         split = max(len(pod["name"]) - _NAME_END, 1)
@@ -96,7 +96,7 @@ def _render_name_cell(pod: PodStatus, colour: str = "") -> str:
     return f'<th scope="row" title="{safe(name)}">{swatch}{render_explain_link(pod, text)}</th>'
 
 
-def _render_pinned_row(pod: PodStatus, colour: str, cpus_by_numa_node: Mapping[int, CPUSet]) -> str:
+def _render_pinned_row(pod: PodStatus, color: str, cpus_by_numa_node: Mapping[int, CPUSet]) -> str:
     cpus, blocks = get_exclusive_cpus(pod), _list_memory_blocks(pod)
     nodes = [node for node, own in cpus_by_numa_node.items() if own & cpus]
     nodes += [node for block in blocks for node in block["numa"]]
@@ -108,7 +108,7 @@ def _render_pinned_row(pod: PodStatus, colour: str, cpus_by_numa_node: Mapping[i
     )
     return (
         f"<tr {render_search_attributes(pod, 'pinned')} {render_highlight_attributes(f'row {format_pod_name(pod)}', cpus)}>"
-        + _render_name_cell(pod, colour)
+        + _render_name_cell(pod, color)
         + _render_cell("cpus", str(cpus) or "shared pool")
         + _render_cell("numa", str(CPUSet.of(nodes)))
         + _render_cell("containers", ", ".join(text for _, text in containers), ", ".join(spans))

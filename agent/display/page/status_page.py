@@ -26,7 +26,7 @@ from agent.display.page.parts import (
     format_pod_name,
     get_exclusive_cpus,
     get_free_amount,
-    render_colour_swatch,
+    render_color_swatch,
     render_explain_link,
     render_highlight_attributes,
     render_search_attributes,
@@ -272,36 +272,36 @@ def _render_legend(content: PageContent, owners_with_interference: Mapping[int, 
         for pod in (holders if len(holders) <= _LEGEND_PODS else ())
     ]
     if len(holders) > _LEGEND_PODS:
-        repeat = "; colours repeat" if len(holders) > OWNER_LOOKS else ""
+        repeat = "; colors repeat" if len(holders) > OWNER_LOOKS else ""
         items.append(f'<li class="soft">other colors: the pinned pods below{repeat}</li>')
     if any(owner.pooled for owner in cpus):
-        items.append(f"<li>{render_colour_swatch('owner-0 pooled')}pale with a dashed border: pod shared pool</li>")
+        items.append(f"<li>{render_color_swatch('owner-0 pooled')}pale with a dashed border: pod shared pool</li>")
     uses = {owner.use for owner in cpus}
     items += [
-        f"<li>{render_colour_swatch(f'owner-0 {use}')}{text}</li>" for use, text in _USE_LEGEND.items() if use in uses
+        f"<li>{render_color_swatch(f'owner-0 {use}')}{text}</li>" for use, text in _USE_LEGEND.items() if use in uses
     ]
     marks = {owner.mark for owner in owners_with_interference.values()}
-    items += [f"<li>{render_colour_swatch(mark)}{text}</li>" for mark, text in _MARK_LEGEND.items() if mark in marks]
-    return f'<ul class="legend" aria-label="Colours">{"".join(items)}</ul>'
+    items += [f"<li>{render_color_swatch(mark)}{text}</li>" for mark, text in _MARK_LEGEND.items() if mark in marks]
+    return f'<ul class="legend" aria-label="Colors">{"".join(items)}</ul>'
 
 
 def _render_legend_item(css_classes: str, label: str, cpus: CPUSet) -> str:
     attributes = render_highlight_attributes(f"legend {label}", cpus)
-    return f"<li {attributes}>{render_colour_swatch(css_classes)}<span>{safe(label)} ({len(cpus)})</span></li>"
+    return f"<li {attributes}>{render_color_swatch(css_classes)}<span>{safe(label)} ({len(cpus)})</span></li>"
 
 
 def _render_numa_cards(content: PageContent) -> str:
     """Render one card per NUMA node, with its CPU and memory allocations by pod."""
-    colours = {format_pod_name(pod): content.colours.get(pod["uid"], "") for pod in content.status["pods"]}
+    colors = {format_pod_name(pod): content.colours.get(pod["uid"], "") for pod in content.status["pods"]}
     nodes = content.status["numa"]
     items = len(nodes) + sum(len(each["held"]) for node in nodes for each in (node, *node["memory"]))
     awaited = CPUSet.of(cpu for cpu, owner in content.owners.items() if owner.use == "awaited")
-    cards = "".join(_render_numa_card(node, colours, awaited, is_open=items <= _EXPANDED_NUMA_ITEMS) for node in nodes)
+    cards = "".join(_render_numa_card(node, colors, awaited, is_open=items <= _EXPANDED_NUMA_ITEMS) for node in nodes)
     return f'<section><h2>Allocations by NUMA node</h2><div class="nodes">{cards}</div></section>'
 
 
 def _render_numa_card(
-    numa_node: Mapping[str, Any], colours: Mapping[str, str], awaited: CPUSet, *, is_open: bool
+    numa_node: Mapping[str, Any], colors: Mapping[str, str], awaited: CPUSet, *, is_open: bool
 ) -> str:
     """Render a bar for each resource of a NUMA node. A bar expands to the list of its owners.
 
@@ -309,18 +309,18 @@ def _render_numa_card(
     """
     every, reserved, shared = (CPUSet.parse(numa_node[key]) for key in ("cpus", "reserved", "shared"))
     number = numa_node["node"]
-    owners = [(each["pod"], colours.get(each["pod"], ""), CPUSet.parse(each["cpus"])) for each in numa_node["held"]]
+    owners = [(each["pod"], colors.get(each["pod"], ""), CPUSet.parse(each["cpus"])) for each in numa_node["held"]]
     owners += [("reserved for a resize", "shared awaited", awaited & every)] if awaited & every else []
     owners += [
         ("shared pool (free)", "shared", shared - awaited),
         *([("reserved", "reserved", reserved)] if reserved else []),
     ]
     cpu_items = "".join(
-        _render_cpu_item(f"node {number} {name}", f"{render_colour_swatch(colour)} {safe(name)}", cpus)
-        for name, colour, cpus in owners
+        _render_cpu_item(f"node {number} {name}", f"{render_color_swatch(color)} {safe(name)}", cpus)
+        for name, color, cpus in owners
     )
     free = get_free_amount(numa_node, "cpu") - len(awaited & every)
-    bar = _render_stacked_bar([(colour, len(cpus)) for _, colour, cpus in owners])
+    bar = _render_stacked_bar([(color, len(cpus)) for _, color, cpus in owners])
     resources = {"cpu": (f"CPUs: {free} of {len(every)} free{bar}", cpu_items)} if every else {}
     for table in sorted(numa_node["memory"], key=lambda table: table["type"] != "memory"):
         if table["allocatable"]:

@@ -1,6 +1,6 @@
 """The inline style sheet and script of the status page. There is no build step and no external asset.
 
-CPU colours come from the topology diagram (`agent.display.topology_svg`), so the legend always matches it.
+CPU colors come from the topology diagram (`agent.display.topology_svg`), so the legend always matches it.
 """
 
 from __future__ import annotations

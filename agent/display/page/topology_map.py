@@ -1,7 +1,7 @@
 """Renders the CPU topology for the status page, as boxes that the browser lays out.
 
 Unlike the diagram of `agent.display.topology_svg`, the map fills any width and keeps the size of its labels. Each core is
-a small SVG element, so that its CPUs have the diagram's classes, colours and tooltips.
+a small SVG element, so that its CPUs have the diagram's classes, colors and tooltips.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ grid-auto-columns:minmax(92%,1fr);overflow-x:auto;scroll-snap-type:x proximity}.
 
 
 def render_map(topology: Topology, owners: Mapping[int, CPUOwner]) -> str:
-    """Render the sockets, NUMA nodes, caches and cores, with each CPU in the colour of its owner."""
+    """Render the sockets, NUMA nodes, caches and cores, with each CPU in the color of its owner."""
     boxes, _ = _render_boxes(topology_blocks(topology), {cpu.id: cpu for cpu in topology.cpus}, owners)
     notes = "".join(f'<p class="soft">{safe(line)}</p>' for line in describe_hidden_parts(topology))
     return f'<div class="map{" small" if len(topology.cpus) <= 64 else ""}">{boxes}{notes}</div>'

@@ -28,7 +28,7 @@ from agent.policy.admission.sharing import (
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
-from agent.policy.grants import Reservation
+from agent.policy.grants import ResizeReservation
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.qos import pod_qos
@@ -37,7 +37,7 @@ from agent.policy.reconcile.observation import Refused
 from agent.policy.reconcile.preview import hint_for_infeasible_resize
 from agent.policy.repair.plan import RepairPlan
 from agent.policy.resize.state import conditions
-from agent.policy.room import describe_blocking_pods, reservations_in_force, waiting_target
+from agent.policy.room import describe_blocking_pods, effective_reservations, waiting_target
 
 _EARLIER_PROBLEMS = (  # the messages of 0.3.0; do not update them
     ("a setting is ignored|the configuration files differ", ProblemKind.CONFIGURATION),
@@ -76,7 +76,7 @@ def encode_status(
     late_starts: the containers that started before their cpuset was applied, by pod UID.
     """
     late = late_starts or {}
-    reservations = reservations_in_force(managers, state.grants, state.pods.values()) if pods else ()
+    reservations = effective_reservations(managers, state.grants, state.pods.values()) if pods else ()
     shown = [
         _add_enforcement_results(
             _encode_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())), record, verification
@@ -194,7 +194,7 @@ def _encode_pod(
     }
 
 
-def _encode_reservation(record: PodRecord, reservations: Sequence[Reservation]) -> dict[str, Any] | None:
+def _encode_reservation(record: PodRecord, reservations: Sequence[ResizeReservation]) -> dict[str, Any] | None:
     """Encode the free CPUs and memory that are kept for a pod's waiting resize; None if nothing is kept."""
     name = record.pod.namespaced_name
     found = next((each for each in reservations if each.pod == name), None) if waiting_target(record) else None

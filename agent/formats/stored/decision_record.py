@@ -29,7 +29,7 @@ from agent.model.pod import Pod
 from agent.model.podresources import DeviceNodes, PodDevices
 from agent.model.state import Grants, State
 from agent.model.versions import ResizeRule
-from agent.policy.grants import Reservation
+from agent.policy.grants import ResizeReservation
 from agent.policy.managers import ManagerConfig
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
 from agent.policy.node_fit import NodeCapacity
@@ -227,15 +227,15 @@ def _encode_admit_operation(decision: Decision, state_after: State) -> dict[str,
     return op
 
 
-def _encode_reservation(reservation: Reservation) -> dict[str, Any]:
+def _encode_reservation(reservation: ResizeReservation) -> dict[str, Any]:
     memory = {str(node): size for node, size in reservation.memory.items()}
     return {"cpus": str(reservation.cpus), "memory": memory, "soft": reservation.is_soft}
 
 
-def decode_reservations(value: object, path: str) -> tuple[Reservation, ...]:
+def decode_reservations(value: object, path: str) -> tuple[ResizeReservation, ...]:
     """Decode the `reserved` field of an operation. Raises BadInputError if it is invalid."""
     return tuple(
-        Reservation(
+        ResizeReservation(
             "",
             CPUSet.parse(each["cpus"].text()),
             each["memory"].decoded(lambda sizes, where: numbered(sizes, where, integer)),

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from agent.model.pod import DEVICE_NUMA_NODE
+from agent.model.pod import DEVICE_NUMA_ERROR, DEVICE_NUMA_NODE
 from agent.model.resource_claims import ResourceSlice
 from agent.model.topology import Device
 from agent.node.machine.numa import NODE_DIR
@@ -61,11 +61,14 @@ def locate_device(desired: DesiredPod, root: Path) -> DesiredPod:
     pod = desired.pod
     if not (name := valid_preferences(pod).device):
         return desired
+    annotations = {
+        key: text for key, text in pod.annotations.items() if key not in (DEVICE_NUMA_NODE, DEVICE_NUMA_ERROR)
+    }
     try:
-        found = _describe_node(Sysfs(root), name)
-    except SysfsError as error:
-        found = str(error)
-    return replace(desired, pod=replace(pod, annotations={**pod.annotations, DEVICE_NUMA_NODE: found}))
+        annotations[DEVICE_NUMA_NODE] = str(_find_node(Sysfs(root), name))
+    except (SysfsError, _UnknownNodeError) as error:
+        annotations[DEVICE_NUMA_ERROR] = str(error)
+    return replace(desired, pod=replace(pod, annotations=annotations))
 
 
 def locate_slice_devices(part: ResourceSlice, root: Path) -> ResourceSlice:
@@ -88,16 +91,22 @@ def _read_pci_node(sysfs: Sysfs, name: str) -> int | None:
     return sysfs.read_int(f"{PCI}/{int(match['domain'] or '0', 16):04x}:{match['rest']}/numa_node")
 
 
-def _describe_node(sysfs: Sysfs, name: str) -> str:
+class _UnknownNodeError(Exception):
+    """A device is not on exactly one NUMA node."""
+
+
+def _find_node(sysfs: Sysfs, name: str) -> int:
     address = f"0000:{name.lower()}" if _SHORT_ADDRESS.fullmatch(name.lower()) else name.lower()
     paths = (f"{NET}/{name}", f"{BLOCK}/{name}", f"{PCI}/{address}")
     if (path := next((each for each in paths if sysfs.list_directory(each)), None)) is None:
-        return "there is no network interface, block device or PCI device with this name"
+        raise _UnknownNodeError("there is no network interface, block device or PCI device with this name")
     if (nodes := _read_nodes(sysfs, path)) is None:
-        return "it is a virtual device without hardware"
+        raise _UnknownNodeError("it is a virtual device without hardware")
     if len(nodes) > 1:
-        return f"it consists of devices on the NUMA nodes {' and '.join(map(str, nodes))}"
-    return str(nodes[0]) if nodes else "the firmware reports no NUMA node for it"
+        raise _UnknownNodeError(f"it consists of devices on the NUMA nodes {' and '.join(map(str, nodes))}")
+    if not nodes:
+        raise _UnknownNodeError("the firmware reports no NUMA node for it")
+    return nodes[0]
 
 
 def _read_nodes(sysfs: Sysfs, path: str) -> tuple[int, ...] | None:

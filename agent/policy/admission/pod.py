@@ -20,7 +20,7 @@ from agent.policy.allocation.scopes import UNALIGNED as UNALIGNED
 from agent.policy.allocation.scopes import admit as admit
 from agent.policy.allocation.scopes import check_minimum_shared_pool as check_minimum_shared_pool
 from agent.policy.eligibility import exclusive_requests
-from agent.policy.grants import Reservation, free_again, hold_back, holds, remove, without_reserved
+from agent.policy.grants import ResizeReservation, free_again, hold_back, holds, remove, without_reserved
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, check_free_hugepages
 from agent.policy.node_fit import (
@@ -50,7 +50,7 @@ def admit_pod(
     devices: PodDevices | None = None,
     amounts: PodAmounts | None = None,
     *,
-    reserved: Sequence[Reservation] | None = None,
+    reserved: Sequence[ResizeReservation] | None = None,
     is_standalone: bool | None = None,
 ) -> AdmissionResult:
     """Decide whether a pod is admitted now: check API validation, the resource managers, node fit and free hugepages.
@@ -82,7 +82,7 @@ def admit_pod(
     held = hold_back(state.grants, changing)
     hints = device_hints(managers.machine.numa_mask, devices, last=managers.machine.incomplete_nodes)
 
-    def admit_beside(reservations: Sequence[Reservation]) -> AdmissionResult:
+    def admit_beside(reservations: Sequence[ResizeReservation]) -> AdmissionResult:
         free = without_reserved(held, reservations)
         found = admit(managers, free, pod, hints)
         if free is state.grants:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from agent.model.podresources import PodDevices
 from agent.model.state import Grants
 from agent.policy.eligibility import ExclusiveRequests
-from agent.policy.grants import Reservation
+from agent.policy.grants import ResizeReservation
 from agent.policy.refusal import Refusal, Shortage
 from agent.policy.topologymanager.hints import Hint, ProviderHints
 from agent.policy.topologymanager.merge import Merged
@@ -27,7 +27,9 @@ class AdmissionResult:
     affinities: Mapping[str, Hint] = field(default_factory=dict)  # container -> the merged hint of its allocation
     merges: tuple[MergeStep, ...] = ()  # every hint merge, in order
     rule: str = ""  # a description of the rule that rejected the pod
-    reserved: tuple[Reservation, ...] = ()  # the reservations of waiting resizes that the decision took into account
+    reserved: tuple[
+        ResizeReservation, ...
+    ] = ()  # the reservations of waiting resizes that the decision took into account
     shortage: Shortage | None = None  # see `Refusal`
     failed_manager: str = ""  # see `Refusal`
     held_by: str = ""  # the end of `message`, if it names the resizes that hold what the pod lacks

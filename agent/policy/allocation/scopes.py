@@ -34,9 +34,9 @@ from agent.policy.pods.cpu_preferences import CPUPreferences
 from agent.policy.preferences import (
     count_exclusive_cpus,
     describe_restriction,
+    effective_preferences,
     finish_restricted,
     hide_other_memory,
-    preferences_in_force,
     restrict_managers,
 )
 from agent.policy.refusal import AllocationError, Refusal, SMTAlignmentError, TopologyAffinityError
@@ -80,7 +80,7 @@ def _admit_with_preferences(
 ) -> AdmissionResult:
     """Admit the pod to the CPUs that it accepts. Among several L3 caches, the first with a preferred alignment wins."""
     try:
-        if not (wanted := preferences_in_force(managers, grants, pod)):
+        if not (wanted := effective_preferences(managers, grants, pod)):
             return _admit_with_whole_cores(managers, grants, pod, asked, devices)
         choices = restrict_managers(managers, grants, pod, wanted, count=count_exclusive_cpus(managers, pod))
     except Refusal as rejection:

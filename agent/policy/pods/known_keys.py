@@ -10,6 +10,7 @@ from agent.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION
 from agent.model.pod import (
     CLAIMED_CPU,
     CPU_PREFERENCES,
+    DEVICE_NUMA_ERROR,
     DEVICE_NUMA_NODE,
     GRANTED_PREFERENCES,
     HIDE_HYPERTHREADS,
@@ -84,7 +85,14 @@ _QUEUE = KnownKey(QUEUE_LABEL, Place.LABEL, on_workload=True, aliases=("queue-na
 # What the agent, the scheduler extender and the chart write on pods and workloads.
 WRITTEN_KEYS = frozenset(
     {
-        *(STATUS_ANNOTATION, NOT_PINNED_ANNOTATION, GRANTED_PREFERENCES, DEVICE_NUMA_NODE, CLAIMED_CPU),
+        *(
+            STATUS_ANNOTATION,
+            NOT_PINNED_ANNOTATION,
+            GRANTED_PREFERENCES,
+            DEVICE_NUMA_NODE,
+            DEVICE_NUMA_ERROR,
+            CLAIMED_CPU,
+        ),
         *("pinfold.dev/room-found", "pinfold.dev/exclusive-cpus-added", "pinfold.dev/pool"),
         *("pinfold.dev/config", "pinfold.dev/config-checksum", "pinfold.dev/template-hash"),
     }

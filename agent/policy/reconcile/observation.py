@@ -15,7 +15,7 @@ from agent.model.state import PodProblem, Resize, State
 from agent.policy.admission.lint import LintFinding
 from agent.policy.admission.pod import INVALID_POD
 from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.grants import Reservation
+from agent.policy.grants import ResizeReservation
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.pods.cpu_preferences import InvalidPreferenceError
@@ -65,7 +65,7 @@ class Decision:
     hint: str = ""
     before: Pod | None = None  # the pod before the requested resize
     devices: PodDevices | None = None  # the pod's known devices when it was placed
-    reserved: tuple[Reservation, ...] = ()  # what waiting resizes had reserved at that time
+    reserved: tuple[ResizeReservation, ...] = ()  # what waiting resizes had reserved at that time
     failed_manager: str = ""  # of a rejection; see `AdmissionResult`
     held_by: str = ""  # likewise
     claimed: tuple[ClaimedDevice, ...] = ()  # of an admission; `devices` has them only if the pod fits beside them

@@ -32,9 +32,9 @@ from agent.policy.node_fit import in_words
 from agent.policy.pods.cpu_preferences import granted_preferences
 from agent.policy.preferences import (
     describe_restriction,
+    effective_preferences,
     finish_restricted,
     hide_other_memory,
-    preferences_in_force,
     restrict_for_pod,
     restrict_managers,
     usable_preferences,
@@ -309,7 +309,7 @@ def _validate_memory_resize(display_name: str, desired_bytes: Mapping[str, int],
 
 def _try_resize(managers: Managers, grants: Grants, pod: Pod, new_draft: _NewDraft) -> PinnedResize:
     """Resize within the CPUs that the pod accepts. There are several choices only for its first exclusive CPUs."""
-    if not (wanted := preferences_in_force(managers, grants, pod)):
+    if not (wanted := effective_preferences(managers, grants, pod)):
         return _resize_with_whole_cores(managers, grants, new_draft)
 
     def attempt(restricted: Managers) -> PinnedResize:

@@ -15,7 +15,7 @@ HOST_ACTIONS = ("allocate", "reclaim")  # an agent moves no pod, and evicts none
 
 
 class Profile(StrEnum):
-    """The KAI-Scheduler version whose behaviour is reproduced: v0.18.0, or the main branch as of October 2026."""
+    """The KAI-Scheduler version whose behavior is reproduced: v0.18.0, or the main branch as of October 2026."""
 
     V0_18 = "0.18"
     MAIN = "main"

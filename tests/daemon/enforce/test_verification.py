@@ -10,7 +10,7 @@ import click
 import pytest
 
 from agent.commands.status import format_node_status
-from agent.daemon.enforce.backends import build_observe_only_enforcement
+from agent.daemon.enforce.backends import build_no_op_enforcement
 from agent.display.page.status_page import PageContent, render_body
 from agent.formats.served.node_messages import node_message, pod_message
 from agent.formats.stored.redaction import Redaction
@@ -343,7 +343,7 @@ def test_cfs_quotas_are_kept_if_quota_removal_feature_gate_is_off(node):
 )
 def test_every_view_reports_when_enforcement_is_off(node, mode, outcome, text):
     node.run_pod("db", main="2")
-    with node.agent(enforcement=build_observe_only_enforcement() if mode == "none" else None):
+    with node.agent(enforcement=build_no_op_enforcement() if mode == "none" else None):
         if mode != "none":
             node.daemon.call(mode, {"on": True, "apply": True})
         status = {**node.status(), "drift": []}

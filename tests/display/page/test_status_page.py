@@ -56,15 +56,15 @@ def pod_level(name: str) -> Pod:
     )
 
 
-def test_cpus_are_coloured_by_owner() -> None:
+def test_cpus_are_colored_by_owner() -> None:
     view = with_pods(two_sockets(), exclusive("db", 4), pod_level("ml"), shared("web"))
     found = Outline(body(view))
     classes = {int(a["data-cpu"]): a["class"].split()[1:] for tag, a in found.elements if "data-cpu" in a}
-    colours = pod_colours(view.state)
-    own = {cpu for cpu, names in classes.items() if names == [colours["db"]]}
+    colors = pod_colours(view.state)
+    own = {cpu for cpu, names in classes.items() if names == [colors["db"]]}
     assert CPUSet.of(own) == view.state.grants.cpu.entries["db"]["main"]
-    pooled = CPUSet.of(cpu for cpu, names in classes.items() if names == [colours["ml"], "pooled"])
-    slice_ = CPUSet.of(cpu for cpu, names in classes.items() if names == [colours["ml"]])
+    pooled = CPUSet.of(cpu for cpu, names in classes.items() if names == [colors["ml"], "pooled"])
+    slice_ = CPUSet.of(cpu for cpu, names in classes.items() if names == [colors["ml"]])
     assert slice_ == view.state.grants.cpu.entries["ml"]["trainer"]
     assert slice_ | pooled == view.state.grants.cpu.pod_entries["ml"]
     assert [cpu for cpu, names in classes.items() if names == ["reserved"]] == [0]
@@ -73,7 +73,7 @@ def test_cpus_are_coloured_by_owner() -> None:
     )
 
 
-def test_every_used_colour_has_legend_entry_and_css_rule() -> None:
+def test_every_used_color_has_legend_entry_and_css_rule() -> None:
     view = with_pods(two_sockets(), *(exclusive(f"p{n}", 2) for n in range(9)), pod_level("ml"))
     text = body(view)
     legend = text[text.index('class="legend"') : text.index('class="machine"')]
@@ -83,12 +83,12 @@ def test_every_used_colour_has_legend_entry_and_css_rule() -> None:
         assert f".swatch .{name}" in STYLE
 
 
-def test_eight_pods_get_eight_distinct_colours() -> None:
+def test_eight_pods_get_eight_distinct_colors() -> None:
     view = with_pods(two_sockets(), *(exclusive(f"p{n}", 1) for n in range(8)))
     assert len(set(pod_colours(view.state).values())) == 8
 
 
-def test_pod_colours_stay_distinguishable_when_hues_are_reused() -> None:
+def test_pod_colors_stay_distinguishable_when_hues_are_reused() -> None:
     view = with_pods(two_sockets(), *(exclusive(f"p{n}", 1) for n in range(31)))
     classes = list(pod_colours(view.state).values())
     assert len(set(classes)) == len(classes) == 31

@@ -142,8 +142,8 @@ def test_schema_violation_error_names_the_field(change: Callable[[dict[str, obje
 
 def test_rejects_unknown_field_anywhere_in_pod() -> None:
     payload = payload_of(small_state())
-    payload["pods"][0]["first"]["colour"] = "red"  # type: ignore[index]
-    with pytest.raises(UnreadableStateError, match=r"pods\[0\].first.colour"):
+    payload["pods"][0]["first"]["color"] = "red"  # type: ignore[index]
+    with pytest.raises(UnreadableStateError, match=r"pods\[0\].first.color"):
         decode(file_with_valid_checksum(payload))
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.model.pod import CPU_PREFERENCES, DEVICE_NUMA_NODE
+from agent.model.pod import CPU_PREFERENCES, DEVICE_NUMA_ERROR, DEVICE_NUMA_NODE
 from agent.node.machine.devices import capture_device_files, list_devices, locate_device
 from agent.policy.reconcile.observation import DesiredPod
 from tests.node.machine.sysfs_machines import FIXTURES
@@ -57,29 +57,33 @@ def root(tmp_path_factory) -> Path:
     return root
 
 
-def node_of(root: Path, name: str) -> str:
-    pod = replace(named("p", guaranteed("1")), annotations={CPU_PREFERENCES: f"near={name}", DEVICE_NUMA_NODE: "7"})
-    return locate_device(DesiredPod(pod), root).pod.annotations[DEVICE_NUMA_NODE]
+def node_of(root: Path, name: str) -> int | str:
+    """Return the NUMA node that the agent records for a device, or else its error. It replaces the pod's own values."""
+    own = {DEVICE_NUMA_NODE: "7", DEVICE_NUMA_ERROR: "the pod's text"}
+    pod = replace(named("p", guaranteed("1")), annotations={CPU_PREFERENCES: f"near={name}", **own})
+    annotations = locate_device(DesiredPod(pod), root).pod.annotations
+    (key,) = annotations.keys() & own.keys()
+    return int(annotations[key]) if key == DEVICE_NUMA_NODE else annotations[key]
 
 
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
-        *((name, "0") for name in ("eth0", "nvme1n1", "0000:01:00.0")),
-        *((name, "1") for name in ("eth1", "eth1.5", "nvme0n1", "/dev/nvme0n1p1", "dm-0", "3B:00.0")),
+        *((name, 0) for name in ("eth0", "nvme1n1", "0000:01:00.0")),
+        *((name, 1) for name in ("eth1", "eth1.5", "nvme0n1", "/dev/nvme0n1p1", "dm-0", "3B:00.0")),
         ("bond0", "it consists of devices on the NUMA nodes 0 and 1"),
         ("ens3", "the firmware reports no NUMA node for it"),
         ("lo", "it is a virtual device without hardware"),
         ("eth9", "there is no network interface, block device or PCI device with this name"),
     ],
 )
-def test_device_has_the_numa_node_of_its_hardware(root: Path, name: str, expected: str) -> None:
+def test_device_has_the_numa_node_of_its_hardware(root: Path, name: str, expected: int | str) -> None:
     assert node_of(root, name) == expected
 
 
 def test_every_device_is_local_on_a_machine_with_one_numa_node(tmp_path: Path) -> None:
     add_devices(root := copy_fixture(FIXTURES / "hybrid-p-e-cores", tmp_path / "root"))
-    assert node_of(root, "ens3") == "0"
+    assert node_of(root, "ens3") == 0
 
 
 def test_interfaces_gpus_and_drives_are_listed_and_captured(root: Path, tmp_path: Path) -> None:

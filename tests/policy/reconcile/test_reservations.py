@@ -13,7 +13,7 @@ from agent.model.state import Resize, ResizeState, State
 from agent.policy.grants import fresh
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
-from agent.policy.room import reservations_in_force
+from agent.policy.room import effective_reservations
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import EXCLUSIVE, capacity
 from tests.support.nodes import GIB, named, node
@@ -38,7 +38,7 @@ class Node:
         """Return the CPUs, and the GiB by NUMA node, of each reservation in their order."""
         return [
             (each.pod.removeprefix("default/"), str(each.cpus), {n: size / GIB for n, size in each.memory.items()})
-            for each in reservations_in_force(self.managers, self.state.grants, self.state.pods.values())
+            for each in effective_reservations(self.managers, self.state.grants, self.state.pods.values())
         ]
 
     def is_placed(self, name):

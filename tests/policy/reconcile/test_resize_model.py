@@ -34,7 +34,7 @@ from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.decide import decide, settle
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.resize.state import Actuation
-from agent.policy.room import describe_blocking_pods, free_for_new_pods, reservations_in_force
+from agent.policy.room import describe_blocking_pods, effective_reservations, free_for_new_pods
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import EXCLUSIVE, capacity
 from tests.support.machines import EVERY, UNUSUAL, UNUSUAL_SHARED, read_machine
@@ -221,7 +221,7 @@ class Model:
     def check_reservations_are_bounded(self) -> None:
         """What new pods cannot use is reserved, by resizes that lack at least as much and complete on an empty node."""
         grants, records = self.state.grants, self.state.pods.values()
-        found = reservations_in_force(self.managers, grants, records)
+        found = effective_reservations(self.managers, grants, records)
         for each in found:
             name = each.pod.removeprefix("default/")
             lacking_cpus, lacking_bytes = self.lacks(name)

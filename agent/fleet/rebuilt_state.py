@@ -30,7 +30,7 @@ from agent.policy.reconcile.tokens.device_choice import (
     list_kubelet_choices,
     predict_admission,
 )
-from agent.policy.room import free_for_new_pods, reservations_in_force
+from agent.policy.room import effective_reservations, free_for_new_pods
 
 _CAPACITY = NodeCapacity({}, {}, has_kubelet=True)  # only the kubelet checks it
 # The agent keeps the pods of a source that it cannot reach, and releases those that a source no longer lists.
@@ -38,7 +38,7 @@ _KEPT, _GONE = "apiserver", "kubelet"
 
 
 @dataclass(frozen=True, slots=True)
-class Replica:
+class RebuiltState:
     """One state of a node. It has records only for the pods that affect decisions through more than their allocation."""
 
     inputs: AdmissionInputs = field(compare=False)
@@ -48,7 +48,9 @@ class Replica:
     late: tuple[Pod, ...] = ()  # pods whose devices the kubelet has assigned, but has not reported to the agent
 
     @classmethod
-    def of(cls, inputs: AdmissionInputs, allocations: Mapping[str, Allocation], details: AllocationDetails) -> Replica:
+    def of(
+        cls, inputs: AdmissionInputs, allocations: Mapping[str, Allocation], details: AllocationDetails
+    ) -> RebuiltState:
         """Return the state that an agent has published."""
         records = {uid: replace(each, source=_KEPT) for uid, each in details.waiting.items()}
         for uid, seconds in details.admitted.items():
@@ -88,7 +90,7 @@ class Replica:
     def _prepare_trials(self) -> Callable[[Pod, PodDevices | None], AdmissionResult]:
         managers, state = self.inputs.managers, self.state
         reserved = [
-            replace(each, is_soft=False) for each in reservations_in_force(managers, state.grants, state.pods.values())
+            replace(each, is_soft=False) for each in effective_reservations(managers, state.grants, state.pods.values())
         ]
 
         def admit(pod: Pod, devices: PodDevices | None) -> AdmissionResult:
@@ -96,7 +98,7 @@ class Replica:
 
         return admit
 
-    def bind(self, pod: Pod, *, is_late: bool = False) -> list[Replica]:
+    def bind(self, pod: Pod, *, is_late: bool = False) -> list[RebuiltState]:
         """Return the states after a pod's binding: one for each choice of devices that the kubelet can make.
 
         is_late: if the pod has devices, the agent admits it only in `catch_up`.
@@ -114,11 +116,11 @@ class Replica:
             for each in found
         ]
 
-    def catch_up(self) -> Replica:
+    def catch_up(self) -> RebuiltState:
         """Return the state after the agent has learned the devices of all pods."""
         return replace(self, late=())._decide(self.late) if self.late else self
 
-    def terminate(self, pods: Sequence[Pod]) -> Replica:
+    def terminate(self, pods: Sequence[Pod]) -> RebuiltState:
         """Return the state in which these pods are being deleted. They keep their allocations, but wait for nothing more."""
         ending = {
             pod.uid: replace(self.state.pods.get(pod.uid) or PodRecord(pod, source=_KEPT), phase=PodPhase.TERMINATING)
@@ -128,7 +130,7 @@ class Replica:
             return self
         return replace(self, state=replace(self.state, pods={**self.state.pods, **ending}))
 
-    def release(self, uids: Collection[str]) -> Replica:
+    def release(self, uids: Collection[str]) -> RebuiltState:
         """Return the state after these pods have ended together. Waiting resizes and unplaced pods get their room first."""
         if not uids:
             return self
@@ -138,7 +140,7 @@ class Replica:
             for resource, masks in self.inventory.free.items()
         }
         gone = {uid: PodRecord(Pod(uid, uid), source=_GONE) for uid in uids}
-        return Replica(
+        return RebuiltState(
             self.inputs,
             replace(self.state, pods={**self.state.pods, **gone}),
             {uid: each for uid, each in self.devices.items() if uid not in gone},
@@ -146,7 +148,7 @@ class Replica:
             tuple(each for each in self.late if each.uid not in gone),
         )._decide(())
 
-    def _decide(self, new: Sequence[Pod]) -> Replica:
+    def _decide(self, new: Sequence[Pod]) -> RebuiltState:
         inventory = self.inventory
         knows_devices = inventory.leaves_room or any(each.uid in self.devices for each in new)
         seen = Observation(

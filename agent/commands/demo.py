@@ -30,7 +30,7 @@ from agent.display.table import WIDE_NOTE
 from agent.display.terminal_text import labelled, wrap_line
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
-from agent.model.plurals import format_count, format_cpus
+from agent.model.plurals import format_count, format_cpus, replace_cores_with_cpus
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
 from agent.serve.control_client import ControlClient
@@ -271,7 +271,7 @@ def _demonstrate_resizes(agent: DemoAgent) -> None:
     _print_result([_describe_queue(_read_queue_after_change(agent, before))])
     _print_step(9, "`database` asks for 4 more again. Its queue's limit rejects that resize.")
     report = _resize_database(agent, server_cpus=12, until="infeasible")
-    _print_result([_find_pod(report, "database")["resize"]["message"]])
+    _print_result([replace_cores_with_cpus(_find_pod(report, "database")["resize"]["message"])])
     _print_result(["it replaces the deferred resize, so `database` is charged its old size"])
 
 

@@ -15,7 +15,8 @@ from agent.errors import AgentError, BadInputError
 from agent.manual import DATA_FORMATS, MERGED_PAGES, find_pages, section_of
 
 _PACKAGE = Path(__file__).resolve().parents[1]
-_SECTION_ORDER = ("", "guides", "concepts", "reference")  # other directories follow in alphabetical order
+_FIRST_PAGE = "try"
+_SECTION_ORDER = ("start here", "", "guides", "concepts", "reference")  # other directories follow in alphabetical order
 
 
 def find_manual_directory() -> Path:
@@ -84,7 +85,7 @@ def _format_page_index(directory: Path, pages: Mapping[str, Path]) -> Iterator[s
     sections: dict[str, list[str]] = {section: [] for section in _SECTION_ORDER}
     width = max(map(len, pages))
     for name, path in pages.items():
-        section = section_of(path, directory)
+        section = _SECTION_ORDER[0] if name == _FIRST_PAGE else section_of(path, directory)
         sections.setdefault(section, []).append(labelled(f"  {name:<{width}}  ", _read_page_title(path)))
     for section, lines in sections.items():
         if lines:

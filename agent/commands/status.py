@@ -72,7 +72,7 @@ _LEVEL_TONES = {"quiet": Tone.GOOD, "disturbed": Tone.BAD}
 @add_namespace_option
 @add_filename_option
 @click.option("--exclusive", is_flag=True, help="Show only pods with exclusive CPUs.")
-@click.option("--refused", is_flag=True, help="Show only rejected pods.")
+@click.option("--rejected", "--refused", "refused", is_flag=True, help="Show only rejected pods.")
 @add_output_option("wide", "name")
 @click.option("-w", "--watch", is_flag=True, help="Print the status again after every change, until interrupted.")
 @add_socket_option
@@ -100,7 +100,7 @@ def command(
     Examples:
       pinfold status
       pinfold status web -o wide
-      pinfold status -n batch --refused
+      pinfold status -n batch --rejected
       pinfold status -o json
       pinfold status --watch
     """

@@ -8,10 +8,11 @@ from typing import Any
 from agent.display.table import Cell, TableLayout, Tone, table_lines
 from agent.model.byte_sizes import format_bytes, format_compared_bytes
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import replace_cores_with_cpus
 from agent.model.quantity import Quantity
 
 _SIZES = {"DESIRED": "requested", "ALLOCATED": "allocated", "ACTUAL": "actual", "EFFECTIVE": "effective"}
-_ZONE_AMOUNTS = ("allocatable", "held", "free", "available")
+_ZONE_AMOUNTS = {"ALLOCATABLE": "allocatable", "ALLOCATED": "held", "FREE": "free", "AVAILABLE": "available"}
 
 
 def format_occupancy(report: Mapping[str, Any], *, wide: bool = False, width: int | None = None) -> Iterator[str]:
@@ -30,12 +31,12 @@ def format_occupancy(report: Mapping[str, Any], *, wide: bool = False, width: in
     yield from format_report_pods(report, wide=wide, width=width)
     yield ""
     rows = [
-        (_numa_id(zone["name"]), name, *(_format_amount(name, amounts[each]) for each in _ZONE_AMOUNTS))
+        (_numa_id(zone["name"]), name, *(_format_amount(name, amounts[key]) for key in _ZONE_AMOUNTS.values()))
         for zone in report["zones"]
         for name, amounts in {**zone["resources"], **zone.get("devices", {})}.items()
         if not name.startswith("hugepages-") or amounts["held"] or (wide and amounts["capacity"])
     ]
-    heads = ("NUMA", "RESOURCE", *(each.upper() for each in _ZONE_AMOUNTS))
+    heads = ("NUMA", "RESOURCE", *_ZONE_AMOUNTS)
     yield from table_lines(heads, rows, width=width, layout=TableLayout(names=("RESOURCE",)))
 
 
@@ -61,7 +62,15 @@ def format_pod_sizes(
         yield "no pods"
         return
     rows = [row for pod in pods for row in _build_pod_rows(pod, wide=wide)]
-    heads = ("POD", *(["CONTAINER"] if wide else []), "QUEUE", "RESOURCE", *_SIZES, "NUMA", *(["HELD"] if wide else []))
+    heads = (
+        "POD",
+        *(["CONTAINER"] if wide else []),
+        "QUEUE",
+        "RESOURCE",
+        *_SIZES,
+        "NUMA",
+        *(["PLACEMENT"] if wide else []),
+    )
     # a narrow terminal omits only what adds nothing, unless all four sizes are needed
     optional = ["ACTUAL" if all(row["ACTUAL"] == row["ALLOCATED"] for row in rows) else "NUMA"]
     optional += [] if needs_queue and any(pod["queue"] for pod in pods) else ["QUEUE"]
@@ -69,7 +78,7 @@ def format_pod_sizes(
     yield from table_lines(heads, [[row[head] for head in heads] for row in rows], width=width, layout=layout)
     for pod in pods:
         if (resize := pod["resize"])["state"] != "none":
-            why = resize.get("message") or resize.get("reason")
+            why = replace_cores_with_cpus(resize.get("message") or resize.get("reason") or "")
             yield f"{pod['namespace']}/{pod['name']} resize {resize['state']}" + (f": {why}" if why else "")
 
 
@@ -93,7 +102,7 @@ def _build_pod_rows(pod: Mapping[str, Any], *, wide: bool) -> Iterator[dict[str,
                 "RESOURCE": name,
                 **{head: Cell(text, tone) for head, text in zip(_SIZES, texts, strict=True)},
                 "NUMA": str(CPUSet.of(map(int, held))),
-                "HELD": "; ".join(held.values()),
+                "PLACEMENT": "; ".join(held.values()),
             }
 
 

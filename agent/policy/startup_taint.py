@@ -17,5 +17,7 @@ def why_taint_stays(*, is_ready: bool, is_paused: bool, is_released: bool, await
     if not is_ready:
         return "the agent is not ready (fix its failed checks)"
     if awaits_nri:
-        return "NRI is not connected (enable it in the runtime; `pinfold docs kubernetes` shows how to run without it)"
+        return (
+            "NRI is not connected (enable it in the runtime; `pinfold docs distributions` shows how to run without it)"
+        )
     return ""

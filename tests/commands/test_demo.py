@@ -73,7 +73,7 @@ def test_demo_fits_80_columns_and_three_screens(output: str) -> None:
         (7, "NUMA node 0 has 3 of 14 assignable CPUs free"),
         (8, "default/database cpu 9 5 5 9 0 default/database resize deferred"),
         (8, "queue prod (priority 200), in CPUs: charged 9,"),
-        (9, "allocated 9 cores + growth 4 cores exceeds limit 12 cores"),
+        (9, "allocated 9 CPUs + growth 4 CPUs exceeds limit 12 CPUs"),
         (10, "queue research (priority 100), in CPUs: charged 20, quota 24"),
         (
             10,

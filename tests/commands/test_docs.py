@@ -34,8 +34,9 @@ def test_page_list_shows_titles_grouped_by_section(capsys: pytest.CaptureFixture
     status, output, _ = docs(capsys)
     sections = {block.partition(":\n")[0]: block.splitlines()[1:] for block in output.split("\n\n")}
     assert status == 0
-    assert list(sections)[:4] == ["Overview", "Guides", "Concepts", "Reference"]
-    for page in MANUAL.rglob("*.md"):
+    assert list(sections)[:5] == ["Start here", "Overview", "Guides", "Concepts", "Reference"]
+    assert [line.split(maxsplit=1) for line in sections["Start here"]] == [["try", "Try pinfold"]]
+    for page in set(MANUAL.rglob("*.md")) - {MANUAL / "guides/try.md"}:
         lines = sections["Overview" if page.parent == MANUAL else page.parent.name.capitalize()]
         title = dict(line.split(maxsplit=1) for line in lines)[page.stem]
         assert f"# {title}" in page.read_text(encoding="utf-8").splitlines()

@@ -62,6 +62,7 @@ def test_status_prints_the_cpus_of_each_container(invoke) -> None:
         (("db",), ["default/db"]),
         (("pod/db", "default/web"), ["default/db", "default/web"]),
         (("--exclusive",), ["default/db"]),
+        (("--rejected",), ["default/big"]),
         (("--refused",), ["default/big"]),
         (("-n", "default"), ["default/db", "default/web", "default/big"]),
         (("-n", "other"), []),

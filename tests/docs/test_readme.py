@@ -31,3 +31,15 @@ def test_requirements_of_the_test_command_are_the_locked_versions() -> None:
     names = re.findall(r"^([\w.-]+)==", text, re.MULTILINE)
     assert text == format_test_requirements(names), "run `make lock`"
     assert {canonicalize_name(Requirement(line).name) for line in declared_for_tests()} <= set(names), "run `make lock`"
+
+
+def test_no_cell_of_the_comparison_has_more_than_25_words() -> None:
+    section = README.read_text(encoding="utf-8").partition("## pinfold or the kubelet")[2].partition("\n## ")[0]
+    cells = [cell for line in section.splitlines() if line.startswith("|") for cell in line.split("|")]
+    assert len(cells) > 30
+    assert [cell for cell in cells if len(cell.split()) > 25] == []
+
+
+def test_guides_and_concepts_stay_short() -> None:
+    pages = [*README.parent.glob("docs/guides/*.md"), *README.parent.glob("docs/concepts/*.md")]
+    assert sum(len(page.read_text(encoding="utf-8").split()) for page in pages) < 26_000, "move limits to the reference"

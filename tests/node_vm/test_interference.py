@@ -136,7 +136,7 @@ def test_pin_of_a_higher_priority_queue_stops_a_preemptible_service_and_gets_its
 
 def test_pin_beyond_its_queues_limit_is_rejected(everything: Seen) -> None:
     over = step(everything, "teams")["over"]
-    assert (over["code"], "exceeds limit 12 cores" in " ".join(over["said"].split())) == (1, True), over
+    assert (over["code"], "exceeds limit 12 CPUs" in " ".join(over["said"].split())) == (1, True), over
 
 
 def test_evicted_service_starts_again_on_its_cpus_after_a_crash_of_the_agent(everything: Seen) -> None:

@@ -272,7 +272,7 @@ def test_every_pod_that_can_be_stored_is_decoded_alike(previous):
             stored.append(json.loads(json.dumps(encode_pod(decode_pod(each)))))
     assert len(stored) > 500
     program = (
-        "import json, sys; from agent.formats.workloads.pods import decode_pod, encode_pod\n"
+        "import json, sys; from agent.formats.pods import decode_pod, encode_pod\n"
         "json.dump([encode_pod(decode_pod(each)) for each in json.load(sys.stdin)], sys.stdout)"
     )
     assert json.loads(run(previous, "-c", program, given=json.dumps(stored))) == stored

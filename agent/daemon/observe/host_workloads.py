@@ -13,6 +13,7 @@ from agent.daemon.decide.state import StateManager
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.errors import AgentError
 from agent.kube.sources.manifests import ManifestListing
+from agent.model.plurals import replace_cores_with_cpus
 from agent.model.pod import MEMORY, Pod
 from agent.model.state import PodPhase, PodRecord, ResizeState, State
 from agent.node.cgroups.errors import CgroupError, CgroupTimeoutError
@@ -212,7 +213,8 @@ def confirm_pod_pinned(
     """
     name, record = pod.namespaced_name, state_manager.state.pods.get(pod.uid)
     if (rejected := state_manager.rejected.get(name)) is not None:
-        raise PinRejectedError(f"pod {name} was rejected: {rejected.message}", hint=rejected.hint or None)
+        message = replace_cores_with_cpus(f"pod {name} was rejected: {rejected.message}")
+        raise PinRejectedError(message, hint=replace_cores_with_cpus(rejected.hint) or None)
     if record is not None and record.resize.state is ResizeState.PENDING and state_manager.mode is not Mode.RUNNING:
         raise PinRejectedError(f"pod {name} cannot be resized: {PAUSED_MESSAGE}", hint=PAUSED_HINT)
     if record is not None and (why := record.resize.error or record.resize.message):
@@ -220,7 +222,8 @@ def confirm_pod_pinned(
         if record.resize.error and _lowers_memory_limit(record):
             hint = _MEMORY_HINT
         lacks_room = record.resize.state is ResizeState.DEFERRED
-        raise PinRejectedError(f"pod {name} cannot be resized: {why}", hint=None if lacks_room else hint)
+        message = replace_cores_with_cpus(f"pod {name} cannot be resized: {why}")
+        raise PinRejectedError(message, hint=None if lacks_room else hint)
     key, target = ContainerCgroup(pod.uid, CONTAINER), state_manager.snapshot.enforcement_target
     slices = require_workload_slices(enforcement)
     if record is None or not same_sizes(record.pod, pod):

@@ -141,6 +141,6 @@ def test_unrelated_problem_does_not_hide_the_reason_for_observing() -> None:
     worker = Worker()
     worker.show(verification=NodeVerification(disabled="enforcement.backend is none"), problems=("the disk is full",))
     assert worker.node_view().reason.split("; ") == [
-        "observe-only mode, no pod is pinned: enforcement.backend is none",
+        "no pod is pinned: enforcement.backend is none",
         "the disk is full",
     ]

@@ -29,7 +29,9 @@ from agent.policy.cgroups.settings import Settings
 from agent.proto import nri_v1alpha1_pb2 as messages
 from tests.node.nri_runtime import FakeRuntime
 
-RECORDED = json.loads((Path(__file__).parents[1] / "formats/protocols" / "nri_messages.json").read_text(encoding="utf-8"))
+RECORDED = json.loads(
+    (Path(__file__).parents[1] / "formats/protocols" / "nri_messages.json").read_text(encoding="utf-8")
+)
 START, STOP, CREATE = (base64.b64decode(RECORDED["calls"][name]["request"]) for name in ("start", "stop", "create 1.7"))
 
 

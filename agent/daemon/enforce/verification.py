@@ -12,6 +12,7 @@ from agent.daemon.enforce.enforcement import Enforcement
 from agent.log import log_event
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.verification import (
+    BACKEND_NONE,
     UNCHECKED,
     ContainerVerdict,
     EnforcementStatus,
@@ -20,7 +21,6 @@ from agent.policy.cgroups.verification import (
 )
 
 _log = logging.getLogger("pinfold")
-_BACKEND_NONE = "enforcement.backend is none"
 
 
 class ContainerVerifier:
@@ -34,7 +34,7 @@ class ContainerVerifier:
         self._missing_since: Mapping[ContainerCgroup, float] = {}
         self._inputs: object = None  # the inputs from which `verification` was computed
         self._logged: frozenset[ContainerCgroup] = frozenset()
-        self._disabled = "" if enforcement.tasks is not None else enforcement.observe_reason or _BACKEND_NONE
+        self._disabled = "" if enforcement.tasks is not None else enforcement.observe_reason or BACKEND_NONE
         self.verification = NodeVerification(disabled=self._disabled)
 
     def update(self, snapshot: Snapshot, unreachable_sources: Collection[str]) -> None:

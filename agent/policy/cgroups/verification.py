@@ -43,6 +43,7 @@ class ContainerVerdict:
     may_have_exited: bool = False  # the tasks may be missing because the container exited after its last status update
 
 
+BACKEND_NONE = "enforcement.backend is none"
 APPLIED = ContainerVerdict(EnforcementStatus.APPLIED)
 UNCHECKED = ContainerVerdict(EnforcementStatus.UNKNOWN, "the container's cgroup has not been checked yet")
 _EXITED = ContainerVerdict(EnforcementStatus.UNKNOWN, "the container's tasks were not found; it may have just exited")
@@ -102,7 +103,8 @@ class NodeVerification:
         The possible reasons are that cgroup access is disabled, pinning is removed from the node, or the agent is paused.
         """
         if self.disabled:
-            return describe_observe_only_mode(self.disabled)
+            is_observing = self.disabled != BACKEND_NONE
+            return describe_observe_only_mode(self.disabled) if is_observing else f"no pod is pinned: {BACKEND_NONE}"
         if released:
             return "the node is released: no container is pinned until `pinfold pause --off` reapplies the saved allocations"
         return (
@@ -111,7 +113,7 @@ class NodeVerification:
 
 
 def describe_observe_only_mode(reason: str) -> str:
-    """Return the message of an agent that neither pins nor verifies containers."""
+    """Return the message of an agent that leaves the pinning to the kubelet's own managers."""
     return f"observe-only mode, no pod is pinned: {reason}"
 
 

@@ -83,7 +83,7 @@ class Refused:
     earlier_reasons: frozenset[str] = field(default=frozenset(), compare=False)
     awaits_queue: bool = False  # the node has room for the pod, but its queue has not allowed it
     lacks_unit: bool = False  # see `Observation.without_unit`
-    # While the pod holds back later ones: the pods of its queue that ran before then (overtaking.py).
+    # While the pod holds back later ones: the pods of its queue that ran before then (queueing/overtaking.py).
     predecessors: frozenset[Admission] | None = field(default=None, compare=False)
     # The state's pods when the message was written, or `Hold.key` if the node's room is kept for an earlier pod.
     basis: object = field(default=None, compare=False, repr=False)

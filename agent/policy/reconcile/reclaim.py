@@ -1,8 +1,8 @@
 """Reclaim on a standalone host: which pods to evict for a waiting pod of another queue.
 
-The queues' rules say who may be evicted (`ReclaimingGate`), and the node's own admission says whether that helps (victims.py).
-One reclaim runs at a time. Its victims are released together, once all have stopped, and the reclaimer is admitted in the same
-reconciliation (`finish_reclaim`), so it finds the room that was simulated here.
+The queues' rules say who may be evicted (`ReclaimingGate`), and the node's own admission says whether that helps
+(queueing/victims.py). One reclaim runs at a time. Its victims are released together, once all have stopped, and the reclaimer is
+admitted in the same reconciliation (`finish_reclaim`), so it finds the room that was simulated here.
 
 KAI-Scheduler's rules can loop: a victim may be allowed to evict its reclaimer. A reclaimer is therefore no victim until
 a manifest or a queue changes. Without new input, each pod reclaims at most once, and so evictions come to an end.

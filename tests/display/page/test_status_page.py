@@ -183,10 +183,15 @@ def test_pinned_pods_come_first_with_one_row_each_and_shared_pods_are_collapsed(
 def test_node_without_enforcement_says_so_once_and_has_no_unknown_badge() -> None:
     view = with_pods(two_sockets(), exclusive("db", 2), shared("web"))
     status = encode_status(
-        view.state, view.managers, {}, [], ready=True, verification=NodeVerification(disabled="the backend is none")
+        view.state,
+        view.managers,
+        {},
+        [],
+        ready=True,
+        verification=NodeVerification(disabled="enforcement.backend is none"),
     )
     html = render_body(PageContent(status, MACHINE, cpu_owners(view.state, view.managers), pod_colours(view.state)))
-    assert "Not enforced: observe-only mode, no pod is pinned: the backend is none" in Outline(html).text
+    assert "Not enforced: no pod is pinned: enforcement.backend is none" in Outline(html).text
     assert "unknown" not in html
     assert 'class="doubt"' not in html
 

@@ -1,4 +1,4 @@
-"""How far each saved eviction has come, and how long its record is kept. reclaim.py decides on new evictions."""
+"""How far each saved eviction has come, and how long its record is kept. ../reclaim.py decides on new evictions."""
 
 from __future__ import annotations
 

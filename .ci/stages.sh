@@ -75,10 +75,16 @@ stage_slow() {
 
 stage_root() { make test-root; }
 
-stage_tools() { rotating weighted tests make test-tools; }
+stage_tools() {
+    rotating weighted tests make test-tools
+    rotating .venv/bin/python -m tests.rotation passed tools
+}
 
 # Its many short commands must not queue behind the cluster's nodes.
-stage_cluster() { TMPDIR=$work rotating weighted cluster nice -n -10 make test-e2e; }
+stage_cluster() {
+    TMPDIR=$work rotating weighted cluster nice -n -10 make test-e2e
+    rotating .venv/bin/python -m tests.rotation passed cluster
+}
 
 # The installed wheel, on the Python of the image.
 stage_wheel() {
@@ -101,6 +107,7 @@ stage_vm() {
     ((!is_full_run)) || checks=$(< "$work/rotation")
     PINFOLD_ROTATION=$checks weighted vm .venv/bin/python -m pytest -q --long --basetemp="$work/vm" "tests/node_vm/test_$1.py" ||
         status=$?
+    ((status != 0)) || PINFOLD_ROTATION=$checks .venv/bin/python -m tests.rotation passed "vm:$1"
     ((status != NO_TESTS)) || status=$SKIPPED
     return "$status"
 }

@@ -2,8 +2,8 @@
 
 A test joins a check with `pytest.mark.exhaustive(NAME)`. Each run has one group, and the checks whose files have changed.
 
-    python -m tests.rotation select     explain the selection on stderr, and print the value for PINFOLD_ROTATION
-    python -m tests.rotation passed     record that a full run with PINFOLD_ROTATION has passed
+    python -m tests.rotation select           explain the selection on stderr, and print the value for PINFOLD_ROTATION
+    python -m tests.rotation passed [STAGE]   record that a full run with PINFOLD_ROTATION has passed, or this stage of it
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 import pytest
@@ -252,6 +252,13 @@ def is_selected(config: pytest.Config, name: str) -> bool:
     return name in selected_checks(config)
 
 
+def stage_of(check: str) -> str:
+    """Return the stage of .ci/run that runs a check."""
+    if check.startswith("vm:"):
+        return check
+    return "tools" if check in ("image", "pythons") else "cluster"
+
+
 def covering_checks(changed: Sequence[str]) -> dict[str, str]:
     """Return the checks that cover any of these paths, each with one such path."""
     paths = {}
@@ -268,10 +275,12 @@ class Record:
 
     commit: that of the last run.
     groups: all groups, beginning with the one that has waited longest.
+    checks: the commit of each check that has passed since, in a run that was not complete.
     """
 
     commit: str
     groups: list[str]
+    checks: dict[str, str] = field(default_factory=dict)
 
 
 class Rotation:
@@ -294,20 +303,41 @@ class Rotation:
             return "all", [*lines, f"rotation: also all others, because {BASE_VARIABLE}={requested_base} is no commit"]
         if not base:
             return value, [*lines, "rotation: no check of changed files, because there is no earlier commit"]
-        changed = self._git("diff", "--name-only", "--no-renames", base).splitlines()
-        changed += self._git("ls-files", "--others", "--exclude-standard").splitlines()
-        for name, path in covering_checks(changed).items():
-            if name not in names:
+        record = None if requested_base else self._read_record()
+        later_passes = record.checks if record else {}
+        bases = dict.fromkeys(CHECKS, base)
+        for name in later_passes.keys() & CHECKS.keys():
+            bases[name] = self._commit(later_passes[name]) or base
+        covering = {commit: covering_checks(self._changed_since(commit)) for commit in set(bases.values())}
+        for name, commit in bases.items():
+            if name in covering[commit] and name not in names:
                 value += f",{name}"
-                lines.append(f"rotation: also {name}, because {path} has changed since {base[:8]}")
+                lines.append(f"rotation: also {name}, because {covering[commit][name]} has changed since {commit[:8]}")
         return value, lines
 
     def record_pass(self) -> None:
         """Record the current commit, and move the groups that ran completely to the end of the line."""
         ran = parse(self._environment.get(VARIABLE, ""))
         groups = sorted(self._waiting_groups(), key=lambda group: parse(group) <= ran)
+        self._write_record(Record(self._commit("HEAD") or "", groups))
+
+    def record_stage(self, stage: str) -> None:
+        """Record the checks of one stage, so that a failure in another stage does not make the next run repeat them."""
+        record = self._read_record() or Record(self._default_base() or "", self._waiting_groups())
+        for name in parse(self._environment.get(VARIABLE, "")):
+            if stage_of(name) == stage:
+                record.checks[name] = self._commit("HEAD") or ""
+        self._write_record(record)
+
+    def _write_record(self, record: Record) -> None:
         self._record.parent.mkdir(parents=True, exist_ok=True)
-        self._record.write_text(json.dumps(asdict(Record(self._commit("HEAD") or "", groups))))
+        written = self._record.with_suffix(f".{os.getpid()}")  # stages run side by side
+        written.write_text(json.dumps(asdict(record)))
+        written.replace(self._record)
+
+    def _changed_since(self, commit: str) -> list[str]:
+        changed = self._git("diff", "--name-only", "--no-renames", commit).splitlines()
+        return changed + self._git("ls-files", "--others", "--exclude-standard").splitlines()
 
     def _due_group(self) -> str:
         if number := self._environment.get("GITHUB_RUN_NUMBER"):  # its runners keep no record
@@ -354,6 +384,8 @@ def main(arguments: list[str]) -> None:
         print(value)
     elif arguments == ["passed"]:
         rotation.record_pass()
+    elif len(arguments) == 2 and arguments[0] == "passed":
+        rotation.record_stage(arguments[1])
     else:
         sys.exit(__doc__)
 

@@ -158,3 +158,15 @@ def test_pytest_runs_a_check_only_if_it_is_selected(value, options, is_run):
     environment = os.environ | {VARIABLE: value}
     done = subprocess.run(command, cwd=REPOSITORY, env=environment, capture_output=True, text=True, check=False)
     assert ("1 test collected" if is_run else "(1 deselected)") in done.stdout
+
+
+def test_check_of_a_stage_that_has_passed_is_repeated_only_after_another_change(checkout):
+    checkout.run()
+    checkout.commit(UNIT)
+    checkout.commit(CONTAINERFILE)
+    assert parse(checkout.select(PINFOLD_ROTATION="none")[0]) == {"vm:node", "image"}
+    Rotation(checkout.root, checkout.record, {VARIABLE: "all"}).record_stage("vm:node")
+    Rotation(checkout.root, checkout.record, {VARIABLE: "pythons"}).record_stage("tools")
+    assert parse(checkout.select(PINFOLD_ROTATION="none")[0]) == {"image"}
+    checkout.edit(UNIT)
+    assert parse(checkout.select(PINFOLD_ROTATION="none")[0]) == {"vm:node", "image"}

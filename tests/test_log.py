@@ -165,6 +165,7 @@ def test_terminal_output_is_plain_text_with_control_characters_escaped(
     assert line == f"{level} refused pod=a\\u001b[2J\\nb"
 
 
+@pytest.mark.long
 def test_log_event_names_contain_no_formatted_values() -> None:
     calls = [
         (path.name, node)

@@ -120,6 +120,7 @@ def test_documented_kubectl_plugin_commands_and_options_exist() -> None:
     assert [why for arguments in asked if (why := usage_error(arguments, plugin))] == []
 
 
+@pytest.mark.long
 def test_commands_mentioned_in_user_facing_text_exist() -> None:
     texts = {
         str(path.relative_to(ROOT)): list(literals(path))

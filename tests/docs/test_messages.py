@@ -36,6 +36,7 @@ def source_text() -> str:
 
 
 @pytest.mark.parametrize(("page", "at_least"), [("troubleshooting.md", 30), ("queues.md", 5)])
+@pytest.mark.long
 def test_messages_quoted_in_docs_exist_in_the_source(source_text: str, page: str, at_least: int) -> None:
     found = list(fragments(page))
     assert len(found) >= at_least

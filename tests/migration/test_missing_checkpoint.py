@@ -91,8 +91,14 @@ class Node(Host):
             return manager.state
 
 
-@pytest.mark.parametrize("way", ["command", "command with pods", "migration"])
-@pytest.mark.parametrize("how", ["missing", "empty", "policy none"])
+@pytest.mark.parametrize(
+    ("way", "how"),
+    [
+        pytest.param(way, how, marks=() if row == column else pytest.mark.long)
+        for row, way in enumerate(["command", "command with pods", "migration"])
+        for column, how in enumerate(["missing", "empty", "policy none"])
+    ],
+)
 @pytest.mark.parametrize("name", [CPU_FILE, MEMORY_FILE])
 def test_pods_keep_what_a_lost_checkpoint_recorded(tmp_path, capsys, caplog, name, how, way):
     node = Node(tmp_path)

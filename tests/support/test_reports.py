@@ -7,6 +7,8 @@ import subprocess
 import sys
 from functools import partial
 
+import pytest
+
 from tests.support.reports import BatchedReader
 
 CONFTEST = """
@@ -29,6 +31,7 @@ def test_skipped(): pass
 """
 
 
+@pytest.mark.long
 def test_failures_errors_and_skips_are_reported(tmp_path, request):
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_sample.py").write_text(TESTS)

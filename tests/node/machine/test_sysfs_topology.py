@@ -43,6 +43,7 @@ def test_every_fixture_machine_is_documented() -> None:
 
 
 @pytest.mark.parametrize("name", MACHINES)
+@pytest.mark.long
 def test_generated_fixtures_are_up_to_date(name: str, tmp_path: Path) -> None:
     machine, style = MACHINES[name]
     assert tree_files(write_tree(tmp_path, machine, style)) == tree_files(FIXTURES / name)

@@ -24,6 +24,15 @@ def _new_key(path: Path) -> None:
     _openssl("ecparam", "-name", "prime256v1", "-genkey", "-noout", "-out", path)
 
 
+def _validity_options(days: int) -> tuple[str, ...]:
+    """Recent versions of OpenSSL reject a negative `-days`, and older ones lack the options for dates."""
+    if days < 0:
+        usage = subprocess.run(["openssl", "x509", "-help"], check=False, capture_output=True, timeout=60)
+        if b"-not_after" in usage.stdout + usage.stderr:
+            return ("-not_before", "20200101000000Z", "-not_after", "20200102000000Z")
+    return ("-days", str(days))
+
+
 def make_ca(directory: Path, name: str = "ca", *extensions: str) -> Pair:
     """Create a self-signed certificate with these extensions. Skips the test if openssl is missing."""
     if shutil.which("openssl") is None:
@@ -56,6 +65,6 @@ def sign(ca: Pair, directory: Path, name: str, subject: str, extensions: str, da
     _openssl("req", "-new", "-key", pair.key, "-subj", f"/CN={subject}", "-out", request)
     _openssl(
         "x509", "-req", "-in", request, "-CA", ca.certificate, "-CAkey", ca.key, "-CAcreateserial",
-        "-days", str(days), "-extfile", lines, "-out", pair.certificate,
+        *_validity_options(days), "-extfile", lines, "-out", pair.certificate,
     )  # fmt: skip
     return pair

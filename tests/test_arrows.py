@@ -113,7 +113,7 @@ def modules(package: str) -> list[Path]:
 def imports(path: Path) -> list[str]:
     """Return the full name of everything that a module imports, also inside functions and for type checking."""
     found = []
-    statements = IMPORT.findall(path.read_text(encoding="utf-8"))  # parsing only these is ten times as fast
+    statements = IMPORT.findall(path.read_text(encoding="utf-8"))  # cheaper than parsing the whole module
     for node in ast.parse("\n".join(statements)).body:
         if isinstance(node, ast.Import):
             found += [alias.name for alias in node.names]

@@ -42,9 +42,7 @@ from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.preferences import find_idle_cpus
 from agent.policy.reconcile.observation import DesiredPod, Refused
-from agent.policy.reconcile.preview import (
-    QueuePreview,
-)
+from agent.policy.reconcile.preview import QueuePreview
 from agent.policy.reconcile.queue_gate import AWAITING_QUEUE, ROOM_RESERVED
 from agent.policy.reconcile.tokens.device_choice import DeviceInventory
 
@@ -95,9 +93,7 @@ def explain(
     is_paused: whether the agent is paused, and so makes no new exclusive allocations.
     enforcement: notes on whether an admitted pod's cgroups match its allocation (`Verification.notes`).
     """
-    node = NodeSnapshot(
-        managers, capacity, state, hugepages, is_paused, devices, DeviceInventory.of(devices), queues=queues
-    )
+    node = NodeSnapshot(managers, capacity, state, hugepages, is_paused, devices, queues=queues)
     return _build_explanation(managers, try_pod(node, DesiredPod(pod, findings=tuple(findings)), enforcement))
 
 

@@ -27,9 +27,8 @@ class AdmissionResult:
     affinities: Mapping[str, Hint] = field(default_factory=dict)  # container -> the merged hint of its allocation
     merges: tuple[MergeStep, ...] = ()  # every hint merge, in order
     rule: str = ""  # a description of the rule that rejected the pod
-    reserved: tuple[
-        ResizeReservation, ...
-    ] = ()  # the reservations of waiting resizes that the decision took into account
+    # the reservations of waiting resizes that the decision took into account
+    reserved: tuple[ResizeReservation, ...] = ()
     shortage: Shortage | None = None  # see `Refusal`
     failed_manager: str = ""  # see `Refusal`
     held_by: str = ""  # the end of `message`, if it names the resizes that hold what the pod lacks

@@ -110,12 +110,15 @@ class DryRun:
 
 
 def try_pod(node: NodeSnapshot, desired: DesiredPod, enforcement_notes: Iterable[str] = ()) -> DryRun:
-    """Try a pod that the node may have already. If it is admitted with these sizes, it keeps its allocation."""
+    """Try a pod that the node may have already. If it is admitted with these sizes, it keeps its allocation.
+
+    Otherwise it chooses from the node's free devices, and `node.inventory` is not used.
+    """
     pod = desired.pod
     here = _find_running_pod(node.state, pod)
     if here is not None and (same_sizes(pod, here.pod) or same_sizes(pod, here.resize.desired or here.pod)):
         return _review_admitted_pod(node.managers, node.capacity, node.state, here, node.devices, enforcement_notes)
-    return _try_new_pod(node, desired, here)
+    return _try_new_pod(replace(node, inventory=DeviceInventory.of(node.devices)), desired, here)
 
 
 def try_template(node: NodeSnapshot, desired: DesiredPod, template: Template) -> DryRun:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,6 +12,7 @@ from agent.formats.stored.state import decode
 from agent.model.state import State
 from agent.serve.control_client import RemoteError
 from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, running
+from tests.support.files import remove_atomically
 
 pytestmark = pytest.mark.long
 
@@ -84,7 +84,7 @@ def test_agent_recovers_when_deleted_state_directory_is_recreated(tmp_path: Path
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         before = agent.until_pod("a")
-        shutil.rmtree(agent.state)
+        remove_atomically(agent.state)
         agent.manifest("b", pod_text("b", "2"))
         status = agent.until(lambda status: not status["ready"])
         assert status["pods"] == before["pods"]

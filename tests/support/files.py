@@ -1,10 +1,11 @@
-"""File operations for the simulated kernels, at a fraction of the cost of `pathlib` and `shutil`. A run makes a million."""
+"""File operations for tests. The simulated kernels make a million in a run, so theirs avoid the cost of `pathlib`."""
 
 from __future__ import annotations
 
 import errno
 import itertools
 import os
+import shutil
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
@@ -43,6 +44,13 @@ def copy_fixture(fixture: Path, target: Path) -> Path:
 @cache
 def _read_fixture(fixture: Path) -> dict[str, bytes]:
     return {str(path.relative_to(fixture)): path.read_bytes() for path in fixture.rglob("*") if path.is_file()}
+
+
+def remove_atomically(directory: Path) -> None:
+    """Remove a directory in one step. `rmtree` alone fails if a running agent restores a file that it has just deleted."""
+    removed = directory.with_name(f".{directory.name}.removed")
+    directory.rename(removed)
+    shutil.rmtree(removed)
 
 
 def fail_rename(monkeypatch, number: int) -> None:

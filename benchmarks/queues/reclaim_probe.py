@@ -6,6 +6,7 @@ The arguments are the numbers of candidates, waiting pods and rounds, and then t
 
 from __future__ import annotations
 
+import importlib
 import json
 import logging
 import sys
@@ -17,12 +18,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from agent.formats.queues.queue_objects import QueueObjects
 from agent.policy.reconcile.observation import Observation
 from agent.policy.reconcile.reclaim import decide_evictions
 from benchmarks.harness.disks import disks
 from tests.daemon.queued_host import LABEL, QueuedHost, queue
 from tests.node.machine.sysfs_tree import regular, write_tree
+
+# This is the path of 0.4.0, which later releases resolve at run time.
+QueueObjects = importlib.import_module("agent.formats.queue_objects").QueueObjects
 
 _MARKED = "preemptible"
 _NO_UID = {"uid": None}  # as in most manifests

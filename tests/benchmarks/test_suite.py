@@ -26,25 +26,23 @@ ROW = Row(
     target=Target("p50 < 1 ms", "p50", 1.0),
 )
 NEED_ROOT = ("enforce", "gate", "gate_busy", "idle_cgroups", "latency", "pod_event_cgroups", "startup", "systemd")
-SLOW = ("accountant", "pods", "queue_rules", "startup", "systemd")  # each takes over 30 s at its smallest size
+NEED_HISTORY = ("fleet", "reclaim")  # they extract a release, and only the `real` tests of CI have the git history
+NEED_CLUSTER = ("burst", "devices", "kubelet", "placement")  # tests/e2e and tests/extender run them in their clusters
+SLOW = ("accountant", "fleet", "pods", "queue_rules", "startup", "systemd")  # each takes over 30 s at its smallest size
 CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0, 10.0), (1000.0, 100.0))),))
 
 
+def marked(name: str):
+    marks = []
+    if name in NEED_ROOT or name in NEED_HISTORY:
+        marks.append(pytest.mark.real)
+    if name in SLOW:
+        marks.append(pytest.mark.exhaustive)
+    return pytest.param(name, marks=marks)
+
+
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=[pytest.mark.real] * (name in NEED_ROOT) + [pytest.mark.exhaustive] * (name in SLOW))
-        for name in (*BENCHMARKS, *CURVES)
-        if name
-        not in (
-            "burst",
-            "devices",
-            "kubelet",
-            "placement",
-        )  # tests/e2e and tests/extender run them in the clusters that they have
-    ],
-)
+@pytest.mark.parametrize("name", [marked(name) for name in (*BENCHMARKS, *CURVES) if name not in NEED_CLUSTER])
 def test_results_of_every_benchmark_can_be_saved_and_loaded(name: str, tmp_path: Path) -> None:
     found = run(name, QUICK, lambda: 0.0)
     if found.left_out:

@@ -242,3 +242,8 @@ def compare(seeds: range) -> dict[str, list[int]]:
 def test_victims_are_allowed_and_no_random_attempt_is_better(seeds):
     results = compare(seeds)
     assert results.keys() == {"best", "none"}, results
+
+
+@pytest.mark.parametrize("seed", [245, 1109])
+def test_near_victims_are_found_if_the_saturation_rule_forbids_the_preferred_ones(seed):
+    assert Case(seed).compare() == "best"

@@ -101,6 +101,12 @@ class ReclaimJudge:
         ]
         return not reclaimable(self._relieved_shares, self._reclaimer, taken, self._options).allowed
 
+    def count_relieved_queues(self, victim: Candidate) -> int:
+        """Return how many of the reclaimer's ancestors are less saturated without this victim; 0 if that rule cannot matter."""
+        if not self._exceeds_fair_share:
+            return 0
+        return len(ancestry(self._shares, self._branch_of[victim.queue].name)) - 1
+
     def order_queues(self, victims: Choice) -> dict[str, tuple[Any, ...]]:
         """Return a sort key for each queue with candidates, after the eviction of these victims. The smallest loses next."""
         taken: dict[str, ResourceQuantities] = {}

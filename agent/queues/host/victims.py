@@ -73,7 +73,8 @@ class VictimSearch:
                 break
             moves = _Moves(self._judge, self._room, place, self._pool)
             share = max(self.effort, 0) // (len(places) - position)
-            # Taking large pods first gets the most from a queue, which backtracking finds only among few candidates.
+            # Taking large pods first gets the most from a queue, and taking them from the nearest branch best satisfies the
+            # saturation rule. Backtracking finds such a choice only among few candidates.
             if not self._search(place, moves, share // 2, prefers_large=False):
                 self.is_complete &= self._search(place, moves, share // 2, prefers_large=True)
         return () if self._best is None else self._best[1]
@@ -146,7 +147,7 @@ class VictimSearch:
         *,
         prefers_large: bool,
     ) -> _Move | None:
-        """Return the move to try next: by preference one that needs no priority rule, and else the largest."""
+        """Return the move to try next: by preference one that needs no priority rule, and else the nearest and largest."""
         judge = self._judge
         uids = {victim.uid for victim in chosen}
         taken = {branch: branch.summarize(victims) for branch, victims in judge.split(chosen).items()}
@@ -165,7 +166,8 @@ class VictimSearch:
                 shares = missing[0].holdings.shares
                 gain = min(sum(shares.get(uid, 0.0) for uid in move.uids), missing[1]) / len(victims)
             position = max((not victim.is_deleted, turns[victim.queue], victim.rank) for victim in victims)
-            key = (bool(beyond), -gain, position)
+            relief = min(map(judge.count_relieved_queues, victims)) if prefers_large else 0
+            key = (bool(beyond), -relief, -gain, position)
             if best is None or key < best[0]:
                 best = key, move
         return None if best is None else best[1]

@@ -64,9 +64,8 @@ class GateOptions:
     # pin again after the runtime has updated a container, because systemd then applies the cpuset that it last loaded
     after_update: bool = False
     sandboxed_handlers: Collection[str] = ()  # the patterns of `enforcement.sandboxedHandlers`
-    updates_sandboxes: bool = (
-        False  # whether `agent.daemon.enforce.sandboxes` updates the specs when the shared pool changes
-    )
+    # whether `agent.daemon.enforce.sandboxes` updates the specs when the shared pool changes
+    updates_sandboxes: bool = False
 
 
 class StartGate:

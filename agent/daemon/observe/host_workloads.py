@@ -24,6 +24,7 @@ from agent.node.state.mode import Mode
 from agent.policy.cgroups.limits import MEMORY_MAX
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.pins import HeldBack
+from agent.policy.cgroups.verification import BACKEND_NONE
 from agent.policy.pods.host_workloads import (
     CONTAINER,
     is_host_workload,
@@ -152,7 +153,7 @@ def require_workload_slices(enforcement: Enforcement) -> WorkloadSlices:
     Raises AgentError if this node does not support `pinfold pin`.
     """
     if enforcement.hierarchy is None:
-        why = enforcement.observe_reason or "enforcement.backend is none"
+        why = enforcement.observe_reason or BACKEND_NONE
         raise AgentError(
             f"the agent cannot pin workloads: {why}", hint="run the agent as root, with enforcement.backend: cgroup"
         )

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
+from itertools import permutations
 
 from agent.model.cpuset import CPUSet
 from agent.model.derived import without_key
@@ -121,7 +122,8 @@ def _without_increases(managers: Managers, grants: Grants, pod: Pod, asked: Excl
         pod_cpus, blocks = grants.cpu.pod_entries.get(uid, CPUSet()), grants.memory.pod_entries.get(uid, ())
         total, wanted = at_most(asked.pod_cpus, pod_cpus), bytes_at_most(asked.pod_memory or {}, blocks)
         # containers get their increases from the pod's CPUs if those suffice
-        kept = {name: min(count, len(cpus.get(name, ()))) for name, count in asked.cpus.items()}
+        shared = _find_pod_shared_pool_users(pod, cpus)
+        kept = {name: min(count, len(cpus.get(name, ()))) for name, count in asked.cpus.items() if name not in shared}
         slices = asked.cpus if total >= asked.pod_cpus else kept
         parts = asked.memory if wanted == asked.pod_memory else {}
         return replace(asked, cpus=slices if total else {}, memory=parts, pod_cpus=total, pod_memory=wanted)
@@ -130,3 +132,9 @@ def _without_increases(managers: Managers, grants: Grants, pod: Pod, asked: Excl
     lasting = [each.name for each in pod.containers if each.kind is not ContainerKind.INIT and each.name in memory]
     sizes = {name: bytes_at_most(asked.memory[name], memory[name]) for name in lasting if name in asked.memory}
     return replace(asked, cpus=counts, memory=sizes)
+
+
+def _find_pod_shared_pool_users(pod: Pod, cpus: Mapping[str, CPUSet]) -> set[str]:
+    """Return the app containers and sidecars that share their CPUs with another one."""
+    lasting = [each.name for each in pod.containers if each.kind is not ContainerKind.INIT and each.name in cpus]
+    return {name for name, other in permutations(lasting, 2) if cpus[name] & cpus[other]}

@@ -166,6 +166,14 @@ def test_pod_level_allocation_also_runs_on_the_shared_pool_while_it_lacks_cpus()
     assert here.cgroup(ContainerCgroup("a", "app"))[0] == "1"
 
 
+def test_pod_level_memory_is_released_although_a_container_cannot_leave_the_pod_shared_pool():
+    here = Node(topology_scope="pod", memory_policy="Static", feature_gates=PODS_ON)
+    here.put("a", "500m", "3Gi", app(name="log"), resources=both("cpu=2 memory=4Gi"))
+    here.put("a", "4", "1Gi", app(name="log"), resources=both("cpu=5 memory=2Gi"))
+    assert [block.size for block in here.state.grants.memory.pod_entries["a"]] == [2 << 30]
+    assert (here.mark("a"), here.cpus) == ("PinsKept", "a/log=1-2 a/app=1-2 a=1-2 shared=0,3-7")
+
+
 def test_request_that_would_split_a_core_is_rounded_up():
     here = Node("none", regular(16, smt=2), cpu_options={"full-pcpus-only": "true"})
     here.put("a", "6")

@@ -239,11 +239,13 @@ class Model:
     def lacks(self, name: str) -> tuple[int, int]:
         """Return the CPUs and bytes that a pod requests and does not have.
 
-        Its containers pass on what they do not need, unless they are on different NUMA nodes.
+        Its containers pass on what they do not need, unless they or their device are on different NUMA nodes.
         """
         grants, pod, topology = self.state.grants, self.pods[name], self.managers.machine.topology
         parts = [(pod_requests(pod, SizingOptions()), grants.cpu.held_by(name), charged_blocks(grants.memory, name))]
         nodes = self.memory_nodes(name) | (numa_nodes_of(topology, grants.cpu.held_by(name)) or 0)
+        if name in self.devices:
+            nodes |= self.devices[name]["app"][GPU][0]
         if nodes.bit_count() > 1 and self.shapes[name] != "pod":
             cpus, memory = grants.cpu.entries.get(name, {}), grants.memory.entries.get(name, {})
             parts = [
@@ -279,6 +281,9 @@ class Model:
         closest = old
         for mask in filter(None, anchors):
             closest &= self.on_nodes(mask)
+        if self.widest_core > 1:  # with full-pcpus-only, a whole core elsewhere is better than half a core nearby
+            cores = map(CPUSet, self.managers.machine.topology.core_masks.values())
+            closest = union(core for core in cores if core <= closest)
         is_memory_kept = before.grants.memory.entries.get(name) == self.state.grants.memory.entries.get(name)
         if new and len(new) < len(old):
             assert new <= old

@@ -79,12 +79,24 @@ def _list_attempts(managers: Managers, pod: Pod, hints: PodDevices) -> Iterator[
             yield replace(hints, containers={**hints.containers, **steered})
 
 
-def admit_without_claims(devices: PodDevices | None, admit: Admit) -> AdmissionResult:
-    """Admit a pod with the devices of device plugins. It leaves room beside claimable devices, unless it then does not fit."""
+def admit_without_claims(pod: Pod, devices: PodDevices | None, admit: Admit) -> AdmissionResult:
+    """Admit a pod with the devices of device plugins. Without any, it leaves room beside devices, unless it then does not fit."""
     verdict = admit(devices)
-    if verdict.admitted or devices is None or devices.containers or not any(map(is_driver_name, devices.allocatable)):
-        return replace(verdict, devices=devices)
+    if not verdict.admitted and devices is not None and not devices.containers:
+        for attempt in _list_weaker_steering(pod, devices):
+            if (other := admit(attempt)).admitted:
+                return replace(other, devices=attempt)
+    return replace(verdict, devices=devices)
+
+
+def _list_weaker_steering(pod: Pod, devices: PodDevices) -> Iterator[PodDevices | None]:
+    """Yield the node's devices without the claimable ones, and then none at all, which results in the kubelet's order.
+
+    The NUMA node to which one container is steered can be the only one on which the next container fits.
+    """
     from_plugins = {name: masks for name, masks in devices.allocatable.items() if not is_driver_name(name)}
     plain = with_local_devices({}, from_plugins)
-    second = admit(plain)
-    return replace(second, devices=plain) if second.admitted else replace(verdict, devices=devices)
+    if len(from_plugins) < len(devices.allocatable):
+        yield plain
+    if plain is not None and len(pod.containers) > 1:
+        yield None

@@ -174,7 +174,7 @@ class Reconciliation:
         devices = self.devices_of(pod)
         admit = partial(admit_pod, self.managers, node, self.state, pod, self.seen.hugepages, amounts=self.amounts)
         verdict = admit_beside_claims(self.managers, pod, self.seen.devices, admit) or admit_without_claims(
-            devices, admit
+            pod, devices, admit
         )
         if self.advises and needs_hint:
             verdict = advised(self.managers, node, self.state, pod, verdict, devices, self.amounts)

@@ -212,6 +212,13 @@ def test_pods_without_devices_leave_room_beside_claimable_ones_unless_they_then_
     assert len(here.cpus) == 8
 
 
+@pytest.mark.parametrize("claimable", [{}, {DRIVER: (0b01,)}])
+def test_pod_without_devices_that_fits_only_in_the_kubelets_order_is_placed(claimable):
+    here, devices = make_node(), NodeDevices({}, {"example.com/nic": (0b01, 0b10)}, claimable=claimable)
+    here.reconcile(devices, named("a", guaranteed("2", name="first"), guaranteed("8")))
+    assert (numa_nodes(here, "a", "first"), numa_nodes(here, "a", "app")) == (0b01, 0b10)
+
+
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize(("taken", "expected"), [("1", 0b10), ("8", 0b01)])
 def test_a_resize_pins_a_container_beside_its_device_or_else_anywhere(policy, taken, expected):

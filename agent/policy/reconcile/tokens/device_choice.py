@@ -134,7 +134,7 @@ def predict_admission(
     """
     if not (requests := list_device_requests(pod, inventory)):
         devices = with_local_devices({}, inventory.allocatable) if inventory.leaves_room else None
-        verdict = admit_without_claims(devices, admit)
+        verdict = admit_without_claims(pod, devices, admit)
         return Prediction(verdict, verdict.devices, inventory)
     if lacking := _describe_lacking_devices(requests, inventory):
         return _rejected_by_kubelet(managers, state, pod, inventory, "UnexpectedAdmissionError", lacking)
@@ -167,7 +167,7 @@ def _try(
     inventory: DeviceInventory,
     admit: Callable[[PodDevices | None], AdmissionResult],
 ) -> Prediction:
-    verdict = admit_without_claims(with_local_devices(choice, inventory.allocatable), admit)
+    verdict = admit_without_claims(pod, with_local_devices(choice, inventory.allocatable), admit)
     devices = verdict.devices
     if not verdict.admitted:
         return Prediction(verdict, devices, inventory)

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from itertools import permutations
 
 from agent.model.cpuset import CPUSet
 from agent.model.derived import without_key
@@ -24,6 +23,7 @@ from agent.policy.managers import Managers
 from agent.policy.preferences import check_source, usable_preferences, with_whole_cores
 from agent.policy.refusal import Refusal, SMTAlignmentError
 from agent.policy.resize.pinned import PinnedResize, PinnedResizeRefusal, resize_freely, resize_pinned
+from agent.policy.resize.pod_level import shares_cpus
 from agent.policy.topologymanager.options import TopologyScope
 
 
@@ -122,8 +122,11 @@ def _without_increases(managers: Managers, grants: Grants, pod: Pod, asked: Excl
         pod_cpus, blocks = grants.cpu.pod_entries.get(uid, CPUSet()), grants.memory.pod_entries.get(uid, ())
         total, wanted = at_most(asked.pod_cpus, pod_cpus), bytes_at_most(asked.pod_memory or {}, blocks)
         # containers get their increases from the pod's CPUs if those suffice
-        shared = _find_pod_shared_pool_users(pod, cpus)
-        kept = {name: min(count, len(cpus.get(name, ()))) for name, count in asked.cpus.items() if name not in shared}
+        kept = {
+            name: min(count, len(cpus.get(name, ())))
+            for name, count in asked.cpus.items()
+            if not shares_cpus(pod, cpus, name)
+        }
         slices = asked.cpus if total >= asked.pod_cpus else kept
         parts = asked.memory if wanted == asked.pod_memory else {}
         return replace(asked, cpus=slices if total else {}, memory=parts, pod_cpus=total, pod_memory=wanted)
@@ -132,9 +135,3 @@ def _without_increases(managers: Managers, grants: Grants, pod: Pod, asked: Excl
     lasting = [each.name for each in pod.containers if each.kind is not ContainerKind.INIT and each.name in memory]
     sizes = {name: bytes_at_most(asked.memory[name], memory[name]) for name in lasting if name in asked.memory}
     return replace(asked, cpus=counts, memory=sizes)
-
-
-def _find_pod_shared_pool_users(pod: Pod, cpus: Mapping[str, CPUSet]) -> set[str]:
-    """Return the app containers and sidecars that share their CPUs with another one."""
-    lasting = [each.name for each in pod.containers if each.kind is not ContainerKind.INIT and each.name in cpus]
-    return {name for name, other in permutations(lasting, 2) if cpus[name] & cpus[other]}

@@ -7,7 +7,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 
 from agent.daemon.decide.target import EnforcementTarget
@@ -84,7 +84,7 @@ class NodeRules:
         return Change(previous, self.policy, self.tolerance_bytes, self.confirm_added)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Snapshot:
     """The allocation state, configuration and mode that are in effect. Immutable, so any thread may read it."""
 
@@ -92,7 +92,7 @@ class Snapshot:
     rules: NodeRules
     mode: Mode
 
-    @property
+    @cached_property
     def enforcement_target(self) -> EnforcementTarget:
         """The desired state of the cgroups."""
         return EnforcementTarget(
@@ -103,6 +103,7 @@ class Snapshot:
             cfs_quota=self.rules.options.cfs_quota,
             lift_quotas=self.rules.managers.gates.disable_cpu_quota_with_exclusive_cpus,
             allocatable_cpu_millis=self.rules.node.allocatable["cpu"].milli_value(),
+            tolerance_bytes=self.rules.tolerance_bytes,
         )
 
 

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, replace
+from functools import cached_property
 
 from agent.model.machine import Machine
 from agent.model.state import State
 from agent.policy.cgroups.intents import CgroupOptions, Intents, released
+from agent.policy.memorymanager.overflow import Overflow, Owner, find_overflows
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class EnforcementTarget:
     """The inputs from which the desired cgroup settings are computed."""
 
@@ -24,6 +27,12 @@ class EnforcementTarget:
     lift_quotas: bool = True
     # sets the CPU weight of pinfold's parent cgroup; None leaves it unchanged
     allocatable_cpu_millis: int | None = None
+    tolerance_bytes: int = 0  # `state.memoryTolerance`
+
+    @cached_property
+    def overflows(self) -> Mapping[Owner, Overflow]:
+        """The memory allocations whose containers may use all NUMA nodes."""
+        return find_overflows(self.state, self.tolerance_bytes)
 
     def is_same_as(self, other: EnforcementTarget | None) -> bool:
         """Return whether two targets are equal, comparing the state and the machine by identity for speed."""
@@ -34,6 +43,7 @@ class EnforcementTarget:
             and (self.released, self.strict_pod_quota) == (other.released, other.strict_pod_quota)
             and (self.cfs_quota, self.lift_quotas) == (other.cfs_quota, other.lift_quotas)
             and self.allocatable_cpu_millis == other.allocatable_cpu_millis
+            and self.tolerance_bytes == other.tolerance_bytes
         )
 
     def cgroup_options(self, standalone_pod_uids: frozenset[str] = frozenset()) -> CgroupOptions:
@@ -51,6 +61,7 @@ class EnforcementTarget:
             cfs_quota=self.cfs_quota,
             lift_quotas=self.lift_quotas,
             topology=self.machine.topology,
+            overflows=self.overflows,
         )
 
 

@@ -69,6 +69,7 @@ class LastPass:
         for container_id in containers.keys() ^ self.containers.keys():
             uids.add((containers.get(container_id) or self.containers[container_id]).pod)
         uids.update(key.pod for key in running ^ self.running)
+        uids.update(uid for uid, _ in before.overflows.keys() ^ target.overflows.keys())
         uids.update(self._failed_pods, stale, in_progress(target.state))
         if (change := self.find_pool_change(target)) is not None:
             return uids if change.before & change.after else None

@@ -6,6 +6,9 @@ shared pool, so that a new container does not start on exclusive CPUs. A contain
 CPUs than it is allocated runs on its own CPUs and the shared pool, limited by its CFS quota, unless its pod has CPU
 preferences.
 
+Memory nodes: a container is confined to the NUMA nodes of its allocation, unless they cannot hold what it was granted
+(`agent.policy.memorymanager.overflow`).
+
 Quotas: containers with exclusive CPUs have no CFS quota, because it would throttle them on CPUs that no other
 container can use (kubernetes/kubernetes#70585). A container in a pod shared pool keeps its quota. The other containers
 of a pod with exclusive CPUs get the limits of `agent.policy.pods.cpu_limits`.
@@ -15,12 +18,12 @@ of a pod with exclusive CPUs get the limits of `agent.policy.pods.cpu_limits`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import assert_never
 
-from agent.model.cpuset import CPUSet, NodeMask, union
+from agent.model.cpuset import CPUSet, NodeMask, node_mask, union
 from agent.model.machine import CPUTopology
 from agent.model.pod import (
     Container,
@@ -33,6 +36,7 @@ from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QO
 from agent.policy.cgroups.settings import NO_LIMIT, Settings, quota_of, shares_of
 from agent.policy.cpumanager import static as cpu_static
 from agent.policy.grants import holds
+from agent.policy.memorymanager.overflow import Owner, blocks_of, find_missing_bytes, find_owner
 from agent.policy.pods.cpu_limits import (
     divide_pod_limit,
     has_claimed_cpu,
@@ -65,6 +69,7 @@ class CgroupOptions:
     cfs_quota: bool = True  # the kubelet's `cpuCFSQuota`; without it no cgroup has a quota
     lift_quotas: bool = True  # the feature gate DisableCPUQuotaWithExclusiveCPUs
     topology: CPUTopology | None = None  # for the containers that run on one thread per core
+    overflows: Collection[Owner] = ()  # from `find_overflows`, which needs the records of all pods
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +124,7 @@ def _drop_offline_cpus_and_nodes(desired: Intent, shared_pool: CPUSet, options: 
     if options.online is not None and cpus is not None:
         cpus, own = cpus & options.online or shared_pool & options.online or None, own & options.online
     if options.nodes is not None and mems is not None:
-        mems = mems & options.nodes or None
+        mems = (mems & options.nodes) or options.nodes or None
     if (cpus, mems, own) == (desired.settings.cpus, desired.settings.mems, desired.own):
         return desired
     return replace(desired, settings=replace(desired.settings, cpus=cpus, mems=mems), own=own)
@@ -251,7 +256,7 @@ def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | 
         pool = usable_threads(options.topology, pod, name, pool)
     own &= pool
     cpus = pool or shared or grants.cpu.default or None
-    mems = nodes_of(grants.memory.entries.get(uid, {}).get(name) or grants.memory.pod_entries.get(uid, ()))
+    mems = _desired_memory_nodes(uid, name, grants.memory, pod, options)
     base = Settings(cpus=cpus, mems=mems or None)
     container = next((one for one in pod.containers if one.name == name), None) if pod else None
     if pod is None or container is None:
@@ -274,6 +279,19 @@ def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | 
         memory_bytes=_round_down_to_pages(memory.value() if memory else None, options.page_bytes),
     )
     return Intent(settings, own)
+
+
+def _desired_memory_nodes(
+    uid: str, name: str, memory: MemoryState, pod: Pod | None, options: CgroupOptions
+) -> NodeMask:
+    """Return the NUMA nodes that a container may use; 0 if its memory is not pinned."""
+    owner = find_owner(memory, uid, name)
+    blocks = blocks_of(memory, owner)
+    nodes = nodes_of(blocks or ())
+    is_short = blocks is not None and pod is not None and owner[1] in find_missing_bytes(memory, pod)
+    if is_short or owner in options.overflows:
+        return nodes | (options.nodes or node_mask(memory.machine))
+    return nodes
 
 
 def _pod_shared_pool(cpu_state: CPUState, uid: str, pod: Pod | None) -> CPUSet:

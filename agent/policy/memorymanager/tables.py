@@ -21,7 +21,7 @@ Split = dict[int, dict[str, int]]  # NUMA node -> resource type -> bytes
 
 def charged_blocks(memory: MemoryState, uid: str) -> Blocks:
     """Return the memory blocks that a pod occupies: its pod-level blocks if it has any, otherwise its containers' blocks."""
-    return tuple(block for blocks in _memory_blocks_by_container(memory, uid).values() for block in blocks)
+    return tuple(block for blocks in blocks_by_owner(memory, uid).values() for block in blocks)
 
 
 def find_memory_groups(memory: MemoryState) -> frozenset[NodeMask]:
@@ -42,7 +42,7 @@ def bytes_by_group(blocks: Blocks, groups: Iterable[NodeMask]) -> dict[NodeMask,
     return found
 
 
-def _memory_blocks_by_container(memory: MemoryState, uid: str) -> Mapping[str, Blocks]:
+def blocks_by_owner(memory: MemoryState, uid: str) -> Mapping[str, Blocks]:
     """Return a pod's memory blocks by container name. A pod-level allocation uses the empty string as its key."""
     return {"": memory.pod_entries[uid]} if uid in memory.pod_entries else memory.entries.get(uid, {})
 
@@ -145,7 +145,7 @@ def pod_splits(memory: MemoryState, order: Iterable[str]) -> dict[str, dict[str,
     left = {
         node: {kind: table.reserved for kind, table in state.memory.items()} for node, state in memory.machine.items()
     }
-    charged = {uid: _memory_blocks_by_container(memory, uid) for uid in uids}
+    charged = {uid: blocks_by_owner(memory, uid) for uid in uids}
     for entries in charged.values():
         for blocks in entries.values():
             for block in blocks:

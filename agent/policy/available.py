@@ -39,8 +39,7 @@ def available(
 ) -> dict[int, dict[str, int]]:
     """Return the CPUs or bytes available to a new pod, by NUMA node and resource.
 
-    Resources whose manager is disabled are omitted. With `node.freeHugepages: refuse`, hugepages are included even if
-    the memory manager is disabled.
+    Resources whose manager is disabled are omitted, unless `most` or `node.freeHugepages: refuse` limits them.
 
     pods: the records of the admitted pods, used to subtract what their resizes reserve or have not released yet.
     hugepages: the free hugepages that the kernel reports; used only with `node.freeHugepages: refuse`.
@@ -70,6 +69,10 @@ def available(
                     for kind, table in state.memory.items()
                 }
             )
+    for node in managers.machine.numa_nodes:
+        for kind, size in _compute_unmanaged_amounts(managers, node).items():
+            if kind in most:
+                found[node][kind] = min(size, most[kind])
     if hugepages is not None and hugepages.rule is FreeHugepagesRule.REFUSE:
         for node, free in hugepages.free.items():
             room = found.setdefault(node, {})
@@ -84,6 +87,18 @@ def unrequested(node: NodeCapacity, requested: ResourceList, pod_count: int) -> 
     is_full = "pods" in node.allocatable and pod_count >= node.allocatable["pods"].value()
     left = {name: amount(name, total - requested.get(name, ZERO)) for name, total in node.allocatable.items()}
     return {name: 0 if is_full else max(size // 1000 if name == "cpu" else size, 0) for name, size in left.items()}
+
+
+def _compute_unmanaged_amounts(managers: Managers, node: int) -> dict[str, int]:
+    """Return a NUMA node's allocatable CPUs and bytes, for the resources whose manager is disabled."""
+    machine = managers.machine
+    amounts: dict[str, int] = {}
+    if managers.cpu is None:
+        amounts["cpu"] = len(CPUSet(machine.topology.numa_masks.get(node, 0)) - managers.config.reserved_cpus)
+    if managers.memory is None:
+        amounts.update(machine.numa_memory.get(node, {}))
+        amounts["memory"] = max(amounts.get("memory", 0) - machine.hugepage_bytes(node), 0)
+    return amounts
 
 
 def _max_exclusive_cpus(manager: CPUManager, min_shared: int, shared: CPUSet, node: int) -> int:

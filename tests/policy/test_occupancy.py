@@ -16,6 +16,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.occupancy import Amounts, Occupancy, Pinning
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import NodeDevices
+from agent.model.quantity import Quantity
 from agent.model.state import PodRecord, Resize, ResizeState, State
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
@@ -343,3 +344,25 @@ def test_zones_list_their_local_devices():
     ]
     (first, *_) = encode_node_resource_topology(report)["zones"]
     assert {"name": "gpu", "capacity": "2", "allocatable": "2", "available": "1"} in first["resources"]
+
+
+@pytest.mark.parametrize("cpu_policy", ["none", "static"])
+@pytest.mark.parametrize("memory_policy", ["None", "Static"])
+def test_standalone_node_offers_nothing_that_its_pods_have_requested(cpu_policy: str, memory_policy: str) -> None:
+    policies = node(
+        regular(8, numa=2), cpu_policy=cpu_policy, memory_policy=memory_policy, memory_gib=8, hugepages={"2Mi": 2}
+    )
+    allocatable = capacity("cpu=7 memory=11Gi hugepages-2Mi=4Gi")
+    state = State(EPOCH, grants=fresh(policies))
+    state = replace(state, policy=replace(state.policy, reserved_cpus=policies.config.reserved_cpus))
+    for zone in OccupancyMaker(ORIGIN).report(state, policies, allocatable, 1.5).zones:
+        assert all(amounts.available == amounts.free for amounts in zone.resources.values())
+
+    burstable = named("db", app("cpu=4500m memory=8Gi hugepages-2Mi=3Gi", "hugepages-2Mi=3Gi"))
+    state = replace(state, pods={"db": PodRecord(burstable)})
+    report = OccupancyMaker(ORIGIN).report(state, policies, allocatable, 1.5)
+    left = {"cpu": 2, "memory": 3 * GIB, "hugepages-2Mi": GIB}
+    for zone in report.zones:
+        assert {kind: amounts.available for kind, amounts in zone.resources.items()} == left
+    for encoded in encode_node_resource_topology(report)["zones"]:
+        assert {entry["name"]: Quantity.parse(entry["available"]).value() for entry in encoded["resources"]} == left

@@ -19,7 +19,7 @@ from agent.errors import AgentError
 from agent.formats.served.occupancy import zone_name
 from agent.model.derived import IncrementalCache
 from agent.model.occupancy import Amounts, NodePolicies, Occupancy, Zone
-from agent.model.quantity import Quantity
+from agent.model.quantity import ZERO, Quantity
 
 API_VERSION = "topology.node.k8s.io/v1alpha2"
 KIND = "NodeResourceTopology"
@@ -213,13 +213,18 @@ def _zones_with_machine_wide_memory(report: Occupancy) -> Iterable[Zone]:
         for kind, amounts in zone.resources.items():
             if kind != "cpu":
                 kinds.setdefault(kind, []).append(amounts)
-    whole = {kind: _sum_amounts(amounts) for kind, amounts in sorted(kinds.items())}
+    whole = {kind: _sum_amounts(report, kind, amounts) for kind, amounts in sorted(kinds.items())}
     return [replace(zone, resources={**zone.resources, **whole}) for zone in report.zones]
 
 
-def _sum_amounts(zone_amounts: Sequence[Amounts]) -> Amounts:
-    free = sum(zone.free if zone.available is None else zone.available for zone in zone_amounts)
-    return Amounts(sum(zone.capacity for zone in zone_amounts), sum(zone.allocatable for zone in zone_amounts), 0, free)
+def _sum_amounts(report: Occupancy, kind: str, zone_amounts: Sequence[Amounts]) -> Amounts:
+    available = sum(zone.free if zone.available is None else zone.available for zone in zone_amounts)
+    if not report.bound and kind in report.allocatable and zone_amounts[0].available is not None:
+        # Without a kubelet, each zone offers the same unrequested bytes, which must count only once.
+        unrequested = report.allocatable[kind] - report.totals.get(kind, ZERO)
+        available = min(available, unrequested.value())
+    allocatable = sum(zone.allocatable for zone in zone_amounts)
+    return Amounts(sum(zone.capacity for zone in zone_amounts), allocatable, 0, allocatable, available)
 
 
 def _encode_zone(zone: Zone) -> dict[str, Any]:

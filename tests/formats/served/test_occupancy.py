@@ -156,13 +156,15 @@ def test_fingerprint_includes_the_pods_that_the_scheduler_counts(running_only: b
     assert value == fingerprint([("default", name) for name in counted])
 
 
-def test_every_zone_reports_total_memory_when_memory_manager_is_off() -> None:
+@pytest.mark.parametrize(("has_kubelet", "available_gib"), [(True, 8), (False, 2)])
+def test_every_zone_reports_total_memory_when_memory_manager_is_off(has_kubelet: bool, available_gib: int) -> None:
     managers = node(regular(8, numa=2), memory_gib=4, topology_policy="single-numa-node")
-    node_ = Node(managers, capacity("cpu=7 memory=8Gi"))
+    node_ = Node(managers, replace(capacity("cpu=7 memory=8Gi"), has_kubelet=has_kubelet))
     node_.want(named("wide", guaranteed("2", "6Gi")))
     for zone in encode_node_resource_topology(report_of(node_))["zones"]:
         memory = next(each for each in zone["resources"] if each["name"] == "memory")
-        assert memory == {"name": "memory", **dict.fromkeys(("capacity", "allocatable", "available"), str(8 * GIB))}
+        assert memory["capacity"] == memory["allocatable"] == str(8 * GIB)
+        assert memory["available"] == str(available_gib * GIB)
 
 
 @pytest.mark.parametrize("nodes", [(0,), (0, 1, 2, 3), (2, 0, 1), tuple(range(64)), (), (65, 66)])

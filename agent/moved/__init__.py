@@ -549,6 +549,8 @@ def _add_deprecated_aliases(module: ModuleType) -> None:
 
 def _resolve_deprecated_name(module: str, name: str) -> Any:
     """Resolve the deprecated `module.name` to the current object, with a warning."""
+    if name == "__all__":
+        return _list_public_names(module)
     earlier = f"{module}.{name}"
     now = NAMES.get(earlier) or (f"{MODULES[module]}.{name}" if module in MODULES else "")
     home, _, new_name = now.rpartition(".")
@@ -556,6 +558,18 @@ def _resolve_deprecated_name(module: str, name: str) -> Any:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     warnings.warn(f"{earlier} is now {now}", DeprecationWarning, stacklevel=2)
     return getattr(sys.modules[home], new_name)
+
+
+def _list_public_names(module: str) -> list[str]:
+    """Return the names for a star import, which would otherwise miss all that `__getattr__` provides."""
+    names = set(vars(sys.modules[module]))
+    if module in MODULES:
+        names.update(vars(importlib.import_module(MODULES[module])))
+    for earlier in NAMES:
+        home, _, name = earlier.rpartition(".")
+        if home == module:
+            names.add(name)
+    return sorted(name for name in names if not name.startswith("_"))
 
 
 class _DeprecatedAlias:

@@ -74,6 +74,17 @@ def test_every_deprecated_name_resolves_to_its_replacement(module: str, lines: l
             assert_accepts_parameters(found, parameters.removesuffix(")"), f"{module}.{line}")
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_star_import_defines_every_released_name() -> None:
+    for module, lines in modules().items():
+        if module == "pinfold.proto":  # in every release, it loads its messages on first use
+            continue
+        imported: dict[str, Any] = {}
+        exec(f"from {module} import *", imported)
+        names = {re.split(r"\W", line)[0] for line in lines}
+        assert names - imported.keys() == set(), module
+
+
 def assert_accepts_parameters(found: Any, parameters: str, line: str) -> None:
     signature = inspect.signature(found)
     renamed = moved.INSIDE.get(f"{found.__module__}.{found.__qualname__}", {})

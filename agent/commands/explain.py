@@ -105,7 +105,8 @@ def command(
     Nothing is changed. On a terminal, other pods are listed only for a resource that is lacking; -o wide lists them all.
 
     The exit status is 1 if a pod, a workload's first replica or a resize does not fit.
-    With --lint, it is 1 if a pod would be rejected on every node. Otherwise, it is 2 if a workload cannot be checked.
+    With --lint, it is 1 if a pod would be rejected on every node.
+    Otherwise, it is 2 if no pod can be checked, or if a workload that requests resources cannot be.
 
     \b
     Examples:
@@ -165,6 +166,7 @@ class _ManifestReader:
 
     def __init__(self) -> None:
         self._unchecked: list[ManifestError] = []
+        self._is_incomplete = False
 
     def decode(
         self, files: Mapping[str, bytes], gates: FeatureGates | None = None, queue_label: str = QUEUE_LABEL
@@ -179,8 +181,11 @@ class _ManifestReader:
         }
         skipped = describe_skipped_objects([each for file in found.values() for each in file.skipped])
         self._unchecked += [error for file in found.values() for error in file.errors]
-        if files and not self._unchecked and not any(each.templates for each in found.values()):
-            raise NoPodError(", ".join(files), skipped)
+        self._is_incomplete |= any(file.has_unchecked_requests for file in found.values())
+        if files and not any(file.templates for file in found.values()):
+            if not self._unchecked:
+                raise NoPodError(", ".join(files), skipped)
+            self._is_incomplete = True
         if skipped:
             print_line(f"note: {skipped}", err=True)
         return {name: each for name, each in found.items() if each.templates}
@@ -191,7 +196,7 @@ class _ManifestReader:
             print_line(f"not checked: {error} ({error.hint})", err=True)
         if is_rejected:
             return 1
-        return BadInputError.exit_status if self._unchecked else 0
+        return BadInputError.exit_status if self._is_incomplete else 0
 
 
 def _explain_via_agent(

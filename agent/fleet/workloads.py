@@ -11,6 +11,7 @@ from agent.formats.parsing.fields import Field
 from agent.formats.queues.queue_pods import QueuePods
 from agent.formats.workloads.manifests import apply_defaults
 from agent.formats.workloads.pod_templates import (
+    DecodedTemplateFile,
     PodTemplate,
     decode_templates,
     describe_skipped_objects,
@@ -56,21 +57,21 @@ def decode_workloads(
     max_bytes: int = MAX_BYTES,
     *,
     on_note: Callable[[str], None] = lambda line: None,
-    on_unchecked: Callable[[BadInputError], None] | None = None,
+    on_unchecked: Callable[[DecodedTemplateFile], None] | None = None,
 ) -> tuple[Workload, ...]:
     """Decode the pod templates in a YAML or JSON file, skipping objects without pods.
 
     file_name: used in error messages.
     on_note: receives a line about the skipped objects, and one for each warning or assumption about a template.
-    on_unchecked: receives the error for each workload whose pods are unknown. Without it, the first one is raised.
+    on_unchecked: receives the file if the pods of a workload are unknown. Without it, the first such error is raised.
 
     Raises BadInputError if the file is invalid.
     """
     found = decode_templates(data, file_name, max_bytes=max_bytes)
-    for error in found.errors:
+    if found.errors:
         if on_unchecked is None:
-            raise error
-        on_unchecked(error)
+            raise found.errors[0]
+        on_unchecked(found)
     if skipped := describe_skipped_objects(found.skipped):
         on_note(f"note: {skipped}")
     for template in found.templates:

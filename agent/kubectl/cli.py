@@ -40,6 +40,7 @@ from agent.fleet.pods import decode_fleet_pod
 from agent.fleet.status import PodState
 from agent.fleet.workloads import Workload, WorkloadError, decode_workloads
 from agent.formats.queues.queue_objects import decode_node
+from agent.formats.workloads.pod_templates import DecodedTemplateFile
 from agent.kubectl.client import NODES, PODS, TOPOLOGIES, ForbiddenError, Kubectl
 from agent.kubectl.printer import FORMATS, Printer
 
@@ -306,12 +307,12 @@ def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, n
     if not files:
         raise click.UsageError("specify a manifest with -f FILE")
     workloads: list[Workload] = []
-    unchecked: list[BadInputError] = []
+    unchecked: list[DecodedTemplateFile] = []
     print_note = partial(print_line, err=True)
     for name, data in read_manifest_files(files):
         workloads += decode_workloads(data, name, MAX_FILE_BYTES, on_note=print_note, on_unchecked=unchecked.append)
     if unchecked and not workloads:
-        raise unchecked[0]
+        raise unchecked[0].errors[0]
     if not workloads:
         hint = "specify a Pod, or an object with a pod template such as a Deployment"
         raise WorkloadError(f"{', '.join(map(str, files))}: no workload found", hint=hint)
@@ -328,11 +329,12 @@ def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, n
     )
     for each in fits:
         print_line(format_fit_summary(each), err=True)
-    for error in unchecked:
-        print_note(f"not checked: {error} ({error.hint})")
+    for file in unchecked:
+        for error in file.errors:
+            print_note(f"not checked: {error} ({error.hint})")
     if not all(each.all_replicas_fit for each in fits):
         return 1
-    return BadInputError.exit_status if unchecked else 0
+    return BadInputError.exit_status if any(file.has_unchecked_requests for file in unchecked) else 0
 
 
 def _strip_kind_prefix(names: Sequence[str], *kinds: str) -> tuple[str, ...]:

@@ -252,10 +252,36 @@ def test_templates_of_a_custom_resource_are_named_by_their_paths(run: Run, agent
         assert "wait-gcs-ready" in out
 
 
-def test_exit_status_is_not_0_if_a_workload_was_not_checked(run: Run, agent: Agent) -> None:
+@pytest.mark.parametrize(
+    ("kind", "spec", "expected"),
+    [
+        ("Alertmanager", "{image: a, replicas: 1}", 0),
+        ("Alertmanager", "{image: a, replicas: 1, storage: {resources: {requests: {storage: 1Gi}}}}", 0),
+        ("Collector", "{image: a, replicas: 1, scrapers: {cpu: {}, memory: null}}", 0),
+        ("Database", "{image: a, replicas: 1, size: {cpu: 2}}", 2),
+        ("Database", "{main: {resources: {limits: {cpu: 1}}}, backup: {image: a, args: []}}", 0),
+        ("Database", "{podTemplate: {spec: {nodeSelector: {a: b}}}}", 0),
+        ("Database", "{template: {spec: {containers: [{name: a}, 7]}}}", 0),
+        ("Database", "{template: {spec: {containers: [{name: a, resources: {limits: {cpu: two}}}]}}}", 2),
+        ("Rollout", "{workloadRef: {kind: Deployment, name: elsewhere}}", 0),
+        ("BackupJob", "{target: db}", 0),
+        ("BackupJob", "{target: db, memory: 1Gi}", 2),
+        ("Workflow", "{manifest: 'containers: [{name: a}]'}", 0),
+        ("Workflow", "{manifest: 'containers: [{name: a, resources: {limits: {cpu: 2}}}]'}", 2),
+    ],
+)
+def test_unchecked_part_changes_the_exit_status_only_if_it_requests_resources(
+    run: Run, kind: str, spec: str, expected: int
+) -> None:
+    unchecked = custom("example.com", kind, **yaml.safe_load(spec))
+    status, _, err = run("explain", "--lint", "-", stdin=chart(workload("Deployment"), unchecked))
+    assert (status, err.startswith("not checked: ")) == (expected, True)
+
+
+def test_unchecked_workload_is_named_and_is_an_error_if_no_pod_was_checked(run: Run, agent: Agent) -> None:
     for mode in (["--lint"], ["--sample"], socket(agent)):
         status, out, err = run("explain", *mode, "-", stdin=chart(workload("Deployment"), train_job()))
-        assert (status, "deployment default/web" in out) == (2, True)
+        assert (status, "deployment default/web" in out) == (0, True)
         assert err.startswith("not checked: standard input:")
         assert "trainjob default/a: spec.trainer.resourcesPerNode: is not set" in err
         assert run("explain", *mode, "-", stdin=chart(train_job()))[0] == 2

@@ -11,6 +11,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -36,6 +37,7 @@ _SETTINGS: Mapping[str, type | tuple[type, ...]] = {
     **dict.fromkeys(("schedulerName", "priorityClassName", "runtimeClassName"), str),
 }
 _RUNNING_MARKS = frozenset({"replicas", "instances", "command", "args", "script", "source"})  # beside an `image`
+_RESOURCE_NAME = re.compile(r"cpus?|cores|memory|hugepages-.+|(.+/)?gpus?", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +121,7 @@ class UnknownPods:
     path: str
     why: str
     hint: str = "pass a pod that the controller has created instead"
+    requests_resources: bool = False  # whether the object has amounts for them, which then remain unchecked
 
 
 def may_create_pods(root: Level) -> bool:
@@ -185,6 +188,18 @@ def has_resources(level: Level) -> bool:
     return any({"cpu", "memory"} & resources.get(listed).value.keys() for listed in ("requests", "limits"))
 
 
+def has_amounts(value: Mapping[str, Any]) -> bool:
+    """Return whether a map has an amount of CPUs, memory or GPUs at any depth."""
+    levels = [Level(value)]
+    while levels:
+        level = levels.pop()
+        for key, amount in level.value.items():
+            if _RESOURCE_NAME.fullmatch(key) and not isinstance(amount, Mapping | bool | None):
+                return True
+        levels.extend(level.list_children())
+    return False
+
+
 def _find_metadata(level: Level) -> tuple[dict[str, Any], dict[str, str]]:
     """Return the labels and annotations for a pod without a template, from the nearest level that has any, and their paths."""
     nearest = [each for each in level.list_ancestors()[:-4:-1] if each.owner is level.owner and not each.is_object]
@@ -206,16 +221,20 @@ def find_incomplete_template(level: Level) -> UnknownPods | None:
         return None
     for key, value in level.value.items():
         if key != "containers" and isinstance(value, list) and is_similar(key, "containers"):
-            return UnknownPods(level.get(key).path, "unknown field", "did you mean containers?")
+            return UnknownPods(
+                level.get(key).path, "unknown field", "did you mean containers?", has_amounts(level.value)
+            )
     if "containers" in level.value or _POD_SPEC_MARKS & level.value.keys():
-        return UnknownPods(level.path, "has no containers, so the controller chooses them and their resources")
+        why = "has no containers, so the controller chooses them and their resources"
+        return UnknownPods(level.path, why, requests_resources=has_amounts(level.value))
     return None
 
 
 def find_other_pods(level: Level) -> UnknownPods | None:
     """Return why the pods of a level that names an image to run, or has a manifest as text, are unknown."""
     if isinstance(level.value.get("image"), str) and _RUNNING_MARKS & level.value.keys():
-        return UnknownPods(level.path, "has neither a pod template nor resources, so the controller chooses them")
+        why = "has neither a pod template nor resources, so the controller chooses them"
+        return UnknownPods(level.path, why, requests_resources=has_amounts(level.value))
     if isinstance(text := level.value.get("manifest"), str) and "containers" in text:
-        return UnknownPods(level.get("manifest").path, "is text", "pass that manifest separately")
+        return UnknownPods(level.get("manifest").path, "is text", "pass that manifest separately", "resources" in text)
     return None

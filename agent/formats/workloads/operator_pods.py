@@ -19,6 +19,7 @@ from agent.formats.workloads.embedded_pods import (
     decode_template_at,
     find_incomplete_template,
     find_other_pods,
+    has_amounts,
     has_containers,
     has_resources,
     may_create_pods,
@@ -58,13 +59,14 @@ def _search_object(root: Level, earlier: Workloads) -> list[Found]:
             spec = root.get("spec") if root.kind == "SparkApplication" else root.get("spec").get("template")
             return [_build_spark_pod(spec, role) for role in ("driver", "executor")]
     except FieldError as error:
-        return [UnknownPods(error.path, error.why)]
+        return [UnknownPods(error.path, error.why, requests_resources=has_amounts(root.value))]
     if (root.group, root.kind) == (KSERVE, "InferenceService"):
         found = list(_build_kserve_pods(root))
     else:
         found = [each for child in root.list_children() for each in _search(child, earlier)]
     if not found and root.kind.endswith(_WORKLOAD_SUFFIXES) and "spec" in root.value:
-        return [UnknownPods(root.get("spec").path, "has no pod template", "pass the object that defines its pods")]
+        hint = "pass the object that defines its pods"
+        return [UnknownPods(root.get("spec").path, "has no pod template", hint, has_amounts(root.value))]
     return found
 
 
@@ -83,7 +85,8 @@ def _search(level: Level, earlier: Workloads) -> list[Found]:
         return below
     unknown = find_incomplete_template(level) or find_other_pods(level)
     if unknown is None and not below and _is_role(level):
-        unknown = UnknownPods(level.path, "has no pod template", "add one, or check its spelling and indentation")
+        hint = "add one, or check its spelling and indentation"
+        unknown = UnknownPods(level.path, "has no pod template", hint, has_amounts(level.value))
     return below if unknown is None else [unknown]
 
 
@@ -125,7 +128,9 @@ def _build_trainer_pod(spec: Level, earlier: Workloads) -> Found:
         containers, origins = [{"name": "node"}], {"spec": trainer.path}
         note = f"the runtime's other containers and pods are unknown; to include them, {remedy}"
     else:
-        return UnknownPods(resources.path, "is not set, so the runtime defines the pods", remedy)
+        return UnknownPods(
+            resources.path, "is not set, so the runtime defines the pods", remedy, has_amounts(spec.value)
+        )
     for index, container in enumerate(containers):
         if container.get("name") == "node" and resources.value:
             container["resources"] = _merge_resources(Level(container).get("resources"), resources)
@@ -246,6 +251,7 @@ def _build_kserve_pods(root: Level) -> Iterator[Found]:
                 component.path,
                 "has no resources, so the serving runtime and KServe's defaults set them",
                 "set the resources of its container",
+                has_amounts(component.value),
             )
             continue
         found = decode_settings(component, main)

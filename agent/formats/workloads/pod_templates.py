@@ -24,7 +24,7 @@ from agent.formats.parsing.documents import (
     split_documents,
 )
 from agent.formats.parsing.fields import Field, FieldError
-from agent.formats.workloads.embedded_pods import EmbeddedPod, Level, UnknownPods
+from agent.formats.workloads.embedded_pods import EmbeddedPod, Level, UnknownPods, has_amounts
 from agent.formats.workloads.manifests import (
     MAX_PODS,
     ManifestError,
@@ -113,6 +113,7 @@ class SkippedObject:
     name: str
     has_pods: bool = False
     error: ManifestError | None = None  # why its pods cannot be checked
+    requests_resources: bool = False  # whether it has amounts for those pods
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +128,11 @@ class DecodedTemplateFile:
     def errors(self) -> list[ManifestError]:
         """Why some pods of the file cannot be checked."""
         return [each.error for each in self.skipped if each.error is not None]
+
+    @property
+    def has_unchecked_requests(self) -> bool:
+        """Whether the file requests resources for pods that cannot be checked."""
+        return any(skipped.requests_resources for skipped in self.skipped)
 
 
 def decode_templates(
@@ -283,12 +289,10 @@ class _TemplateReader:
                 if isinstance(found, UnknownPods):
                     raise FieldError(found.path, found.why, hint=found.hint)
                 template = self._decode_embedded_pod(found, document, lines)
-            except FieldError as error:
-                self.skipped.append(
-                    SkippedObject(kind, describe(document), True, self._locate_error(document, lines, error))
-                )
-            except ManifestError as error:
-                self.skipped.append(SkippedObject(kind, describe(document), True, error))
+            except (FieldError, ManifestError) as error:
+                located = self._locate_error(document, lines, error) if isinstance(error, FieldError) else error
+                has_requests = found.requests_resources if isinstance(found, UnknownPods) else has_amounts(found.pod)
+                self.skipped.append(SkippedObject(kind, describe(document), True, located, has_requests))
             else:
                 self._earlier[kind, template.desired.pod.name] = root
                 is_plain = len(pods) == 1 and template.path == _PLAIN_PATH

@@ -220,8 +220,8 @@ def test_previous_extender_reads_the_annotations_of_a_busy_node(previous):
     node.reconcile()
     node.run(job("waits", 3, annotations={CPU_PREFERENCES: "whole-cores"}))
     program = (
-        "import json, sys; from agent.fleet.placement import Placement\n"
-        "placement = Placement()\n"
+        "import json, sys; from agent.fleet.placement import PodPlacer\n"
+        "placement = PodPlacer()\n"
         f"print(json.dumps([placement.put_report(json.load(sys.stdin), {NOW}), placement.count_nodes()['exact']]))"
     )
     assert json.loads(run(previous, "-c", program, given=json.dumps(node.publish()))) == ["", 1]
@@ -272,7 +272,7 @@ def test_every_pod_that_can_be_stored_is_decoded_alike(previous):
             stored.append(json.loads(json.dumps(encode_pod(decode_pod(each)))))
     assert len(stored) > 500
     program = (
-        "import json, sys; from agent.formats.pods import decode_pod, encode_pod\n"
+        "import json, sys; from agent.formats.workloads.pods import decode_pod, encode_pod\n"
         "json.dump([encode_pod(decode_pod(each)) for each in json.load(sys.stdin)], sys.stdout)"
     )
     assert json.loads(run(previous, "-c", program, given=json.dumps(stored))) == stored

@@ -349,6 +349,17 @@ def test_unusable_directory_is_named(tmp_path):
     assert (done.returncode, f"{tmp_path}/pinfold is not a directory" in done.stderr) == (3, True)
 
 
+def test_kubelet_loses_no_id_if_the_next_agent_lists_fewer(node):
+    with node.kubelet.running():
+        start_both(node)
+        ids = {device.ID for device in node.kubelet.devices}
+        node.stop_agent()
+        node.start_agent()
+        node.agent.publish(tokens(5)[:8])
+        wait_for_value(node.kubelet.healthy, {0: 5})
+        assert {device.ID for device in node.kubelet.devices} == ids
+
+
 def test_ids_of_an_earlier_agent_stay_but_are_unhealthy():
     def listed(**health):
         return api.ListAndWatchResponse(devices=[api.Device(ID=name, health=value) for name, value in health.items()])

@@ -101,6 +101,16 @@ def test_memory_is_available_once_scale_down_completes() -> None:
         assert available(managers, grants, [record])[0]["memory"] == free * GIB
 
 
+def test_unfinished_decreases_on_one_numa_node_add_up() -> None:
+    managers = node(TWO, memory_policy="Static", memory_gib=8)
+    records = []
+    for name, in_use in (("db", "3Gi"), ("web", "2Gi")):
+        resize = Resize(ResizeState.ERROR, actual=named(name, guaranteed("1", in_use)))
+        records.append(PodRecord(named(name, guaranteed("1", "1Gi")), resize=resize))
+    grants = admitted(managers, *(record.pod for record in records))
+    assert available(managers, grants, records)[0]["memory"] == (7 - 3 - 2) * GIB
+
+
 @given(histories().filter(lambda history: history[0].cpu is not None), st.data())
 def test_reported_available_cpu_count_matches_what_admission_allows(history: tuple, data: st.DataObject) -> None:
     """A device ties the pod to the NUMA node under test."""

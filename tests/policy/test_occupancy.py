@@ -71,6 +71,16 @@ def test_effective_request_depends_on_resize_state(
     assert spelt(effective_requests(record)) == f"cpu={expected}"
 
 
+def test_container_has_its_own_amount_for_each_term_during_a_resize() -> None:
+    desired, allocated, actual = (named("p", app(f"cpu={cpus}")) for cpus in (6, 2, 4))
+    record = PodRecord(allocated, resize=Resize(ResizeState.DEFERRED, desired=desired, actual=actual))
+    policies = node(regular(8))
+    state = State(EPOCH, grants=fresh(policies), pods={"p": record})
+    (container,) = OccupancyMaker(ORIGIN).report(state, policies, capacity("cpu=7"), 1.5).pods["p"].containers
+    terms = container.terms
+    assert (spelt(terms.allocated), spelt(terms.actual), spelt(terms.effective)) == ("cpu=2", "cpu=4", "cpu=6")
+
+
 def test_occupancy_report_lists_its_pods() -> None:
     """Every report lists all pods, so that a client can resync after missing a report."""
     node_ = Node(node(regular(9)), capacity("cpu=8 memory=64Gi"))

@@ -200,6 +200,19 @@ def test_container_that_starts_before_its_qos_cgroup_is_written_stays_off_exclus
         assert node.effective(node.web) == POOL
 
 
+def test_starting_container_stays_off_exclusive_cpus_if_its_pods_cgroup_cannot_be_written(tmp_path):
+    node = SystemdNode(tmp_path)
+    node.top = KubepodsCgroup.from_cgroup_root(Driver.CGROUPFS)
+    web = node.start_pod("web", BURSTABLE)
+    with node.running(has_systemd=False):
+        pin_pod(node)
+        target = node.manager.snapshot.enforcement_target
+    node.kernel.write(node.kernel.root / web.parents[1] / "cpuset.cpus", "")  # as after a boot
+    node.kernel.read_only = node.kernel.root / web.parent
+    node.enforcement.pin_container(target, web.stem.removeprefix("crio-"), ContainerCgroup("web", "app"))
+    assert (node.effective(web.parent), node.effective(web)) == (ALL, POOL)
+
+
 def test_agent_that_cannot_write_its_own_cgroup_comes_to_rest_after_a_release(node):
     node.kernel.run(node.web, os.getpid())
     node.kernel.read_only = node.kernel.root / node.web

@@ -11,7 +11,7 @@ import pytest
 
 from agent.formats.queues.queue_objects import QueueObjects
 from agent.formats.stored.redaction import Redaction
-from agent.model.eviction import StopEffect
+from agent.model.eviction import SavedUnit, StopEffect
 from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, Preemptibility
 from agent.node.state.holds import hold_path
 from agent.policy.host_units.unit_graph import StartPlan, StopPlan
@@ -55,6 +55,18 @@ def test_service_is_held_before_it_is_stopped_and_until_it_is_started(host):
     assert (holds, is_held(host)) == ([True], True)
     host.delete("urgent")
     assert (host.workloads.actions[-1], is_held(host)) == (("start", "batch.service"), False)
+
+
+def test_unit_that_is_stopped_later_returns_although_the_agent_dies_in_that_stop(host):
+    evict(host)
+    plans = [StopPlan(requests=("batch.timer",), stopped=(SavedUnit("batch.timer"),))]
+    host.workloads.plan_stop = lambda pod, pins: plans[0] if plans else StopPlan()
+    host.workloads.on_terminate = plans.clear
+    host.workloads.dies = "after"
+    host.wait(60)
+    assert not plans
+    host.delete("urgent")
+    assert ("start", "batch.timer") in host.workloads.actions
 
 
 def test_broken_manifest_does_not_end_an_eviction_but_a_deleted_one_does(host):

@@ -234,6 +234,21 @@ def test_failed_update_is_reported_and_retried_and_delays_no_other_sandbox(node)
         wait_until(lambda: not node.status()["problems"])
 
 
+def test_earlier_settings_are_sent_again_after_an_update_that_failed_halfway(node):
+    def fail_after_the_spec_has_changed(uid):
+        if node.runtime.spec(vm)[0] == "1-3":
+            raise RuntimeError("failed to hot add vCPUs")
+
+    (vm,) = node.run_sandbox("db", main="2")
+    node.runtime.on_update = fail_after_the_spec_has_changed
+    with node.updating():
+        node.wait_for_spec(vm, "1-2", -1)
+        node.list_pod("db", main="3")
+        node.wait_for_spec(vm, "1-3", -1)
+        node.list_pod("db", main="2")
+        node.wait_for_spec(vm, "1-2", -1)
+
+
 def test_containers_of_other_handlers_are_not_updated(node):
     node.run_pod("db", main="1")
     with node.updating():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import threading
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from queue import Empty, SimpleQueue
 from types import SimpleNamespace
@@ -20,7 +21,7 @@ from agent.display.page.pods import render_pods
 from agent.kube.resource_claims import SLICES
 from agent.kube.sources.listed_pods import PodCache
 from agent.model.resource_claims import ClaimReference
-from agent.model.state import EMPTY_STATE
+from agent.model.state import EMPTY_STATE, PodRecord
 from agent.policy.reconcile.observation import DesiredPod
 from agent.serve.health import HealthChecks
 from tests.daemon.observe.test_devices import NODES, cpus, has_exclusive_cpus
@@ -209,6 +210,15 @@ def test_a_starting_container_ends_the_wait_for_a_hanging_api_server_before_the_
         finally:
             watch.stop()
             api.over.set()
+
+
+def test_claims_are_forgotten_once_their_pod_is_neither_listed_nor_admitted():
+    watch = ClaimWatch(Config(), lambda: None, frozenset)
+    listed = [DesiredPod(named(name), claims=(ClaimReference(name),)) for name in ("admitted", "waiting")]
+    state = replace(EMPTY_STATE, pods={"admitted": PodRecord(listed[0].pod)})
+    assert list(watch.update(small(), state, listed)[0]) == ["admitted", "waiting"]
+    assert list(watch.update(small(), state, [])[0]) == ["admitted"]
+    assert list(watch.update(small(), EMPTY_STATE, [])[0]) == []
 
 
 def test_the_names_of_generated_claims_come_from_any_source_that_has_them():

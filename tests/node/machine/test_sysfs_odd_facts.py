@@ -39,6 +39,13 @@ def test_cpu_is_assumed_online_when_online_files_are_missing(tmp_path: Path) -> 
     assert topology.lists.possible is None
 
 
+def test_offline_cpu_that_a_cache_still_lists_is_not_in_that_cache(tmp_path: Path) -> None:
+    machine = regular(caches=2, cores=2)
+    cpus = tuple(replace(cpu, online=cpu.id != 3) for cpu in machine.cpus)
+    topology = read_edited(tmp_path, replace(machine, cpus=cpus), {f"{CPU}/cpu2/cache/index3/shared_cpu_list": "2-3"})
+    assert [(str(cache.cpus), cache.level) for cache in topology.llc] == [("0-1", 3), ("2", 3)]
+
+
 def test_cpu_without_topology_or_online_file_is_treated_as_offline(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{CPU}/cpu{n}/online": None for n in (1, 2, 3)}
     topology = read_edited(tmp_path, regular(), {**edits, f"{CPU}/cpu3/topology": None}, Style(cpu_lists=False))

@@ -85,6 +85,18 @@ def test_fractional_request_moves_a_container_to_the_shared_pool_and_a_whole_num
     assert not here.state.pods["a"].first.is_unpinned
 
 
+@pytest.mark.parametrize("names", [("low", "high"), ("high", "low")])
+def test_last_free_cpu_goes_to_the_resize_with_the_highest_priority(names):
+    here = Node(topology=regular(4))
+    priorities = {"low": 1, "high": 100}
+    for cpus in ("1", "2"):
+        for name in names:
+            pod = replace(named(name, guaranteed(cpus)), priority=priorities[name])
+            here.pods[name] = DesiredPod(pod, "kubelet", running="app")
+        here.reconcile()
+    assert {name: len(here.state.grants.cpu.held_by(name)) for name in names} == {"low": 1, "high": 2}
+
+
 def test_other_containers_keep_their_cpus():
     here = Node()
     here.put("a", "2", "1Gi", guaranteed("1", name="log"))

@@ -106,12 +106,14 @@ def test_mistake_that_the_schema_accepts_is_named_in_the_notes(request, tmp_path
 def test_values_without_effect_and_settings_that_stop_the_agents_are_named_in_the_notes(tmp_path):
     config = {"memoryManagerPolicy": "Static", "enforcement": {"nri": None}, "queues": {"failOpen": False}}
     values = {
+        "priorityClassName": "high",
         "scheduler": {"namespacePolicy": True},
         "accountant": {"certManager": {"enabled": True}},
         "config": {**config, "kubeReserved": {"cpu": "500M", "memory": 128}},
     }
     warnings = install(tmp_path, values).text.partition("Warning: check these values:\n")[2].partition("\n\n")[0]
     assert [line.split()[0] for line in warnings.splitlines()] == [
+        "priorityClassName",
         "scheduler.namespacePolicy",
         "accountant.certManager.enabled",
         "config.kubeReserved.cpu",

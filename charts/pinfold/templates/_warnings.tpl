@@ -33,6 +33,9 @@ enabled has no effect outside an umbrella chart; set it in a section, as in acco
 {{- if hasKey ($accountant.config | default dict) "enabled" }}
 accountant.config.enabled is for an accountant inside the agent; use accountant.enabled
 {{- end }}
+{{- if ne (toString .Values.priorityClassName) "system-node-critical" }}
+priorityClassName is not system-node-critical, so the OOM killer may choose the agent before the workloads; use that class if you can
+{{- end }}
 {{- $monitoring := .Values.monitoring }}
 {{- range list
   (list "scheduler.namespacePolicy" $scheduler.namespacePolicy "scheduler" $scheduler)

@@ -21,7 +21,7 @@ from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import NewerStateFileError, StateStore, StateWriteError
 from agent.policy.host_isolation import IsolationTarget
 from agent.policy.managers import Managers
-from agent.policy.memorymanager.hugepages import FreeHugepages
+from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.occupancy import bound_pods
 from agent.policy.reconcile.adoption import Running, recover
@@ -162,6 +162,7 @@ class StateManager:
         self._is_repaired = False  # whether the loaded state has been adapted to the current rules
         self._amounts = PodAmounts()
         self._decided: Snapshot | None = None  # the result of the last decision
+        self._hugepages: FreeHugepages | None = None  # as the last decision saw them
         self._write: _PendingWrite | None = None
 
     @property
@@ -219,6 +220,8 @@ class StateManager:
         state, repair = (self.state, self.repair) if self._is_repaired else self._apply_safe_repairs(self.rules)
         steps = () if self._is_repaired else repair.steps
         retry = self.snapshot is not self._decided  # any other commit may have freed resources for rejected pods
+        if observation.hugepages is not None and observation.hugepages.rule is FreeHugepagesRule.REFUSE:
+            retry = retry or observation.hugepages != self._hugepages
         adopted: tuple[Decision, ...] = ()
         fitted = state.grants
         if running is not None:
@@ -240,6 +243,7 @@ class StateManager:
             bound = bound_pods(observation.wanted)
             self.bound = self.bound if bound == self.bound else bound
             self._decided = self.snapshot
+            self._hugepages = observation.hugepages
             return (*adopted, *plan.decisions)
 
         return self._commit_state(after, self.rules, on_commit)

@@ -26,7 +26,7 @@ from agent.node.state.mode import Mode
 from agent.policy.admission.lint import LintFinding
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.grants import holds
-from agent.policy.memorymanager.hugepages import asks_for_hugepages
+from agent.policy.memorymanager.hugepages import FreeHugepages, asks_for_hugepages
 from agent.policy.pod_sources import source_traits
 from agent.policy.reconcile.beside_kubelet import is_static_pod
 from agent.policy.reconcile.completeness import UnconfirmedPods
@@ -346,10 +346,6 @@ class InputCollector:
         in_scope = replace(manager.state, pods={uid: manager.state.pods[uid] for uid in scope.uids})
         self._terminating = ending(manager.state, scope.wanted, unreachable, uids=scope.uids).union(victims)
         fresh = [str(uuid.uuid4()) for each in scope.wanted if not each.pod.uid]
-        admitted = {record.pod.namespaced_name for record in in_scope.pods.values()}
-        new = [
-            each.pod for each in scope.wanted if each.source == "manifests" and each.pod.namespaced_name not in admitted
-        ]
         now = self._unix_clock()
         is_kubelet_silent = any(not source_traits(name).is_watch for name in listed.unreachable)
         devices = self._devices.get_pod_devices(now, listed.finishing, is_kubelet_silent=is_kubelet_silent)
@@ -359,7 +355,7 @@ class InputCollector:
             self._find_running_containers_of_terminating_pods(listed, in_scope, scope.wanted),
             fresh,
             now,
-            manager.rules.options.free_hugepages() if any(map(asks_for_hugepages, new)) else None,
+            self._read_free_hugepages(in_scope, scope.wanted),
             sources=listed.names if self.manifests is None else listed.names | {"manifests"},
             cgroups_seen=self._enforcement.hierarchy is not None,
             paused=is_paused,
@@ -417,6 +413,18 @@ class InputCollector:
             if uid in merged_pods.running:
                 alive.add((uid, ""))
         return frozenset(alive)
+
+    def _read_free_hugepages(self, state: State, wanted: Sequence[DesiredPod]) -> FreeHugepages | None:
+        """Read the free hugepages, if a pod that has not started waits for an allocation of them."""
+        placed = {record.pod.namespaced_name: uid for uid, record in state.pods.items() if record.unplaced is None}
+        for desired in wanted:
+            uid = placed.get(desired.pod.namespaced_name)
+            is_placed = uid is not None and desired.pod.uid in ("", uid)
+            if not (is_placed or desired.running or desired.terminal) and asks_for_hugepages(desired.pod):
+                hugepages = self._state_manager.rules.options.free_hugepages()
+                running = frozenset(other.pod.uid for other in wanted if other.running)
+                return None if hugepages is None else replace(hugepages, running=running)
+        return None
 
     def _pods_of_unreadable_manifests(
         self, listing: ManifestListing, desired_pods: Sequence[DesiredPod]

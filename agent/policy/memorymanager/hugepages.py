@@ -36,6 +36,9 @@ class FreeHugepages:
 
     rule: FreeHugepagesRule
     free: Mapping[int, Mapping[str, int]]  # NUMA id -> resource ("hugepages-2Mi") -> bytes, as the kernel reports
+    running: frozenset[str] = (
+        frozenset()
+    )  # UIDs of the pods that are not rejected, because they may have their pages already
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +86,7 @@ def missing_hugepages(grants: Grants, pod: Pod, free: Mapping[int, Mapping[str, 
 def check_free_hugepages(grants: Grants, pod: Pod, hugepages: FreeHugepages) -> None:
     """Raise HugepagesInUse if the pod's allocation needs more hugepages than the kernel reports as free."""
     missing = missing_hugepages(grants, pod, hugepages.free)
-    if missing:
+    if missing and pod.uid not in hugepages.running:
         raise HugepagesInUse(missing)
 
 
@@ -93,12 +96,20 @@ def _hugepage_requests(grants: Grants, pod: Pod, reported_numa_nodes: NodeMask) 
         if is_hugepages(block.type) and not block.nodes & ~reported_numa_nodes:
             sizes[block.type, block.nodes] = sizes.get((block.type, block.nodes), 0) + block.size
     if not charged_blocks(grants.memory, pod.uid):
-        requests = pod_requests(pod, SizingOptions()).items()
-        sizes = {(name, reported_numa_nodes): amount.value() for name, amount in requests if is_hugepages(name)}
+        sizes = {(name, reported_numa_nodes): size for name, size in count_hugepages(pod).items()}
     for (resource, nodes), size in sorted(sizes.items()):
         yield resource, nodes, size
 
 
 def asks_for_hugepages(pod: Pod) -> bool:
     """Return whether the pod requests hugepages, so that the caller knows whether to read the free page counts from sysfs."""
-    return any(is_hugepages(name) and amount for name, amount in pod_requests(pod, SizingOptions()).items())
+    return bool(count_hugepages(pod))
+
+
+def count_hugepages(pod: Pod) -> Mapping[str, int]:
+    """Return the pod's hugepages in bytes by resource, which are also the hugetlb limits of its cgroup."""
+    specs = [pod.resources, *(container.resources for container in pod.containers)]
+    if not any(is_hugepages(name) for spec in specs if spec for name in (*spec.requests, *spec.limits)):
+        return {}  # much faster than adding up the requests
+    requests = pod_requests(pod, SizingOptions())
+    return {name: amount.value() for name, amount in requests.items() if is_hugepages(name) and amount}

@@ -45,7 +45,6 @@ def test_strict_hugepage_check_rejects_pod_until_hugepages_are_free(tmp_path: Pa
         for node in (0, 1):
             name = f"sys/devices/system/node/node{node}/hugepages/hugepages-2048kB/free_hugepages"
             (Path(root) / name).write_text((tmp_path / "again" / name).read_text())
-        agent.control.call("reload", {})
         agent.until(lambda status: len(status["pods"]) == 1)
 
 

@@ -33,6 +33,7 @@ from agent.daemon.observe.confined_units import BEFORE_ALLOCATING_SECONDS, Confi
 from agent.daemon.observe.devices import DeviceWatch
 from agent.daemon.observe.host_workloads import find_newly_running_pods
 from agent.daemon.observe.interference import InterferenceMeter
+from agent.daemon.observe.memory import MemoryWatch
 from agent.daemon.observe.observer import InputCollector, PodSources
 from agent.daemon.problems import ProblemReporter
 from agent.daemon.publish.events import EventRecorder
@@ -163,6 +164,7 @@ class Daemon:
         )
         self._verifier = ContainerVerifier(enforcement)
         self._meter = inputs.meter or InterferenceMeter(enforcement)
+        self._memory = MemoryWatch(enforcement)
         self._methods = ControlMethods(
             state_manager,
             self._desired,
@@ -507,6 +509,9 @@ class Daemon:
             running = self._enforcement.running_containers
             self._late.update(self._enforcement.found_unpinned, running, all_sources_synced=self._recovered)
             self._meter.update(self._state_manager.snapshot.enforcement_target, sample=resync)
+        if resync:
+            with self._step("memory"):
+                self._memory.sample(self._state_manager.snapshot, time.monotonic())
 
     def _publish(self) -> None:
         manager = self._state_manager
@@ -530,6 +535,7 @@ class Daemon:
                 mispinned=self._mispinned,
                 late_starts=self._late.containers_by_pod(),
                 verification=self._verifier.verification,
+                missing_memory=self._memory.missing_bytes,
                 hugepages=manager.rules.options.reported_hugepages(),
                 pending=self._queues.select_pending(
                     find_pending_pods(
@@ -579,5 +585,6 @@ class Daemon:
         host += self._outputs.reclaim.problems() if self._outputs.reclaim is not None else ()
         host += tuple(self._outputs.sandboxes.problems()) if self._outputs.sandboxes is not None else ()
         host += tuple(self._follow_waiting_pods().list_rejected_pin_edits())
+        host += tuple(self._memory.problems(self._state_manager.snapshot))
         servers = self._outputs.server_problems()
         return (*self._observer.problems(), *self._enforcement.problems(), *host, *gate, *servers, *isolcpus)

@@ -211,6 +211,7 @@ class AgentServers:
             self._source_health(daemon),
             rejected=len(view.rejected),
             mispinned=view.mispinned,
+            missing_memory=view.missing_memory,
             watchers=service.watcher_count if service is not None else 0,
             misaligned=len(view.misaligned),
             nri_enabled=self._gate is not None,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUSet, NodeMask, format_list
 
 _CORES = re.compile(r"(?<=[0-9] )core(s?)\b")
 
@@ -20,6 +20,11 @@ def format_count(count: int, singular: str, plural: str = "") -> str:
 def format_cpus(cpus: CPUSet) -> str:
     """Format a set of CPU IDs: "CPU 1", "CPUs 0-3" or "no CPU"."""
     return f"CPU{'s' if len(cpus) > 1 else ''} {cpus}" if cpus else "no CPU"
+
+
+def format_numa_nodes(nodes: NodeMask) -> str:
+    """Return "NUMA node 0" or "NUMA nodes 0-1"."""
+    return f"NUMA node{'s' if nodes.bit_count() > 1 else ''} {format_list(nodes)}"
 
 
 def replace_cores_with_cpus(text: str) -> str:

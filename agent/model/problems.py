@@ -16,6 +16,7 @@ class ProblemKind(StrEnum):
     CPU_CONFLICT = "cpuConflict"  # a host unit shares exclusive CPUs
     QUEUES = "queues"  # a mistake in the queue objects, or a pod that is unchecked or beyond its queue's bounds
     POD_METADATA = "podMetadata"  # a label or an annotation of a pod has no effect
+    MEMORY = "memory"  # a NUMA node is full, or pinned memory is not confined to its NUMA nodes
     OTHER = "other"
 
 

@@ -307,7 +307,10 @@ def _detect_remote_numa_memory(workload: DiagnosedWorkload) -> Iterator[Interfer
             f"{size / total:.0%} of the workload's anonymous memory ({size >> 20} MiB) is on NUMA node {nodes}, "
             f"but its CPUs are on node {CPUSet.of(workload.nodes)}"
         )
-        remedy = "set memoryManagerPolicy: Static and topologyManagerPolicy: single-numa-node, then recreate the pod"
+        remedy = (
+            "set memoryManagerPolicy: Static and topologyManagerPolicy: single-numa-node, then recreate the pod; "
+            "if both are set, check `pinfold status` for a full NUMA node"
+        )
         yield InterferenceCause(InterferenceCauseKind.REMOTE_MEMORY, nodes, message, remedy)
 
 

@@ -18,7 +18,7 @@ from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
 from agent import __version__
-from agent.model.cpuset import CPUSet, union
+from agent.model.cpuset import CPUSet, format_list, union
 from agent.model.machine import Machine
 from agent.model.pod import ContainerKind
 from agent.model.problems import Problem, ProblemKind
@@ -31,6 +31,7 @@ from agent.policy.cgroups.interference import (
     NodeInterference,
 )
 from agent.policy.cgroups.verification import EnforcementStatus, NodeVerification
+from agent.policy.memorymanager.shortage import Pool
 from agent.serve.health import SourceHealth
 from agent.serve.podresources import PodResourcesCallLabels
 from agent.serve.routes import Request, Response, Route
@@ -50,6 +51,7 @@ class NodeMetricsInput:
     ready: bool
     sources: Mapping[str, SourceHealth] = field(default_factory=dict)  # pod and device sources, by name
     rejected: int = 0  # currently rejected pods
+    missing_memory: Mapping[Pool, int] = field(default_factory=dict, kw_only=True)  # allocated bytes that are taken
     mispinned: int = 0  # cgroups that differed from their allocation at the last check
     watchers: int = 0  # clients of the node service
     misaligned: int = 0  # pods whose devices are not NUMA-aligned with their CPUs
@@ -175,6 +177,13 @@ def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
         "pinfold_containers",
         "Running containers, by whether the kernel enforces their allocation.",
         [({"enforcement": each.name.lower()}, counts[each]) for each in EnforcementStatus],
+    )
+    missing = {(1 << node, resource): 0 for node, numa in grants.memory.machine.items() for resource in numa.memory}
+    missing.update(snapshot.missing_memory)
+    yield build_gauge_family(
+        "pinfold_numa_memory_shortage_bytes",
+        "Allocated but unused memory that a NUMA node, or a group of them, cannot provide. Page cache counts as free.",
+        [({"numa_node": format_list(nodes), "type": resource}, size) for (nodes, resource), size in missing.items()],
     )
     pins = snapshot.verification.pins
     text = "Services of `pinfold pin` whose unit has failed."

@@ -22,6 +22,7 @@ from agent.model.state import Epoch, State
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.managers import Managers
+from agent.policy.memorymanager.shortage import Pool
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import OccupancyMaker
 from agent.policy.reconcile.devices import alignment_notes
@@ -44,6 +45,7 @@ class NodeView(AgentRuntimeStatus):
     stop_effects: Mapping[str, StopEffect] = field(default_factory=dict)  # as the last query or decision has read them
     preview_queues: Callable[[NodeView], QueuePreview | None] = lambda view: None  # may wait for an accountant
     drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
+    missing_memory: Mapping[Pool, int] = field(default_factory=dict, kw_only=True)  # allocated bytes that are taken
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
     report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
     failed_checks: int = 0  # how many of the first `problems` are failed health checks
@@ -87,6 +89,11 @@ class NodeView(AgentRuntimeStatus):
             for problem in self.problems
             if isinstance(problem, Problem) and problem.kind is ProblemKind.POD_METADATA and name in problem.pods
         ]
+        notes += tuple(
+            str(problem)
+            for problem in self.problems
+            if isinstance(problem, Problem) and problem.kind is ProblemKind.MEMORY and name in problem.pods
+        )
         stops = self.stop_effects.get(pod.uid, StopEffect()).describe()
         found = explain(
             self.managers,

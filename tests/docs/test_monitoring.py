@@ -204,6 +204,7 @@ def test_promtool_accepts_the_dashboard_queries_and_the_scrape_example(tmp_path:
     assert [target["labels"]["node"] for target in discovered] == ["worker-1", "worker-2"]
 
 
+POOL = {"numa_node": "0", "type": "memory"}
 AGENT = {"job": "kube-system/pinfold", "instance": "10.0.0.1:9560", "node": "n1"}
 QUEUES = {"job": "pinfold-queues"}
 FIRST, SECOND = ({**QUEUES, "instance": f"10.0.1.{number}:9558", "node": f"n{number}"} for number in (1, 2))
@@ -251,6 +252,8 @@ ZERO, ONE, RISING = "0x40", "1x40", "0+1x40"
         ("PinfoldInterference", [("pinfold_interference_disturbed", OWNER, ZERO)], None),
         ("PinfoldInterference", [("pinfold_interference_disturbed", OWNER, "0x27 1x3")], None),
         ("PinfoldInterference", [("pinfold_interference_disturbed", OWNER, "1x28 stale")], None),
+        ("PinfoldNUMANodeFull", [("pinfold_numa_memory_shortage_bytes", AGENT | POOL, ONE)], AGENT | POOL),
+        ("PinfoldNUMANodeFull", [("pinfold_numa_memory_shortage_bytes", AGENT, "0x29 1")], None),
         ("PinfoldQueueProblems", [("pinfold_problems", AGENT | {"kind": "queues"}, ONE)], AGENT | {"kind": "queues"}),
         ("PinfoldQueueProblems", [("pinfold_problems", AGENT | {"kind": "reports"}, ONE)], None),
         ("PinfoldQueueProblems", [("pinfold_problems", AGENT | {"kind": "queues"}, "0x27 1x3")], None),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 from agent.daemon.decide.target import EnforcementTarget
 from agent.model.machine import Machine, RawCPU, discover
@@ -34,3 +35,21 @@ def target_of(*records: PodRecord) -> EnforcementTarget:
     )
     memory = replace(memory, machine=count(fresh_machine_state(MemoryManager(MACHINE, {})), memory).machine)
     return EnforcementTarget(replace(EMPTY_STATE, grants=Grants(CPUState(_CPUS.all), memory), pods=pods), MACHINE)
+
+
+def write_meminfo(root: Path, node: int, free_mib: int, cache_mib: int = 0) -> None:
+    """Set the free memory and the page cache of a NUMA node in a sysfs tree."""
+    sizes = {"MemTotal": 8192, "MemFree": free_mib, "Active(file)": 0, "Inactive(file)": cache_mib, "Shmem": 4096}
+    path = root / f"sys/devices/system/node/node{node}/meminfo"
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.with_suffix(".new").write_text(
+        "".join(f"Node {node} {name}: {mib << 10:8} kB\n" for name, mib in sizes.items())
+    )
+    path.with_suffix(".new").replace(path)
+
+
+def write_usage(directory: Path, *mib_by_node: int) -> None:
+    """Set the anonymous memory of a cgroup, which also has page cache."""
+    sizes = " ".join(f"N{node}={mib << 20}" for node, mib in enumerate(mib_by_node))
+    (directory / "new").write_text(f"anon {sizes}\nfile N0={GIB} N1={GIB}\nanon_thp {sizes}\nactive_anon {sizes}\n")
+    (directory / "new").replace(directory / "memory.numa_stat")

@@ -10,7 +10,10 @@ from functools import cached_property
 from agent.model.machine import Machine
 from agent.model.state import State
 from agent.policy.cgroups.intents import CgroupOptions, Intents, released
+from agent.policy.grants import holds
+from agent.policy.memorymanager.hugepages import count_hugepages
 from agent.policy.memorymanager.overflow import Overflow, Owner, find_overflows
+from agent.policy.memorymanager.shortage import Pool, list_promises
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 
 
@@ -33,6 +36,21 @@ class EnforcementTarget:
     def overflows(self) -> Mapping[Owner, Overflow]:
         """The memory allocations whose containers may use all NUMA nodes."""
         return find_overflows(self.state, self.tolerance_bytes)
+
+    @cached_property
+    def promises(self) -> Mapping[str, Mapping[Pool, int]]:
+        """The pinned memory that each pod may still need, by UID."""
+        return {} if self.released else list_promises(self.state)
+
+    @cached_property
+    def hugetlb_limits(self) -> Mapping[str, Mapping[str, int]]:
+        """The hugepages of the kubelet's pods that are or were pinned, in bytes by UID and resource."""
+        limits = {}
+        for uid, record in self.state.pods.items():
+            is_pinned = holds(self.state.grants, uid) or record.may_have_lost_cpus
+            if is_pinned and admitted_by_kubelet(record.source) and (sizes := count_hugepages(record.pod)):
+                limits[uid] = sizes
+        return limits
 
     def is_same_as(self, other: EnforcementTarget | None) -> bool:
         """Return whether two targets are equal, comparing the state and the machine by identity for speed."""

@@ -15,8 +15,9 @@ from agent.node.cgroups.recording import RecordingCgroupFiles
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.tasks import TaskFinder
 from agent.policy.cgroups.intents import Intents
-from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.tasks import ContainerTaskLocation
+from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 
 TaskLocations = Mapping[ContainerCgroup, ContainerTaskLocation]
@@ -27,6 +28,16 @@ class Located(NamedTuple):
 
     seen: CgroupSnapshot
     tasks: TaskLocations
+
+    def find_pod_cgroups(self) -> Mapping[str, PurePosixPath]:
+        """Return the cgroup that contains all processes of each pod, by UID."""
+        groups = {}
+        for key, path in self.seen.paths.items():
+            if isinstance(key, PodCgroup):
+                groups[key.pod] = path
+            elif isinstance(key, ContainerCgroup) and key.pod not in groups:  # a pin, or `enforcement.containersOnly`
+                groups[key.pod] = path if is_host_workload(key.pod) else path.parents[key.inner]
+        return groups
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,4 +7,5 @@
 | host_workloads | the units and manifests of `pinfold pin` |
 | confined_units | the host units that are confined to certain CPUs |
 | interference | the counters of exclusive CPUs |
+| memory | the free memory of the NUMA nodes, and what the pinned pods use |
 """

@@ -23,7 +23,7 @@ from agent.node.cgroups.errors import CgroupError, CgroupGoneError, NoController
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.limits import describe_unit_remedy, read_cgroup_limits, read_unit_limits
 from agent.node.cgroups.systemd import SystemdBus, SystemdError, wait_for_unit
-from agent.node.cgroups.usage import read_oom_kills
+from agent.node.cgroups.usage import read_oom_events
 from agent.policy.cgroups.intents import Intents
 from agent.policy.cgroups.limits import (
     MEMORY_HIGH,
@@ -36,7 +36,7 @@ from agent.policy.cgroups.limits import (
     lower_limits,
 )
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
-from agent.policy.cgroups.settings import Observed
+from agent.policy.cgroups.settings import Observed, Settings
 from agent.policy.cgroups.systemd_units import Property, cpuset_reset_properties, properties_of
 from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation
 from agent.policy.cgroups.verification import describe_service_outside_slice, describe_unit_restrictions
@@ -198,7 +198,13 @@ class WorkloadSlices:
                 if thorough or failure or not self.is_running(pod.uid):
                     has_failed = self._bus.get_unit_property(service, "Unit", "ActiveState") == "failed"
                     failure = str(self._bus.get_unit_property(service, "Service", "Result")) if has_failed else ""
-        return PinReading(pod, read_oom_kills(self._hierarchy, self.slice_path(pod.uid)) or 0, failure)
+        group = self.slice_path(pod.uid)
+        kills, at_limit = read_oom_events(self._hierarchy, group)
+        nodes = 0
+        if kills != before.oom_kills:
+            with suppress(CgroupError):
+                nodes = self._hierarchy.observe(group, Settings(mems=0)).mems
+        return PinReading(pod, kills, failure, at_limit, nodes)
 
     def read_missing_unit_state(self, service: str) -> str:
         """Return "not-found" or "masked" if systemd cannot start the service for that reason; otherwise "".

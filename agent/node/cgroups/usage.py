@@ -19,6 +19,10 @@ _NANOSECONDS = re.compile(r"\A(\d{1,20})\Z")
 _USAGE = re.compile(r"^usage_usec (\d{1,20})$", re.MULTILINE)
 _THROTTLED = re.compile(r"^nr_throttled (\d{1,20})$", re.MULTILINE)
 _OOM_KILLS = re.compile(r"^oom_kill (\d{1,20})$", re.MULTILINE)
+_LIMIT_OOMS = re.compile(r"^oom (\d{1,20})$", re.MULTILINE)
+# A search for the newline is faster than one with "^".
+_RESIDENT = re.compile(r"\n(anon|shmem|(?:in)?active_anon|unevictable|hierarchical_(?:anon|unevictable)=\d+) (.*)")
+_NODE_SIZE = re.compile(r"N(\d{1,4})=(\d{1,20})")
 _FULL = re.compile(r"^full .* total=(\d{1,20})$", re.MULTILINE)
 _ANONYMOUS = re.compile(r"^(?:anon|hierarchical_anon=\d+)((?: N\d{1,4}=\d{1,20})+)$", re.MULTILINE)
 
@@ -52,9 +56,23 @@ def read_cpu_counters(
     )
 
 
-def read_oom_kills(hierarchy: Hierarchy, group: PurePosixPath) -> int | None:
-    """Return the number of processes that the OOM killer has killed in a cgroup and its descendants. Needs cgroup v2."""
-    return _extract_int(_OOM_KILLS, _read_cgroup_file(hierarchy.directory("memory", group), "memory.events"))
+def read_oom_events(hierarchy: Hierarchy, group: PurePosixPath) -> tuple[int, int]:
+    """Return the OOM kills in a cgroup and its descendants, and how often their own limits caused an OOM; zeros on cgroup v1."""
+    events = _read_cgroup_file(hierarchy.directory("memory", group), "memory.events") if hierarchy.version == 2 else ""
+    return _extract_int(_OOM_KILLS, events) or 0, _extract_int(_LIMIT_OOMS, events) or 0
+
+
+def read_resident_memory(directory: str | None) -> Mapping[int, int] | None:
+    """Return the bytes on each NUMA node that the kernel cannot drop: anonymous, shared and locked pages."""
+    lines = _RESIDENT.findall("\n" + _read_cgroup_file(directory, "memory.numa_stat"))
+    by_type: dict[int, int] = {}  # lacks locked files
+    by_list: dict[int, int] = {}  # lacks the pages that are not on an LRU list yet
+    for name, sizes in lines:
+        unit = os.sysconf("SC_PAGE_SIZE") if name.startswith("hierarchical") else 1  # cgroup v1 counts pages
+        counter = by_type if name in ("anon", "shmem") else by_list
+        for node, size in _NODE_SIZE.findall(sizes):
+            counter[int(node)] = counter.get(int(node), 0) + int(size) * unit
+    return {node: max(by_type.get(node, 0), by_list.get(node, 0)) for node in by_type | by_list} if lines else None
 
 
 def read_memory_by_node(hierarchy: Hierarchy, group: PurePosixPath) -> Mapping[int, int] | None:
@@ -63,7 +81,7 @@ def read_memory_by_node(hierarchy: Hierarchy, group: PurePosixPath) -> Mapping[i
     if found is None:
         return None
     unit = os.sysconf("SC_PAGE_SIZE") if hierarchy.version == 1 else 1
-    return {int(node): int(size) * unit for node, size in re.findall(r"N(\d+)=(\d+)", found[1])}
+    return {int(node): int(size) * unit for node, size in _NODE_SIZE.findall(found[1])}
 
 
 def _read_cgroup_file(directory: str | None, name: str) -> str:

@@ -7,15 +7,20 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 from agent.model.cpuset import MAX_NODES, CPUSet, NodeMask, union
+from agent.model.pod import MEMORY
 from agent.model.topology import HugePages, NodeKind, NUMANode, is_container_share
-from agent.node.machine.sysfs import Sysfs
+from agent.node.machine.sysfs import Sysfs, SysfsError
 
 NODE_DIR = "sys/devices/system/node"
 _MEM_TOTAL = re.compile(r"(?:Node\s+\d+\s+)?MemTotal:\s+(\d{1,15})\s+kB\s*$", re.ASCII | re.MULTILINE)
 _HUGEPAGES = re.compile(r"hugepages-(\d{1,12})kB", re.ASCII)
+_MEMINFO_LINE = re.compile(r" (\S+): +(\d{1,15}) kB", re.ASCII)
+_AVAILABLE = ("MemFree", "Active(file)", "Inactive(file)", "SReclaimable")
 _STATES = ("possible", "online", "has_cpu", "has_memory", "has_normal_memory", "has_generic_initiator")
 
 
@@ -62,6 +67,28 @@ def read_hugepages(sysfs: Sysfs) -> dict[int, tuple[HugePages, ...]]:
     if not ids:
         return {0: _read_hugepage_counts(sysfs, "sys/kernel/mm/hugepages")}
     return {node: _read_hugepage_counts(sysfs, f"{NODE_DIR}/node{node}/hugepages") for node in ids}
+
+
+def read_available_memory(root: Path) -> dict[int, dict[str, int]]:
+    """Return the bytes of ordinary memory that are free or reclaimable, by NUMA node and resource. Unknown nodes are omitted.
+
+    A node's share of `vm.min_free_kbytes` does not count, because the kernel kills before it uses those pages.
+    """
+    sysfs = Sysfs(root)
+    counters = {}
+    kept_kib = 0
+    with suppress(SysfsError):
+        for node in sysfs.list_numbered_entries(NODE_DIR, "node"):
+            lines = _MEMINFO_LINE.findall(sysfs.read(f"{NODE_DIR}/node{node}/meminfo") or "")
+            counters[node] = {name: int(kib) for name, kib in lines}
+        kept_kib = sysfs.read_int("proc/sys/vm/min_free_kbytes") or 0
+    total_kib = sum(kib.get("MemTotal", 0) for kib in counters.values()) or 1
+    available = {}
+    for node, kib in counters.items():
+        if "MemFree" in kib and "Inactive(file)" in kib:
+            free_kib = sum(kib.get(name, 0) for name in _AVAILABLE) - kept_kib * kib.get("MemTotal", 0) // total_kib
+            available[node] = {MEMORY: max(free_kib, 0) << 10}
+    return available
 
 
 def map_cpus_to_numa_nodes(sysfs: Sysfs, nodes: Sequence[NUMANode], online: CPUSet) -> dict[int, int]:

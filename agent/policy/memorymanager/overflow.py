@@ -24,8 +24,8 @@ _Bytes = Counter[tuple[NodeMask, str]]  # by group of NUMA nodes and resource
 class Overflow(StrEnum):
     """Why a container may use NUMA nodes outside its allocation."""
 
-    SHORT = "it is allocated less memory than it was granted"
-    OVERCOMMITTED = "the granted memory limits exceed what its NUMA nodes have"
+    SHORT = "less is allocated than was granted"
+    OVERCOMMITTED = "the allocated nodes are overcommitted"
 
 
 def find_owner(memory: MemoryState, uid: str, container: str) -> Owner:

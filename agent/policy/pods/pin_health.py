@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from agent.model.plurals import format_count
+from agent.model.cpuset import NodeMask
+from agent.model.plurals import format_count, format_numa_nodes
 from agent.model.pod import MEMORY, Pod
 from agent.model.quantity import Quantity
 from agent.policy.pods.host_workloads import systemd_service_for_pod
@@ -21,6 +22,9 @@ class PinReading:
     pod: Pod
     oom_kills: int = 0  # since its slice was created
     failure: str = ""  # the `Result` of its unit, if the unit has failed
+    limit_ooms: int = 0  # how often a limit in its cgroup has caused an OOM
+    nodes: NodeMask = 0  # the NUMA nodes to which it was confined at the last kill; 0 if it was not
+    is_below_limit: bool = False  # whether the last kill had another cause; set by `PinHealth`
 
     @property
     def memory_limit(self) -> Quantity | None:
@@ -29,6 +33,13 @@ class PinReading:
 
     def describe_oom_kills(self) -> str:
         """Describe the OOM kills and their remedy."""
+        kills = f"pod {self.pod.namespaced_name} has had {format_count(self.oom_kills, 'OOM kill')}"
+        if self.is_below_limit and (self.nodes or self.memory_limit):
+            where = format_numa_nodes(self.nodes) if self.nodes else "the host or a parent cgroup"
+            return (
+                f"{kills}, most recently below its limit, so {where} probably ran out of memory; "
+                "limit or move the other processes there, which `journalctl -k` lists"
+            )
         service, limit = systemd_service_for_pod(self.pod), self.memory_limit
         name = shlex.quote(service) if service else f"--container {self.pod.name}"
         remedy = (
@@ -36,7 +47,7 @@ class PinReading:
             if limit is None
             else f"its memory limit is {limit}; to raise it, run `pinfold pin {name} --memory SIZE`"
         )
-        return f"pod {self.pod.namespaced_name} has had {format_count(self.oom_kills, 'OOM kill')}; {remedy}"
+        return f"{kills}; {remedy}"
 
     def describe_failure(self) -> str:
         """Describe the failed unit and the next steps."""
@@ -67,10 +78,14 @@ class PinHealth:
         killed, total = {}, self.total_oom_kills
         for uid, each in found.items():
             before = self.readings.get(uid) or PinReading(each.pod)
-            # A lower count belongs to a new slice.
-            if new := each.oom_kills - (before.oom_kills if before.oom_kills <= each.oom_kills else 0):
+            if each.oom_kills < before.oom_kills:  # a new slice
+                before = PinReading(each.pod)
+            if new := each.oom_kills - before.oom_kills:
                 killed[uid], total = now_seconds, total + new
-            elif each.oom_kills and uid in recent and each.memory_limit == before.memory_limit:
+                found[uid] = replace(each, is_below_limit=each.limit_ooms == before.limit_ooms)
+                continue
+            found[uid] = replace(each, nodes=before.nodes, is_below_limit=before.is_below_limit)
+            if each.oom_kills and uid in recent and each.memory_limit == before.memory_limit:
                 killed[uid] = self.killed_seconds[uid]
         return PinHealth(found, killed, total)
 

@@ -108,6 +108,13 @@ groups:
         annotations:
           summary: "pinfold on {{ or $labels.node $labels.instance }} has {{ $value }} problems with queues"
           description: "A queue object has a mistake, or pods are unchecked or exceed a limit or quota. `pinfold status` names each problem and its remedy."
+      - alert: PinfoldNUMANodeFull
+        expr: pinfold_numa_memory_shortage_bytes > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "NUMA node {{ $labels.numa_node }} of {{ or $labels.node $labels.instance }} cannot provide its allocated {{ $labels.type }}"
+          description: "Other processes use the pages, so a pinned pod can be killed below its limit. `pinfold status` names the pods."
       - alert: PinfoldPodsBelowGrant
         expr: pinfold_marked_pods{mark!="misaligned"} > 0
         for: 15m

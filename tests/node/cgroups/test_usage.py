@@ -8,7 +8,7 @@ from pathlib import PurePosixPath
 import pytest
 
 from agent.node.cgroups.hierarchy import detect_hierarchy
-from agent.node.cgroups.usage import read_cpu_counters, read_memory_by_node
+from agent.node.cgroups.usage import read_cpu_counters, read_memory_by_node, read_resident_memory
 
 GROUP = PurePosixPath("db")
 
@@ -46,3 +46,19 @@ def test_memory_is_counted_in_pages_and_includes_child_cgroups(tmp_path):
     text = "total=9 N0=9 N1=0\nanon=1 N0=1 N1=0\nhierarchical_anon=5 N0=2 N1=3"
     hierarchy, page = hierarchy_with(tmp_path, {"memory/db/memory.numa_stat": text}), os.sysconf("SC_PAGE_SIZE")
     assert read_memory_by_node(hierarchy, GROUP) == {0: 2 * page, 1: 3 * page}
+
+
+@pytest.mark.parametrize(
+    ("text", "unit"),
+    [
+        ("anon N0=3 N1=0\nfile N0=90 N1=90\nshmem N0=2 N1=0\nactive_anon N0=4 N1=0\nunevictable N0=0 N1=7\n", 1),
+        (
+            "anon=1 N0=1 N1=0\nhierarchical_anon=5 N0=5 N1=0\nhierarchical_unevictable=7 N0=0 N1=7\n",
+            os.sysconf("SC_PAGE_SIZE"),
+        ),
+    ],
+    ids=["v2", "v1"],
+)
+def test_resident_memory_has_shared_and_locked_pages_but_no_cache(tmp_path, text: str, unit: int) -> None:
+    (tmp_path / "memory.numa_stat").write_text(text)
+    assert read_resident_memory(str(tmp_path)) == {0: 5 * unit, 1: 7 * unit}

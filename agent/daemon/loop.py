@@ -487,6 +487,8 @@ class Daemon:
             return
         with self._catch_and_report_errors("enforcement"):
             done = self._enforcement.apply(target, only_changes=True)
+            if self._gate is not None:
+                self._gate.postponed = self._enforcement.postponed
             if self._outputs.sandboxes is not None:
                 self._outputs.sandboxes.update(target, self._enforcement.located.tasks)
             narrow = self._enforcement.parent_cpuset_error(target.machine.topology.all)

@@ -90,9 +90,11 @@ class Node:
         batch = partial(write_cpus_in_batch, self.hierarchy, TimeLimitedCgroupFiles(BoundedCalls(60), self.kernel))
         enforcer = CgroupEnforcer(self.hierarchy, groups.find, time.monotonic, write_batch=batch)
         enforcement = enforcement or Enforcement(
-            enforcer=enforcer, hierarchy=self.hierarchy, files=self.files, kubelet=groups
+            enforcer=enforcer, hierarchy=self.hierarchy, files=self.files, kubelet=groups, root=self.folder
         )
-        under = replace(under, options=replace(under.options, **{"resync_seconds": 0.02, **options}))
+        under = replace(
+            under, options=replace(under.options, **{"resync_seconds": 0.02, "root": self.folder, **options})
+        )
         under = replace(under, managers=managers or replace(under.managers, gates=FeatureGates.of(gates or {})))
         with (
             started(self.folder / "state", under) as self.manager,

@@ -2,7 +2,7 @@
 
 | modules | act on |
 | --- | --- |
-| enforcement, backends, reader, last_pass, scope, inheritance | the cgroups of running containers |
+| enforcement, backends, reader, last_pass, scope, inheritance, narrowing | the cgroups of running containers |
 | verification | nothing: it tracks whether each allocation is in effect |
 | gate, starts, late_starts, sandboxes | containers that are starting, and sandboxed containers, through the runtime |
 | host_isolation | host services, IRQs and workqueues |

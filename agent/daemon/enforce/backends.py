@@ -137,6 +137,7 @@ def build_backend(
         units=units,
         inheritance=Inheritance(hierarchy, kubelet, units) if kubelet is not None and hierarchy.version == 2 else None,
         conflicting_manager=watch.describe_conflict,
+        root=Path(config.node.root),
     )
     return Backend(enforcement, manager=manager)
 
@@ -240,6 +241,7 @@ def _build_cri_backend(
         kubelet_root=section.kubeletCgroupRoot,
         units=units,
         conflicting_manager=policy_watch.describe_conflict,
+        root=Path(config.node.root),
     )
     return Backend(enforcement, manager=manager)
 

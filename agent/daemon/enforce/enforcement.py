@@ -10,6 +10,7 @@ from pathlib import Path, PurePosixPath
 from agent.daemon.decide.target import EnforcementTarget, compute_cgroup_intents
 from agent.daemon.enforce.inheritance import Inheritance
 from agent.daemon.enforce.last_pass import LastPass, SteadyPass
+from agent.daemon.enforce.narrowing import POSTPONED, postpone_narrowing
 from agent.daemon.enforce.reader import CgroupReader, Located
 from agent.daemon.enforce.scope import (
     find_pods_to_read,
@@ -33,7 +34,7 @@ from agent.node.host.processes import AffinityReader
 from agent.node.machine.processes import Process
 from agent.policy.cgroups.drift import Drift
 from agent.policy.cgroups.inheritance import let_inherit
-from agent.policy.cgroups.intents import Intents
+from agent.policy.cgroups.intents import Intent, Intents
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, PoolChange, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import Observed, Settings
@@ -98,6 +99,8 @@ class Enforcement:
     # for each exclusive container of a kubelet pod: whether it was unpinned when first observed
     found_unpinned: dict[ContainerCgroup, bool] = field(default_factory=dict)
     running_containers: Collection[ContainerCgroup] = ()  # kubelet containers that the pod status reports as running
+    root: Path = Path("/")  # contains the sys/ with the free memory of the NUMA nodes
+    postponed: Mapping[CgroupKey, Intent] = field(default_factory=dict)  # see `postpone_narrowing`
     _last: LastPass = field(default_factory=LastPass)
     _stale: set[str] = field(default_factory=set)  # UIDs of the pods that make an `apply` due, and that it visits
     _opened_for: Machine | None = None
@@ -148,7 +151,7 @@ class Enforcement:
             seen = self.enforcer.observe(key.pod, lambda each: reader.intents.of(each).settings)
             tasks = reader.locate_tasks(seen, {}, (key,) if key in seen.groups else ())
             self._record_unpinned_starts(target, seen.groups, tasks)
-            intents, sources = self._adjust_intents(target, seen, tasks, expects_writes=False)
+            intents, sources, _ = self._adjust_intents(target, seen, tasks, expects_writes=False)
             self._record_inheritance(seen, sources)
             if (plan := pins_of(intents, seen.groups)).pins:
                 self.enforcer.apply(plan)
@@ -293,7 +296,8 @@ class Enforcement:
             if (scope is not None and key.pod not in scope) or key in snapshot.groups or key in snapshot.unreadable
         }
         self._record_unpinned_starts(target, snapshot.groups, tasks)
-        intents, sources = self._adjust_intents(target, snapshot, tasks)
+        intents, sources, postponed = self._adjust_intents(target, snapshot, tasks)
+        self.postponed = postponed if scope is None else replace_pods(self.postponed, scope, postponed)
         self._record_inheritance(snapshot, sources)
         plan = pins_of(intents, snapshot.groups, pool_change) if snapshot.groups or pool_change else PinPlan()
         pinned = {pin.key for pin in plan.pins if pin.key in snapshot.groups}
@@ -318,7 +322,7 @@ class Enforcement:
         changed = pinned.union(key for key in sources if snapshot.groups[key].effective != wanted.of(key).settings.cpus)
         verdicts = self._verify_containers(target, snapshot, tasks, changed, faults)
         steady = None
-        if scope is None and not (pinned or faults or resizing or plan.starved or snapshot.drift):
+        if scope is None and not (pinned or faults or resizing or plan.starved or snapshot.drift or postponed):
             steady = SteadyPass(target, Located(snapshot, tasks), settings, verdicts)
         actuation = self._read_resize_progress(resizing, target, {**faults, **{each.key: each for each in held}})
         result = EnforcementResult(
@@ -333,13 +337,17 @@ class Enforcement:
         tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
         *,
         expects_writes: bool = True,
-    ) -> tuple[Intents, Mapping[CgroupKey, CgroupKey]]:
-        """Return the settings to write, and the ancestor from which each cgroup inherits its CPUs, if it does."""
+    ) -> tuple[Intents, Mapping[CgroupKey, CgroupKey], Mapping[CgroupKey, Intent]]:
+        """Return the settings to write, the ancestors from which cgroups inherit their CPUs, and what is `postponed`."""
         intents = adjust_settings_for_task_locations(self._get_cached_cgroup_intents(target), seen.groups, tasks)
+        postponed = (
+            {} if self.hierarchy is None else postpone_narrowing(target, intents, seen, self.hierarchy, self.root)
+        )
+        intents = intents.with_overrides(postponed)
         if self.inheritance is None:
-            return intents, {}
+            return intents, {}, postponed
         sources = self.inheritance.select(target, intents, seen, expects_writes=expects_writes)
-        return let_inherit(intents, sources, target.machine.topology.all), sources
+        return let_inherit(intents, sources, target.machine.topology.all), sources, postponed
 
     def _record_inheritance(self, seen: CgroupSnapshot, sources: Mapping[CgroupKey, CgroupKey]) -> None:
         if self.inheritance is not None:
@@ -363,7 +371,7 @@ class Enforcement:
                 tasks = reader.locate_tasks(
                     snapshot, target.state.pods, [key for key in tasks if not is_host_workload(key.pod)]
                 )
-        errors = {key: str(error) for key, error in faults.items()}
+        errors = dict.fromkeys(self.postponed, POSTPONED) | {key: str(error) for key, error in faults.items()}
         verdicts = {
             key: verify_container(key, each, intents, groups, errors)
             for key, each in tasks.items()
@@ -507,7 +515,7 @@ class Enforcement:
         """Dry-run `apply`, for these pods or for all, and return the planned cgroup writes. Raises CgroupError."""
         reader = self._build_reader(target)
         seen, tasks = reader.read_all() if uids is None else reader.read_pods(uids)
-        intents, _ = self._adjust_intents(target, seen, tasks)
+        intents, _, _ = self._adjust_intents(target, seen, tasks)
         return pins_of(intents, seen.groups).pins
 
     def problems(self) -> tuple[str, ...]:

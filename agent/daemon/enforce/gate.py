@@ -33,7 +33,8 @@ from agent.model.derived import without_key
 from agent.model.pod import QOSClass
 from agent.node.nri import NRIClient
 from agent.node.state.mode import Mode
-from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.cgroups.intents import Intent
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.sandboxes import is_sandboxed_handler
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from agent.policy.grants import holds
@@ -104,6 +105,7 @@ class StartGate:
         self._held: frozenset[str] = frozenset()  # pods whose rejection was logged
         self._created_with: dict[str, Settings] = {}  # the specs of sandboxed containers that have not started, by ID
         self._client = NRIClient(options.socket, self)
+        self.postponed: Mapping[CgroupKey, Intent] = {}  # `Enforcement.postponed`, which an update must not undo
         self.instances: Mapping[str, ContainerCgroup] = {}
         """The runtime's containers, keyed by container ID."""
         self.starting: frozenset[str] = frozenset()
@@ -227,7 +229,11 @@ class StartGate:
             # a pod that is not adopted yet keeps the CPUs that it has
             return self._get_sandbox_settings(container) if container.pod_uid in snapshot.state.pods else None
         if self._keeps_cpuset_on_update:
-            return exclusive_cgroup_settings(snapshot, _to_container_cgroup(container))
+            key = _to_container_cgroup(container)
+            settings = exclusive_cgroup_settings(snapshot, key)
+            if settings and settings.mems and (kept := self.postponed.get(key)):
+                return replace(settings, mems=settings.mems | (kept.settings.mems or 0))
+            return settings
         return None
 
     def _handle_create_container(self, container: NRIContainer) -> Settings | None:

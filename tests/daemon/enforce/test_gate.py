@@ -35,8 +35,9 @@ from agent.serve.series import Counters
 from tests.daemon.loops import looping
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.nri_runtime import FakeRuntime
-from tests.policy.nodes import machine, pod
+from tests.policy.nodes import machine, managers, pod
 from tests.policy.nodes import managers as managers_of
+from tests.support.pinned_memory import MACHINE, write_meminfo, write_usage
 from tests.support.state_managers import rules, started
 from tests.support.waiting import wait_until
 
@@ -88,7 +89,7 @@ class Node:
         hierarchy = detect_hierarchy(self.kernel.root, self.kernel)
         groups = KubeletCgroups(hierarchy)
         enforcer = CgroupEnforcer(hierarchy, groups.find, time.monotonic)
-        self.cgroups = Cgroups(enforcer=enforcer, hierarchy=hierarchy, kubelet=groups)
+        self.cgroups = Cgroups(enforcer=enforcer, hierarchy=hierarchy, kubelet=groups, root=folder)
         self.kubelet, self.inbox, self.counters = Kubelet(), Inbox(), Counters()
         self.requests: list[StartRequest] = []
         self.woken, self.events = 0, []
@@ -346,6 +347,16 @@ def test_cri_o_receives_cpuset_on_container_create_and_update(tmp_path: Path) ->
         assert node.runtime.call("CreateContainer", request("small")).payload == b""
         node.daemon.call("release", {"apply": True})
         assert node.runtime.call("CreateContainer", request("db")).payload == b"", "released: no container is pinned"
+
+
+def test_update_by_the_runtime_does_not_confine_a_container_to_a_full_numa_node(tmp_path: Path) -> None:
+    write_meminfo(tmp_path, 0, free_mib=10)
+    with gated(tmp_path, rules(managers(MACHINE, memory_policy="Static")), name="cri-o") as node:
+        write_usage(node.create_cgroup("db"), 0, 60)
+        node.runtime.call("StartContainer", request("db"))
+        node.daemon.call("look", {})
+        updated = nri.UpdateContainerResponse.FromString(node.runtime.call("UpdateContainer", request("db")).payload)
+        assert [each.linux.resources.cpu.mems for each in updated.update] == ["0-1"]
 
 
 def test_cri_backend_creates_containers_with_their_cpuset(tmp_path: Path) -> None:

@@ -25,6 +25,7 @@ from agent.node.cgroups.enforcer import CgroupSnapshot, Enforcer
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
+from agent.node.cgroups.hugetlb import restore_hugetlb_limit
 from agent.node.cgroups.kubepods import Instances, KubeletCgroups, list_pod_pids
 from agent.node.cgroups.recording import RecordingCgroupFiles
 from agent.node.cgroups.slices import WorkloadSlices
@@ -236,7 +237,7 @@ class Enforcement:
             verdicts = {**verdicts, **inherited}
         if read.scope is not None:
             verdicts = replace_pods(last.verdicts, read.scope, verdicts)
-        faults = {**unstarted, **result.faults}
+        faults = {**unstarted, **self._restore_hugetlb_limits(target, located), **result.faults}
         self._last = LastPass(
             target=target,
             located=located,
@@ -247,6 +248,18 @@ class Enforcement:
             steady=steady,
         )
         return replace(result, faults={**faults, **self._remove_stale_cgroups(target.state)})
+
+    def _restore_hugetlb_limits(self, target: EnforcementTarget, located: Located) -> Mapping[CgroupKey, AgentError]:
+        if self.hierarchy is None or target.released or not target.hugetlb_limits:
+            return {}
+        faults: dict[CgroupKey, AgentError] = {}
+        for uid, group in located.find_pod_cgroups().items():
+            for resource, size in target.hugetlb_limits.get(uid, {}).items():
+                try:
+                    restore_hugetlb_limit(self.hierarchy, group, resource, size)
+                except CgroupError as error:
+                    faults[PodCgroup(uid)] = error
+        return faults
 
     def _prepare_parent_cgroups(self, target: EnforcementTarget) -> Mapping[CgroupKey, AgentError]:
         """Adapt pinfold's parent cgroup to the target, and start the pins' slices. Return those that did not start."""

@@ -21,10 +21,12 @@ from agent.commands.pin_evictions import describe_eviction, describe_return, giv
 from agent.display.table import describe_granted
 from agent.errors import AgentError, BadInputError
 from agent.file_types import exists
+from agent.formats.protocols.unit_files import unit_cgroup
 from agent.formats.results.status import select_problems
 from agent.formats.workloads.manifests import decode_manifests
+from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import MAX_CPUS, CPUSet
-from agent.model.plurals import format_count, format_cpus
+from agent.model.plurals import format_count, format_cpus, format_numa_nodes
 from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Pod, QOSClass
 from agent.model.problems import ProblemKind
 from agent.model.quantity import Quantity, QuantityError
@@ -37,6 +39,7 @@ from agent.node.host.processes import AffinityReader
 from agent.node.service_affinity import AgentKnowledge, check_own_cpus
 from agent.policy.cgroups.limits import Size
 from agent.policy.cgroups.pins import RECLAIM_IN_PROGRESS
+from agent.policy.memorymanager.shortage import count_bytes_to_move, sum_available, sum_on_nodes
 from agent.policy.pods.cpu_preferences import (
     CPUPreferences,
     InvalidPreferenceError,
@@ -268,6 +271,8 @@ def pin_workload(
     if is_new and not preview["admitted"] and not preview.get("queue", {}).get("victims"):
         hint = "; ".join(filter(None, (preview["hint"], preview.get("queue", {}).get("noReclaim"))))
         raise PinRejectedError(f"pod default/{pod} does not fit: {preview['message']}", hint=hint or None)
+    if pins_memory and answer.get("predictsNodes"):
+        _check_numa_nodes(clients, service, unit, text, limits[MEMORY].value())
     may_fit = not is_admitted or holders or preview.get("admitted", True)  # otherwise the page cache would go in vain
     if MEMORY in limits and may_fit and answer.get("preparesMemory"):
         _wait_for_agent(clients, pod, "pin-memory", {"pod": pod, "bytes": limits[MEMORY].value()})
@@ -357,6 +362,26 @@ def _check_settings(
             if size.memory_bytes:
                 services.check_memory_usage(clients.systemd, service, slice_name, size.memory_bytes, clients.cgroups)
             services.check_realtime_policy(clients.systemd, service, clients.forbids_realtime)
+
+
+def _check_numa_nodes(clients: HostClients, service: str, slice_name: str, manifest: str, limit_bytes: int) -> None:
+    """Raise PinRejectedError if a manifest would move a running workload to NUMA nodes that cannot hold it."""
+    answer = clients.agent.call("pin-nodes", {"manifest": manifest})
+    nodes = CPUSet.parse(answer["nodes"]).mask
+    if not nodes:
+        return
+    groups = services.list_service_cgroups(clients.systemd, service) if service else []
+    outside = [group for group in groups if group.parent.name != slice_name]
+    directories = [clients.cgroups / group for group in (*outside, PurePosixPath(unit_cgroup(slice_name, "")))]
+    for resource, usage in services.read_usage_by_node(directories).items():
+        needed = count_bytes_to_move(usage, nodes, limit_bytes) if resource == MEMORY else sum_on_nodes(usage, ~nodes)
+        free = sum_available(dict(answer["available"]), nodes, resource)
+        if free is not None and needed > free:
+            raise PinRejectedError(
+                f"{format_numa_nodes(nodes)} cannot hold {service or 'the container'}: "
+                f"it needs {format_bytes(needed)} more of {resource} there, but {format_bytes(free)} are available",
+                hint=f"make more {resource} available there, use less, or choose another node with --prefer numa-node=ID",
+            )
 
 
 def _read_other_pins(path: Path) -> list[Pod]:

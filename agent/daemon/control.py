@@ -16,6 +16,7 @@ from agent.daemon.observe.confined_units import BEFORE_ALLOCATING_SECONDS
 from agent.daemon.observe.host_workloads import (
     PinWatch,
     confirm_pod_pinned,
+    describe_memory_destination,
     manifest_directory,
     prepare_memory_limit,
     require_workload_slices,
@@ -114,6 +115,8 @@ class ControlMethods:
                 return self._describe_slice(params)
             case "pin-memory":
                 return {"reclaiming": not self._prepare_memory_limit(params)}
+            case "pin-nodes":
+                return describe_memory_destination(str(params.get("manifest", "")), self.state_manager)
             case "pin-confirm":
                 with self.pins.without_grace_period():
                     return {"reclaiming": not self._confirm_pin(str(params.get("manifest", "")))}
@@ -208,6 +211,7 @@ class ControlMethods:
             "affinities": self.host.list_remembered_affinities() if self.host is not None else {},
             "hold": str(hold_path(self.state_manager.directory, str(params.get("uid", "")))),
             "preparesMemory": True,  # the method `pin-memory` exists
+            "predictsNodes": True,  # the method `pin-nodes` exists
         }
 
     def _prepare_memory_limit(self, params: Mapping[str, Any]) -> bool:

@@ -6,21 +6,25 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
 from agent.errors import BadInputError
 from agent.formats.protocols.unit_files import default_template_slice, unit_cgroup
+from agent.model.pod import MEMORY
 from agent.node.cgroups import realtime
 from agent.node.cgroups.files import KernelCgroupFiles, cgroup_and_descendants, parse_counters
 from agent.node.cgroups.limits import describe_unit_remedy, read_unit_limits
 from agent.node.cgroups.systemd import SystemdBus
+from agent.node.cgroups.usage import read_resident_memory
 from agent.node.cgroups.v2 import subtract_cache
 from agent.policy.cgroups.limits import MEMORY_HIGH, MEMORY_LIMIT, MEMORY_MAX, Size, format_limits, lower_limits
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from agent.policy.cgroups.systemd_units import NO_SETS, properties_of
+from agent.policy.discovery import hugepages_name
 from agent.policy.go_text import print_bytes
 from agent.policy.pods.host_workloads import detect_container_engine, is_template, loadable_unit, uid_of_workload_slice
 
@@ -34,6 +38,7 @@ _OWN_PLACEMENT = ("CPUAffinity", *_OWN_CPUSET, "NUMAMask")
 _REALTIME_POLICIES = {os.SCHED_FIFO: "fifo", os.SCHED_RR: "rr"}
 _LISTED_INSTANCES = 3
 _MIB = 1 << 20
+_HUGE_MAPPING = re.compile(r"^(\w+) .* file=(\S+) huge( .*) kernelpagesize_kB=(\d+)$", re.MULTILINE)  # numa(7)
 _FILES = KernelCgroupFiles()
 _DROP_IN = "zz-pinfold.conf"  # drop-ins apply in lexical order, and `systemctl edit` writes override.conf
 
@@ -164,6 +169,36 @@ def check_memory_usage(bus: SystemdBus, service: str, target_slice: str, limit_b
             f"so the kernel would kill it at a limit of {print_bytes(limit_bytes)}",
             hint="raise --memory above the service's peak usage, or omit it from the first `pinfold pin`",
         )
+
+
+def read_usage_by_node(directories: Iterable[Path], proc: Path = Path("/proc")) -> Mapping[str, Mapping[int, int]]:
+    """Return the memory and the hugepages that these cgroups use, in bytes by resource and NUMA node.
+
+    systemd does not enable the hugetlb controller, so the hugepages are those that the processes have mapped.
+    """
+    usage: dict[str, Counter[int]] = {MEMORY: Counter()}
+    mappings: dict[tuple[str, str, int], Counter[int]] = {}  # a mapping that several processes share counts once
+    for directory in directories:
+        usage[MEMORY].update(read_resident_memory(str(directory)))
+        for address, file, counts, page_kib in _list_huge_mappings(directory, proc):
+            pages = mappings.setdefault((address, file, int(page_kib)), Counter())
+            pages |= Counter({int(node): int(count) for node, count in re.findall(r" N(\d+)=(\d+)", counts)})
+    for (_, _, kib), pages in mappings.items():
+        usage.setdefault(hugepages_name(kib), Counter()).update(
+            {node: count * kib << 10 for node, count in pages.items()}
+        )
+    return usage
+
+
+def _list_huge_mappings(directory: Path, proc: Path) -> Iterator[tuple[str, str, str, str]]:
+    for group in list_cgroup_tree(directory):
+        with suppress(OSError):
+            for pid in _FILES.read(f"{group}/cgroup.procs").split():
+                with suppress(OSError):
+                    for address, file, counts, kib in _HUGE_MAPPING.findall(
+                        (proc / pid / "numa_maps").read_text(errors="replace")
+                    ):
+                        yield address, file if "mapmax=" in counts else pid, counts, kib
 
 
 def _read_usage_without_cache(directory: Path) -> int:

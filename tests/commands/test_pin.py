@@ -39,6 +39,7 @@ from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.systemd import SystemdBus
 from agent.node.cgroups.units import UnitWriter
 from agent.node.host.processes import AffinityReader
+from agent.node.services import read_usage_by_node
 from agent.policy.host_units.own_affinity import RememberedAffinity
 from agent.policy.managers import ManagerConfig, start
 from agent.policy.pods.cpu_preferences import parse_preferences
@@ -49,6 +50,7 @@ from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.cgroups.scripted_manager import RefusalError, ScriptedManager, describe_unit
 from tests.node.host.scripted_host import ScriptedHost
 from tests.policy import nodes
+from tests.support.pinned_memory import write_meminfo, write_usage
 from tests.support.state_managers import T8, rules, started
 
 ROOT = PurePosixPath("pinfold.slice")
@@ -192,7 +194,8 @@ class Node:
     def agent(self, enforcement=None, managers=None, boot="this-boot", units=None, **parts):
         with (
             started(
-                self.folder / "state", rules(managers, boot_id=boot, options=LoopOptions(manifests=self.manifests))
+                self.folder / "state",
+                rules(managers, boot_id=boot, options=LoopOptions(manifests=self.manifests, root=self.folder)),
             ) as state_manager,
             looping(state_manager, enforcement or self.enforcement(), units=units, **parts) as daemon,
             ControlServer(self.folder / "control.sock", daemon.call),
@@ -753,6 +756,43 @@ def test_oom_kills_are_a_problem_until_the_limit_changes(pinned):
     pinned.pin(memory="2Gi")
     problems, explanation = problems_and_explanation(pinned)
     assert (problems, "5 OOM kills" in explanation) == ("", True)
+
+
+def test_an_oom_kill_below_the_limit_names_the_numa_node(machine):
+    with machine.agent(managers=STATIC_MEMORY):
+        machine.pin(cpu="2", memory="1Gi")
+        for ooms, kills, is_below in ((0, 1, True), (0, 1, True), (1, 2, False), (1, 3, True)):
+            (machine.kernel.root / ROOT / SLICE / "memory.events").write_text(f"oom {ooms}\noom_kill {kills}\n")
+            for text in problems_and_explanation(machine):
+                assert ("NUMA node 0 probably ran out" in text, "to raise it" in text) == (is_below, not is_below)
+
+
+@pytest.mark.parametrize("is_pinned", [False, True])
+def test_a_running_service_moves_only_to_a_numa_node_that_can_hold_it(machine, is_pinned):
+    write_meminfo(machine.folder, 0, free_mib=100)
+    with machine.agent(managers=nodes.managers(nodes.machine({0: "0-3", 1: "4-7"}), memory_policy="Static")):
+        if is_pinned:
+            machine.pin(cpu="1", memory="600Mi", prefer="numa-node=1")
+        machine.restart()
+        write_usage(machine.kernel.root / (ROOT / SLICE if is_pinned else "system.slice/db.service"), 0, 300)
+        before = machine.files(), machine.cpus()
+        with pytest.raises(AgentError, match=r"NUMA node 0 cannot hold db.service: it needs 600 MiB .* 100 MiB"):
+            machine.pin(cpu="1", memory="600Mi", prefer="numa-node=0")
+        assert (machine.files(), machine.cpus()) == before
+        write_meminfo(machine.folder, 0, free_mib=100, cache_mib=500)
+        assert "exclusive CPU 1 " in machine.pin(cpu="1", memory="600Mi", prefer="numa-node=0")[0]
+
+
+def test_hugepages_that_processes_share_count_once(tmp_path):
+    (tmp_path / "cgroup.procs").write_text("7\n8\n")
+    for pid in "78":
+        (tmp_path / pid).mkdir()
+        (tmp_path / pid / "numa_maps").write_text(
+            "7f00 default file=/anon_hugepage\\040(deleted) huge dirty=5 mapmax=2 N0=2 N1=3 kernelpagesize_kB=2048\n"
+            "7f40 default file=/anon_hugepage\\040(deleted) huge anon=1 dirty=1 N1=1 kernelpagesize_kB=2048\n"
+            "7f80 default file=/usr/bin/db mapped=9 N0=9 kernelpagesize_kB=4\n"
+        )
+    assert read_usage_by_node([tmp_path], tmp_path) == {"memory": {}, "hugepages-2Mi": {0: 4 << 20, 1: 10 << 20}}
 
 
 def test_a_failed_unit_is_a_problem_until_it_runs_again(pinned):

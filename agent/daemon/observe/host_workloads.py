@@ -7,24 +7,34 @@ import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from agent.daemon.decide.state import StateManager
 from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.observe.memory import read_available
 from agent.errors import AgentError
+from agent.formats.workloads.manifests import decode_manifests
 from agent.kube.sources.manifests import ManifestListing
+from agent.model.cpuset import format_list
+from agent.model.derived import without_key
 from agent.model.plurals import replace_cores_with_cpus
 from agent.model.pod import MEMORY, Pod
-from agent.model.state import PodPhase, PodRecord, ResizeState, State
+from agent.model.state import PodPhase, PodRecord, ResizeState, State, nodes_of
 from agent.node.cgroups.errors import CgroupError, CgroupTimeoutError
 from agent.node.cgroups.slices import WorkloadSlices
+from agent.node.machine.devices import locate_device
 from agent.node.services import drop_in_path, lacks_hold, list_pinned_services
 from agent.node.state.holds import hold_path
 from agent.node.state.mode import Mode
+from agent.policy.admission.pod import admit_pod
 from agent.policy.cgroups.limits import MEMORY_MAX
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.pins import HeldBack
 from agent.policy.cgroups.verification import BACKEND_NONE
+from agent.policy.grants import remove
+from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.host_workloads import (
     CONTAINER,
     is_host_workload,
@@ -33,6 +43,7 @@ from agent.policy.pods.host_workloads import (
     systemd_service_for_pod,
 )
 from agent.policy.reconcile.beside_kubelet import PAUSED_HINT, PAUSED_MESSAGE
+from agent.policy.reconcile.preferences import needs_new_cpus
 from agent.policy.resize.state import same_sizes
 from agent.serve.control_client import PinRejectedError
 
@@ -196,6 +207,26 @@ def prepare_memory_limit(name: str, limit_bytes: int, enforcement: Enforcement) 
         why = HeldBack(key, limit_bytes, usage_bytes)
         raise PinRejectedError(f"pod default/{name} cannot be resized: {why}", hint=_MEMORY_HINT)
     return True
+
+
+def describe_memory_destination(manifest: str, state_manager: StateManager) -> Mapping[str, Any]:
+    """Return the NUMA nodes to which a manifest would move a pin's memory, if any, and what is available on each node."""
+    state = state_manager.state
+    managers = state_manager.managers
+    options = state_manager.rules.options
+    nodes = 0
+    for desired in decode_manifests(manifest.encode(errors="surrogatepass"), "manifest").pods:
+        pod = locate_device(desired, options.root).pod
+        record = state.pods.get(pod.uid)
+        if record is None or needs_new_cpus(managers, state.grants, record, pod):
+            others = replace(
+                state, grants=remove(managers, state.grants, pod.uid), pods=without_key(state.pods, pod.uid)
+            )
+            after = admit_pod(managers, state_manager.node_capacity, others, pod).grants
+            before = nodes_of(charged_blocks(state.grants.memory, pod.uid))
+            nodes = nodes_of(charged_blocks(after.memory, pod.uid))
+            nodes = 0 if nodes in (before, managers.machine.nodes_with_memory) else nodes
+    return {"nodes": format_list(nodes), "available": list(read_available(options).items())}
 
 
 def _lowers_memory_limit(record: PodRecord) -> bool:

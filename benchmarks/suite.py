@@ -39,6 +39,7 @@ BENCHMARKS = {
     "restart": "restart until ready, allocations unchanged",
     "idle": "memory, CPU and wake-ups of an idle agent",
     "idle_cgroups": "CPU of an idle agent that checks the cgroups of 250 pods (root)",
+    "idle_release": "CPU of an idle agent with 250 pinned pods, beside the previous release (root)",
     "idle_beside": "wake-ups of an idle agent on a Kubernetes node, and of an idle accountant",
     "queue_rules": "queue rules and accounting (CPU time)",
     "queue_cycle": "one cycle of the scheduler in a full cluster (CPU time)",

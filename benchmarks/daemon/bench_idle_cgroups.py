@@ -61,7 +61,7 @@ def _measure(count: int, exclusive: int, seconds: list[float], settle_seconds: f
             pods.put(each)
         stack.enter_context(api_server(pods, port))
         kubelet = stack.enter_context(served(lambda asked, to: to.json(pod_list(*listed))))
-        root = _large_machine(folder / "machine") if exclusive > 1 else Path("/")
+        root = large_machine(folder / "machine") if exclusive > 1 else Path("/")
         config = {
             "node": {"root": str(root), "name": "n1", "kubeletRoot": str(folder / "kubelet"), "maxPods": count},
             "sources": {
@@ -74,7 +74,7 @@ def _measure(count: int, exclusive: int, seconds: list[float], settle_seconds: f
         if exclusive > 1:
             with running(folder / "cgroup", **config) as planner:  # the agent below keeps its allocations
                 status = planner.until(lambda status: len(status["pods"]) == count)
-            cgroups["cgroupRoot"] = str(_with_plain_cpusets(folder / "mounts", hierarchy, parent, status))
+            cgroups["cgroupRoot"] = str(with_plain_cpusets(folder / "mounts", hierarchy, parent, status))
         agents = [
             stack.enter_context(running(folder / backend, **config, enforcement={"backend": backend, **cgroups}))
             for backend in ("cgroup", "none")
@@ -82,7 +82,7 @@ def _measure(count: int, exclusive: int, seconds: list[float], settle_seconds: f
         containers = sum(len(each["spec"]["containers"]) for each in listed)
         agents[0].until(lambda status: status["enforcement"]["applied"] == containers)
         time.sleep(settle_seconds)
-        shares = [Figure.of(each) for each in zip(*(_cpu_percent(agents, each) for each in seconds), strict=True)]
+        shares = [Figure.of(each) for each in zip(*(cpu_percent(agents, each) for each in seconds), strict=True)]
         status = agents[0].status()
         if status["enforcement"]["applied"] != containers:
             raise WrongResultError(f"expected {containers} enforced containers: {status['enforcement']}")
@@ -92,7 +92,7 @@ def _measure(count: int, exclusive: int, seconds: list[float], settle_seconds: f
     return shares
 
 
-def _large_machine(root: Path) -> Path:
+def large_machine(root: Path) -> Path:
     """Write the sysfs tree of a machine with 256 CPUs."""
     write_tree(root, regular(packages=2, nodes=1, caches=4, cores=16, threads=2))
     lines = (f"cpu{cpu} 1486627 5796 310577 2147276 10127 0 4766 68215 0 0\n" for cpu in range(256))
@@ -100,7 +100,7 @@ def _large_machine(root: Path) -> Path:
     return root
 
 
-def _with_plain_cpusets(mounts: Path, hierarchy: Hierarchy, parent: PurePosixPath, status: Mapping[str, Any]) -> Path:
+def with_plain_cpusets(mounts: Path, hierarchy: Hierarchy, parent: PurePosixPath, status: Mapping[str, Any]) -> Path:
     """Return a cgroup v1 root whose cpusets are plain files that already have the allocations of `status`."""
     if hierarchy.version != 1:
         pytest.skip("needs cgroup v1, whose controllers can be replaced one by one")
@@ -111,11 +111,14 @@ def _with_plain_cpusets(mounts: Path, hierarchy: Hierarchy, parent: PurePosixPat
         (mounts / controller / parent).symlink_to(str(hierarchy.directory(controller, parent)))
     online, shared = status["cpus"]["online"], CPUSet.parse(status["cpus"]["shared"])
     own = {f"pod{each['uid']}": CPUSet.parse(each["containers"][0]["cpus"]) for each in status["pods"]}
+    blocks = {f"pod{each['uid']}": each["containers"][0]["memory"] for each in status["pods"]}
+    nodes = {name: CPUSet.of(memory[0]["numa"]) for name, memory in blocks.items() if memory}
     real = Path(str(hierarchy.directory("cpuset", PurePosixPath())))
     for source in (real, *(each.parent for each in (real / parent).rglob("cpuset.cpus"))):
         cpus = own.get(source.parent.name) or (shared | own[source.name] if source.name in own else online)
         cpus = shared if source.name == "besteffort" else cpus
-        texts = {"cpus": cpus, "effective_cpus": cpus, "mems": "0-1", "effective_mems": "0-1"}
+        mems = nodes.get(source.parent.name, "0-1")
+        texts = {"cpus": cpus, "effective_cpus": cpus, "mems": mems, "effective_mems": mems}
         (copy := mounts / "cpuset" / source.relative_to(real)).mkdir(parents=True, exist_ok=True)
         for name, text in texts.items():
             (copy / f"cpuset.{name}").write_text(str(text))
@@ -144,7 +147,7 @@ def run_pod(
     return listed
 
 
-def _cpu_percent(agents: list[Agent], seconds: float) -> list[float]:
+def cpu_percent(agents: list[Agent], seconds: float) -> list[float]:
     before = [precise_cpu_ms(process_id(each)) for each in agents]
     time.sleep(seconds)
     return [(precise_cpu_ms(process_id(each)) - was) / seconds / 10 for each, was in zip(agents, before, strict=True)]

@@ -25,7 +25,17 @@ ROW = Row(
     reference=Reference("plain", Figure.of([4.0, 5.0])),
     target=Target("p50 < 1 ms", "p50", 1.0),
 )
-NEED_ROOT = ("enforce", "gate", "gate_busy", "idle_cgroups", "latency", "pod_event_cgroups", "startup", "systemd")
+NEED_ROOT = (
+    "enforce",
+    "gate",
+    "gate_busy",
+    "idle_cgroups",
+    "idle_release",
+    "latency",
+    "pod_event_cgroups",
+    "startup",
+    "systemd",
+)
 NEED_HISTORY = ("fleet", "reclaim")  # they extract a release, and only the `real` tests of CI have the git history
 NEED_CLUSTER = ("burst", "devices", "kubelet", "placement")  # tests/e2e and tests/extender run them in their clusters
 SLOW = ("accountant", "fleet", "pods", "queue_rules", "startup", "systemd")  # each takes over 30 s at its smallest size

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from agent.model.pod import Container, Pod, QOSClass
+from agent.model.cpuset import CPUSet, union
+from agent.model.pod import Container, ContainerKind, Pod, QOSClass
+from agent.model.state import CPUState
 from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers
@@ -57,3 +59,28 @@ def exclusive_requests_in_scope(managers: Managers, pod: Pod) -> ExclusiveReques
     if managers.effective_scope is not TopologyScope.POD:
         return replace(asked, pod_cpus=0, pod_memory=None)
     return replace(asked, cpus={}) if asked.pod_level and not asked.pod_cpus else asked
+
+
+def has_slice(cpu: CPUState, pod: Pod, container: Container) -> bool:
+    """Return whether the container has exclusive CPUs (an "exclusive slice" in KEP-5526).
+
+    In a pod with a pod-level allocation, the container must request a whole number of CPUs, and its CPU and memory
+    requests must equal its limits. It still runs in the pod shared pool while the pod has no room for its slice.
+    In other pods, all CPUs allocated to a container are exclusive.
+    """
+    entries = cpu.entries.get(pod.uid, {})
+    if not entries.get(container.name):
+        return False
+    if pod.uid not in cpu.pod_entries:
+        return True
+    is_eligible = container_equivalent_guaranteed(container) and exclusive_cpus(container) > 0
+    return is_eligible and not shares_cpus(pod, entries, container.name)
+
+
+def shares_cpus(pod: Pod, cpus: Mapping[str, CPUSet], name: str) -> bool:
+    """Return whether this is an app container or sidecar that shares its CPUs with another one, as in the pod shared pool."""
+    lasting = {
+        each.name: cpus.get(each.name, CPUSet()) for each in pod.containers if each.kind is not ContainerKind.INIT
+    }
+    held = lasting.pop(name, CPUSet())
+    return bool(held & union(lasting.values()))

@@ -130,10 +130,14 @@ def _release_cpus_above_peak_request(
     if extra <= 0:
         return cpu_state
     kept = held - take_cpus(manager.topology, held - others, extra, manager.pick)
-    again = {
-        **cpu_state.entries[pod.uid],
-        **{name: _replace_released_cpus(cpus, kept) for name, cpus in entries.items() if name in init_container_names},
-    }
+    again = dict(cpu_state.entries[pod.uid])
+    usable = kept
+    for container in pod.containers:
+        cpus = entries.get(container.name, CPUSet())
+        if container.kind is ContainerKind.SIDECAR:  # it runs beside all later init containers
+            usable -= cpus
+        elif cpus and container.name in init_container_names:
+            again[container.name] = _replace_released_cpus(cpus, usable)
     return CPUState(
         cpu_state.default | ((held - kept) & manager.managed),
         {**cpu_state.entries, pod.uid: again},

@@ -8,7 +8,7 @@ from agent.model.cpuset import CPUSet, NodeMask
 from agent.model.isolation import Isolation
 from agent.model.pod import Pod
 from agent.model.state import Blocks, Grants, nodes_of
-from agent.policy.eligibility import exclusive_requests
+from agent.policy.eligibility import has_slice
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers
 from agent.policy.pods.cpu_limits import LimitExcess, find_limit_excess
@@ -34,14 +34,13 @@ def placements(grants: Grants, pod: Pod, gates: FeatureGates) -> tuple[Placement
     shared pool keep their CFS quota, as KEP-5526 specifies.
     """
     entries = grants.cpu.entries.get(pod.uid, {})
-    slices = exclusive_requests(pod, gates).cpus if pod.uid in grants.cpu.pod_entries else entries
     memory = grants.memory.entries.get(pod.uid, {})
     result = []
     for container in pod.containers:
         assigned = entries.get(container.name)
         isolation = Isolation.HOST
         if assigned is not None:
-            isolation = Isolation.CONTAINER if container.name in slices else Isolation.POD
+            isolation = Isolation.CONTAINER if has_slice(grants.cpu, pod, container) else Isolation.POD
         blocks = memory.get(container.name, ())
         result.append(
             Placement(

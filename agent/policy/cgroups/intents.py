@@ -34,7 +34,7 @@ from agent.model.quantity import ZERO
 from agent.model.state import CPUState, Grants, MemoryBlock, MemoryState, nodes_of
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Settings, quota_of, shares_of
-from agent.policy.cpumanager import static as cpu_static
+from agent.policy.eligibility import has_slice as has_slice
 from agent.policy.grants import holds
 from agent.policy.memorymanager.overflow import Owner, blocks_of, find_missing_bytes, find_owner
 from agent.policy.pods.cpu_limits import (
@@ -46,7 +46,6 @@ from agent.policy.pods.cpu_limits import (
 )
 from agent.policy.pods.cpu_preferences import granted_preferences, usable_threads
 from agent.policy.pods.partitions import is_partitioned
-from agent.policy.pods.qos import container_equivalent_guaranteed
 from agent.policy.pods.requests import SizingOptions, pod_limits, pod_requests
 
 UNKNOWN_QUOTA = 0  # no valid quota is this low
@@ -172,19 +171,6 @@ class Intents:
         result = copy(self)
         result._cache = {**self._cache, **changes}
         return result
-
-
-def has_slice(cpu: CPUState, pod: Pod, container: Container) -> bool:
-    """Return whether the container has exclusive CPUs (an "exclusive slice" in KEP-5526).
-
-    In a pod with a pod-level allocation, the container must request a whole number of CPUs, and its CPU and memory
-    requests must equal its limits. In other pods, all CPUs allocated to a container are exclusive.
-    """
-    if not cpu.entries.get(pod.uid, {}).get(container.name):
-        return False
-    if pod.uid not in cpu.pod_entries:
-        return True
-    return container_equivalent_guaranteed(container) and cpu_static.exclusive_cpus(container) > 0
 
 
 def list_exclusive_containers(cpu_state: CPUState, pod: Pod) -> list[str]:

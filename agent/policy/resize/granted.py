@@ -18,12 +18,11 @@ from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, CPUState, FirstGrant, Grants
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.cpumanager.whole_cores import whole_core_counts
-from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
+from agent.policy.eligibility import ExclusiveRequests, exclusive_requests, shares_cpus
 from agent.policy.managers import Managers
 from agent.policy.preferences import check_source, usable_preferences, with_whole_cores
 from agent.policy.refusal import Refusal, SMTAlignmentError
 from agent.policy.resize.pinned import PinnedResize, PinnedResizeRefusal, resize_freely, resize_pinned
-from agent.policy.resize.pod_level import shares_cpus
 from agent.policy.topologymanager.options import TopologyScope
 
 

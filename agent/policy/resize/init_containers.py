@@ -39,9 +39,16 @@ def resize_init_containers(draft: ResizeDraft, get_numa_affinity: _Align) -> Non
 def _resize_cpus(draft: ResizeDraft, container: Container, sidecars: list[str], get_numa_affinity: _Align) -> None:
     name, manager = container.name, draft.managers.cpu
     held, total = draft.cpus.get(name, CPUSet()), draft.asked.cpus.get(name, 0)
-    if manager is None or not (held or draft.may_pin) or total in (0, len(held)):
+    if manager is None or not (held or draft.may_pin):
         return
-    reusable = union(cpus for other, cpus in draft.cpus.items() if other != name and other not in sidecars)
+    # A sidecar that has grown may have taken CPUs of this container.
+    running = union(draft.cpus.get(sidecar, CPUSet()) for sidecar in sidecars)
+    if held & running:
+        held -= running
+        draft.cpus[name] = held
+    if total in (0, len(held)):
+        return
+    reusable = union(cpus for other, cpus in draft.cpus.items() if other != name) - running
     if total < len(held):
         count = _count_reused_cpus(manager, held & reusable, held - reusable, total)
         draft.cpus[name] = draft.shrunk(held, draft.shrunk(held & reusable, CPUSet(), count, name), total, name)

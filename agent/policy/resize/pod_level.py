@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from agent.model.cpuset import CPUSet, NodeMask, union
-from agent.model.pod import Container, ContainerKind, Pod
+from agent.model.pod import Container, ContainerKind
 from agent.model.state import Blocks, nodes_of
 from agent.policy.allocation.pod_level import check_shared_pool, slice_memory
 from agent.policy.cpumanager.assignment import take_cpus
 from agent.policy.cpumanager.growth import grow
+from agent.policy.eligibility import shares_cpus
 from agent.policy.resize.draft import ResizeDraft
 from agent.policy.topologymanager.hints import Hint
 
@@ -85,15 +84,6 @@ def _containers_with_exclusive_cpus(draft: ResizeDraft) -> list[Container]:
 def _own_cpus(draft: ResizeDraft, name: str) -> CPUSet:
     """Return a container's CPUs, or none if it shares them."""
     return CPUSet() if shares_cpus(draft.pod, draft.cpus, name) else draft.cpus.get(name, CPUSet())
-
-
-def shares_cpus(pod: Pod, cpus: Mapping[str, CPUSet], name: str) -> bool:
-    """Return whether this is an app container or sidecar that shares its CPUs with another one, as in the pod shared pool."""
-    lasting = {
-        each.name: cpus.get(each.name, CPUSet()) for each in pod.containers if each.kind is not ContainerKind.INIT
-    }
-    held = lasting.pop(name, CPUSet())
-    return bool(held & union(lasting.values()))
 
 
 def _resize_container_cpusets(draft: ResizeDraft) -> None:

@@ -137,7 +137,7 @@ class OccupancyMaker:
         most = unrequested(capacity, totals, len(pods))
         is_paused = pinning is Pinning.PAUSED
         room = available(managers, state.grants, state.pods.values(), paused=is_paused, hugepages=hugepages, most=most)
-        zones = tuple(_build_numa_zones(state, managers, pinning, devices, room))
+        zones = tuple(_build_numa_zones(state, managers, pinning, devices, room, most))
         return _build_occupancy_report(
             pods, totals, state, managers, capacity, self._origin, now_seconds, pinning, bound, zones
         )
@@ -350,7 +350,12 @@ def _sum_memory_by_numa_node(memory_by_container: Mapping[str, Split]) -> Split:
 
 
 def _build_numa_zones(
-    state: State, managers: Managers, pinning: Pinning, devices: NodeDevices, room: Mapping[int, Mapping[str, int]]
+    state: State,
+    managers: Managers,
+    pinning: Pinning,
+    devices: NodeDevices,
+    room: Mapping[int, Mapping[str, int]],
+    most: Mapping[str, int],
 ) -> list[Zone]:
     machine, grants = managers.machine, state.grants
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
@@ -364,10 +369,10 @@ def _build_numa_zones(
             allocatable = len(cpus - kept)
             resources["cpu"] = Amounts(len(cpus), allocatable, len(held), len(cpus - kept - held))
         resources |= _memory_amounts_of_numa_node(state, machine, node)
-        resources = {
-            kind: replace(each, available=None if pinning is Pinning.OFF else room[node].get(kind))
-            for kind, each in resources.items()
-        }
+        offered = room[node]
+        if pinning is Pinning.OFF:  # only the node's allocatable resources limit a new pod
+            offered = {kind: min(each.free, most[kind]) for kind, each in resources.items() if kind in most}
+        resources = {kind: replace(each, available=offered.get(kind)) for kind, each in resources.items()}
         row = machine.distances.get(node, ())
         distances = dict(zip(machine.numa_nodes, row, strict=False))
         zones.append(Zone(node, resources, cpus, kept, held, distances, _device_counts_of_numa_node(devices, node)))

@@ -106,8 +106,12 @@ def test_node_without_pinning_reports_policies_as_none() -> None:
     assert found == {
         Pinning.ON: ("single-numa-node", "static", 7),
         Pinning.PAUSED: ("single-numa-node", "static", 0),
-        Pinning.OFF: ("none", "none", None),
+        Pinning.OFF: ("none", "none", 7),
     }
+    report = OccupancyMaker(ORIGIN).report(
+        node_.state, node_.managers, capacity("memory=1Gi"), 1.5, pinning=Pinning.OFF
+    )
+    assert report.zones[0].resources["memory"].available == 1 << 30
 
 
 def test_pod_level_allocation_is_counted_once() -> None:

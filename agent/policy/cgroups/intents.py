@@ -198,7 +198,11 @@ def _desired_pod_settings(uid: str, cpu_state: CPUState, pod: Pod | None, option
         return Intent(Settings(cpus=cpus or None), own)
     if is_partitioned(pod):
         cpus |= options.reserved
-    if pod_cpus and any(_lacks_cpus(cpu_state, pod, each, options) for each in pod.containers):
+    # a container whose CPUs are all offline runs on the shared pool
+    is_stranded = options.online is not None and not all(
+        cpus & options.online for cpus in cpu_state.entries.get(uid, {}).values()
+    )
+    if pod_cpus and (is_stranded or any(_lacks_cpus(cpu_state, pod, each, options) for each in pod.containers)):
         cpus |= cpu_state.default
         lifted = False
     else:

@@ -19,7 +19,7 @@ from agent.policy.repair.apply import plan_repair, with_all_steps
 from agent.policy.repair.plan import Change
 from agent.policy.room import free_for_new_pods
 from tests.node.machine.sysfs_machines import FIXTURES
-from tests.policy.reconcile.test_resize_model import Model
+from tests.policy.resize_model import Model
 from tests.support.machines import EVERY, UNUSUAL, UNUSUAL_SHARED
 from tests.support.shared import SHARED
 

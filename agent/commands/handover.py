@@ -56,7 +56,7 @@ from agent.node.state import file_names
 from agent.node.state.direct_access import read_state, read_state_file
 from agent.node.state.store import StateStore
 from agent.policy.reconcile.adoption import select_complete_records
-from agent.policy.repair.apply import plan_repair
+from agent.policy.repair.apply import plan_safe_steps
 from agent.policy.repair.plan import Holders
 from agent.setup.kubelet.devices import migration_warnings
 from agent.setup.kubelet.settings import discover_kubelet
@@ -167,7 +167,7 @@ def import_command(
     records = select_complete_records(rules.managers, imported.grants, records)
     for note in list_import_notes(imported, rules.managers):
         print_line(f"note: {note}")
-    plan = plan_repair(rules.managers, imported.grants, records, rules.policy_change_from(None))
+    plan = plan_safe_steps(rules.managers, imported.grants, records, rules.policy_change_from(None))
     for line in render_steps(encode_steps(plan)):
         print_line(line)
     state_directory = Path(values.state.directory)

@@ -36,6 +36,7 @@ from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet, union
 from agent.model.isolation import Isolation
 from agent.model.plurals import format_count, format_cpus, replace_cores_with_cpus
+from agent.policy.differences import SHORTAGE_REASONS
 from agent.serve.control_client import ControlClient
 
 WATCH_SECONDS = 1.0
@@ -357,7 +358,8 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
         if reservation := pod.get("reservation"):
             cpus = [format_cpus(CPUSet.parse(reservation["cpus"]))] if reservation["cpus"] else []
             amounts = ", ".join((*cpus, *map(format_memory_block, reservation["memory"])))
-            yield f"{name} " + toned("reserves", Tone.WARNING) + f" for its resize: {amounts}"
+            purpose = "what it has lost" if pod.get("degradedReason") in SHORTAGE_REASONS else "its resize"
+            yield f"{name} " + toned("reserves", Tone.WARNING) + f" for {purpose}: {amounts}"
         for reason in _list_shared_pool_reasons(pod, per_container=all_reasons):
             yield f"{name} shares CPUs: {reason}"
         if has_interference(pod):

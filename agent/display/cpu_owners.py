@@ -12,7 +12,7 @@ from agent.model.state import State
 from agent.policy.admission.placements import placements
 from agent.policy.managers import Managers
 from agent.policy.preferences import find_idle_cpus
-from agent.policy.room import effective_reservations
+from agent.policy.room import effective_reservations, list_short_pods
 
 RESERVED = CPUOwner("reserved for the system", "reserved")
 SHARED = CPUOwner("shared pool", "shared")
@@ -60,8 +60,10 @@ def cpu_owners(state: State, managers: Managers) -> Mapping[int, CPUOwner]:
                 own |= dict.fromkeys(find_idle_cpus(managers.machine, state.grants, pod, each.container), idle)
         owners |= own
     colors_by_name = {state.pods[uid].pod.namespaced_name: color for uid, color in colors.items()}
+    short = list_short_pods(state)
     for reservation in effective_reservations(managers, state.grants, state.pods.values()):
         color = colors_by_name.get(reservation.pod, SHARED.css_class)
-        awaited = CPUOwner(f"{reservation.pod}: reserved for its resize", color, use="awaited")
+        purpose = "what it has lost" if reservation.pod in short else "its resize"
+        awaited = CPUOwner(f"{reservation.pod}: reserved for {purpose}", color, use="awaited")
         owners |= dict.fromkeys(reservation.cpus, awaited)
     return {cpu: owners[cpu] for cpu in sorted(owners)}

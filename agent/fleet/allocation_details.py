@@ -22,7 +22,7 @@ from agent.model.podresources import DeviceNodes, NodeDevices
 from agent.model.state import CPUState, Grants, MemoryState, PodRecord, State
 from agent.policy.grants import ResizeReservation
 from agent.policy.managers import Managers
-from agent.policy.reconcile.beside_kubelet import lags_resize
+from agent.policy.marks import has_wrong_size
 from agent.policy.reconcile.devices import is_awaiting
 from agent.policy.room import effective_reservations, waiting_target
 
@@ -73,7 +73,7 @@ def encode_allocation_details(managers: Managers, state: State, devices: NodeDev
 def _is_waiting(record: PodRecord) -> bool:
     if record.unplaced is not None:
         return not is_awaiting(record.unplaced)  # as in the allocations annotation
-    return lags_resize(record) or waiting_target(record) is not None or record.resize.actual is not None
+    return has_wrong_size(record) or waiting_target(record) is not None or record.resize.actual is not None
 
 
 def _without_identity(record: PodRecord) -> PodRecord:
@@ -95,6 +95,7 @@ def _without_identity(record: PodRecord) -> PodRecord:
         record,
         pod=reduce(record.pod),
         fingerprint="",
+        obligations=frozenset(),  # the reader infers them from the mark and the allocation
         resize=replace(resize, desired=desired, actual=actual, message="", error="", shortfall=()),
         unplaced=record.unplaced and replace(record.unplaced, message=""),
         degraded=record.degraded and replace(record.degraded, message=""),

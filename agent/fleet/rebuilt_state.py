@@ -20,8 +20,8 @@ from agent.policy.admission.device_preferences import advise_on_rejection
 from agent.policy.admission.pod import admit_pod
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.grants import hold_back, holds, reserve_memory
+from agent.policy.marks import has_wrong_size
 from agent.policy.node_fit import NodeCapacity
-from agent.policy.reconcile.beside_kubelet import lags_resize
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.reconcile.tokens.device_choice import (
@@ -70,7 +70,7 @@ class RebuiltState:
     @property
     def has_waiting_pods(self) -> bool:
         """Whether a release can change another pod's allocation."""
-        return any(each.unplaced is not None or lags_resize(each) for each in self.state.pods.values())
+        return any(each.unplaced is not None or has_wrong_size(each) for each in self.state.pods.values())
 
     def has(self, uid: str) -> bool:
         """Return whether the pod holds or awaits anything."""

@@ -39,7 +39,7 @@ from agent.model.cpuset import CPUSet
 from agent.node.state.direct_access import lock_state
 from agent.node.state.store import StateStore
 from agent.policy.migration import MigrationStep, StaticPolicyFlags, decide_migration
-from agent.policy.repair.apply import plan_repair
+from agent.policy.repair.apply import plan_safe_steps
 from agent.serve.control_client import AgentNotRunningError, ControlClient, ControlSocketError
 from agent.setup.kubelet.devices import migration_warnings
 from agent.setup.kubelet.policy import detect_kubelet_policy
@@ -220,7 +220,7 @@ def _check_import_preconditions(config: Config, kubelet: Kubelet, node_info: Nod
             hint="add these settings to `config` in the chart's values, or to the entry for this node's pool: "
             f"{_format_settings_inline(missing)}",
         )
-    plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, rules.policy_change_from(None))
+    plan = plan_safe_steps(rules.managers, theirs.imported.grants, theirs.records, rules.policy_change_from(None))
     if plan.waiting:
         raise MigrationError(
             "the kubelet's allocations do not fit pinfold's configuration: "

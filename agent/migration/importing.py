@@ -6,7 +6,7 @@ import secrets
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -31,7 +31,7 @@ from agent.node.state.files import FileOps, replace_file
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import StateStore
 from agent.policy.managers import Managers
-from agent.policy.repair.apply import plan_repair
+from agent.policy.repair.apply import plan_safe_steps
 from agent.policy.repair.plan import Holders
 from agent.process.own_pod import MIGRATE, hint_for_deployment
 from agent.serve.control_client import AgentNotRunningError, ControlClient
@@ -160,12 +160,11 @@ def save_imported_state(
     Raises BadInputError if the import would overwrite existing allocations.
     """
     directory, change = store.path.parent, rules.policy_change_from(None)
-    plan = plan_repair(rules.managers, kubelet_state.imported.grants, kubelet_state.records, change)
+    plan = plan_safe_steps(rules.managers, kubelet_state.imported.grants, kubelet_state.records, change)
     # Apply only the safe repair steps. Pods that need other steps are marked degraded until `repair --apply` runs.
-    marked = {uid: replace(record, degraded=plan.marks.get(uid)) for uid, record in kubelet_state.records.items()}
     before = store.load(datetime.now(UTC)).state
     epoch = _create_state_epoch(before.epoch if before is not None else None)
-    state = State(epoch, 1, "", plan.policy_until_applied(change), plan.safe, marked, kubelet_state.uids)
+    state = State(epoch, 1, "", plan.policy_until_applied(change), plan.safe, plan.records, kubelet_state.uids)
     is_new = True
     if before is not None and not overwrite and (before.pods or Holders.of(before.grants, {}).order):
         is_new = not (full_migration and before.grants == state.grants)

@@ -216,6 +216,14 @@ class PodProblem:
     message: str
 
 
+class Obligation(StrEnum):
+    """Something that the node owes a pod, and that a damaged allocation no longer shows (`agent.policy.differences`)."""
+
+    EXCLUSIVE_CPUS = "exclusive-cpus"  # the static CPU policy applies to the pod
+    WHOLE_CORES = "whole-cores"  # `full-pcpus-only` applies to it
+    RESIZE = "resize"  # its kubelet has granted a size that its allocation has not reached yet
+
+
 def _update_original_cpus(original: CPUSet, current: CPUSet) -> CPUSet:
     return original if original and original <= current else current
 
@@ -284,7 +292,13 @@ class PodRecord:
     # container name -> stored topology hint; the key "" has the pod's hint in pod scope
     affinities: Mapping[str, Affinity] = field(default_factory=dict)
     unplaced: PodProblem | None = None  # set if it requested an exclusive allocation but runs in the shared pool
-    degraded: PodProblem | None = None  # set if part of its allocation has been lost
+    degraded: PodProblem | None = None  # set if its allocation is not what it should be (`agent.policy.marks`)
+    obligations: frozenset[Obligation] = frozenset()
+
+    @property
+    def degraded_reason(self) -> str:
+        """The reason of `degraded`, or ""."""
+        return "" if self.degraded is None else self.degraded.reason
 
     @property
     def may_have_lost_cpus(self) -> bool:

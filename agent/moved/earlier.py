@@ -7,16 +7,24 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from agent.formats.parsing.fields import Field, T
-from agent.model.machine import CPUTopology
+from agent.model.cpuset import CPUSet
+from agent.model.machine import CPUTopology, Machine
 from agent.model.pod import Pod
 from agent.model.queue import ClusterNode, Queue, QueueShares, ResourceQuantities
-from agent.model.state import Grants, PodPhase, PodProblem, PodRecord, ResizeState
+from agent.model.state import CPUState, Grants, PodPhase, PodProblem, PodRecord, ResizeState, Shortfall
 from agent.policy.admission.sharing import SharedPoolCause, find_sharing_reasons
 from agent.policy.cpumanager.assignment import PickOptions, _select_cpus_across_numa_nodes, _select_packed_cpus
-from agent.policy.managers import Managers
+from agent.policy.cpumanager.static import CPUManager
+from agent.policy.differences import RESIZE_REASONS, Reason
+from agent.policy.managers import ManagerConfig, Managers, start
+from agent.policy.marks import RESIZE_PREFIX, SIZE_REASONS
 from agent.policy.pods.requests import SizingOptions
-from agent.policy.reconcile.beside_kubelet import RESIZE_SHORT, pins_follow
+from agent.policy.reconcile.beside_kubelet import PAUSED_MESSAGE, RESIZE_SHORT, describe_obstacle
 from agent.policy.reconcile.observation import DesiredPod
+from agent.policy.repair.apply import plan_repair
+from agent.policy.repair.cpus import CPURepair, check_cpus
+from agent.policy.repair.plan import Change, Holders
+from agent.policy.resize.pinned import PinnedResizeRefusal
 from agent.queues.accounting.ledger import Reservation, Reserved
 from agent.queues.rules.charge import ChargeOptions, PodCharge, quantities_of
 from agent.queues.rules.options import Profile, QueueOptions
@@ -31,6 +39,7 @@ from agent.queues.scheduler.turns import Work
 from agent.replay import runner
 
 EFFECTIVE = SizingOptions(use_status_resources=True, in_place_pod_level_resources=True)
+WAITING_MARKS = frozenset(map(str, Reason)) - {*SIZE_REASONS, Reason.MISALIGNED}
 # former limits of the pod decoder, which the API server does not have
 MAX_CONTAINERS, MAX_METADATA, MAX_ANNOTATION, MAX_TEXT, MAX_RESOURCES = 500, 5000, 256 * 1024, 4096, 64
 REPLAY_MODULES: Mapping[str, str] = {kind: f"agent.replay.{kind}" for kind in runner._FUNCTIONS}
@@ -127,6 +136,36 @@ class ManifestPod(DesiredPod):
 
     def __init__(self, pod: Pod, line: int, fingerprint: str) -> None:
         super().__init__(pod, fingerprint=fingerprint, line=line)
+
+
+def pins_stay(record: PodRecord, refusal: PinnedResizeRefusal, lacks: tuple[Shortfall, ...]) -> PodRecord:
+    obstacle = describe_obstacle(refusal, lacks)
+    return replace(record, degraded=PodProblem(str(obstacle.reason), RESIZE_PREFIX + obstacle.text))
+
+
+def pins_wait(record: PodRecord) -> PodRecord:
+    return replace(record, degraded=PodProblem(RESIZE_SHORT, RESIZE_PREFIX + PAUSED_MESSAGE))
+
+
+def pins_follow(record: PodRecord) -> PodRecord:
+    return replace(record, degraded=None) if record.degraded_reason in RESIZE_REASONS else record
+
+
+def repair_cpus(
+    manager: CPUManager | None,
+    cpu: CPUState,
+    change: Change,
+    holders: Holders,
+    min_shared_cpus: int,
+    isolated: CPUSet | None = None,
+) -> CPURepair:
+    if manager is None:
+        return check_cpus(None, cpu, change, holders, CPUSet())
+    machine = Machine(manager.topology, {}, {}, isolated=isolated or CPUSet())
+    managers = replace(start(machine, ManagerConfig()), cpu=manager, min_shared_cpus=min_shared_cpus)
+    plan = plan_repair(managers, Grants(cpu), holders.records, change)
+    steps = check_cpus(manager, cpu, change, holders, machine.isolated).steps
+    return CPURepair(steps, plan.safe.cpu, plan.whole.cpu, plan.marks, plan.marks_after)
 
 
 def after_resize(record: PodRecord) -> PodRecord:

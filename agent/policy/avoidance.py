@@ -7,7 +7,7 @@ that every unit keeps one CPU. The second is that a unit with few CPUs keeps all
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Generic, Protocol, TypeVar
 
@@ -70,34 +70,6 @@ def avoid_confined_cpus(
     search = _Search(managers, managers.cpu, grants, uid, decide, has_devices, usual, usual, usual.grants)
     search.run()
     return search.best, search.best_grants
-
-
-def avoid_in_replacement(
-    manager: CPUManager, confined: Sequence[CPUSet], free: CPUSet, pick: Callable[[CPUSet], CPUSet]
-) -> CPUSet:
-    """Return the best replacement for a pod's lost CPUs.
-
-    confined: see `ManagerConfig.confined_cpus`.
-    pick: returns the replacement from the given CPUs, which are `free` or a part of it.
-    """
-    topology, usual = manager.topology, pick(free)
-    nodes = numa_nodes_of(topology, usual)
-    dedicated = union(each for each in confined if is_narrow(each, topology.all))
-    at_risk = (each & free for each in confined if not each & manager.reserved)
-    last = union(CPUSet.of([max(each - usual or each)]) for each in at_risk if each)
-    for hidden in (dedicated | last, last):
-        if not hidden & usual:
-            break
-        other = pick(free - hidden)
-        if (len(other), numa_nodes_of(topology, other)) == (len(usual), nodes) and (
-            _count_cores(manager, other) == _count_cores(manager, usual)
-        ):
-            return other
-    return usual
-
-
-def _count_cores(manager: CPUManager, cpus: CPUSet) -> int:
-    return sum(bool(mask & cpus.mask) for mask in manager.topology.core_masks.values())
 
 
 @dataclass(slots=True)

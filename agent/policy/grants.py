@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, replace
+from itertools import islice
 
 from agent.model.cpuset import CPUSet, bits, union
 from agent.model.derived import without_key, without_keys
@@ -80,6 +81,21 @@ def remove_all(managers: Managers, grants: Grants, uids: Iterable[str]) -> Grant
     )
 
 
+def substitute_cpus(manager: CPUManager, cpu: CPUState, uid: str, substitutes: Mapping[int, int | None]) -> CPUState:
+    """Replace CPUs in each cpuset of a pod. A CPU whose substitute is None is removed, as is a cpuset that becomes empty."""
+
+    def substitute(cpus: CPUSet) -> CPUSet:
+        return CPUSet.of(new for old in cpus if (new := substitutes.get(old, old)) is not None)
+
+    entries = {name: new for name, cpus in cpu.entries.get(uid, {}).items() if (new := substitute(cpus))}
+    pod_cpus = substitute(cpu.pod_entries.get(uid, CPUSet()))
+    after = CPUState(
+        entries={**cpu.entries, uid: entries} if entries else without_key(cpu.entries, uid),
+        pod_entries={**cpu.pod_entries, uid: pod_cpus} if pod_cpus else without_key(cpu.pod_entries, uid),
+    )
+    return replace(after, default=(cpu.default | (cpu.held_by(uid) & manager.managed)) - after.held)
+
+
 def init_containers_ended(managers: Managers, grants: Grants, pod: Pod, name: str) -> Grants:
     """Release the CPUs and memory that only the pod's init containers needed, once container `name` is running.
 
@@ -129,7 +145,9 @@ def _release_cpus_above_peak_request(
     extra = len(held) - max(counted, len(others))
     if extra <= 0:
         return cpu_state
-    kept = held - take_cpus(manager.topology, held - others, extra, manager.pick)
+    offline = CPUSet.of(islice(held - others - manager.topology.all, extra))
+    online = take_cpus(manager.topology, (held - others) & manager.topology.all, extra - len(offline), manager.pick)
+    kept = held - offline - online
     again = dict(cpu_state.entries[pod.uid])
     usable = kept
     for container in pod.containers:

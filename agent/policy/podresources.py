@@ -115,7 +115,8 @@ def _build_container_view(
     if response_format is Shape.V1_37:
         if pod.uid in grants.cpu.pod_entries and not has_slice(grants.cpu, pod, container):
             cpus = CPUSet()
-        if pod.uid in grants.memory.pod_entries and not container_equivalent_guaranteed(container):
+        has_own_memory = container_equivalent_guaranteed(container) and any(block.size for block in memory)
+        if pod.uid in grants.memory.pod_entries and not has_own_memory:
             memory = ()  # a share of the pod's memory; a container with a fractional CPU request can still have its own blocks
     return ContainerView(container.name, container.kind, cpus, memory, devices)
 

@@ -136,8 +136,16 @@ def with_whole_cores(managers: Managers, wanted: CPUPreferences) -> Managers:
     return replace(managers, cpu=replace(managers.cpu, options=options))
 
 
+def without_whole_cores(managers: Managers) -> Managers:
+    """Return the managers without `full-pcpus-only`; the same object if that option is off."""
+    if managers.cpu is None or not managers.cpu.options.full_pcpus_only:
+        return managers
+    options = replace(managers.cpu.options, full_pcpus_only=False)
+    return replace(managers, cpu=replace(managers.cpu, options=options))
+
+
 def restrict_managers(
-    managers: Managers, grants: Grants, pod: Pod, wanted: CPUPreferences, *, count: int = 0, lost: CPUSet | None = None
+    managers: Managers, grants: Grants, pod: Pod, wanted: CPUPreferences, *, count: int = 0
 ) -> list[Managers]:
     """Return the managers with which to try a request in turn. The CPUs that the pod has stay acceptable.
 
@@ -145,14 +153,13 @@ def restrict_managers(
     if there is no other, and then only the emptiest.
 
     count: the CPUs that the pod lacks.
-    lost: the pod's CPUs that a repair replaces.
     Raises UnavailablePreferenceError, unless the pod has exclusive CPUs. It then cannot get more.
     """
     managers = with_whole_cores(managers, wanted)
     if (manager := managers.cpu) is None or not wanted:
         return [managers]
     online = manager.topology.all
-    held = (grants.cpu.held_by(pod.uid) & online) - (lost or CPUSet())
+    held = grants.cpu.held_by(pod.uid) & online
     free = manager.unallocated_cpus(grants.cpu) - manager.reserved
     try:
         sets = find_accepted_cpus(managers.machine, pod, wanted)
@@ -254,15 +261,9 @@ def describe_unmet(managers: Managers, grants: Grants, pod: Pod) -> str:
     """Explain why an admitted pod does not have the preferences that it requests; "" if it has, or is waiting for CPUs."""
     if not pod.annotations:
         return ""
-    if not (held := grants.cpu.held_by(pod.uid)):
+    if not grants.cpu.held_by(pod.uid):
         is_ignored = has_other_request(pod, NO_PREFERENCES) and not count_exclusive_cpus(managers, pod)
         return "its CPU preferences have no effect, because it gets no exclusive CPUs" if is_ignored else ""
-    if has_other_request(pod, granted := granted_preferences(pod)):
+    if has_other_request(pod, granted_preferences(pod)):
         return "it got its CPUs without the CPU preferences that it requests now; recreate the pod to apply them"
-    if (
-        granted
-        and (online := held & managers.machine.topology.all)
-        and not is_met(managers.machine, pod, granted, online)
-    ):
-        return f"the machine has changed, so its CPUs no longer are {granted.describe()}; recreate the pod"
     return ""

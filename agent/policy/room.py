@@ -1,9 +1,9 @@
 """Reserves the free CPUs and memory that waiting resizes need, so that new pods do not take them.
 
-A resize waits if it is deferred, or if the kubelet has accepted it and the pod cannot get its new allocation yet. It reserves
-what is free on the NUMA nodes that it needs, up to the amount that it lacks, and nothing if it would not fit even without other
-pods. Reservations are computed from the state, and are never stored. They do not apply to other resizes, because two resizes
-could then block each other.
+A resize waits if it is deferred, or if the kubelet has accepted it and the pod cannot get its new allocation yet. A pod that
+has lost CPUs or memory waits in the same way. It reserves what is free on the NUMA nodes that it needs, up to the amount that
+it lacks, and nothing if it would not fit even without other pods. Reservations are computed from the state, and are never
+stored. They do not apply to other resizes, because two resizes could then block each other.
 Source: KAI-Scheduler's design "In-Place Pod Resize Accounting and Queue Admission".
 """
 
@@ -19,6 +19,7 @@ from agent.model.pod import MEMORY, ContainerKind, Pod, most_at_once
 from agent.model.state import Blocks, Grants, PodPhase, PodRecord, ResizeState, State, nodes_of
 from agent.policy.cpumanager.growth import grow
 from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
+from agent.policy.differences import SHORTAGE_REASONS, Reason, with_own_core_rule
 from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.grants import ResizeReservation, hold_back, holds, without_reserved
 from agent.policy.managers import Managers
@@ -32,7 +33,6 @@ from agent.policy.resize.feasibility import fits_alone
 from agent.policy.resize.shortfall import required_numa_nodes
 from agent.policy.topologymanager.options import TopologyScope
 
-RESIZE_SHORT = "ResizeDoesNotFit"  # the degraded reason while a resize that the kubelet has accepted waits for room
 _MAX_LISTED = 3  # the maximum number of pods in one message
 
 
@@ -52,7 +52,10 @@ def waiting_target(record: PodRecord) -> Pod | None:
     """Return the pod at the size for which it is waiting; None if it is not waiting."""
     if record.phase is PodPhase.TERMINATING:
         return None
-    if record.degraded is not None and record.degraded.reason == RESIZE_SHORT:
+    if record.degraded_reason == Reason.RESIZE_SHORT:
+        return record.pod
+    has_own_resize = record.resize.state is ResizeState.DEFERRED and record.source not in KUBELET_SOURCES
+    if record.degraded_reason in SHORTAGE_REASONS and not has_own_resize:
         return record.pod
     if record.unplaced is not None and record.resize.generation > 1:
         return record.pod
@@ -107,7 +110,8 @@ def _reserve_for_pod(
         give up its room on another node, and could do so again and again.
     """
     cpus, memory = CPUSet(), dict[int, int]()
-    restricted = restrict_for_pod(managers, grants, target)[-1]
+    own = with_own_core_rule(managers, record) if record.obligations else managers
+    restricted = restrict_for_pod(own, grants, target)[-1]
     for unit in _units(restricted, grants, record, target):
         if (part := _reserve_for_unit(restricted, grants, unit, avoided)) is None:
             return None
@@ -133,9 +137,18 @@ def free_for_new_pods(managers: Managers, grants: Grants, pods: Iterable[PodReco
     return without_reserved(held, find_reservations(managers, held, records))
 
 
-def describe_reservations(managers: Managers, reservations: Sequence[ResizeReservation]) -> str:
+def list_short_pods(state: State) -> set[str]:
+    """Return the names of the pods that wait for what they have lost, and not for a resize."""
+    return {record.pod.namespaced_name for record in state.pods.values() if record.degraded_reason in SHORTAGE_REASONS}
+
+
+def describe_reservations(managers: Managers, state: State, reservations: Sequence[ResizeReservation]) -> str:
     """Describe the reservations, as the end of a rejection message."""
-    texts = [f"the deferred resize of {each.pod} ({', '.join(_describe(managers, each))})" for each in reservations]
+    short = list_short_pods(state)
+    texts = []
+    for reservation in reservations:
+        holder = "the incomplete allocation" if reservation.pod in short else "the deferred resize"
+        texts.append(f"{holder} of {reservation.pod} ({', '.join(_describe(managers, reservation))})")
     return HELD_BY + _first(texts)
 
 

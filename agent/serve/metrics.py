@@ -135,7 +135,7 @@ def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
     ]
     yield build_gauge_family(
         "pinfold_marked_pods",
-        "Pods that lack the exclusive resources they requested (unplaced), have lost part of their allocation (degraded), "
+        "Pods that lack the exclusive resources they requested (unplaced), lack their size or break a policy (degraded), "
         "or are not known to be NUMA-aligned with their devices (misaligned).",
         marked,
     )

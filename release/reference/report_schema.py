@@ -167,7 +167,7 @@ def _pod() -> Schema:
         resize=_field(_ref("Resize"), "The state of the pod's in-place resize."),
         held=_field(_ref("Held"), "The pod-level allocation, or the sum of the containers' allocations, by zone."),
         unplaced=_field(_STRING, "Why the pod runs in the shared pool although it requested exclusive resources."),
-        degraded=_field(_STRING, "Why the pod has lost part of its allocation."),
+        degraded=_field(_STRING, "Why the pod's allocation does not match its size or policy."),
         containers=_field(_list(_ref("Container")), "The pod's containers."),
     )
 

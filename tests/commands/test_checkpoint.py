@@ -24,6 +24,7 @@ from tests.node.host.scripted_host import ScriptedHost, goal
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.serve.kubelets import Kubelet, serving
 from tests.support.files import copy_fixture, fail_rename
+from tests.support.pods import guaranteed
 from tests.support.shared import SHARED
 from tests.support.states import small_state
 
@@ -376,7 +377,10 @@ def test_export_rejects_a_damaged_state(tmp_path: Path, capsys: pytest.CaptureFi
 
 def test_repair_changes_state_only_with_apply_flag(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     state = small_state(pods=3)  # a state for 16 CPUs, in which pod uid-2 is allocated CPU 3
-    pods = {uid: replace(record, first=FirstGrant.of(state.grants, uid)) for uid, record in state.pods.items()}
+    pods = {}
+    for uid, record in state.pods.items():
+        one_cpu = replace(record.pod, containers=(guaranteed("1", name="main"),))
+        pods[uid] = replace(record, pod=one_cpu, first=FirstGrant.of(state.grants, uid))
     write_state_file(tmp_path, replace(state, pods=pods))
     common = ("repair", *SETTINGS, "--set", f"state.directory={tmp_path}")
     status, out, _ = run(capsys, *common, "--plan")

@@ -225,13 +225,13 @@ def test_repair_updates_record_of_originally_allocated_cpus(tmp_path: Path) -> N
 def test_cpu_assigned_to_two_pods_in_state_file_is_not_allocated_again(tmp_path: Path) -> None:
     """When one of the two pods terminates, the other keeps the CPU."""
     create_initial_state(tmp_path, A, B)
-    twice = replace(stored(tmp_path), grants=Grants(cpus("0,4-7", a={"app": "1-2"}, b={"app": "2-3"})))
+    twice = replace(stored(tmp_path), grants=Grants(cpus("0,5-7", a={"app": "1-2"}, b={"app": "2-4"})))
     put(tmp_path, twice)
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, B)
         assert [step.rule for step in state_manager.repair.waiting] == [RepairRule.TWO_OWNERS]
         reconcile(state_manager, B)
-        assert format_cpu_allocations(state_manager) == "b=2-3 shared=0-1,4-7"
+        assert format_cpu_allocations(state_manager) == "b=2-4 shared=0-1,5-7"
         assert not state_manager.repair.waiting
 
 
@@ -276,15 +276,18 @@ def test_pod_is_degraded_when_numa_node_loses_allocated_memory(tmp_path: Path) -
             assert all(text in step.text for text in ("test/pod-big", "NUMA node 0", str(missing)))
             assert marks(state_manager) == [("big", "MemoryMissing")]
             assert allocated_memory_by_pod(state_manager) == {"big": 10 * GIB}
-    with started(tmp_path, memory_rules(8 * GIB, 64 * GIB)) as state_manager:
+    with started(tmp_path, memory_rules(8 * GIB, GIB)) as state_manager:
         reconcile(state_manager, big)
         state_manager.apply_repair()
         assert allocated_memory_by_pod(state_manager) == {"big": 7 * GIB}
         assert marks(state_manager) == [("big", "MemoryShortened")]
-    with started(tmp_path, memory_rules(8 * GIB, 64 * GIB)) as state_manager:
+    with started(tmp_path, memory_rules(8 * GIB, GIB)) as state_manager:
         reconcile(state_manager, big)
         assert not state_manager.repair.steps
         assert marks(state_manager) == [("big", "MemoryShortened")]
+    with started(tmp_path, memory_rules(64 * GIB, 64 * GIB)) as state_manager:
+        reconcile(state_manager, big)
+        assert (allocated_memory_by_pod(state_manager), marks(state_manager)) == ({"big": 10 * GIB}, [])
 
 
 @pytest.mark.parametrize(("tolerance", "waits"), [(64 * MIB, 0), (16 * MIB, 1)])

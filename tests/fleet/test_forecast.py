@@ -161,8 +161,10 @@ def test_agent_without_details_frees_nothing_beside_a_waiting_resize():
 
 
 def busy_node():
-    node = Node(gpus=(1, 1)).run(job("left", 2, 1, labels={"secret": "label"}), job("grows", 3), job("victim", 1))
-    node.resize(job("grows", 4, memory=2))
+    node = Node(gpus=(1, 1)).run(
+        job("left", 2, 1, labels={"secret": "label"}), job("grows", 3), job("victim", 1, memory=62)
+    )
+    node.resize(job("grows", 4, memory=3))
     node.reconcile()
     return node.run(job("waits", 3, 1, labels={"secret": "label"}))
 

@@ -104,7 +104,7 @@ def test_keys_of_other_programs_and_those_that_pinfold_writes_get_no_warning():
 def test_every_key_of_the_chart_and_the_agent_is_known():
     of_nodes = {"admission", "allocations", "allocation-details", "heartbeat", "v1", "v1alpha1"}  # and API versions
     files = [*Path(agent.__file__).parent.rglob("*.py"), *(ROOT / "charts/pinfold/templates").rglob("*.*")]
-    names = {name for path in files for name in re.findall(r"pinfold\.dev/([a-z0-9-]+)", path.read_text())}
+    names = {name for path in files for name in re.findall(r"(?<!state\.)pinfold\.dev/([a-z0-9-]+)", path.read_text())}
     for key in {f"pinfold.dev/{name}" for name in names - of_nodes} - WRITTEN_KEYS:
         assert getattr(find_meant_key(key), "key", None) == key, "add it to agent/policy/pods/known_keys.py"
 

@@ -214,8 +214,14 @@ def test_repair_replaces_a_lost_core_with_an_accepted_one():
     assert (node.held("p"), node.cpuset("p"), node.state.pods["p"].degraded) == ("3,6,19,22", "3,6", None)
 
 
-def test_sibling_takes_over_from_an_offline_thread():
+def test_core_with_an_offline_thread_is_replaced_as_a_whole():
     node = Node().run(wanting("p", 4, "one-thread-per-core"))
+    node.take_offline_and_repair("1")
+    assert (node.held("p"), node.cpuset("p"), node.state.pods["p"].degraded) == ("2-3,18-19", "2-3", None)
+
+
+def test_sibling_takes_over_from_an_offline_thread_if_no_core_is_free():
+    node = Node().run(wanting("p", 4, "one-thread-per-core"), wanting("rest", 26))
     node.take_offline_and_repair("1")
     assert (node.held("p"), node.cpuset("p"), node.state.pods["p"].degraded.reason) == (
         "2,17-18",
@@ -225,7 +231,7 @@ def test_sibling_takes_over_from_an_offline_thread():
 
 
 def test_pin_gets_its_thread_back_after_a_repair_has_given_it_up():
-    node = Node("manifests").run(replace(wanting("p", 4, "whole-cores"), uid="pin.p"))
+    node = Node("manifests").run(replace(wanting("p", 4, "whole-cores"), uid="pin.p"), wanting("rest", 26))
     node.take_offline_and_repair("1")
     assert node.run().held("pin.p") == "2,17-18"
     node.take_offline_and_repair("")

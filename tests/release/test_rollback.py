@@ -136,6 +136,33 @@ def test_preferences_stay_in_effect_through_a_rollback_and_the_next_upgrade(tmp_
     assert_nothing_set_aside(current)
 
 
+def test_pod_that_0_5_0_has_left_short_without_a_mark_is_marked_and_gets_the_rest(tmp_path, tmp_path_factory):
+    sources = {"manifests": None, "pods": {"socket": str(tmp_path / "pods.sock")}}
+    release = install("0.5.0", tmp_path_factory)
+    settings = {"sources": sources, "topologyManagerPolicy": "single-numa-node"}
+    current, earlier = agents(tmp_path, release, reservedSystemCPUs="0,16", **settings)
+    kubelet = Kubelet()
+    kubelet.add(pod("db", cpu="4"), pod("job", cpu="10"))
+    with serving(tmp_path / "pods.sock", kubelet):
+        with launched(earlier):
+            until_pods(earlier, 2)
+            kubelet.add(pod("db", 2, "8"))
+            earlier.until(lambda status: status["pods"][0]["degraded"])
+        with launched(agents(tmp_path, release, reservedSystemCPUs="0-1,16", **settings)[1]) as reserving:
+            reserving.until(lambda status: "now reserved" in status["pods"][0]["degraded"])
+        with launched(earlier):
+            earlier.until(lambda status: not status["pods"][0]["degraded"])
+            before = allocations(earlier)
+        with launched(current):
+            current.until(lambda status: status["pods"][0]["degraded"])
+            assert allocations(current) == before
+            explained = run(None, "-m", "agent", "explain", "db", "--socket", str(tmp_path / "control.sock"))
+            assert "degraded (ResizeDoesNotFit)" in explained
+            kubelet.remove("uid-job")
+            assert not until_pods(current, 1)["pods"][0]["degraded"]
+            assert len(allocations(current)["db"].containers[0].cpu_ids) == 8
+
+
 def test_preferences_do_not_move_the_pods_of_0_3_0_which_ignores_them(tmp_path, tmp_path_factory):
     current, earlier = agents(tmp_path, install("0.3.0", tmp_path_factory), **POLICIES)
     with launched(current):

@@ -13,7 +13,7 @@ from pathlib import Path
 from agent.daemon.decide.target import EnforcementTarget
 from agent.log import log_event
 from agent.model.occupancy import BoundPod
-from agent.model.podresources import NO_DEVICES
+from agent.model.podresources import NO_DEVICES, NodeDevices
 from agent.model.state import PodProblem, PolicyInForce, State
 from agent.node.state import file_names
 from agent.node.state.files import FileOps
@@ -25,11 +25,19 @@ from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRul
 from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.occupancy import bound_pods
 from agent.policy.reconcile.adoption import Running, recover
+from agent.policy.reconcile.claim_admission import list_device_choices
 from agent.policy.reconcile.decide import decide, settle, start_container
+from agent.policy.reconcile.devices import are_devices_known
 from agent.policy.reconcile.observation import Decision, Observation, Refused
-from agent.policy.repair.apply import plan_repair, release_abandoned_pins, with_all_steps, with_safe_steps
+from agent.policy.repair.apply import (
+    mark_changed_at_boot,
+    plan_repair,
+    plan_safe_steps,
+    release_abandoned_pins,
+    with_all_steps,
+    with_safe_steps,
+)
 from agent.policy.repair.plan import Change, RepairPlan, RepairStep
-from agent.policy.repair.replacement import mark_lost_at_boot
 from agent.policy.resize.state import Actuation
 from agent.process.bounded_calls import BackgroundCall, BoundedCalls
 
@@ -227,11 +235,18 @@ class StateManager:
         if running is not None:
             state, adopted = recover(self.managers, self.node_capacity, state, observation, running, self.rejected)
         plan = decide(
-            self.managers, self.node_capacity, state, observation, self.rejected, retry=retry, amounts=self._amounts
+            self.managers,
+            self.node_capacity,
+            state,
+            observation,
+            self.rejected,
+            retry=retry or bool(adopted),
+            amounts=self._amounts,
+            tolerance_bytes=self.rules.tolerance_bytes,
         )
         after = plan.state
         if repair.waiting and after.grants != fitted:  # a pod that awaits a repair may have terminated
-            repair = _plan_repair(self.rules, after)
+            repair = _plan_safe_steps(self.rules, after)
             after = with_safe_steps(after, repair, self.rules.policy_change_since(after))
             steps += repair.steps
         if after is not self.state:
@@ -310,7 +325,7 @@ class StateManager:
         """Return the state without the abandoned pins whose CPUs are needed, and the repair plan for that state."""
         change = self.rules.policy_change_since(self.state)
         state, steps = release_abandoned_pins(self.managers, self.state, change, abandoned)
-        repair = _plan_repair(self.rules, state)
+        repair = _plan_repair(self.rules, state, self.devices)
         return state, replace(repair, steps=(*steps, *repair.steps))
 
     def apply_repair(self, abandoned: Sequence[str] = ()) -> RepairPlan:
@@ -319,7 +334,7 @@ class StateManager:
         state, repair = self._plan_whole_repair(abandoned)
 
         def on_commit() -> tuple[Decision, ...]:
-            self.repair = self.plan_repair()
+            self.repair = _plan_safe_steps(self.rules, self.state)
             for step in repair.applied().steps:
                 log_event(_log, logging.WARNING, "repair applied", rule=step.rule, what=step.text)
             return ()
@@ -362,9 +377,10 @@ class StateManager:
 
     def _apply_safe_repairs(self, rules: NodeRules) -> tuple[State, RepairPlan]:
         """Plan a state repair and apply only its automatic steps. Return the resulting state and the full plan."""
-        state, repair = self.state, _plan_repair(rules, self.state)
-        if rules.has_rebooted_since(state) and (state := mark_lost_at_boot(state, repair.marks)) is not self.state:
-            repair = _plan_repair(rules, state)
+        state = self.state
+        if rules.has_rebooted_since(state):
+            state = mark_changed_at_boot(rules.managers, state, rules.policy_change_since(state))
+        repair = _plan_safe_steps(rules, state)
         after = with_safe_steps(replace(state, boot_id=rules.boot_id), repair, rules.policy_change_since(state))
         if after == self.state:
             return self.state, repair
@@ -441,5 +457,13 @@ class StateManager:
             raise self.frozen.with_traceback(None)  # otherwise the traceback would grow with every iteration
 
 
-def _plan_repair(rules: NodeRules, state: State) -> RepairPlan:
-    return plan_repair(rules.managers, state.grants, state.pods, rules.policy_change_since(state))
+def _plan_safe_steps(rules: NodeRules, state: State) -> RepairPlan:
+    return plan_safe_steps(rules.managers, state.grants, state.pods, rules.policy_change_since(state))
+
+
+def _plan_repair(rules: NodeRules, state: State, devices: NodeDevices) -> RepairPlan:
+    choices = {}
+    for uid, record in state.pods.items():
+        if are_devices_known(rules.managers, record.pod, devices):
+            choices[uid] = list_device_choices(rules.managers, record.pod, devices)
+    return plan_repair(rules.managers, state.grants, state.pods, rules.policy_change_since(state), choices)

@@ -26,6 +26,7 @@ from agent.node.state.mode import Mode
 from agent.policy.admission.lint import LintFinding
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.grants import holds
+from agent.policy.marks import awaits_replacement
 from agent.policy.memorymanager.hugepages import FreeHugepages, asks_for_hugepages
 from agent.policy.pod_sources import source_traits
 from agent.policy.reconcile.beside_kubelet import is_static_pod
@@ -35,7 +36,6 @@ from agent.policy.reconcile.edits import keep_running
 from agent.policy.reconcile.observation import DesiredPod, Observation, ReconciliationScope
 from agent.policy.reconcile.queue_gate import QueueGate
 from agent.policy.reconcile.steady import UnchangedPodTracker
-from agent.policy.repair.replacement import awaits_replacement
 from agent.policy.resize.state import same_sizes
 from agent.process.bounded_calls import BoundedCalls
 from agent.serve.health import HealthCheckResult, HealthChecks, SourceHealth

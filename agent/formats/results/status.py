@@ -35,7 +35,7 @@ from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile.late_starts import describe_unpinned_start
 from agent.policy.reconcile.observation import Refused
 from agent.policy.reconcile.preview import hint_for_infeasible_resize
-from agent.policy.repair.plan import RepairPlan
+from agent.policy.repair.plan import RepairPlan, RepairRule
 from agent.policy.resize.state import conditions
 from agent.policy.room import describe_blocking_pods, effective_reservations, waiting_target
 
@@ -173,6 +173,7 @@ def _encode_pod(
         ],
         "unplaced": record.unplaced.message if record.unplaced else "",
         "degraded": record.degraded.message + (blocking if is_short else "") if record.degraded else "",
+        "degradedReason": record.degraded_reason,
         "misaligned": misalignment.message if misalignment else "",
         "unbalanced": describe_missing_load_balancing(managers.cpu, state.grants.cpu, pod),
         "canExceedLimit": str(excess) if excess is not None and excess.is_lasting else "",
@@ -329,6 +330,8 @@ def render_steps(steps: Sequence[Mapping[str, Any]], *, applied: bool = False) -
     """Yield one line of text per checkpoint repair step, or "nothing to repair" if there are no steps."""
     for step in steps:
         done = "done " if applied else "safe " if step["safe"] else "waits"
+        if step["rule"] == RepairRule.NO_ROOM:
+            done = "stays"
         yield f"{done} {step['rule']}: {step['text']}"
     if not steps:
         yield "nothing to repair"

@@ -27,7 +27,7 @@ from agent.formats.parsing.fields import Field, FieldError, integer, mapping, nu
 from agent.formats.parsing.json_text import JSONText, compact, encode_member, encode_object, join_object_members
 from agent.formats.workloads.pods import decode_pod, encode_pod
 from agent.model.cpuset import CPUListError, CPUSet, NodeMask, format_list
-from agent.model.derived import IncrementalCache
+from agent.model.derived import IncrementalCache, without_key
 from agent.model.pod import Pod
 from agent.model.state import (
     Affinity,
@@ -40,6 +40,7 @@ from agent.model.state import (
     MemoryState,
     MemoryTable,
     NUMANodeState,
+    Obligation,
     PodPhase,
     PodProblem,
     PodRecord,
@@ -299,7 +300,9 @@ def _decode_policy(policy: Field, *, strict: bool) -> PolicyInForce:
     )
 
 
-_RECORD = frozenset(field.name for field in dataclass_fields(PodRecord)) | {"uid"}
+_RECORD = frozenset(field.name for field in dataclass_fields(PodRecord)) - {"obligations"} | {"uid"}
+# Stored as an annotation of the pod, because 0.5.0 rejects a record with a new field.
+_OBLIGATIONS = "state.pinfold.dev/obligations"
 _FIRST, _RESIZE, _SHORTFALL, _AFFINITY, _PROBLEM = (
     frozenset(field.name for field in dataclass_fields(kind))
     for kind in (FirstGrant, Resize, Shortfall, Affinity, PodProblem)
@@ -309,13 +312,16 @@ _FIRST, _RESIZE, _SHORTFALL, _AFFINITY, _PROBLEM = (
 def encode_record(uid: str, record: PodRecord) -> dict[str, Any]:
     """Encode a pod record as an element of the state's `pods`. Unset fields are omitted."""
     resize, first = record.resize, record.first
+    annotations = dict(without_key(record.pod.annotations, _OBLIGATIONS))  # a user cannot set it
+    if record.obligations:
+        annotations[_OBLIGATIONS] = ",".join(sorted(record.obligations))
     encoded: dict[str, Any] = {
         "uid": uid,
         "phase": record.phase,
         "admitted_seconds": record.admitted_seconds,
         "source": record.source,
         "fingerprint": record.fingerprint,
-        "pod": encode_pod(record.pod),
+        "pod": encode_pod(replace(record.pod, annotations=annotations)),
         "first": {
             "cpus": encode_sets(first.cpus),
             "memory": _encode_container_memory(first.memory),
@@ -367,8 +373,11 @@ def decode_record(fields: Field, *, strict: bool) -> PodRecord:
     """
     if strict:
         fields.only(_RECORD)
+    pod = _decode_pod(fields["pod"])
+    obligations = pod.annotations.get(_OBLIGATIONS, "").split(",")
     return PodRecord(
-        pod=_decode_pod(fields["pod"]),
+        pod=replace(pod, annotations=without_key(pod.annotations, _OBLIGATIONS)),
+        obligations=frozenset(known for known in Obligation if known in obligations),
         phase=_decode_enum(PodPhase, fields["phase"]),
         admitted_seconds=fields["admitted_seconds"].number(),
         source=fields["source"].text(),

@@ -105,7 +105,7 @@ def admit_pod(
                 verdict = admit_beside(binding)
             verdict = replace(verdict, reserved=tuple(reserved))
             if not verdict.admitted:
-                return verdict.with_held_by(describe_reservations(managers, binding))
+                return verdict.with_held_by(describe_reservations(managers, state, binding))
         if hugepages is not None and hugepages.rule is FreeHugepagesRule.REFUSE:
             check_free_hugepages(verdict.grants, pod, hugepages)
     except OutOfResource as rejection:

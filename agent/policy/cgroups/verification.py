@@ -22,8 +22,8 @@ from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import CFS_PERIOD_US, NO_LIMIT, Observed, Settings
 from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation
 from agent.policy.cpumanager.static import exclusive_cpus
+from agent.policy.differences import Reason
 from agent.policy.pods.pin_health import PinHealth
-from agent.policy.repair.replacement import CPUS_MISSING, awaits_replacement
 
 
 class EnforcementStatus(StrEnum):
@@ -375,10 +375,10 @@ def mark_lost_allocations(
 
 def _describe_lost_allocation(key: ContainerCgroup, state: State, machine: Machine) -> str:
     cpu, memory, record = state.grants.cpu, state.grants.memory, state.pods[key.pod]
-    reason = record.degraded.reason if record.degraded is not None else ""
+    reason = record.degraded_reason
     remedy = (
         "the agent replaces the allocation as soon as there is room"
-        if awaits_replacement(record)
+        if reason == Reason.HARDWARE_GONE
         else "run `pinfold checkpoint repair --apply`"
     )
     cpus = cpu.entries.get(key.pod, {}).get(key.container) or cpu.pod_entries.get(key.pod, CPUSet())
@@ -387,13 +387,12 @@ def _describe_lost_allocation(key: ContainerCgroup, state: State, machine: Machi
     blocks = memory.entries.get(key.pod, {}).get(key.container) or memory.pod_entries.get(key.pod, ())
     if gone := nodes_of(blocks) & ~machine.numa_mask:
         return f"the allocated memory is on NUMA nodes {CPUSet(gone)}, which no longer exist; {remedy}"
-    if reason != CPUS_MISSING:
+    if reason != Reason.CPUS_MISSING:
         return ""
     requested = sum(exclusive_cpus(each) for each in record.pod.containers if each.name == key.container)
     if len(cpus) >= requested and not (requested == 0 and record.pod.resources is not None):
         return ""  # another container of the pod has lost CPUs
-    remedy = remedy if awaits_replacement(record) else "recreate the pod when enough CPUs are free"
-    return f"exclusive CPUs were lost, and no replacements were free; {remedy}"
+    return "exclusive CPUs were lost; the agent replaces them as soon as there is room"
 
 
 def mark_unenforced_on_released_node(

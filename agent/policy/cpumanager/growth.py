@@ -44,7 +44,9 @@ def grow(
     """
     if count <= 0:
         return held
-    usable = manager.usable(free - manager.reserved - held)
+    if offline := held - manager.topology.all:  # they stay allocated until a repair
+        return offline | grow(manager, free, held - offline, count, affinity, later=later)
+    usable = manager.usable((free & manager.topology.all) - manager.reserved - held)
     if len(usable) < count:
         raise NotEnoughCPUs(count, len(usable))
     grown = _choose_enlarged_cpuset(manager, usable, held, count, affinity)

@@ -313,7 +313,7 @@ def _review_admitted_pod(
 ) -> DryRun:
     """Explain the allocation of an admitted pod. If the pod runs without the allocation that it requested, explain why."""
     pod, mark = record.pod, record.unplaced
-    rule = "already admitted; its allocation is unchanged"
+    rule = "already admitted; its allocation is " + ("degraded" if record.degraded else "unchanged")
     if managers.cpu is None:
         rule = "cpuManagerPolicy none: no container is allocated exclusive CPUs"
     verdict = AdmissionResult(True, state.grants, exclusive_requests(pod, managers.gates), rule=rule)
@@ -328,6 +328,8 @@ def _review_admitted_pod(
         verdict = replace(verdict, reason=mark.reason, message=mark.message)
         derivation = replace(derivation, admitted=True, reason=mark.reason, message=mark.message, hint="")
     notes = [*enforcement_notes, *_describe_resize(record), *_collect_pod_warnings(managers, pod)]
+    if record.degraded is not None:
+        notes.insert(0, f"degraded ({record.degraded.reason}): {record.degraded.message}")
     return DryRun(verdict, derivation, notes, claimed=devices.claims.get(pod.uid, NO_CLAIMS).devices)
 
 

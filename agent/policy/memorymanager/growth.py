@@ -104,3 +104,8 @@ def bytes_of(entries: Mapping[str, Blocks], name: str) -> dict[str, int]:
     for block in entries.get(name, ()):
         held[block.type] = held.get(block.type, 0) + block.size
     return held
+
+
+def limit_request(request: Request, held: Blocks) -> dict[str, int]:
+    """Return a request without its increases."""
+    return {block.type: min(block.size, request.get(block.type, block.size)) for block in held}

@@ -19,11 +19,12 @@ from dataclasses import dataclass, field, replace
 
 from agent.model.cpuset import CPUSet, NodeMask, union, union_of
 from agent.model.pod import Pod
-from agent.model.state import Blocks, CPUState, FirstGrant, Grants, MemoryState, PodPhase, PodRecord, State
+from agent.model.state import Blocks, CPUState, FirstGrant, Grants, MemoryState, Obligation, PodPhase, PodRecord, State
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.eligibility import ExclusiveRequests, exclusive_requests, exclusive_requests_in_scope
 from agent.policy.grants import holds, remove
 from agent.policy.managers import Managers
+from agent.policy.marks import with_mark
 from agent.policy.memorymanager.static import blocks_on, fresh_machine_state
 from agent.policy.memorymanager.tables import charged_blocks, count
 from agent.policy.node_fit import NodeCapacity
@@ -111,6 +112,7 @@ def recover(
             each.fingerprint,
             FirstGrant.of(grants, uid),
             each.resize,
+            obligations=frozenset([Obligation.EXCLUSIVE_CPUS]),
         )
         for uid, each in wanted.items()
         if holds(grants, uid)
@@ -122,10 +124,11 @@ def recover(
         for uid, record in before.state.pods.items()
         if uid in unknown
     }
+    marked = {uid: with_mark(managers, grants, record) for uid, record in (completed | records).items()}
     after = replace(
         before.state,
         grants=grants,
-        pods={**before.state.pods, **completed, **records},
+        pods={**before.state.pods, **marked},
         manifest_uids={**before.state.manifest_uids, **uids},
     )
     return (state if after == state else after), tuple(decisions)

@@ -12,6 +12,7 @@ from dataclasses import replace
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, PodProblem, PodRecord, ResizeState, Shortfall
 from agent.policy.allocation.result import AdmissionResult
+from agent.policy.differences import Difference, Reason
 from agent.policy.grants import holds
 from agent.policy.pod_sources import KUBELET_SOURCES as KUBELET_SOURCES
 from agent.policy.pods.qos import pod_qos
@@ -20,10 +21,10 @@ from agent.policy.refusal import describe_cause
 from agent.policy.resize.decide import describe
 from agent.policy.resize.pinned import PinnedResizeRefusal
 from agent.policy.resize.state import same_sizes
-from agent.policy.room import RESIZE_SHORT as RESIZE_SHORT
 from agent.policy.room import waiting_target
 
-PINS_KEPT = "PinsKept"  # the degraded reason if the new size would not fit in place even without other pods
+PINS_KEPT = str(Reason.PINS_KEPT)
+RESIZE_SHORT = str(Reason.RESIZE_SHORT)
 PAUSED = "Paused"
 PAUSED_MESSAGE = "no new exclusive CPUs or memory are allocated while the agent is paused"
 PAUSED_HINT = "resume with `pinfold pause --off`"
@@ -139,37 +140,14 @@ def _reuse_pod_if_resources_unchanged(previous: Pod | None, current: Pod | None)
     return previous if previous is not None and current is not None and same_sizes(previous, current) else current
 
 
-def pins_stay(record: PodRecord, refusal: PinnedResizeRefusal, lacks: tuple[Shortfall, ...]) -> PodRecord:
-    """Mark a pod as degraded because the kubelet resized it, but its allocation could not be resized."""
-    reason = PINS_KEPT if refusal.never else RESIZE_SHORT
-    text = (
-        f"the kubelet resized the pod, but its allocation does not match the new size: {describe_cause(str(refusal))}"
-    )
+def describe_obstacle(refusal: PinnedResizeRefusal, lacks: tuple[Shortfall, ...]) -> Difference:
+    """Explain why a pod's allocation could not be resized, for `agent.policy.marks.with_mark`."""
+    text = describe_cause(str(refusal))
     if lacks:
         text += f"; {describe(lacks)}"
-    return replace(record, degraded=PodProblem(reason, text))
-
-
-def pins_wait(record: PodRecord) -> PodRecord:
-    """Mark a pod as degraded because the kubelet resized it while the agent is paused."""
-    return replace(
-        record,
-        degraded=PodProblem(
-            RESIZE_SHORT, f"the kubelet resized the pod, but its allocation is unchanged: {PAUSED_MESSAGE}"
-        ),
-    )
+    return Difference(Reason.PINS_KEPT if refusal.never else Reason.RESIZE_SHORT, text)
 
 
 def resized() -> PodProblem:
     """Return the PodProblem for a pod that a resize made eligible for exclusive resources, but that has none yet."""
     return PodProblem("Resized", "the kubelet resized the pod, but the pod has no exclusive CPUs or pinned memory yet")
-
-
-def lags_resize(record: PodRecord) -> bool:
-    """Return whether a pod is degraded because its allocation does not match the size that the kubelet has granted."""
-    return record.degraded is not None and record.degraded.reason in (RESIZE_SHORT, PINS_KEPT)
-
-
-def pins_follow(record: PodRecord) -> PodRecord:
-    """Clear a pod's degraded status if it was caused by a resize that could not be applied."""
-    return replace(record, degraded=None) if lags_resize(record) else record

@@ -17,6 +17,7 @@ from agent.policy.managers import Managers
 from agent.policy.reconcile.claimed_devices import group_by_container
 from agent.policy.reconcile.devices import (
     describe_misalignment,
+    devices_for_admission,
     is_beside_devices,
     numa_nodes_of_devices,
     with_claimed_devices,
@@ -33,6 +34,13 @@ def find_claim_hints(managers: Managers, pod: Pod, devices: NodeDevices) -> PodD
     if not group_by_container(pod, devices.claims.get(pod.uid, NO_CLAIMS)):
         return None
     return with_claimed_devices(pod, devices, once=managers.effective_scope is TopologyScope.POD)
+
+
+def list_device_choices(managers: Managers, pod: Pod, devices: NodeDevices) -> list[PodDevices | None]:
+    """Return the devices beside which to try an admitted pod in turn: with its claimed ones, if any, and then without."""
+    from_plugins = devices_for_admission(pod, devices) if managers.aligned else None
+    with_claims = find_claim_hints(managers, pod, devices)
+    return [from_plugins] if with_claims is None else [with_claims, from_plugins]
 
 
 def admit_beside_claims(managers: Managers, pod: Pod, devices: NodeDevices, admit: Admit) -> AdmissionResult | None:

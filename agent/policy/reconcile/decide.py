@@ -13,6 +13,7 @@ from functools import cache
 from agent.model.state import PodPhase, PodRecord, ResizeState, State
 from agent.policy.grants import container_started, init_containers_ended
 from agent.policy.managers import Managers
+from agent.policy.marks import awaits_replacement
 from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
@@ -37,8 +38,10 @@ from agent.policy.reconcile.steps import (
     release_unknown,
     replace_lost,
     try_resizes,
+    update_marks,
 )
-from agent.policy.repair.replacement import awaits_replacement, fewest_to_release
+from agent.policy.repair.plan import DEFAULT_TOLERANCE_BYTES
+from agent.policy.repair.replacement import fewest_to_release
 from agent.policy.resize.state import Actuation, in_progress, settled
 
 
@@ -51,23 +54,25 @@ def decide(
     *,
     retry: bool = False,
     amounts: PodAmounts | None = None,
+    tolerance_bytes: int = DEFAULT_TOLERANCE_BYTES,
 ) -> Plan:
     """Compute the node's next state. If nothing needs to change, the plan has the same state and no decisions.
 
     refused: the previously rejected pods. They are retried if resources were released, or if `retry` is true.
     retry: whether something outside the state, such as the configuration or the machine, may have changed.
     amounts: a cache of the pods' requests. Pass the same cache to every call, so that only new pods are computed.
+    tolerance_bytes: by how much a NUMA node's allocations may exceed its memory (`state.memoryTolerance`).
     """
     requests = amounts or PodAmounts()
     if not (candidates := (*seen.abandoned, *seen.deleted)):
-        return _decide(managers, node, state, seen, refused, requests, retry=retry)
+        return _decide(managers, node, state, seen, refused, requests, tolerance_bytes, retry=retry)
 
     @cache
     def plan_without(*uids: str) -> Plan:
         wanted = [each for each in seen.wanted if each.pod.uid not in uids]
         alive = frozenset(each for each in seen.alive if each[0] not in uids or each[0] not in seen.deleted)
         rest = replace(seen, wanted=wanted, alive=alive) if uids else seen
-        return _decide(managers, node, state, rest, refused, requests, retry=retry or bool(uids))
+        return _decide(managers, node, state, rest, refused, requests, tolerance_bytes, retry=retry or bool(uids))
 
     def count_waiting_pods(released: Sequence[str]) -> int:
         plan = plan_without(*released)
@@ -97,13 +102,16 @@ def _decide(
     seen: Observation,
     rejected: Mapping[str, Refused],
     amounts: PodAmounts,
+    tolerance_bytes: int,
     *,
     retry: bool,
 ) -> Plan:
     scope = seen.scope
     if scope is None or not scope.is_valid_for_inputs(managers, state, seen.wanted):
         scope = ReconciliationScope.for_all_pods(managers, state, seen.wanted)
-    run = Reconciliation(managers, node, state, seen, state, amounts, uids=scope.uids, rejected=rejected)
+    run = Reconciliation(
+        managers, node, state, seen, state, amounts, uids=scope.uids, rejected=rejected, tolerance_bytes=tolerance_bytes
+    )
     waiting = {key: each.pod for key, each in rejected.items() if each.pod.uid not in state.pods}
     known = with_uids(state, scope.wanted)  # new pods do not need a UID yet
     follow_known(run, known)
@@ -116,6 +124,7 @@ def _decide(
     free = retry or run.released or run.resized
     place(run, retry=free)
     admit_new(run, wanted, rejected, retry=free)
+    update_marks(run)
     after = replace(run.state, generation=state.generation + 1) if run.state != state else state
     return Plan(after, run.refused, tuple(run.decisions), misaligned(managers, after, seen.devices))
 

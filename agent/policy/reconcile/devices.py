@@ -50,6 +50,12 @@ def awaited(managers: Managers, record: PodRecord, devices: NodeDevices, now_sec
     return _unreported_resources(record.pod, devices) or _unreported_tokens(record.pod, devices) or claims
 
 
+def are_devices_known(managers: Managers, pod: Pod, devices: NodeDevices) -> bool:
+    """Return whether the pod can be moved without leaving devices that have not been reported yet."""
+    is_awaited = _unreported_resources(pod, devices) or devices.claims.get(pod.uid, NO_CLAIMS).is_awaited
+    return not (managers.aligned and is_awaited)
+
+
 def advance_waits(
     began: Mapping[str, float],
     state: State,

@@ -11,10 +11,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from agent.model.pod import Pod
-from agent.model.state import Affinity, FirstGrant, PodRecord, ResizeState
+from agent.model.state import PodRecord, ResizeState
 from agent.policy.grants import holds
+from agent.policy.marks import to_affinities, with_new_allocation
 from agent.policy.pods.charge import combine_sizes
-from agent.policy.pods.cpu_preferences import grant_preferences
 from agent.policy.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
 from agent.policy.reconcile.observation import DesiredPod, Refused
 from agent.policy.reconcile.preferences import follow_preferences, leaves_shared_pool, needs_new_cpus
@@ -76,10 +76,7 @@ def _change_pin(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> 
         return Refused(pod, verdict.reason, verdict.message, verdict.hint)
     after = answered(record, verdict)
     if is_moved:
-        first = FirstGrant.of(verdict.grants, uid)
-        after = replace(
-            grant_preferences(after, verdict.grants), first=first, affinities=verdict.affinities, degraded=None
-        )
+        after = with_new_allocation(run.managers, verdict.grants, after, verdict.affinities)
     if resize_takes_reclaimed_room(run, after, verdict, free):
         return Refused(pod, ROOM_RESERVED, "the pod would take the room that is being reclaimed for another pod")
     start_resize(run, after, verdict, free)
@@ -102,5 +99,4 @@ def _decide_on_new_cpus(run: Reconciliation, record: PodRecord, pod: Pod) -> Res
     admission = without.admit(pod, record.source)
     if not admission.admitted:
         return ResizeResult(ResizeState.INFEASIBLE, grants, admission.reason, admission.message, hint=admission.hint)
-    affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in admission.affinities.items()}
-    return ResizeResult(ResizeState.IN_PROGRESS, admission.grants, affinities=affinities)
+    return ResizeResult(ResizeState.IN_PROGRESS, admission.grants, affinities=to_affinities(admission.affinities))

@@ -16,12 +16,14 @@ from agent.model.plurals import format_cpus
 from agent.model.pod import Pod, QOSClass
 from agent.model.podresources import PodDevices
 from agent.model.resource_claims import NO_CLAIMS
-from agent.model.state import Affinity, FirstGrant, Grants, PodPhase, PodRecord, ResizeState, State
+from agent.model.state import Grants, Obligation, PodPhase, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.allocation.result import AdmissionResult
+from agent.policy.differences import Difference, Reason, find_obligations
 from agent.policy.grants import free_again, hold_back, holds, init_containers_ended, remove
 from agent.policy.managers import Managers
+from agent.policy.marks import awaits_replacement, has_wrong_size, to_affinities, with_mark, with_new_allocation
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
 from agent.policy.node_fit import NodeCapacity, PodAmounts, describe_resize_reservations
 from agent.policy.pods.charge import pod_with_resources_in_use
@@ -30,20 +32,29 @@ from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import (
+    PAUSED_MESSAGE,
     admitted_by_kubelet,
+    describe_obstacle,
     follow_sizes,
     followed,
-    lags_resize,
     paused,
-    pins_follow,
-    pins_stay,
-    pins_wait,
     resized,
     unplaced,
 )
-from agent.policy.reconcile.claim_admission import admit_beside_claims, admit_without_claims, find_claim_hints
+from agent.policy.reconcile.claim_admission import (
+    admit_beside_claims,
+    admit_without_claims,
+    list_device_choices,
+)
 from agent.policy.reconcile.desired import goes_on, speakers, without_record
-from agent.policy.reconcile.devices import asks_for_a_place, awaited, awaiting, devices_for_admission, is_awaiting
+from agent.policy.reconcile.devices import (
+    are_devices_known,
+    asks_for_a_place,
+    awaited,
+    awaiting,
+    devices_for_admission,
+    is_awaiting,
+)
 from agent.policy.reconcile.observation import DUPLICATE_UID as DUPLICATE_UID
 from agent.policy.reconcile.observation import WAITING as WAITING
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Refused
@@ -60,7 +71,9 @@ from agent.policy.reconcile.queue_gate import OVER_QUEUE as OVER_QUEUE
 from agent.policy.reconcile.queueing.overtaking import WaitingLines
 from agent.policy.reconcile.queueing.trial import Trial
 from agent.policy.reconcile.resize_events import resize_decisions
-from agent.policy.repair.replacement import awaits_replacement, replace_allocation
+from agent.policy.repair.apply import find_losses
+from agent.policy.repair.plan import DEFAULT_TOLERANCE_BYTES
+from agent.policy.repair.replacement import needs_new_allocation, replace_allocations
 from agent.policy.resize.decide import ResizeResult, decide_resize, retry_order
 from agent.policy.resize.feasibility import find_device_affinities
 from agent.policy.resize.granted import resize_granted, unpin_ineligible
@@ -89,6 +102,8 @@ class Reconciliation:
     reclaimer: Pod | None = None  # the waiting pod for which the victims are being stopped
     changed_pins: list[DesiredPod] = field(default_factory=list)  # for `pin_changes.change_pins`
     advises: bool = True  # whether rejections get a verified hint, which costs several more admissions
+    tolerance_bytes: int = DEFAULT_TOLERANCE_BYTES  # see `Change`
+    obstacles: dict[str, Difference] = field(default_factory=dict)  # by UID; see `with_mark`
 
     @property
     def trial(self) -> Trial:
@@ -130,10 +145,23 @@ class Reconciliation:
 
     def grant(self, record: PodRecord, verdict: AdmissionResult) -> None:
         """Commit an admission: store the pod's allocation and its record."""
+        after = with_new_allocation(self.managers, verdict.grants, record, to_affinities(verdict.affinities))
+        if holds(self.state.grants, record.pod.uid):  # it was imported, and may predate the current rules
+            after = replace(after, obligations=frozenset())
         self.hold(verdict.grants)
-        affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in verdict.affinities.items()}
-        record = grant_preferences(record, verdict.grants)
-        self.put(replace(record, first=FirstGrant.of(verdict.grants, record.pod.uid), affinities=affinities))
+        self.put(after)
+
+    def update_marks(self, uids: Collection[str]) -> None:
+        """Compare the allocations of these pods with what they should be, and mark the pods accordingly."""
+        state = self.state
+        losses: Mapping[str, Sequence[Difference]] = {}
+        if any(state.pods[uid].degraded for uid in uids):  # a change of the machine marks its pods beforehand
+            losses = find_losses(self.managers, state.grants, state.pods, self.tolerance_bytes)
+        for uid in uids:
+            record = state.pods[uid]
+            after = with_mark(self.managers, state.grants, record, losses.get(uid, ()), self.obstacles.get(uid))
+            if after is not record or (waiting_target(record) is not None and not record.resize.since_seconds):
+                self.put(after)
 
     def free(self, uid: str) -> None:
         """Release a pod's allocation."""
@@ -352,6 +380,9 @@ def _record_kubelet_resize(run: Reconciliation, record: PodRecord, desired: Desi
     after = follow_sizes(record, desired, run.seen.now_seconds)
     if after == record:
         return
+    if after.pod is not record.pod and holds(run.state.grants, record.pod.uid):
+        obligations = find_obligations(run.managers, run.state.grants, record)
+        after = replace(after, obligations=obligations | {Obligation.EXCLUSIVE_CPUS, Obligation.RESIZE})
     run.put(after)
     if record.unplaced is None:
         run.decisions += resize_decisions(record, after)
@@ -390,19 +421,45 @@ def release_unknown(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
 
 
 def replace_lost(run: Reconciliation) -> None:
-    """Give new allocations to the pods that await a replacement: first to those that are running."""
-    waiting = [uid for uid, record in run.pod_records_in_scope().items() if awaits_replacement(record)]
-    if run.seen.paused:
+    """Allocate the pods again whose allocations cannot be completed in place, as after a reboot with another layout."""
+    devices = {}
+    for uid, record in run.pod_records_in_scope().items():
+        is_unpinned_by_resize = uid in run.accepted and not holds(run.state.grants, uid)
+        if not needs_new_allocation(run.state.grants, record) or is_unpinned_by_resize:
+            continue
+        if not admitted_by_kubelet(record.source) or are_devices_known(run.managers, record.pod, run.seen.devices):
+            devices[uid] = list_device_choices(run.managers, record.pod, run.seen.devices)
+    if not devices or run.seen.paused:
         return
+    before = run.state
+    losses = find_losses(run.managers, before.grants, before.pods, run.tolerance_bytes)
+    run.state = replace_allocations(run.managers, before, _in_serving_order(run, devices), losses, devices)
+    run.resized |= run.state.grants != before.grants
+    run.update_marks(devices)
+
+
+def _in_serving_order(run: Reconciliation, uids: Collection[str]) -> list[str]:
+    """Sort the pods that wait for the rest of their allocations by priority, and running pods before stopped ones."""
     running = {uid for uid, _ in run.seen.alive}
-    for uid in sorted(waiting, key=lambda uid: (uid not in running, uid in run.seen.abandoned)):
-        record = run.state.pods[uid]
-        if (state := replace_allocation(run.managers, run.state, uid)) is not None:
-            run.state, run.resized = state, True
-            assert record.degraded is not None
-            cpus = state.grants.cpu.held_by(uid)
-            message = f"{record.degraded.message}; it now has {format_cpus(cpus) if cpus else 'a new allocation'}"
-            run.say(DecisionKind.REPLACED, record.pod, record.degraded.reason, message)
+
+    def rank(uid: str) -> tuple[int, bool, bool]:
+        return -(run.state.pods[uid].pod.priority or 0), uid not in running, uid in run.seen.abandoned
+
+    return sorted(uids, key=rank)
+
+
+def update_marks(run: Reconciliation) -> None:
+    """Update the marks of the pods that have changed, and report those whose lost CPUs or memory were replaced."""
+    if run.state is run.before:
+        return
+    changed = [uid for uid, record in run.state.pods.items() if record is not run.before.pods.get(uid)]
+    run.update_marks(changed)
+    for uid in changed:
+        before = run.before.pods.get(uid)
+        if before is not None and awaits_replacement(before) and run.state.pods[uid].degraded is None:
+            cpus = run.state.grants.cpu.held_by(uid)
+            message = f"the allocation is complete again; the pod now has {format_cpus(cpus) if cpus else 'no exclusive CPUs'}"
+            run.say(DecisionKind.REPLACED, before.pod, before.degraded_reason, message)
 
 
 def try_resizes(run: Reconciliation, *, retry: bool) -> None:
@@ -410,7 +467,7 @@ def try_resizes(run: Reconciliation, *, retry: bool) -> None:
 
     retry: whether to retry infeasible resizes too.
     """
-    _apply_kubelet_resizes(run, retry=retry or run.released or run.resized)
+    _adjust_allocations(run, retry=retry or run.released or run.resized)
     gates = run.managers.gates
     freed = "pod_terminated" if run.released else "periodic_retry"
     ours = [record for record in run.pod_records_in_scope().values() if not admitted_by_kubelet(record.source)]
@@ -425,49 +482,54 @@ def try_resizes(run: Reconciliation, *, retry: bool) -> None:
             freed, run.resized = "pod_resized", True
 
 
-def _apply_kubelet_resizes(run: Reconciliation, *, retry: bool) -> None:
-    """Adjust the exclusive CPUs and pinned memory of the pods that a kubelet has resized.
+def _adjust_allocations(run: Reconciliation, *, retry: bool) -> None:
+    """Adjust the exclusive CPUs and pinned memory of the pods that a kubelet has resized, or that have lost some.
 
-    retry: whether to also retry pods whose new size did not fit before.
+    retry: whether to also retry pods whose size did not fit before.
     """
     records = run.pod_records_in_scope()
-    due = [uid for uid, record in records.items() if uid in run.accepted or (retry and lags_resize(record))]
+    due = [uid for uid, record in records.items() if uid in run.accepted or (retry and has_wrong_size(record))]
     while due:
         before = run.state.grants
-        for uid in sorted(due, key=lambda uid: -(records[uid].pod.priority or 0)):
+        for uid in _in_serving_order(run, due):
             record = run.state.pods[uid]
             if record.unplaced is None and record.phase is not PodPhase.TERMINATING:
-                _apply_kubelet_resize(run, record, run.accepted.get(uid, record.pod))
+                _adjust_allocation(run, record)
+        run.update_marks(due)
         # a later pod may have released what an earlier one needs
         is_changed = run.state.grants != before
         run.resized |= is_changed
-        due = [uid for uid in records if is_changed and lags_resize(run.state.pods[uid])]
+        due = [uid for uid in records if is_changed and has_wrong_size(run.state.pods[uid])]
 
 
-def _apply_kubelet_resize(run: Reconciliation, record: PodRecord, previous_pod: Pod) -> None:
+def _adjust_allocation(run: Reconciliation, record: PodRecord) -> None:
     managers, pod = run.managers, record.pod
-    if (grants := unpin_ineligible(managers, run.state.grants, pod)) is not run.state.grants:
+    after = record
+    is_resized = pod.uid in run.accepted or Obligation.RESIZE in record.obligations
+    grants = unpin_ineligible(managers, run.state.grants, pod) if is_resized else run.state.grants
+    if grants is not run.state.grants:
         run.hold(grants)
     if not holds(grants, pod.uid):
-        # the next step, `place`, tries to allocate
-        mark = resized() if asks_for_a_place(managers, pod) else None
-        after = replace(pins_follow(record), unplaced=mark, affinities={})
+        if is_resized:  # the next step, `place`, tries to allocate
+            mark = resized() if asks_for_a_place(managers, pod) else None
+            after = replace(record, unplaced=mark, affinities={})
     elif run.seen.paused:
-        after = pins_wait(record)
+        run.obstacles[pod.uid] = Difference(Reason.RESIZE_SHORT, PAUSED_MESSAGE)
     else:
         free = run.free_for(record)
-        resize = partial(resize_granted, managers, free, record.first, previous_pod, pod)
-        with_claims = find_claim_hints(managers, pod, run.seen.devices)
-        found, rejection = resize(with_claims or run.devices_of(pod))
-        if rejection is not None and with_claims is not None:
-            without_claims, rejection = resize(run.devices_of(pod))
-            found = without_claims if rejection is None else found
+        devices, *without_claims = list_device_choices(managers, pod, run.seen.devices)
+        found, rejection = resize_granted(managers, free, record, devices)
+        if rejection is not None and without_claims:
+            second, rejection = resize_granted(managers, free, record, without_claims[0])
+            found = second if rejection is None else found
         if found.grants != free:
             run.hold_resized(found.grants, free, pod.uid)
-        affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in found.affinities.items()}
-        after = replace(pins_follow(record), affinities={**record.affinities, **affinities})
+        after = replace(record, affinities={**record.affinities, **to_affinities(found.affinities)})
         if rejection is not None:
-            after = pins_stay(record, rejection, pinned_shortfall(managers, found.grants, pod))
+            run.obstacles[pod.uid] = describe_obstacle(rejection, pinned_shortfall(managers, found.grants, pod))
+        elif managers.cpu is None:
+            text = "exclusive CPUs cannot be resized with cpuManagerPolicy none"
+            run.obstacles[pod.uid] = Difference(Reason.PINS_KEPT, text)
     if not grants.cpu.held_by(pod.uid):
         after = grant_preferences(after, run.state.grants)
     after = replace(after, first=record.first.within(run.state.grants, pod.uid))

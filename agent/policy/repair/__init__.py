@@ -1,5 +1,5 @@
 """Repairs a state that does not match the machine.
 
-apply.py plans and applies the repair steps, using cpus.py and memory.py; plan.py defines the rules. replacement.py
-replaces the hardware that is gone after a reboot.
+apply.py plans and applies the repair steps, which cpus.py and memory.py find; plan.py defines the rules. replacement.py decides
+which allocations the affected pods get, and substitution.py exchanges single CPUs for it.
 """

@@ -12,65 +12,163 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from agent.model.cpuset import CPUSet
-from agent.model.state import Blocks, FirstGrant, Grants, MemoryBlock, PodProblem, PodRecord, State
+from agent.model.cpuset import CPUSet, format_list
+from agent.model.derived import without_keys
+from agent.model.pod import MEMORY
+from agent.model.state import (
+    EMPTY_STATE,
+    Blocks,
+    FirstGrant,
+    Grants,
+    MemoryBlock,
+    Obligation,
+    PodProblem,
+    PodRecord,
+    PolicyInForce,
+    State,
+    nodes_of,
+)
+from agent.policy.cpumanager.static import numa_nodes_of
+from agent.policy.differences import RESIZE_REASONS, Difference, Reason, find_differences, find_obligations
 from agent.policy.managers import Managers
-from agent.policy.repair.cpus import repair_cpus
+from agent.policy.marks import with_mark
+from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.repair.cpus import check_cpus, find_invalid_cpus
 from agent.policy.repair.memory import repair_memory
-from agent.policy.repair.plan import HARDWARE_GONE, Change, Holders, RepairPlan, RepairRule, RepairStep
-from agent.policy.repair.replacement import fewest_to_release, without_pods
+from agent.policy.repair.plan import Change, Holders, RepairPlan, RepairRule, RepairStep
+from agent.policy.repair.replacement import DeviceChoices, Losses, fewest_to_release, repair_allocations, without_pods
+
+_LOSS_REASONS = {
+    RepairRule.CPUS_LOST: Reason.CPUS_OFFLINE,
+    RepairRule.TWO_OWNERS: Reason.CPUS_SHARED,
+    RepairRule.RESERVED_HELD: Reason.CPUS_RESERVED,
+    RepairRule.NUMA_NODE_GONE: Reason.NUMA_NODE_GONE,
+    RepairRule.MEMORY_SHORT: Reason.MEMORY_MISSING,
+}
 
 
-def plan_repair(managers: Managers, grants: Grants, records: Mapping[str, PodRecord], change: Change) -> RepairPlan:
+def find_losses(managers: Managers, grants: Grants, records: Mapping[str, PodRecord], tolerance_bytes: int) -> Losses:
+    """Return the parts of the allocations that the machine no longer provides, by pod UID."""
+    holders = Holders.of(grants, records)
+    steps = [] if managers.cpu is None else find_invalid_cpus(managers.cpu, grants.cpu, holders)
+    steps += repair_memory(
+        managers.memory, grants.memory, Change(None, PolicyInForce(), tolerance_bytes), holders
+    ).steps
+    return _collect_losses(steps)
+
+
+def _collect_losses(steps: Sequence[RepairStep]) -> Losses:
+    losses: dict[str, list[Difference]] = {}
+    for step in steps:
+        if step.pods and step.rule in _LOSS_REASONS:
+            losses.setdefault(step.pods[0], []).append(Difference(_LOSS_REASONS[step.rule], step.text, step.cpus))
+    return losses
+
+
+def plan_safe_steps(managers: Managers, grants: Grants, records: Mapping[str, PodRecord], change: Change) -> RepairPlan:
+    """Return the part of `plan_repair` that `with_safe_steps` needs. It lists the losses, but chooses no replacements."""
+    holders = Holders.of(grants, records)
+    cpus = check_cpus(managers.cpu, grants.cpu, change, holders, managers.machine.isolated)
+    memory = repair_memory(managers.memory, grants.memory, change, holders)
+    steps = []
+    for uid in holders.unknown:
+        text = (
+            f"pod {holders.name(uid)} has no record in the state file; the pod keeps its allocation until it terminates"
+        )
+        steps.append(RepairStep(RepairRule.UNKNOWN_POD, True, text, (uid,)))
+    steps += [*cpus.steps, *memory.steps]
+    losses = _collect_losses(steps)
+    safe = Grants(cpus.safe, memory.safe)
+    marked = {uid: with_mark(managers, safe, record, losses.get(uid, ())) for uid, record in records.items()}
+    return RepairPlan(tuple(steps), safe, Grants(cpus.whole, memory.whole), _list_marks(marked), records=marked)
+
+
+def plan_repair(
+    managers: Managers,
+    grants: Grants,
+    records: Mapping[str, PodRecord],
+    change: Change,
+    devices: DeviceChoices | None = None,
+) -> RepairPlan:
     """Compare the saved allocations with the machine and the configuration in `managers`, and return the repair plan.
 
     If everything matches, the plan has no steps and leaves the allocations unchanged.
 
     records: the pods of the state, in admission order.
     """
-    holders = Holders.of(grants, records)
-    cpus = repair_cpus(
-        managers.cpu,
-        grants.cpu,
-        change,
-        holders,
-        managers.min_shared_cpus,
-        managers.machine.isolated,
-        managers.config.confined_cpus,
-        managers,
-    )
-    memory = repair_memory(managers.memory, grants.memory, change, holders)
-    unknown = tuple(
-        RepairStep(
-            RepairRule.UNKNOWN_POD,
-            True,
-            f"pod {holders.name(uid)} has no record in the state file; the pod keeps its allocation until it terminates",
-            (uid,),
-        )
-        for uid in holders.unknown
-    )
-    marks = {**memory.marks, **cpus.marks}
-    gone = {
-        uid: PodProblem(HARDWARE_GONE, mark.message)
-        for uid, mark in marks.items()
-        if uid in records
-        and (old := records[uid].degraded) is not None
-        and old.reason == HARDWARE_GONE
-        and any(step.rule in _LOST_RULES and step.pods == (uid,) for step in (*cpus.steps, *memory.steps))
-    }
-    steps = (
-        replace(step, text=f"{step.text.partition(';')[0]}; the agent replaces its allocation as soon as there is room")
-        if step.rule in _LOST_RULES and gone.keys() & step.pods
-        else step
-        for step in (*cpus.steps, *memory.steps)
-    )
-    return RepairPlan(
-        (*unknown, *steps),
-        Grants(cpus.safe, memory.safe),
-        Grants(cpus.whole, memory.whole),
-        {**marks, **gone},
-        {**memory.marks_after, **cpus.marks_after},
-    )
+    plan = plan_safe_steps(managers, grants, records, change)
+    losses = _collect_losses(plan.steps)
+    before = replace(EMPTY_STATE, grants=plan.safe, pods=plan.records)
+    after = repair_allocations(managers, replace(before, grants=plan.whole), losses, devices or {})
+    steps = []
+    for step in plan.steps:
+        is_loss = step.pods and step.rule in _LOSS_REASONS
+        steps.append(_with_outcome(managers, step, before, after) if is_loss else step)
+    for uid, mark in without_keys(plan.marks, losses).items():
+        text = f"pod {records[uid].pod.namespaced_name}: {_describe_differences(managers, before, uid)}"
+        if FirstGrant.of(plan.safe, uid) != FirstGrant.of(after.grants, uid) or after.pods[uid].degraded is None:
+            steps.append(
+                _with_outcome(managers, RepairStep(RepairRule.REALLOCATED, False, text, (uid,)), before, after)
+            )
+        elif mark.reason not in RESIZE_REASONS:
+            steps.append(RepairStep(RepairRule.NO_ROOM, True, f"{text}; there is no room to repair that", (uid,)))
+    marks = _list_marks(after.pods)
+    return replace(plan, steps=tuple(steps), whole=after.grants, marks_after=marks, records_after=after.pods)
+
+
+def _list_marks(records: Mapping[str, PodRecord]) -> dict[str, PodProblem]:
+    return {uid: record.degraded for uid, record in records.items() if record.degraded is not None}
+
+
+def _describe_differences(managers: Managers, state: State, uid: str) -> str:
+    differences = find_differences(managers, state.grants, state.pods[uid]) if uid in state.pods else []
+    return ", and ".join(difference.text for difference in differences)
+
+
+def _with_outcome(managers: Managers, step: RepairStep, before: State, after: State) -> RepairStep:
+    """Add to a pod's step what the pod has after the repair, and what is still wrong then."""
+    uid = step.pods[0]
+    topology = managers.machine.topology
+    cpus = after.grants.cpu.held_by(uid)
+    outcome = f"CPUs {cpus}" if cpus else "no exclusive CPUs"
+    nodes = numa_nodes_of(topology, cpus)
+    if nodes and len(topology.numa_masks) > 1 and nodes != numa_nodes_of(topology, before.grants.cpu.held_by(uid)):
+        outcome += f" on NUMA nodes {format_list(nodes)}"
+    memory_nodes = nodes_of(charged_blocks(after.grants.memory, uid))
+    if memory_nodes and memory_nodes != nodes_of(charged_blocks(before.grants.memory, uid)):
+        outcome += f", with its memory on NUMA nodes {format_list(memory_nodes)}"
+    if remaining := _describe_differences(managers, after, uid):
+        outcome += f", and stays degraded: {remaining}"
+    text = f"{step.text}; after a repair, the pod has {outcome}"
+    if uid in before.pods and before.pods[uid].degraded_reason == Reason.HARDWARE_GONE:
+        text += "; without one, the agent replaces its allocation as soon as there is room"
+    return replace(step, text=text, applied_text=f"{step.text}; the pod now has {outcome}")
+
+
+def mark_changed_at_boot(managers: Managers, state: State, change: Change) -> State:
+    """Mark the pods that a reboot has left with hardware that is gone or misaligned, so that the agent allocates them again.
+
+    CPUs that go offline on a running machine may return at any moment. After a reboot, the workload has never had them.
+    """
+    losses = find_losses(managers, state.grants, state.pods, change.tolerance_bytes)
+    causes = {Reason.CPUS_OFFLINE, Reason.NUMA_NODE_GONE}
+    for node, saved in state.grants.memory.machine.items():
+        sizes = managers.machine.numa_memory.get(node, {})
+        for resource, table in saved.memory.items():
+            if abs(table.total - sizes.get(resource, 0)) > (change.tolerance_bytes if resource == MEMORY else 0):
+                causes.add(Reason.MEMORY_MISSING)  # otherwise only the configuration has changed
+    pods = dict(state.pods)
+    for uid, record in state.pods.items():
+        suspect = replace(record, degraded=PodProblem(str(Reason.HARDWARE_GONE), ""))
+        obligations = find_obligations(managers, state.grants, record)
+        if obligations and not record.obligations and state.policy.online != change.now.online:
+            obligations |= {Obligation.WHOLE_CORES}  # 0.5.0 did not record whether the pod had them
+        suspect = replace(suspect, obligations=obligations)
+        known = record.degraded.message if record.degraded is not None else ""  # the state does not have the old layout
+        for difference in find_differences(managers, state.grants, suspect, losses.get(uid, ())):
+            if difference.reason in causes or (difference.reason is Reason.MISALIGNED and difference.text not in known):
+                pods[uid] = suspect
+    return replace(state, pods=pods)
 
 
 def release_abandoned_pins(
@@ -96,46 +194,31 @@ def release_abandoned_pins(
     return without_pods(managers, state, released) if released else state, tuple(steps)
 
 
-# Degraded reasons that are cleared once no repair step is pending. CPUsMissing and MemoryShortened stay with the pod.
-_WAITING_MARKS = frozenset(
-    {"CPUsOffline", "CPUsShared", "CPUsReserved", "NUMANodeGone", "MemoryMissing", HARDWARE_GONE}
-)
-_LOST_RULES = (RepairRule.CPUS_LOST, RepairRule.NUMA_NODE_GONE)
-
-
 def with_safe_steps(state: State, plan: RepairPlan, change: Change) -> State:
     """Apply the repair steps that need no confirmation, and mark the pods affected by the other steps as degraded.
 
     Returns the same state object if nothing changes.
     """
-    pods = _update_degraded_reasons(state.pods, plan.marks)
+    pods = _merge_records(state.pods, plan.records, plan.marks)
     after = replace(state, grants=plan.safe, pods=pods, policy=plan.policy_until_applied(change))
     return state if after == state else replace(after, generation=state.generation + 1)
 
 
 def with_all_steps(state: State, plan: RepairPlan, change: Change) -> State:
     """Apply all repair steps. If a pod's CPUs or memory change, its recorded initial allocation is updated to match."""
-    pods = dict(_update_degraded_reasons(state.pods, plan.marks_after))
-    for uid in {uid for step in plan.waiting for uid in step.pods if uid in pods}:
-        pods[uid] = replace(pods[uid], first=_repair_initial_allocation(pods[uid].first, uid, plan.safe, plan.whole))
+    pods = _merge_records(state.pods, plan.records_after, plan.marks_after)
+    for uid, record in state.pods.items():
+        if FirstGrant.of(plan.safe, uid) != FirstGrant.of(plan.whole, uid):
+            pods[uid] = replace(pods[uid], first=_repair_initial_allocation(record.first, uid, plan.safe, plan.whole))
     after = replace(state, grants=plan.whole, pods=pods, policy=change.now)
     return state if after == state else replace(after, generation=state.generation + 1)
 
 
-def _update_degraded_reasons(
-    records: Mapping[str, PodRecord], reasons_by_uid: Mapping[str, PodProblem]
-) -> Mapping[str, PodRecord]:
-    """Return the pod records, with each pod in `reasons_by_uid` marked as degraded for the given reason.
-
-    For other pods, a reason that applies only while a repair is pending is cleared. Unchanged records are reused.
-    """
-    changed = dict(records)
-    for uid, record in records.items():
-        old = record.degraded
-        mark = reasons_by_uid.get(uid, old if old is not None and old.reason not in _WAITING_MARKS else None)
-        if mark != old:
-            changed[uid] = replace(record, degraded=mark)
-    return changed
+def _merge_records(
+    records: Mapping[str, PodRecord], planned: Mapping[str, PodRecord], marks: Mapping[str, PodProblem]
+) -> dict[str, PodRecord]:
+    """A plan that another program has built has only marks."""
+    return {uid: planned.get(uid) or replace(record, degraded=marks.get(uid)) for uid, record in records.items()}
 
 
 def _repair_initial_allocation(
@@ -165,6 +248,8 @@ def _repair_initial_allocation(
 
 def _replace_lost_initial_cpus(initial_cpus: CPUSet, cpus_before_repair: CPUSet, cpus_after_repair: CPUSet) -> CPUSet:
     """Update a pod's initial cpuset after a repair: substitute each replaced CPU, and drop CPUs that have no replacement."""
+    if not initial_cpus:
+        return cpus_after_repair
     lost, gained = initial_cpus - cpus_after_repair, cpus_after_repair - cpus_before_repair
     return (initial_cpus & cpus_after_repair) | CPUSet.of(cpu for cpu, _ in zip(gained, lost, strict=False))
 

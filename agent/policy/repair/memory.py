@@ -54,7 +54,6 @@ def repair_memory(manager: MemoryManager | None, memory: MemoryState, change: Ch
         replace(memory, machine=counted.machine),
         whole,
         marks,
-        # the memory is not replaced: the pods keep a reduced allocation until they terminate
         {
             uid: PodProblem("MemoryShortened", f"{mark.message}: removed from its allocation")
             for uid, mark in marks.items()

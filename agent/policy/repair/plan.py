@@ -11,7 +11,7 @@ from agent.model.state import Grants, PodProblem, PodRecord, PolicyInForce
 from agent.policy.cpumanager.options import STRICT_RESERVATION
 from agent.policy.go_text import parse_bool
 
-HARDWARE_GONE = "HardwareGone"  # the degraded reason of a pod whose CPUs or NUMA nodes did not come back after a reboot
+DEFAULT_TOLERANCE_BYTES = 64 << 20
 
 
 class RepairRule(StrEnum):
@@ -37,6 +37,8 @@ class RepairRule(StrEnum):
     MEMORY_SHORT = "memory-short"  # more memory is allocated than exists
     NUMA_NODE_ADDED = "numa-node-added"
     NUMA_NODE_GONE = "numa-node-gone"
+    REALLOCATED = "reallocated"  # a pod that is misaligned or incomplete gets a better allocation
+    NO_ROOM = "no-room"  # such a pod stays as it is; this step changes nothing
     ADOPTED = "adopted"
     NOT_PROVEN = "not-proven"
 
@@ -50,6 +52,7 @@ class RepairStep:
     text: str  # a sentence that names pods, CPUs, nodes and bytes
     pods: tuple[str, ...] = ()  # UIDs of the affected pods
     cpus: CPUSet = field(default_factory=CPUSet)
+    applied_text: str = ""  # replaces `text` once the step is applied
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +64,8 @@ class RepairPlan:
     whole: Grants  # the allocations after all steps
     marks: Mapping[str, PodProblem] = field(default_factory=dict)  # UID -> degraded reason while steps are pending
     marks_after: Mapping[str, PodProblem] = field(default_factory=dict)  # UID -> degraded reason after all steps
+    records: Mapping[str, PodRecord] = field(default_factory=dict)  # the pods' records that belong to `safe`
+    records_after: Mapping[str, PodRecord] = field(default_factory=dict)  # those that belong to `whole`
 
     def policy_until_applied(self, change: Change) -> PolicyInForce:
         """Return the policy settings to save in the state while repair steps await confirmation.
@@ -82,20 +87,11 @@ class RepairPlan:
 
     def applied(self) -> RepairPlan:
         """Return a copy of the plan for display after the repair, in which the step messages show each pod's new CPUs."""
-        return replace(self, steps=tuple(map(self._describe_applied_step, self.steps)))
-
-    def _describe_applied_step(self, step: RepairStep) -> RepairStep:
-        if step.safe or not step.cpus or len(step.pods) != 1:
-            return step
-        held = self.whole.cpu.held_by(step.pods[0])
-        return replace(
-            step,
-            text=f"{step.text.partition(';')[0]}; the pod now has {f'CPUs {held}' if held else 'no exclusive CPUs'}",
-        )
+        return replace(self, steps=tuple(replace(step, text=step.applied_text or step.text) for step in self.steps))
 
     @property
     def waiting(self) -> tuple[RepairStep, ...]:
-        """The steps that an administrator must confirm. The agent is not ready while there are any."""
+        """The steps that an administrator must confirm. The agent is not ready while `plan_safe_steps` finds any."""
         return tuple(step for step in self.steps if not step.safe)
 
 
@@ -131,7 +127,7 @@ class Change:
     was: PolicyInForce | None  # None if the file does not record it, as in a kubelet checkpoint
     now: PolicyInForce
     # by how much a NUMA node's memory may differ from boot to boot (kernel image, early allocations)
-    tolerance_bytes: int = 64 << 20
+    tolerance_bytes: int = DEFAULT_TOLERANCE_BYTES
     confirm_added: bool = False  # new CPUs need confirmation instead of joining the shared pool automatically
 
     @property

@@ -1,8 +1,8 @@
-"""Replaces CPUs and NUMA nodes that did not come back after a reboot, without an administrator.
+"""Decides which allocations the degraded pods get in a repair, and after a reboot.
 
-CPUs that go offline on a running machine may return at any moment, so their repair waits for a confirmation. After a reboot,
-the workload has started anew and never had them. Its pod is marked HardwareGone, which the state file keeps until there is room
-for the whole allocation. A kubelet's pods are left to the administrator, because their CPUs may have to be near devices.
+A running pod has its pages on its NUMA nodes, so the repair of a loss moves it as a whole only if it would not fit there even
+without other pods. If that repair leaves it degraded, the next one may move it. After a reboot, the workload has started anew,
+and moving it costs nothing.
 """
 
 from __future__ import annotations
@@ -10,134 +10,198 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUSet, union
+from agent.model.derived import without_keys
+from agent.model.podresources import PodDevices
 from agent.model.state import (
-    Affinity,
     FirstGrant,
     Grants,
     MemoryState,
     PodPhase,
-    PodProblem,
     PodRecord,
     State,
-    nodes_of,
 )
 from agent.policy.admission.pod import admit_pod
-from agent.policy.cpumanager.static import exclusive_cpus, numa_nodes_of
-from agent.policy.grants import remove
+from agent.policy.differences import SHORTAGE_REASONS, Difference, Reason, find_differences, with_own_core_rule
+from agent.policy.grants import ResizeReservation, free_again, hold_back, holds, remove
 from agent.policy.managers import Managers
+from agent.policy.marks import SIZE_REASONS, awaits_replacement, to_affinities, with_mark, with_new_allocation
 from agent.policy.memorymanager.static import fresh_machine_state
-from agent.policy.memorymanager.tables import charged_blocks, count
+from agent.policy.memorymanager.tables import count
 from agent.policy.pod_sources import KUBELET_SOURCES
-from agent.policy.pods.cpu_preferences import grant_preferences, granted_preferences
+from agent.policy.pods.cpu_preferences import grant_preferences
 from agent.policy.pods.host_workloads import is_host_workload
-from agent.policy.preferences import restrict_for_pod
-from agent.policy.repair.cpus import pick_replacement_cpus, replace_lost_cpus
-from agent.policy.repair.plan import HARDWARE_GONE, Holders
+from agent.policy.repair.substitution import replace_cpus
+from agent.policy.resize.feasibility import assume_devices
+from agent.policy.resize.granted import resize_granted
+from agent.policy.resize.pinned import alone
 
-CPUS_MISSING = "CPUsMissing"
-_LOST = ("CPUsOffline", "NUMANodeGone")
-
-
-def mark_lost_at_boot(state: State, marks: Mapping[str, PodProblem]) -> State:
-    """Mark the pods whose CPUs or NUMA nodes are gone after a reboot for automatic replacement.
-
-    marks: the degraded reasons that the repair plan has found, by pod UID.
-    """
-    lost = {
-        uid: replace(record, degraded=PodProblem(HARDWARE_GONE, marks[uid].message))
-        for uid, record in state.pods.items()
-        if uid in marks and marks[uid].reason in _LOST and record.source not in KUBELET_SOURCES
-    }
-    return replace(state, pods={**state.pods, **lost}) if lost else state
+Losses = Mapping[str, Sequence[Difference]]  # by pod UID
+# pod UID -> the devices beside which to try the pod in turn. Other pods' devices are assumed to be where they were aligned.
+DeviceChoices = Mapping[str, Sequence[PodDevices | None]]
 
 
-def awaits_replacement(record: PodRecord) -> bool:
-    """Return whether the agent completes this pod's allocation by itself as soon as there is room.
-
-    This includes a `pinfold pin` pod for which a confirmed repair found too few CPUs, because it cannot simply be recreated.
-    """
-    reason = record.degraded.reason if record.degraded is not None else ""
-    return record.phase is not PodPhase.TERMINATING and (
-        reason == HARDWARE_GONE or (reason == CPUS_MISSING and is_host_workload(record.pod.uid))
+def needs_new_allocation(grants: Grants, record: PodRecord) -> bool:
+    """Return whether the agent allocates the pod anew once there is room, instead of adding to what it has."""
+    if not awaits_replacement(record):
+        return False
+    uid = record.pod.uid
+    # A pin cannot simply be recreated, so it even leaves its memory's NUMA node to get CPUs again.
+    is_bare_pin = (
+        is_host_workload(uid) and record.degraded_reason == Reason.CPUS_MISSING and not grants.cpu.held_by(uid)
     )
+    return record.degraded_reason == Reason.HARDWARE_GONE or is_bare_pin or not holds(grants, uid)
 
 
-def replace_allocation(managers: Managers, state: State, uid: str) -> State | None:
-    """Give a pod a complete allocation again, or return None if there is no room. No other pod is changed.
+def replace_allocations(
+    managers: Managers, state: State, uids: Sequence[str], losses: Losses, devices: DeviceChoices
+) -> State:
+    """Give complete, aligned allocations to as many of these pods as fit. No other pod changes.
 
-    After a reboot, the pod keeps its remaining CPUs and its memory if their NUMA nodes have enough free CPUs. Otherwise it is
-    admitted again, under the current topology policy. After a confirmed repair, it always keeps the CPUs that it has.
+    A pod that has only lost CPUs keeps the others, and its memory, if its NUMA nodes have enough free ones.
     """
+    moving = []
+    for uid in uids:
+        lost = losses.get(uid, ())
+        if lost and all(loss.cpus for loss in lost):
+            trial = replace_cpus(managers, state, {uid: union(loss.cpus for loss in lost)}, may_spread=False)
+            if _is_aligned_without_loss(managers, state, trial, uid):
+                state = _with_record(trial, replace(trial.pods[uid], first=FirstGrant.of(trial.grants, uid)))
+                continue
+        moving.append(uid)
+    return _admit_again(managers, state, moving, devices)
+
+
+def repair_allocations(managers: Managers, state: State, losses: Losses, devices: DeviceChoices) -> State:
+    """Return the state after a confirmed repair, with new marks.
+
+    state: has the marks from before the repair, and already lacks the memory that is missing.
+    """
+    degraded = [uid for uid, record in state.pods.items() if record.degraded is not None]
+    active = [uid for uid in degraded if state.pods[uid].phase is not PodPhase.TERMINATING]
+    lost = {uid: union(loss.cpus for loss in own) for uid, own in losses.items()}
+    homeless = [uid for uid in active if not _can_stay(managers, state, uid, lost.get(uid, CPUSet()), devices)]
+    state = replace_cpus(managers, state, lost, may_spread=True)
+    # A resize that merely waits for room is left to the reconciliation, which serves the pods by priority.
+    short = [uid for uid in degraded if uid in losses or state.pods[uid].degraded_reason in SHORTAGE_REASONS]
+    movable = [uid for uid in active if uid in homeless or uid not in losses]
+    previous = None
+    while state.grants != previous:  # a pod that moves makes room for another
+        previous = state.grants
+        state = _align(managers, state, active)
+        for uid in short:
+            state = _complete(managers, state, uid, devices)
+        moving = []
+        for uid in movable:
+            reasons = {each.reason for each in find_differences(managers, state.grants, state.pods[uid])}
+            if reasons and (uid in homeless or reasons != {Reason.RESIZE_SHORT}):
+                moving.append(uid)
+        state = _admit_again(managers, state, moving, devices)
+    pods = {}
+    for uid, record in state.pods.items():
+        if record.degraded_reason == Reason.HARDWARE_GONE:  # from now on, the pod moves only in another repair
+            record = replace(record, degraded=None)
+        pods[uid] = with_mark(managers, state.grants, record)
+    return replace(state, pods=pods)
+
+
+def _can_stay(managers: Managers, state: State, uid: str, lost: CPUSet, devices: DeviceChoices) -> bool:
+    """Return whether the pod could be repaired on its own NUMA nodes if it were the only pod."""
     record = state.pods[uid]
-    if record.degraded is not None and record.degraded.reason == CPUS_MISSING and state.grants.cpu.held_by(uid):
-        grants = _add_missing_cpus(managers, state, uid)
-    elif (grants := _replace_on_same_nodes(managers, state, uid)) is None:
-        without = replace(state, grants=_remove_allocation(managers, state.grants, uid))
-        verdict = admit_pod(managers, None, without, record.pod, is_standalone=True)
-        affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in verdict.affinities.items()}
-        record = grant_preferences(record, verdict.grants)
-        grants, record = verdict.grants if verdict.admitted else None, replace(record, affinities=affinities)
-    if grants is None:
-        return None
-    record = replace(record, degraded=None, first=FirstGrant.of(grants, uid))
-    return replace(state, grants=grants, pods={**state.pods, uid: record})
+    if needs_new_allocation(state.grants, record):
+        return False
+    trial = replace(state, grants=alone(managers, state.grants, uid), pods={uid: record})
+    trial = replace_cpus(managers, trial, {uid: lost}, may_spread=False)
+    if len(trial.grants.cpu.held_by(uid)) < len(state.grants.cpu.held_by(uid)):
+        return False
+    trial = _complete(managers, _align(managers, trial, [uid]), uid, devices)
+    return not find_differences(managers, trial.grants, trial.pods[uid])
 
 
-def _add_missing_cpus(managers: Managers, state: State, uid: str) -> Grants | None:
-    """Add free CPUs to the only container of a `pinfold pin` pod until it has as many as it requests."""
-    manager, cpu = restrict_for_pod(managers, state.grants, state.pods[uid].pod)[0].cpu, state.grants.cpu
-    held = cpu.held_by(uid)
-    if (missing := exclusive_cpus(state.pods[uid].pod.containers[0]) - len(held)) <= 0:
-        return state.grants  # it was resized to the CPUs that it had left
-    if manager is None:
-        return None
-    free, pool, nodes = (
-        manager.unallocated_cpus(cpu),
-        manager.cpu_pool_for_resize(held),
-        numa_nodes_of(manager.topology, held),
-    )
-    gained = CPUSet()
-    if granted_preferences(state.pods[uid].pod).needs_whole_cores:  # threads of its own cores may have come back online
-        siblings = (manager.topology.whole_cores_of(held) & free) - manager.reserved
-        gained = (
-            siblings if len(siblings) <= missing and len(cpu.default - siblings) >= managers.min_shared_cpus else gained
-        )
-    gained |= pick_replacement_cpus(
-        manager,
-        free - gained,
-        pool,
-        missing - len(gained),
-        nodes,
-        managers.min_shared_cpus,
-        managers.config.confined_cpus,
-    )
-    if len(gained) < missing:
-        return None
-    entries = {**cpu.entries, uid: dict.fromkeys(cpu.entries[uid], held | gained)}
-    return replace(state.grants, cpu=replace(cpu, default=cpu.default - gained, entries=entries))
+def _align(managers: Managers, state: State, uids: Sequence[str]) -> State:
+    """Replace the misaligned CPUs of each pod that then is aligned. The pods can exchange CPUs with each other."""
+    stray = {}
+    for uid in uids:
+        if cpus := union(each.cpus for each in find_differences(managers, state.grants, state.pods[uid])):
+            stray[uid] = cpus
+    while stray:
+        trial = replace_cpus(managers, state, stray, may_spread=False)
+        failed = [uid for uid in stray if not _is_aligned_without_loss(managers, state, trial, uid)]
+        if not failed:
+            return trial
+        del stray[failed[0]]
+    return state
 
 
-def _replace_on_same_nodes(managers: Managers, state: State, uid: str) -> Grants | None:
-    manager, grants, machine = managers.cpu, state.grants, managers.machine
-    held = grants.cpu.held_by(uid)
-    kept = held & machine.topology.all
-    if manager is None or kept in (held, CPUSet()) or nodes_of(charged_blocks(grants.memory, uid)) & ~machine.numa_mask:
-        return None
-    holders = Holders.of(grants, state.pods)
-    cpu, missing = replace_lost_cpus(
-        manager,
-        grants.cpu,
-        {uid: held - kept},
-        holders,
-        managers.min_shared_cpus,
-        managers.config.confined_cpus,
-        managers,
-    )
-    if missing or numa_nodes_of(machine.topology, cpu.held_by(uid)) != numa_nodes_of(machine.topology, kept):
-        return None
-    # new CPUs that await a confirmation stay out of the shared pool
-    return Grants(replace(cpu, default=cpu.default & grants.cpu.default), grants.memory)
+def _is_aligned_without_loss(managers: Managers, before: State, after: State, uid: str) -> bool:
+    if len(after.grants.cpu.held_by(uid)) < len(before.grants.cpu.held_by(uid)):
+        return False
+    return all(each.reason in SIZE_REASONS for each in find_differences(managers, after.grants, after.pods[uid]))
+
+
+def _complete(managers: Managers, state: State, uid: str, devices: DeviceChoices) -> State:
+    """Add what a pod lacks, as far as its policy allows."""
+    record = state.pods[uid]
+    differences = find_differences(managers, state.grants, record)
+    if not holds(state.grants, uid) or not any(each.reason in SIZE_REASONS for each in differences):
+        return state
+    free = hold_back(state.grants, without_keys(state.pods, [uid]).values())
+    resized = resize_granted(managers, free, record, _list_devices(record, devices)[0])[0]
+    if resized.grants == free:
+        return state
+    if not state.grants.cpu.held_by(uid):
+        record = grant_preferences(record, resized.grants)
+    state = replace(state, grants=free_again(state.grants, free, resized.grants, uid))
+    return _with_record(state, replace(record, affinities={**record.affinities, **to_affinities(resized.affinities)}))
+
+
+def _admit_again(managers: Managers, state: State, uids: Sequence[str], devices: DeviceChoices) -> State:
+    """Allocate these pods like new ones. Those that do not fit keep what they have.
+
+    All are released first, because each may have the CPUs that another needs.
+    """
+    moving = list(uids)
+    while moving:
+        trial = without_pods(managers, state, moving)
+        for uid in moving:
+            if (admitted := _admit(managers, trial, state.pods[uid], devices)) is None:
+                moving.remove(uid)
+                break
+            trial = admitted
+        else:
+            return replace(trial, pods={**state.pods, **trial.pods})  # in the order of admission
+    return state
+
+
+def _admit(managers: Managers, state: State, record: PodRecord, devices: DeviceChoices) -> State | None:
+    managers = with_own_core_rule(managers, record)
+    split_cores = CPUSet()
+    if managers.cpu is not None:  # the kubelet's algorithm can take their free threads, despite full-pcpus-only
+        free = managers.cpu.unallocated_cpus(state.grants.cpu) - managers.cpu.reserved
+        split_cores = free - managers.cpu.usable(free)
+    is_standalone = record.source not in KUBELET_SOURCES
+    choices = list(_list_devices(record, devices))
+    if choices[-1] is not None and not choices[-1].containers:
+        choices.append(None)  # a pod without devices may fit only beside those of the node
+    for choice in choices:
+        for reserved in ([], [ResizeReservation("", split_cores, {})]):
+            result = admit_pod(
+                managers, None, state, record.pod, None, choice, reserved=reserved, is_standalone=is_standalone
+            )
+            if not result.admitted:
+                break
+            after = with_new_allocation(managers, result.grants, record, to_affinities(result.affinities))
+            if not find_differences(managers, result.grants, after):
+                return _with_record(replace(state, grants=result.grants), after)
+    return None
+
+
+def _list_devices(record: PodRecord, devices: DeviceChoices) -> Sequence[PodDevices | None]:
+    return devices.get(record.pod.uid) or [assume_devices(record)]
+
+
+def _with_record(state: State, record: PodRecord) -> State:
+    return replace(state, pods={**state.pods, record.pod.uid: record})
 
 
 def _remove_allocation(managers: Managers, grants: Grants, uid: str) -> Grants:

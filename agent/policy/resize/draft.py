@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Self
 
-from agent.model.cpuset import CPUSet, NodeMask, node_ids, union
+from agent.model.cpuset import CPUSet, NodeMask, node_ids, node_mask, union
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, FirstGrant, Grants, NUMANodeState, nodes_of
@@ -19,6 +19,7 @@ from agent.policy.eligibility import ExclusiveRequests
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.growth import growth_hints, replace_blocks, staying_hints
+from agent.policy.memorymanager.placement import has_free
 from agent.policy.refusal import TopologyAffinityError
 from agent.policy.topologymanager.devices import device_hints
 from agent.policy.topologymanager.distances import numa_distances
@@ -45,6 +46,8 @@ class ResizeDraft:
     initial: FirstGrant = field(default_factory=FirstGrant)  # preferred in a decrease, even where it is not the floor
     devices: PodDevices | None = None
     may_pin: bool = False  # a container in the shared pool may get exclusive CPUs
+    is_partial: bool = False  # `asked` is only a part of the pod's request, so its containers' slices may not all fit
+    region: CPUSet | None = None  # for a repair: the only CPUs that may be added, all of one pool
 
     @classmethod
     def of(cls, managers: Managers, grants: Grants, floor: FirstGrant, asked: ExclusiveRequests, pod: Pod) -> Self:
@@ -116,8 +119,12 @@ class ResizeDraft:
         Raises NotEnoughCPUs or SMTAlignmentError.
         """
         assert self.managers.cpu is not None
-        pool = self.managers.cpu.cpu_pool_for_resize(held)
+        pool = self.managers.cpu.cpu_pool_for_resize(held) if self.region is None else self.region
         free = (self.shared | self.idle) & pool
+        if self.managers.cpu.options.full_pcpus_only:  # threads of its own cores may have come back online
+            siblings = (self.managers.cpu.topology.whole_cores_of(held) & free) - self.managers.cpu.reserved
+            if len(held | siblings) <= total:
+                held |= siblings
         check_physical_cpus(self.managers.cpu, free, total - len(held), held=len(held))
         later = [each for each in self._pending_increases(held) if each.pool == pool]
         result = grow(self.managers.cpu, free, held, total - len(held), affinity.affinity, later=later)
@@ -143,6 +150,14 @@ class ResizeDraft:
         Raises AllocationError if the new size does not fit.
         """
         without = memory_static.release(self.machine, blocks)
+        if affinity is None and not has_free(without, wanted, nodes_of(blocks)):
+            # Its NUMA nodes have lost memory. A decrease only reduces that shortage, and must not add NUMA nodes.
+            for block in blocks:
+                self.machine = memory_static.charge(self.machine, block.nodes & node_mask(without), block.type, 0)
+                self.machine = memory_static.release(
+                    self.machine, [replace(block, size=block.size - wanted.get(block.type, 0))]
+                )
+            return memory_static.blocks_on(nodes_of(blocks), wanted)
         result, self.machine = replace_blocks(without, wanted, nodes_of(blocks), nodes_of(first), affinity)
         return result
 
@@ -175,6 +190,8 @@ class ResizeDraft:
         manager = self.managers.cpu
         if manager is None or not (held or (self.may_pin and total)):
             return None
+        total -= len(held - manager.topology.all)  # offline CPUs stay allocated until a repair
+        held &= manager.topology.all
         free = (self.shared | self.idle) - manager.reserved - held if total > len(held) else CPUSet()
         parts = []
         if manager.isolated:

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from agent.model.cpuset import node_ids, union_of
 from agent.model.device_counts import count_by_nodes
 from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
-from agent.model.state import Affinity, Grants, PodRecord
+from agent.model.state import Affinity, Grants, Obligation, PodRecord
 from agent.policy.allocation.scopes import admit
+from agent.policy.differences import find_obligations
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
+from agent.policy.pod_sources import KUBELET_SOURCES
 from agent.policy.pods.cpu_preferences import valid_preferences
-from agent.policy.resize.granted import resize_granted, unpin_ineligible
-from agent.policy.resize.pinned import alone
+from agent.policy.resize.granted import resize_completely, unpin_ineligible
+from agent.policy.resize.pinned import PinnedResizeRefusal, alone
 from agent.policy.topologymanager.devices import device_hints
 from agent.policy.topologymanager.merge import merge
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
@@ -20,7 +24,7 @@ from agent.policy.topologymanager.options import TopologyPolicyName, TopologySco
 
 def fits_alone(managers: Managers, grants: Grants, record: PodRecord, target: Pod) -> bool:
     """Return whether the pod would get its whole allocation at the size of `target` if it were the node's only pod."""
-    own, devices = unpin_ineligible(managers, alone(managers, grants, target.uid), target), _devices(record)
+    own, devices = unpin_ineligible(managers, alone(managers, grants, target.uid), target), assume_devices(record)
     if not holds(own, target.uid):
         if (
             record.unplaced is not None
@@ -28,10 +32,17 @@ def fits_alone(managers: Managers, grants: Grants, record: PodRecord, target: Po
             and not all(each.preferred for each in record.affinities.values())
         ):
             return False  # its devices are on more NUMA nodes than necessary
-        if valid_preferences(target).names_numa_node:
-            return False  # only a kubelet's pods are unplaced
+        if valid_preferences(target).names_numa_node and record.source in KUBELET_SOURCES:
+            return False
         return admit(managers, own, target, device_hints(managers.machine.numa_mask, devices)).admitted
-    return resize_granted(managers, own, record.first, record.pod, target, devices)[1] is None
+    obligations = find_obligations(managers, grants, record)
+    if target is not record.pod:
+        obligations |= {Obligation.EXCLUSIVE_CPUS, Obligation.RESIZE}
+    try:
+        resize_completely(managers, own, replace(record, pod=target, obligations=obligations), devices)
+    except PinnedResizeRefusal:
+        return False
+    return True
 
 
 def find_device_affinities(managers: Managers, devices: PodDevices) -> dict[str, Affinity]:
@@ -46,7 +57,7 @@ def find_device_affinities(managers: Managers, devices: PodDevices) -> dict[str,
     return found
 
 
-def _devices(record: PodRecord) -> PodDevices:
+def assume_devices(record: PodRecord) -> PodDevices:
     """Return a device on each NUMA node of a container that has devices. The state has only their NUMA affinity."""
     owners = {each.name for each in record.pod.containers if any("/" in name for name in each.resources.limits)}
     nodes = {name: node_ids(each.nodes) for name, each in record.affinities.items() if name in owners and each.nodes}

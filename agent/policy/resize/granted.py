@@ -1,29 +1,34 @@
-"""Adjusts a pod's allocation to the size that its kubelet has granted. pinfold cannot reject such a resize.
+"""Adjusts a pod's allocation to its accepted size: after a resize that its kubelet has granted, or after a loss.
 
 A container that no longer qualifies for exclusive CPUs moves to the shared pool, as if it had been recreated, and one that
-qualifies again gets exclusive CPUs. If an increase does not fit, the decreases are still applied. Until it fits, the container
-also runs on the shared pool (`agent.policy.cgroups.intents`).
+qualifies again gets exclusive CPUs. If an increase does not fit, the rest of the resize is still applied. Until it fits, the
+container also runs on the shared pool (`agent.policy.cgroups.intents`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUSet, NodeMask, union
 from agent.model.derived import without_key
 from agent.model.pod import ContainerKind, Pod
 from agent.model.podresources import PodDevices
-from agent.model.state import Blocks, CPUState, FirstGrant, Grants
-from agent.policy.cpumanager.static import CPUManager
+from agent.model.state import CPUState, Grants, Obligation, PodRecord, nodes_of
+from agent.policy.cpumanager.static import CPUManager, numa_nodes_of
 from agent.policy.cpumanager.whole_cores import whole_core_counts
-from agent.policy.eligibility import ExclusiveRequests, exclusive_requests, shares_cpus
+from agent.policy.differences import find_obligations, find_requests, list_units, with_own_core_rule
+from agent.policy.eligibility import ExclusiveRequests, exclusive_requests, has_slice
+from agent.policy.grants import substitute_cpus
 from agent.policy.managers import Managers
+from agent.policy.memorymanager.growth import limit_request
+from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.pod_sources import KUBELET_SOURCES
 from agent.policy.preferences import check_source, usable_preferences, with_whole_cores
 from agent.policy.refusal import Refusal, SMTAlignmentError
-from agent.policy.resize.pinned import PinnedResize, PinnedResizeRefusal, resize_freely, resize_pinned
-from agent.policy.topologymanager.options import TopologyScope
+from agent.policy.resize.pinned import PinnedResize, PinnedResizeRefusal, alone, resize_freely
+from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 
 
 def unpin_ineligible(managers: Managers, grants: Grants, pod: Pod) -> Grants:
@@ -45,37 +50,135 @@ def unpin_ineligible(managers: Managers, grants: Grants, pod: Pod) -> Grants:
 
 
 def resize_granted(
-    managers: Managers, grants: Grants, first: FirstGrant, old: Pod, pod: Pod, devices: PodDevices | None
+    managers: Managers, grants: Grants, record: PodRecord, devices: PodDevices | None
 ) -> tuple[PinnedResize, PinnedResizeRefusal | None]:
-    """Resize a pod that has an allocation. Call `unpin_ineligible` first.
+    """Give a pod that has an allocation as much of its size as fits. After a resize, call `unpin_ineligible` first.
 
     Returns the allocations afterwards, and why the pod does not have its whole allocation; None if it has.
-
-    old: the pod before the resize, or `pod` if the resize is retried.
     """
-    if managers.cpu is None:
-        try:
-            return resize_pinned(managers, grants, first, old, pod, keep_first=False), None
-        except PinnedResizeRefusal as rejection:
-            return PinnedResize(grants, {}), rejection
-    asked, has_cpus = _requests(managers, grants, pod), bool(grants.cpu.held_by(pod.uid))
-    managers = with_whole_cores(managers, usable_preferences(grants, pod))
-    assert managers.cpu is not None
+    record = replace(record, obligations=find_obligations(managers, grants, record))
     try:
-        if not has_cpus:
-            _check_source(managers, pod)
-        _check_whole_cores(managers.cpu, grants, pod, asked)
-        return resize_freely(managers, grants, first, asked, pod, devices), None
+        return resize_completely(managers, grants, record, devices), None
     except PinnedResizeRefusal as rejection:
-        with suppress(PinnedResizeRefusal):
-            smaller = _without_increases(managers, grants, pod, asked)
-            grants = resize_freely(managers, grants, first, smaller, pod, devices).grants
-        return PinnedResize(grants, {}), rejection
+        return _resize_partly(managers, grants, record, devices), rejection
 
 
-def _check_source(managers: Managers, pod: Pod) -> None:
+def resize_completely(
+    managers: Managers, grants: Grants, record: PodRecord, devices: PodDevices | None
+) -> PinnedResize:
+    """Give a pod its whole size, or raise PinnedResizeRefusal."""
     try:
-        check_source(managers, pod, is_standalone=False)
+        return _resize_to(managers, grants, record, find_requests(managers, grants, record), devices)
+    except PinnedResizeRefusal:
+        if Obligation.RESIZE in record.obligations:
+            raise
+        uid, own = record.pod.uid, _own_managers(managers, grants, record)
+        for reduced in list_without_narrow_core(own, grants, uid, grants.cpu.held_by(uid)):
+            with suppress(PinnedResizeRefusal):
+                return _resize_to(managers, reduced, record, find_requests(managers, grants, record), devices)
+        raise
+
+
+def list_without_narrow_core(managers: Managers, grants: Grants, uid: str, held: CPUSet) -> Iterator[Grants]:
+    """Yield the allocations without one core of `held` that has fewer threads than other cores, and then without all of them.
+
+    If one thread of a core is offline, whole cores can replace that thread only together with its sibling.
+    """
+    if (manager := managers.cpu) is None or not manager.allocates_uneven_cores:
+        return
+    cores = [CPUSet(mask) for mask in manager.topology.core_masks.values()]
+    widest = max(map(len, cores))
+    narrow = [core for core in cores if core <= held and len(core) < widest]
+    for cpus in dict.fromkeys([*narrow, union(narrow)] if narrow else []):
+        yield replace(grants, cpu=substitute_cpus(manager, grants.cpu, uid, dict.fromkeys(cpus)))
+
+
+def as_best_effort(managers: Managers) -> Managers:
+    """Return managers that prefer the same NUMA nodes, but reject no alignment."""
+    if not managers.aligned:
+        return managers
+    return replace(managers, topology=replace(managers.topology, name=TopologyPolicyName.BEST_EFFORT))
+
+
+def _own_managers(managers: Managers, grants: Grants, record: PodRecord) -> Managers:
+    return with_whole_cores(with_own_core_rule(managers, record), usable_preferences(grants, record.pod))
+
+
+def _resize_partly(managers: Managers, grants: Grants, record: PodRecord, devices: PodDevices | None) -> PinnedResize:
+    """Apply the decreases, then each increase of memory that fits, and then each increase of CPUs that fits."""
+    asked = find_requests(managers, grants, record)
+    reached = _without_increases(_own_managers(managers, grants, record), grants, record.pod, asked)
+    result = PinnedResize(grants, {})
+
+    def attempt(target: ExclusiveRequests) -> None:
+        nonlocal reached, result
+        with suppress(PinnedResizeRefusal):
+            step = _resize_to(managers, result.grants, record, target, devices, is_partial=True)
+            result = PinnedResize(step.grants, {**result.affinities, **step.affinities})
+            reached = target
+
+    attempt(reached)
+    if reached.pod_memory != asked.pod_memory:
+        attempt(replace(reached, pod_memory=asked.pod_memory))
+    for name, sizes in reached.memory.items():
+        if sizes != asked.memory[name]:
+            attempt(replace(reached, memory={**reached.memory, name: asked.memory[name]}))
+    if reached.cpus != asked.cpus or reached.pod_cpus < asked.pod_cpus:
+        attempt(replace(reached, cpus=asked.cpus, pod_cpus=asked.pod_cpus))
+    for name, count in reached.cpus.items():
+        if count < asked.cpus.get(name, 0):
+            attempt(replace(reached, cpus={**reached.cpus, name: asked.cpus[name]}))
+    return result
+
+
+def _resize_to(
+    managers: Managers,
+    grants: Grants,
+    record: PodRecord,
+    asked: ExclusiveRequests,
+    devices: PodDevices | None,
+    *,
+    is_partial: bool = False,
+) -> PinnedResize:
+    """Resize under the rules that apply to the pod. Raises PinnedResizeRefusal."""
+    pod = record.pod
+    own = _own_managers(managers, grants, record)
+    if own.cpu is not None:
+        if (asked.cpus or asked.pod_cpus) and not grants.cpu.held_by(pod.uid):
+            _check_source(own, record)
+        _check_whole_cores(own.cpu, grants, pod, asked)
+    try:
+        return resize_freely(own, grants, record.first, asked, pod, devices, is_partial=is_partial)
+    except PinnedResizeRefusal as rejection:
+        # The topology policy rejects every increase of a pod that is already on too many NUMA nodes. It may grow on those.
+        before = _list_numa_nodes(managers, grants, pod)
+        if not rejection.never or all(nodes.bit_count() <= 1 for nodes in before.values()):
+            raise
+        for node in (grants, alone(managers, grants, pod.uid)):
+            with suppress(PinnedResizeRefusal):
+                relaxed = resize_freely(
+                    as_best_effort(own), node, record.first, asked, pod, devices, is_partial=is_partial
+                )
+                after = _list_numa_nodes(managers, relaxed.grants, pod)
+                if all(not nodes & ~before.get(label, 0) for label, nodes in after.items()):
+                    if node is grants:
+                        return PinnedResize(relaxed.grants, {})
+                    rejection.never = False
+        raise
+
+
+def _list_numa_nodes(managers: Managers, grants: Grants, pod: Pod) -> dict[str, NodeMask]:
+    """Return the NUMA nodes of each container and, in scope pod, of the whole pod."""
+    nodes = {unit.label: unit.nodes for unit in list_units(managers, grants, pod)}
+    if managers.effective_scope is TopologyScope.POD:
+        cpu_nodes = numa_nodes_of(managers.machine.topology, grants.cpu.held_by(pod.uid)) or 0
+        nodes[""] = cpu_nodes | nodes_of(charged_blocks(grants.memory, pod.uid))
+    return nodes
+
+
+def _check_source(managers: Managers, record: PodRecord) -> None:
+    try:
+        check_source(managers, record.pod, is_standalone=record.source not in KUBELET_SOURCES)
     except Refusal as error:
         raise PinnedResizeRefusal(str(error), never=True, detail=error.reason, hint=error.hint) from error
 
@@ -92,45 +195,35 @@ def _check_whole_cores(manager: CPUManager, grants: Grants, pod: Pod, asked: Exc
             raise PinnedResizeRefusal(str(error), never=True, detail=error.reason, hint=error.hint)
 
 
-def _requests(managers: Managers, grants: Grants, pod: Pod) -> ExclusiveRequests:
-    """Return the pod's requests. It keeps the kind of allocation that it has, even if the topology scope has changed."""
-    asked = exclusive_requests(pod, managers.gates)
-    is_pod_level = pod.uid in grants.cpu.pod_entries or pod.uid in grants.memory.pod_entries
-    is_unpinned = pod.uid not in grants.cpu.entries and managers.effective_scope is TopologyScope.POD
-    return (
-        replace(asked, cpus={}) if asked.pod_level and not asked.pod_cpus and (is_pod_level or is_unpinned) else asked
-    )
-
-
 def _without_increases(managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests) -> ExclusiveRequests:
     """Return the requests, limited to what the pod has. A number of CPUs that would split a core is rounded up."""
     manager, uid = managers.cpu, pod.uid
-    assert manager is not None
     cpus, memory = grants.cpu.entries.get(uid, {}), grants.memory.entries.get(uid, {})
 
     def at_most(count: int, held: CPUSet) -> int:
+        if manager is None or count >= len(held):
+            return len(held)
         if manager.allocates_uneven_cores:
             counts = whole_core_counts(manager.topology, held, len(held))
             return min((each for each in counts if each >= count), default=len(held))
         return min(count + -count % manager.allocation_granularity, len(held))
 
-    def bytes_at_most(request: Mapping[str, int], held: Blocks) -> dict[str, int]:
-        return {block.type: min(block.size, request.get(block.type, block.size)) for block in held}
-
     if uid in grants.cpu.pod_entries or uid in grants.memory.pod_entries:
-        pod_cpus, blocks = grants.cpu.pod_entries.get(uid, CPUSet()), grants.memory.pod_entries.get(uid, ())
-        total, wanted = at_most(asked.pod_cpus, pod_cpus), bytes_at_most(asked.pod_memory or {}, blocks)
-        # containers get their increases from the pod's CPUs if those suffice
-        kept = {
-            name: min(count, len(cpus.get(name, ())))
-            for name, count in asked.cpus.items()
-            if not shares_cpus(pod, cpus, name)
-        }
-        slices = asked.cpus if total >= asked.pod_cpus else kept
-        parts = asked.memory if wanted == asked.pod_memory else {}
-        return replace(asked, cpus=slices if total else {}, memory=parts, pod_cpus=total, pod_memory=wanted)
+        # The pod does not shrink so far that a container loses its slice, or that the pod shared pool becomes empty.
+        running = [each for each in pod.containers if each.kind is not ContainerKind.INIT]
+        slices = [
+            min(asked.cpus.get(each.name, 0), len(cpus[each.name]))
+            for each in running
+            if has_slice(grants.cpu, pod, each)
+        ]
+        needed = sum(slices) + (len(slices) < len(running))
+        total = at_most(max(asked.pod_cpus, needed), grants.cpu.held_by(uid))
+        sizes = asked.pod_memory and limit_request(asked.pod_memory, grants.memory.pod_entries.get(uid, ()))
+        return replace(asked, cpus=asked.cpus if total else {}, pod_cpus=total, pod_memory=sizes)
     counts = {name: at_most(count, cpus[name]) for name, count in asked.cpus.items() if name in cpus}
     # an init container's block is only what the later containers do not reuse
-    lasting = [each.name for each in pod.containers if each.kind is not ContainerKind.INIT and each.name in memory]
-    sizes = {name: bytes_at_most(asked.memory[name], memory[name]) for name in lasting if name in asked.memory}
-    return replace(asked, cpus=counts, memory=sizes)
+    lasting = [
+        each.name for each in pod.containers if each.kind is not ContainerKind.INIT and each.name in asked.memory
+    ]
+    limited = {name: limit_request(asked.memory[name], memory.get(name, ())) for name in lasting}
+    return replace(asked, cpus=counts, memory=limited)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from agent.model.cpuset import CPUSet, union
-from agent.model.pod import MEMORY, Container, ContainerKind
+from agent.model.pod import Container, ContainerKind
 from agent.policy.cpumanager.growth import grow
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.cpumanager.whole_cores import whole_core_counts
@@ -75,13 +75,14 @@ def _count_reused_cpus(manager: CPUManager, reusable: CPUSet, others: CPUSet, co
 def _resize_memory(draft: ResizeDraft, container: Container, sidecars: list[str], get_numa_affinity: _Align) -> None:
     """Resize an init container's memory allocation, not counting the memory that it shares with later containers."""
     name = container.name
-    held, wanted = bytes_of(draft.memory, name), draft.asked.memory.get(name, {}).get(MEMORY)
-    if draft.managers.memory is None or wanted is None or MEMORY not in held:
+    if draft.managers.memory is None or name not in draft.asked.memory or name not in draft.memory:
         return
-    missing = wanted - sum(bytes_of(draft.memory, each).get(MEMORY, 0) for each in draft.memory if each not in sidecars)
-    size = min(held[MEMORY] + max(missing, 0), wanted)
-    if size != held[MEMORY]:
+    held = bytes_of(draft.memory, name)
+    sizes = {}
+    for resource, wanted in draft.asked.memory[name].items():
+        usable = sum(bytes_of(draft.memory, other).get(resource, 0) for other in draft.memory if other not in sidecars)
+        sizes[resource] = min(held.get(resource, 0) + max(wanted - usable, 0), wanted)
+    grows = any(size > held.get(resource, 0) for resource, size in sizes.items())
+    if grows or (held and sizes != held):
         blocks = draft.memory[name]
-        draft.memory[name] = draft.resize_blocks(
-            blocks, blocks, {**held, MEMORY: size}, get_numa_affinity(container) if missing > 0 else None
-        )
+        draft.memory[name] = draft.resize_blocks(blocks, blocks, sizes, get_numa_affinity(container) if grows else None)

@@ -26,7 +26,7 @@ from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
-from agent.policy.memorymanager.growth import bytes_of
+from agent.policy.memorymanager.growth import bytes_of, limit_request
 from agent.policy.memorymanager.static import pod_request
 from agent.policy.node_fit import in_words
 from agent.policy.pods.cpu_preferences import granted_preferences
@@ -106,16 +106,23 @@ def resize_freely(
     asked: ExclusiveRequests,
     pod: Pod,
     devices: PodDevices | None,
+    *,
+    is_partial: bool = False,
+    region: CPUSet | None = None,
 ) -> PinnedResize:
     """Resize without the restrictions of KEP-5554: a pod may shrink below its initial allocation, and get its first CPUs.
 
+    is_partial, region: see `ResizeDraft`.
     Raises PinnedResizeRefusal.
     """
     initial = _minimum_allocation(grants, first, pod.uid)
-    draft = partial(ResizeDraft.of, floor=_relax_minimum_allocation(initial, asked), asked=asked, pod=pod)
-    return _resize_or_reject(
-        managers, grants, pod, lambda *node: replace(draft(*node), initial=initial, devices=devices, may_pin=True)
-    )
+    floor = _relax_minimum_allocation(initial, asked)
+
+    def new_draft(managers: Managers, grants: Grants) -> ResizeDraft:
+        draft = ResizeDraft.of(managers, grants, floor, asked, pod)
+        return replace(draft, initial=initial, devices=devices, may_pin=True, is_partial=is_partial, region=region)
+
+    return _resize_or_reject(managers, grants, pod, new_draft)
 
 
 def _resize_or_reject(managers: Managers, grants: Grants, pod: Pod, new_draft: _NewDraft) -> PinnedResize:
@@ -214,12 +221,13 @@ def _check_against_initial_allocation(
 ) -> None:
     """Reject a resize that goes below the initial allocation, or switches a container between exclusive and shared CPUs.
 
-    A pod that has a pod-level allocation is checked at the pod level, even if the topology scope changed after admission.
+    A pod is checked at the level of its allocation, even if the topology scope changed after admission.
     """
     pod_cpus = grants.cpu.pod_entries.get(pod.uid)
     if managers.cpu is not None:
         entries = grants.cpu.entries.get(pod.uid, {})
-        pod_level = new_requests.pod_level and (pod_cpus is not None or managers.effective_scope is TopologyScope.POD)
+        is_unpinned = not entries and managers.effective_scope is TopologyScope.POD
+        pod_level = new_requests.pod_level and (pod_cpus is not None or is_unpinned)
         if pod_level and (pod_cpus or new_requests.pod_cpus):
             _validate_cpu_resize(
                 managers.cpu,
@@ -351,8 +359,8 @@ def _commit_resize(grants: Grants, draft: ResizeDraft) -> Grants:
     uid = draft.pod.uid
     cpu = replace(grants.cpu, default=draft.shared_cpu_pool)
     memory = replace(grants.memory, machine=draft.machine)
-    if draft.cpus:
-        cpu = replace(cpu, entries={**cpu.entries, uid: draft.cpus})
+    if entries := {name: cpus for name, cpus in draft.cpus.items() if cpus}:
+        cpu = replace(cpu, entries={**cpu.entries, uid: entries})
     if draft.pod_cpus:
         cpu = replace(cpu, pod_entries={**cpu.pod_entries, uid: draft.pod_cpus})
     if draft.memory:
@@ -392,7 +400,8 @@ def _additional_cpus_needed(draft: ResizeDraft, container: Container) -> int:
 def _is_memory_increased(draft: ResizeDraft, container: Container) -> bool:
     held = bytes_of(draft.memory, container.name)
     wanted = draft.asked.memory.get(container.name, {})
-    return container.name in draft.memory and any(size > held.get(kind, 0) for kind, size in wanted.items())
+    may_grow = container.name in draft.memory or draft.may_pin
+    return may_grow and any(size > held.get(kind, 0) for kind, size in wanted.items())
 
 
 def _is_memory_decreased(draft: ResizeDraft, container: Container) -> bool:
@@ -408,7 +417,8 @@ def _scale_down_container(draft: ResizeDraft, container: Container) -> None:
     name = container.name
     if _is_memory_decreased(draft, container):  # first, because the remaining CPUs are those near the remaining memory
         first = draft.floor.memory.get(name, ())
-        draft.memory[name] = draft.resize_blocks(draft.memory[name], first, draft.asked.memory[name], None)
+        sizes = limit_request(draft.asked.memory[name], draft.memory[name])  # it may also lack hugepages
+        draft.memory[name] = draft.resize_blocks(draft.memory[name], first, sizes, None)
     held, total = draft.cpus.get(name), _desired_cpu_count(draft, container)
     if held and not draft.keeps_cpus and total < len(held):
         draft.cpus[name] = draft.shrunk(held, draft.floor.cpus.get(name, CPUSet()), total, name)
@@ -422,7 +432,7 @@ def _scale_up_container(draft: ResizeDraft, container: Container, affinity: Hint
         draft.cpus[name] = draft.grown(draft.cpus.get(name, CPUSet()), _desired_cpu_count(draft, container), affinity)
     if _is_memory_increased(draft, container):
         first = draft.floor.memory.get(name, ())
-        draft.memory[name] = draft.resize_blocks(draft.memory[name], first, draft.asked.memory[name], affinity)
+        draft.memory[name] = draft.resize_blocks(draft.memory.get(name, ()), first, draft.asked.memory[name], affinity)
 
 
 def _container_numa_affinity(draft: ResizeDraft, container: Container) -> Hint:
@@ -433,7 +443,7 @@ def _container_numa_affinity(draft: ResizeDraft, container: Container) -> Hint:
         draft.cpu_provider(held, max(_desired_cpu_count(draft, container), len(held))),
         draft.memory_provider(
             [blocks],
-            draft.asked.memory.get(name, {}) if blocks else {},
+            draft.asked.memory.get(name, {}) if blocks or draft.may_pin else {},
             grows=_is_memory_increased(draft, container),
             nodes=nodes_of(blocks),
         ),
@@ -461,11 +471,14 @@ def _pod_numa_affinity(draft: ResizeDraft) -> Hint:
     held = union(draft.cpus.values())
     total = most_at_once((each.kind, asked.cpus.get(each.name, 0)) for each in pod.containers)
     blocks = list(draft.memory.values())
+    sizes = pod_request(pod)
+    if draft.is_partial:
+        sizes = {kind: sum(request.get(kind, 0) for request in asked.memory.values()) for kind in sizes}
     return draft.merged(
         draft.cpu_provider(held, max(total, len(held)), of_containers=True),
         draft.memory_provider(
             blocks,
-            pod_request(pod) if blocks else {},
+            sizes if blocks else {},
             grows=any(
                 _is_memory_increased(draft, each) for each in pod.containers if each.kind is not ContainerKind.INIT
             ),

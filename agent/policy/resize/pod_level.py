@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import replace
+
 from agent.model.cpuset import CPUSet, NodeMask, union
-from agent.model.pod import Container, ContainerKind
+from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.state import Blocks, nodes_of
 from agent.policy.allocation.pod_level import check_shared_pool, slice_memory
-from agent.policy.cpumanager.assignment import take_cpus
+from agent.policy.cpumanager.assignment import NotEnoughCPUs, take_cpus
 from agent.policy.cpumanager.growth import grow
 from agent.policy.eligibility import shares_cpus
+from agent.policy.memorymanager.growth import bytes_of
+from agent.policy.preferences import without_whole_cores
+from agent.policy.refusal import SMTAlignmentError
 from agent.policy.resize.draft import ResizeDraft
 from agent.policy.topologymanager.hints import Hint
 
@@ -16,13 +22,13 @@ from agent.policy.topologymanager.hints import Hint
 def resize_pod_level(draft: ResizeDraft) -> None:
     """Resize the pod-level allocation, then each container's share of it. Raises Refusal or NotEnoughCPUs."""
     if draft.may_pin and draft.pod_cpus is None and draft.asked.pod_cpus:
-        draft.pod_cpus = CPUSet()
+        draft.pod_cpus = union(draft.cpus.values())
     affinity = _pod_numa_affinity(draft) if _is_scale_up(draft) else None
     if affinity is not None:
         draft.affinities = {container.name: affinity for container in draft.pod.containers}
     if draft.pod_cpus is not None and not draft.keeps_cpus:
         _resize_cpus(draft, draft.pod_cpus, affinity)
-    if draft.pod_memory is not None:
+    if draft.pod_memory is not None and draft.asked.pod_memory is not None:
         _resize_memory(draft, draft.pod_memory, affinity)
 
 
@@ -50,6 +56,9 @@ def _pod_numa_affinity(draft: ResizeDraft) -> Hint:
 
 def _resize_cpus(draft: ResizeDraft, pod_cpus: CPUSet, affinity: Hint | None) -> None:
     total = draft.asked.pod_cpus
+    if draft.is_partial:
+        held = {name: len(_own_cpus(draft, name)) for name in draft.asked.cpus}
+        draft.asked = replace(draft.asked, cpus=_fit_slices(draft.pod, draft.asked.cpus, held, total, min_pool=1))
     check_shared_pool("cpu", draft.pod.containers, draft.asked.cpus, total)
     if total < len(pod_cpus):
         draft.pod_cpus = draft.shrunk(pod_cpus, _cpus_retained_on_scale_down(draft, pod_cpus, total), total)
@@ -57,7 +66,37 @@ def _resize_cpus(draft: ResizeDraft, pod_cpus: CPUSet, affinity: Hint | None) ->
         draft.give_back(pod_cpus)
     elif total > len(pod_cpus) and affinity is not None:
         draft.pod_cpus = draft.grown(pod_cpus, total, affinity)
-    _resize_container_cpusets(draft)
+    try:
+        _resize_container_cpusets(draft)
+    except (SMTAlignmentError, NotEnoughCPUs):  # as at admission, only the pod's own CPUs must be whole cores
+        relaxed = replace(draft, managers=without_whole_cores(draft.managers))
+        _resize_container_cpusets(relaxed)
+        draft.cpus = relaxed.cpus
+
+
+def _fit_slices(
+    pod: Pod, wanted: Mapping[str, int], held: Mapping[str, int], budget: int, min_pool: int = 0
+) -> dict[str, int]:
+    """Return the slices of one resource that a pod-level allocation has room for. Other containers use the pod shared pool.
+
+    The containers first keep what they have, and then get their increases in spec order.
+
+    min_pool: what the pod shared pool needs if any container uses it.
+    """
+    lasting = [container.name for container in pod.containers if container.kind is not ContainerKind.INIT]
+    slices: dict[str, int] = {}
+    for sizes in ({name: min(size, held[name]) for name, size in wanted.items()}, wanted):
+        for name in filter(sizes.get, lasting):
+            trial = {**slices, name: sizes[name]}
+            pool = min_pool if len(trial) < len(lasting) else 0
+            if sum(trial.values()) + pool <= budget:
+                slices = trial
+    for container in pod.containers:
+        if container.kind is ContainerKind.SIDECAR:
+            budget -= slices.get(container.name, 0)
+        elif container.kind is ContainerKind.INIT and 0 < wanted.get(container.name, 0) <= budget:
+            slices[container.name] = wanted[container.name]
+    return slices
 
 
 def _cpus_retained_on_scale_down(draft: ResizeDraft, pod_cpus: CPUSet, desired_count: int) -> CPUSet:
@@ -130,14 +169,22 @@ def _assign_cpus_to_containers(draft: ResizeDraft, exclusive_cpusets: dict[str, 
 
 def _resize_memory(draft: ResizeDraft, current_blocks: Blocks, affinity: Hint | None) -> None:
     wanted = draft.asked.pod_memory or {}
+    parts = {name: dict(request) for name, request in draft.asked.memory.items()}
     for resource in sorted(wanted):
-        slices = {name: request.get(resource, 0) for name, request in draft.asked.memory.items()}
-        check_shared_pool(resource, draft.pod.containers, slices, wanted[resource])
+        slices = {name: request.get(resource, 0) for name, request in parts.items()}
+        if not draft.is_partial:
+            check_shared_pool(resource, draft.pod.containers, slices, wanted[resource])
+            continue
+        held = {name: bytes_of(draft.memory, name).get(resource, 0) for name in parts}
+        fitting = _fit_slices(draft.pod, slices, held, wanted[resource])
+        for name, request in parts.items():
+            if resource in request:
+                request[resource] = fitting.get(name, 0)
     first = draft.floor.pod_memory or current_blocks
     if {block.type: block.size for block in current_blocks} != dict(wanted):
         growth = affinity if _is_memory_increased(draft) else None
         draft.pod_memory = draft.resize_blocks(current_blocks, first, wanted, growth)
     nodes: NodeMask = nodes_of(draft.pod_memory or ())
-    entries = slice_memory(draft.pod, draft.asked.memory, wanted, nodes)
-    # terminated init containers have no entry
-    draft.memory = {name: entries[name] for name in draft.memory if name in entries}
+    entries = slice_memory(draft.pod, parts if nodes else {}, wanted, nodes)
+    finished = {each.name for each in draft.pod.containers if each.kind is ContainerKind.INIT} - draft.memory.keys()
+    draft.memory = {name: blocks for name, blocks in entries.items() if name not in finished}

@@ -128,7 +128,8 @@ def test_status_shows_each_reservation_and_its_owner():
     here = Node()
     for name, cpus in ("a", "1"), ("neighbor", "4"), ("b", "3"), ("other", "4"):
         here.put(name, guaranteed(cpus))
-    here.put("a", guaranteed("4", "3Gi"))
+    here.put("neighbor", guaranteed("4", "60Gi"))
+    here.put("a", guaranteed("4", "4Gi"))
     here.put("b", guaranteed("5"))
     status = encode_status(here.state, here.managers, {}, (), ready=True)
     assert {each["name"]: each["reservation"] for each in status["pods"]} == {

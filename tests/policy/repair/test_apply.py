@@ -22,6 +22,7 @@ from agent.model.state import (
     State,
 )
 from agent.policy.managers import Managers
+from agent.policy.marks import with_new_allocation
 from agent.policy.repair.apply import plan_repair, with_all_steps, with_safe_steps
 from agent.policy.repair.plan import Change, RepairPlan
 from tests.policy.nodes import GIB, cpus, grants, machine, managers, pod, policy, records
@@ -32,7 +33,7 @@ EIGHT = managers(machine({0: "0-7"}))
 def state(cpu: CPUState, on: Managers, *uids: str) -> State:
     """Return a state written with these managers, in which every pod has its initial allocation."""
     held = grants(cpu)
-    pods = {uid: replace(record, first=FirstGrant.of(held, uid)) for uid, record in records(*uids).items()}
+    pods = {uid: with_new_allocation(on, held, record, {}) for uid, record in records(*uids).items()}
     return State(Epoch(1, "0" * 16), generation=5, policy=policy(on), grants=held, pods=pods)
 
 
@@ -60,7 +61,7 @@ def test_safe_repair_increments_generation_without_changing_pod_records() -> Non
 
 
 def test_pod_is_marked_degraded_while_repair_awaits_confirmation() -> None:
-    before = state(cpus("0,3-7", a={"app": "1-2"}, b={"app": "3"}), EIGHT, "a", "b")
+    before = state(cpus("0,5-7", a={"app": "1-2"}, b={"app": "3-4"}), EIGHT, "a", "b")
     after = with_safe_steps(before, *plan_repair_for(before, managers_with_online_cpus("0-1,3-7")))
     mark = after.pods["a"].degraded
     assert mark is not None
@@ -102,19 +103,13 @@ def test_repair_updates_initial_pod_level_allocation() -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "stays"),
-    [
-        (PodProblem("CPUsOffline", "waits"), False),
-        (PodProblem("MemoryMissing", "waits"), False),
-        (PodProblem("CPUsMissing", "for good"), True),
-        (PodProblem("ResizeDoesNotFit", "not ours"), True),
-    ],
+    "reason", ["CPUsOffline", "MemoryMissing", "CPUsMissing", "ResizeDoesNotFit", "FromALaterRelease"]
 )
-def test_degraded_status_is_cleared_when_no_repair_is_pending(old: PodProblem, *, stays: bool) -> None:
+def test_mark_is_cleared_if_the_allocation_is_right(reason: str) -> None:
     before = state(cpus("0,3-7", a={"app": "1-2"}), EIGHT, "a")
-    before = replace(before, pods={"a": replace(before.pods["a"], degraded=old)})
+    before = replace(before, pods={"a": replace(before.pods["a"], degraded=PodProblem(reason, ""))})
     after = with_safe_steps(before, *plan_repair_for(before, EIGHT))
-    assert after.pods["a"].degraded == (old if stays else None)
+    assert after.pods["a"].degraded is None
 
 
 def blocks(size_gib: int, nodes: int, kind: str = "memory") -> Blocks:

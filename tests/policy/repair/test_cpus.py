@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.cpuset import CPUSet, union
+from agent.model.pod import Pod
 from agent.model.state import Affinity, CPUState, PodRecord, PolicyInForce
 from agent.policy.grants import refit
 from agent.policy.managers import Managers
@@ -113,10 +114,10 @@ def saved_policy(
         ),
         pytest.param(
             managers(T8, reserved="0-1"),
-            cpus("0,3-7", a={"app": "2"}),
+            cpus("0,4-7", a={"app": "2-3"}),
             saved_policy("0-7"),
             [(RepairRule.RESERVATION_CHANGED, True, "0-1"), (RepairRule.ORPHANS_RETURN, True, "1")],
-            "0-1,3-7",
+            "0-1,4-7",
             id="reservation grown: reserved CPUs stay shared",
         ),
         pytest.param(
@@ -214,7 +215,7 @@ def test_pod_stays_degraded_when_no_replacement_cpus_are_free() -> None:
     now = managers(machine({0: "0-3"}))
     found = plan(now, cpus("0", a={"app": "1,6", "log": "7"}, b={"app": "2-3"}), "a", "b", was=saved_policy("0-7"))
     assert found.whole.cpu == cpus("0", a={"app": "1"}, b={"app": "2-3"})
-    assert "lost 2 of its exclusive CPUs" in found.marks_after["a"].message
+    assert "has 1 exclusive CPU instead of 2" in found.marks_after["a"].message
 
 
 def test_doubly_allocated_cpu_stays_with_earlier_pod() -> None:
@@ -293,7 +294,8 @@ def test_repair_of_any_state_is_consistent_and_idempotent(
     assert now.cpu is not None
     was = None if foreign else saved_policy(f"0-{online}", strict=strict)
     before = CPUState(default, entries, pod_entries)
-    found = plan(now, before, *UIDS, was=was)
+    unsized = {uid: PodRecord(Pod(uid, uid)) for uid in UIDS}  # no allocation is too small for these
+    found = plan(now, before, pods=unsized, was=was)
     safe, whole = found.safe.cpu, found.whole.cpu
     assert (safe.entries, safe.pod_entries) == (entries, pod_entries)
     for state in (safe, whole):
@@ -303,10 +305,12 @@ def test_repair_of_any_state_is_consistent_and_idempotent(
     taken = [whole.held_by(uid) for uid in UIDS]
     assert sum(map(len, taken)) == len(union(taken))
     assert union(taken) <= now.cpu.allocatable
-    again = plan(now, safe, *UIDS, was=policy(now))
+    again = plan(now, safe, pods=unsized, was=policy(now))
     assert [step for step in again.steps if step.safe] == []
     assert again.safe.cpu == safe
     assert refit(now, replace(found.safe)).cpu == safe
     assert [
-        step for step in plan(now, whole, *UIDS, was=policy(now)).steps if step.rule is not RepairRule.SHARED_POOL_EMPTY
+        step
+        for step in plan(now, whole, pods=unsized, was=policy(now)).steps
+        if step.rule is not RepairRule.SHARED_POOL_EMPTY
     ] == []

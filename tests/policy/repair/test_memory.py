@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.model.state import Blocks, MemoryBlock, MemoryState, MemoryTable, NUMANodeState, PolicyInForce
+from agent.model.state import Blocks, MemoryBlock, MemoryState, MemoryTable, NUMANodeState, PodRecord, PolicyInForce
 from agent.policy.grants import refit, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.placement import allocate_memory
@@ -17,7 +18,7 @@ from agent.policy.memorymanager.tables import charged_blocks, count
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Change, RepairPlan, RepairRule
 from agent.policy.topologymanager.hints import Hint
-from tests.policy.nodes import GIB, grants, machine, managers, policy, records
+from tests.policy.nodes import GIB, grants, machine, managers, pod, policy
 
 MIB = 1 << 20
 HUGE = "hugepages-2Mi"
@@ -51,7 +52,8 @@ def blocks(size: int, nodes: int, kind: str = "memory") -> Blocks:
 def plan(now: Managers, memory: MemoryState, was: Managers | PolicyInForce | None = None) -> RepairPlan:
     before = policy(was) if isinstance(was, Managers) else was
     uids = {**memory.entries, **memory.pod_entries}
-    return plan_repair(now, grants(memory=memory), records(*uids), Change(before, policy(now)))
+    unsized = {uid: PodRecord(replace(pod(uid), containers=())) for uid in uids}  # no allocation is too small for these
+    return plan_repair(now, grants(memory=memory), unsized, Change(before, policy(now)))
 
 
 def step_summaries(found: RepairPlan) -> list[tuple[RepairRule, bool]]:

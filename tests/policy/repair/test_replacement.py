@@ -90,15 +90,18 @@ def test_nothing_moves_without_a_known_reboot_or_while_paused(full, name, paused
         assert cpus(manager) == {"c": "6-7"}
 
 
-def test_a_kubelets_pod_is_not_applied_but_waits_for_a_repair(tmp_path):
-    for nodes, name in (({0: "0-7"}, "first-boot"), ({0: "0,2-7"}, "next-boot")):
+def test_a_kubelets_pod_is_not_applied_until_a_repair_or_a_reboot(tmp_path):
+    for nodes, name in (({0: "0-7"}, "first-boot"), ({0: "0,2-7"}, "first-boot")):
         with boot(tmp_path, nodes, name) as manager:
             reconcile(manager, wanted=[DesiredPod(B, "kubelet")])
     assert (cpus(manager), reason(manager, "b").endswith("repair --apply`")) == ({"b": "1-2"}, True)
+    with boot(tmp_path, {0: "0,2-7"}) as manager:
+        reconcile(manager, wanted=[DesiredPod(B, "kubelet")])
+    assert (cpus(manager), reason(manager, "b")) == ({"b": "2-3"}, "")
 
 
-@pytest.mark.parametrize(("uid", "later"), [("pin.c", "4,6"), ("c", "6")])
-def test_a_pod_that_a_repair_left_short_is_not_applied_and_a_pin_gets_the_rest_later(tmp_path, uid, later):
+@pytest.mark.parametrize("uid", ["pin.c", "c"])
+def test_a_pod_that_a_repair_left_short_is_not_applied_and_gets_the_rest_later(tmp_path, uid):
     short = replace(C, uid=uid)
     with boot(tmp_path, {0: "0-7"}) as manager:
         reconcile(manager, A, B, short)
@@ -107,7 +110,7 @@ def test_a_pod_that_a_repair_left_short_is_not_applied_and_a_pin_gets_the_rest_l
         manager.apply_repair()
         assert (cpus(manager)[uid], reason(manager, uid).startswith("exclusive CPUs were lost")) == ("6", True)
         reconcile(manager, A, short)
-        assert (cpus(manager)[uid], reason(manager, uid) == "") == (later, later != "6")
+        assert (cpus(manager)[uid], reason(manager, uid)) == ("4,6", "")
 
 
 def test_cpus_and_memory_move_together_when_a_numa_node_is_gone(tmp_path):

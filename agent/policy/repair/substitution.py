@@ -1,0 +1,146 @@
+"""Replaces some of the pods' CPUs, and keeps the others.
+
+The cpusets grow back as in a resize, so the admission's topology hints, policy options and CPU preferences choose the new CPUs.
+Each then takes the place of a removed one in all containers, which keeps the slices of a pod-level allocation, and what init
+containers share with others. This needs only the allocation, so it also works for a pod without a record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from agent.model.cpuset import CPUSet, NodeMask
+from agent.model.derived import without_keys
+from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Container, ContainerKind, Pod, ResourceRequirements
+from agent.model.quantity import Quantity
+from agent.model.state import CPUState, FirstGrant, Grants, PodRecord, State, nodes_of
+from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
+from agent.policy.differences import find_home, with_own_core_rule
+from agent.policy.eligibility import exclusive_requests
+from agent.policy.grants import substitute_cpus
+from agent.policy.managers import Managers
+from agent.policy.pods.cpu_preferences import granted_preferences, with_granted
+from agent.policy.preferences import with_whole_cores
+from agent.policy.resize.granted import as_best_effort, list_without_narrow_core
+from agent.policy.resize.pinned import PinnedResizeRefusal, resize_freely
+
+
+@dataclass(frozen=True, slots=True)
+class _Part:
+    """A pod-level cpuset, a container's cpuset, or what an init container shares with no other container."""
+
+    managers: Managers  # with the pod's own rule for whole cores
+    pod: Pod
+    name: str
+    cpus: CPUSet  # before the replacement
+    home: NodeMask  # where replacements belong
+    may_spread: bool  # False for an init container, which can reuse the pod's other CPUs instead
+
+    @property
+    def manager(self) -> CPUManager:
+        assert self.managers.cpu is not None
+        return self.managers.cpu
+
+    def held(self, cpu: CPUState) -> CPUSet:
+        return cpu.entries.get(self.pod.uid, {}).get(self.name, CPUSet())
+
+
+def replace_cpus(managers: Managers, state: State, removed: Mapping[str, CPUSet], *, may_spread: bool) -> State:
+    """Take CPUs from pods, and give them as many others as are free. A pod with whole cores exchanges whole cores.
+
+    removed: by pod UID.
+    may_spread: whether to use other NUMA nodes than a container's own, once every container has had its turn on those.
+    """
+    if (manager := managers.cpu) is None or not any(removed.values()):
+        return state
+    cpu = state.grants.cpu
+    parts = {uid: list(_divide(managers, state, uid)) for uid, cpus in removed.items() if cpus}
+    # In the working state, the parts take the place of the containers.
+    entries = dict(cpu.entries)
+    for uid, own in parts.items():
+        entries[uid] = {part.name: part.manager.usable(part.cpus - removed[uid]) for part in own}
+    work = CPUState(cpu.default, entries, without_keys(cpu.pod_entries, parts))
+    work = replace(work, default=(cpu.default | (cpu.held & manager.managed)) - work.held)
+    in_order = sorted((part for own in parts.values() for part in own), key=lambda part: not part.may_spread)
+    for part in in_order:
+        work = _refill(work, part, cpus_of_numa_nodes(manager, part.home))
+    for part in in_order:
+        if may_spread and part.may_spread:
+            work = _refill(work, part, manager.topology.all)
+    for uid, own in parts.items():
+        substitutes: dict[int, int | None] = {}
+        for part in own:
+            substitutes |= _pair_cpus(part, part.held(work), state.grants.cpu.entries.get(uid, {}))
+        cpu = substitute_cpus(manager, cpu, uid, substitutes)
+    return replace(state, grants=replace(state.grants, cpu=cpu))
+
+
+def _divide(managers: Managers, state: State, uid: str) -> Iterator[_Part]:
+    grants, topology = state.grants, managers.machine.topology
+    held = grants.cpu.held_by(uid)
+    record = state.pods.get(uid) or PodRecord(Pod(uid, uid))
+    if uid in state.pods or topology.whole_cores_of(held) != held:
+        managers = with_whole_cores(with_own_core_rule(managers, record), granted_preferences(record.pod))
+    init = {container.name for container in record.pod.containers if container.kind is ContainerKind.INIT}
+    cpusets = grants.cpu.entries.get(uid, {})
+    if uid in grants.cpu.pod_entries:
+        cpusets = {next((name for name in cpusets if name not in init), ""): held}
+    seen = CPUSet()
+    for name in sorted(cpusets, key=lambda name: name in init):
+        cpus = cpusets[name]
+        memory = grants.memory.pod_entries.get(uid) or grants.memory.entries.get(uid, {}).get(name, ())
+        home = find_home(managers, record, name) or numa_nodes_of(topology, cpus) or nodes_of(memory)
+        if not home and name in record.affinities:
+            home = record.affinities[name].nodes or 0
+        if cpus - seen:
+            yield _Part(managers, record.pod, name, cpus - seen, home, name not in init)
+        seen |= cpus
+
+
+def _refill(work: CPUState, part: _Part, region: CPUSet) -> CPUState:
+    """Grow a part as far as possible within `region`. Only an empty one can change between ordinary and isolated CPUs."""
+    if len(part.held(work)) >= len(part.cpus):
+        return work
+    manager = part.manager
+    reduced = [
+        each.cpu for each in list_without_narrow_core(part.managers, Grants(work), part.pod.uid, part.held(work))
+    ]
+    pools = [manager.cpu_pool_for_resize(part.held(work) or part.cpus)]
+    if not part.held(work):
+        pools += [pool for pool in manager.ordinary_and_isolated_pools if pool != pools[0]]
+    free = (manager.unallocated_cpus(work) & region) - manager.reserved
+    for count in range(min(len(part.cpus), len(part.held(work) | free)), len(part.held(work)), -1):
+        for start in (work, *reduced):
+            for pool in pools:
+                with suppress(PinnedResizeRefusal):
+                    return _resize(start, part, count, region & pool)
+    return work
+
+
+def _resize(work: CPUState, part: _Part, count: int, region: CPUSet) -> CPUState:
+    """Resize a stand-in for the pod, whose containers are its parts. Raises PinnedResizeRefusal."""
+    counts = {name: len(cpus) for name, cpus in work.entries.get(part.pod.uid, {}).items() if cpus}
+    containers = []
+    for name, size in (counts | {part.name: count}).items():
+        amounts = {CPU: Quantity.of(size), MEMORY: Quantity.of(1)}
+        containers.append(Container(name, resources=ResourceRequirements(amounts, amounts)))
+    granted = granted_preferences(part.pod)
+    wanted = replace(granted, whole_cores=granted.needs_whole_cores, one_thread=frozenset(), device="")
+    pod = Pod(part.pod.uid, part.pod.name, containers=tuple(containers), annotations={CPU_PREFERENCES: str(wanted)})
+    managers = replace(as_best_effort(part.managers), memory=None)
+    requests = replace(exclusive_requests(pod, managers.gates), memory={})
+    return resize_freely(
+        managers, Grants(work), FirstGrant(), requests, with_granted(pod, wanted), None, region=region
+    ).grants.cpu
+
+
+def _pair_cpus(part: _Part, now: CPUSet, containers: Mapping[str, CPUSet]) -> dict[int, int | None]:
+    """Return the substitute of each CPU that a part has given up. A slice that has lost whole cores gets whole cores."""
+    topology = part.manager.topology
+    lost = part.cpus - now
+    by_container = sorted((cpus & lost for cpus in containers.values()), key=lambda cpus: (len(cpus) % 2, len(cpus)))
+    old = dict.fromkeys(cpu for cpus in (*by_container, lost) for cpu in cpus)
+    new = iter(sorted(now - part.cpus, key=lambda cpu: topology.by_id[cpu].core))
+    return {cpu: next(new, None) for cpu in old}

@@ -579,7 +579,7 @@ class Pod(_message.Message):
     unplaced: _builtins.str
     """Why the pod runs in the shared pool although it requested exclusive resources; otherwise empty."""
     degraded: _builtins.str
-    """Why the pod has lost part of its allocation; otherwise empty."""
+    """Why the pod's allocation does not match its size or policy; otherwise empty."""
     misaligned: _builtins.str
     """Why the pod's devices are not NUMA-aligned with its CPUs, or why that is unknown. Empty if they are aligned."""
     @_builtins.property

@@ -118,9 +118,15 @@ def _decide(
     release_unknown(run, known)
     # a pod that replaces a just-terminated one of the same name gets a new UID
     wanted = finish_reclaim(run, with_uids(run.state, scope.wanted, seen.fresh_uids, waiting))
-    replace_lost(run)
+    replace_lost(run, retry=retry or run.released or run.resized)
+    grants = run.state.grants
     change_pins(run)
     try_resizes(run, retry=retry)
+    while run.state.grants != grants:  # a resize and a pod that moves can each make room for the other
+        grants = run.state.grants
+        replace_lost(run, retry=True)
+        if run.state.grants != grants:
+            try_resizes(run, retry=retry)
     free = retry or run.released or run.resized
     place(run, retry=free)
     admit_new(run, wanted, rejected, retry=free)

@@ -54,6 +54,7 @@ from agent.policy.reconcile.devices import (
     awaiting,
     devices_for_admission,
     is_awaiting,
+    requests_extended_resources,
 )
 from agent.policy.reconcile.observation import DUPLICATE_UID as DUPLICATE_UID
 from agent.policy.reconcile.observation import WAITING as WAITING
@@ -420,8 +421,11 @@ def release_unknown(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
             )
 
 
-def replace_lost(run: Reconciliation) -> None:
-    """Allocate the pods again whose allocations cannot be completed in place, as after a reboot with another layout."""
+def replace_lost(run: Reconciliation, *, retry: bool) -> None:
+    """Allocate the pods again whose allocations cannot be completed in place, as after a reboot with another layout.
+
+    retry: whether there may be more room than at the last attempt. A pod's devices can become known at any time.
+    """
     devices = {}
     for uid, record in run.pod_records_in_scope().items():
         is_unpinned_by_resize = uid in run.accepted and not holds(run.state.grants, uid)
@@ -429,7 +433,10 @@ def replace_lost(run: Reconciliation) -> None:
             continue
         if not admitted_by_kubelet(record.source) or are_devices_known(run.managers, record.pod, run.seen.devices):
             devices[uid] = list_device_choices(run.managers, record.pod, run.seen.devices)
-    if not devices or run.seen.paused:
+    has_devices = any(
+        uid in run.seen.devices.claims or requests_extended_resources(run.state.pods[uid].pod) for uid in devices
+    )
+    if not devices or run.seen.paused or not (retry or has_devices):
         return
     before = run.state
     losses = find_losses(run.managers, before.grants, before.pods, run.tolerance_bytes)

@@ -23,7 +23,7 @@ from agent.model.state import (
 )
 from agent.policy.admission.pod import admit_pod
 from agent.policy.differences import SHORTAGE_REASONS, Difference, Reason, find_differences, with_own_core_rule
-from agent.policy.grants import ResizeReservation, free_again, hold_back, holds, remove
+from agent.policy.grants import ResizeReservation, free_again, hold_back, holds, remove_all
 from agent.policy.managers import Managers
 from agent.policy.marks import SIZE_REASONS, awaits_replacement, to_affinities, with_mark, with_new_allocation
 from agent.policy.memorymanager.static import fresh_machine_state
@@ -124,12 +124,32 @@ def _align(managers: Managers, state: State, uids: Sequence[str]) -> State:
     for uid in uids:
         if cpus := union(each.cpus for each in find_differences(managers, state.grants, state.pods[uid])):
             stray[uid] = cpus
-    while stray:
-        trial = replace_cpus(managers, state, stray, may_spread=False)
-        failed = [uid for uid in stray if not _is_aligned_without_loss(managers, state, trial, uid)]
-        if not failed:
-            return trial
-        del stray[failed[0]]
+
+    def attempt(before: State, group: Sequence[str]) -> tuple[State, list[str]]:
+        after = replace_cpus(managers, before, {uid: stray[uid] for uid in group}, may_spread=False)
+        return after, [uid for uid in group if _is_aligned_without_loss(managers, before, after, uid)]
+
+    return _change_together(state, list(stray), attempt)
+
+
+def _change_together(
+    state: State, uids: Sequence[str], attempt: Callable[[State, Sequence[str]], tuple[State, list[str]]]
+) -> State:
+    """Change as many of these pods as possible. They are tried together first, because each may have what another needs.
+
+    attempt: returns the state after changing some pods, and those for which that has worked. It counts only if it has for all.
+    """
+    group = list(uids)
+    while group:
+        after, succeeded = attempt(state, group)
+        if succeeded == group:
+            state = after
+            break
+        group = succeeded
+    for uid in uids:
+        if len(uids) > 1 and uid not in group:
+            after, succeeded = attempt(state, [uid])
+            state = after if succeeded else state
     return state
 
 
@@ -156,21 +176,16 @@ def _complete(managers: Managers, state: State, uid: str, devices: DeviceChoices
 
 
 def _admit_again(managers: Managers, state: State, uids: Sequence[str], devices: DeviceChoices) -> State:
-    """Allocate these pods like new ones. Those that do not fit keep what they have.
+    """Allocate these pods like new ones. Those that do not fit keep what they have."""
 
-    All are released first, because each may have the CPUs that another needs.
-    """
-    moving = list(uids)
-    while moving:
-        trial = without_pods(managers, state, moving)
-        for uid in moving:
-            if (admitted := _admit(managers, trial, state.pods[uid], devices)) is None:
-                moving.remove(uid)
-                break
-            trial = admitted
-        else:
-            return replace(trial, pods={**state.pods, **trial.pods})  # in the order of admission
-    return state
+    def attempt(before: State, group: Sequence[str]) -> tuple[State, list[str]]:
+        after = without_pods(managers, before, group)
+        for uid in group:
+            after = _admit(managers, after, before.pods[uid], devices) or after
+        admitted = [uid for uid in group if uid in after.pods]
+        return replace(after, pods={**before.pods, **after.pods}), admitted  # in the order of admission
+
+    return _change_together(state, uids, attempt)
 
 
 def _admit(managers: Managers, state: State, record: PodRecord, devices: DeviceChoices) -> State | None:
@@ -204,25 +219,14 @@ def _with_record(state: State, record: PodRecord) -> State:
     return replace(state, pods={**state.pods, record.pod.uid: record})
 
 
-def _remove_allocation(managers: Managers, grants: Grants, uid: str) -> Grants:
-    """Release a pod's allocation, even if its memory is on NUMA nodes that no longer exist."""
-    cpu = remove(managers, Grants(grants.cpu), uid).cpu
-    memory = MemoryState(
-        grants.memory.machine,
-        {other: each for other, each in grants.memory.entries.items() if other != uid},
-        {other: each for other, each in grants.memory.pod_entries.items() if other != uid},
-    )
+def without_pods(managers: Managers, state: State, uids: Sequence[str]) -> State:
+    """Return the state without these pods and their allocations, even if those are on NUMA nodes that no longer exist."""
+    cpu = remove_all(managers, Grants(state.grants.cpu), uids).cpu
+    memory = state.grants.memory
+    memory = MemoryState(memory.machine, without_keys(memory.entries, uids), without_keys(memory.pod_entries, uids))
     if managers.memory is not None:
         memory = replace(memory, machine=count(fresh_machine_state(managers.memory), memory).machine)
-    return Grants(cpu, memory)
-
-
-def without_pods(managers: Managers, state: State, uids: Sequence[str]) -> State:
-    """Return the state without these pods and their allocations."""
-    grants = state.grants
-    for uid in uids:
-        grants = _remove_allocation(managers, grants, uid)
-    return replace(state, grants=grants, pods={uid: each for uid, each in state.pods.items() if uid not in uids})
+    return replace(state, grants=Grants(cpu, memory), pods=without_keys(state.pods, uids))
 
 
 def fewest_to_release(candidates: Sequence[str], shortage: Callable[[Sequence[str]], int]) -> Sequence[str]:

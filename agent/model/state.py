@@ -222,6 +222,7 @@ class Obligation(StrEnum):
     EXCLUSIVE_CPUS = "exclusive-cpus"  # the static CPU policy applies to the pod
     WHOLE_CORES = "whole-cores"  # `full-pcpus-only` applies to it
     RESIZE = "resize"  # its kubelet has granted a size that its allocation has not reached yet
+    REALLOCATION = "reallocation"  # a reboot has changed its hardware, so it may move without a repair
 
 
 def _update_original_cpus(original: CPUSet, current: CPUSet) -> CPUSet:

@@ -103,6 +103,8 @@ def find_obligations(managers: Managers, grants: Grants, record: PodRecord) -> f
     was_resized = record.source in KUBELET_SOURCES and record.resize.generation > 1 and not is_gated_off
     if (is_first_look and was_resized) or record.degraded_reason in RESIZE_REASONS:
         found.add(Obligation.RESIZE)
+    if is_first_look and held and record.degraded_reason == Reason.HARDWARE_GONE:
+        found.add(Obligation.REALLOCATION)
     if manager is None and not held:
         found.discard(Obligation.EXCLUSIVE_CPUS)
     if manager is None or not manager.options.full_pcpus_only:
@@ -250,7 +252,7 @@ def _sum_blocks(blocks: Blocks) -> Counter[str]:
 
 def _compare_numa_nodes(managers: Managers, grants: Grants, record: PodRecord) -> Iterator[Difference]:
     """`best-effort` accepts any NUMA nodes, but a pod that a reboot has misaligned gets another try."""
-    if not _is_strict(managers) and not (managers.aligned and record.degraded_reason == Reason.HARDWARE_GONE):
+    if not _is_strict(managers) and not (managers.aligned and Obligation.REALLOCATION in record.obligations):
         return
     units = list_units(managers, grants, record.pod)
     pod_nodes = union_of(unit.nodes for unit in units)

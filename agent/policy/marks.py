@@ -62,7 +62,10 @@ def with_mark(
         obligations -= {Obligation.RESIZE}
     if not reasons.intersection(SIZE_REASONS) and not grants.cpu.held_by(record.pod.uid):
         obligations -= {Obligation.EXCLUSIVE_CPUS}  # only a resize, and no new policy, takes it out of the shared pool
-    after = replace(record, obligations=obligations, degraded=_derive_mark(record, differences, obstacle))
+    if reasons.issubset(SIZE_REASONS):
+        obligations -= {Obligation.REALLOCATION}
+    after = replace(record, obligations=obligations)
+    after = replace(after, degraded=_derive_mark(after, differences, obstacle))
     if Reason.MISALIGNED not in reasons:
         after = replace(after, affinities=follow_affinities(managers, grants, record))
     return record if after == record else after
@@ -77,7 +80,7 @@ def _derive_mark(
     reason = next(reason for reason in Reason if reason in reasons)
     is_only_size = reasons.issubset(SIZE_REASONS)
     texts = [difference.text for difference in differences]
-    if record.degraded_reason == Reason.HARDWARE_GONE and not is_only_size:
+    if Obligation.REALLOCATION in record.obligations:
         reason = Reason.HARDWARE_GONE
     elif reason is Reason.RESIZE_SHORT:
         if obstacle is None and is_only_size and record.degraded_reason in RESIZE_REASONS:

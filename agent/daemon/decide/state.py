@@ -30,9 +30,9 @@ from agent.policy.reconcile.decide import decide, settle, start_container
 from agent.policy.reconcile.devices import are_devices_known
 from agent.policy.reconcile.observation import Decision, Observation, Refused
 from agent.policy.repair.apply import (
-    mark_changed_at_boot,
     plan_repair,
     plan_safe_steps,
+    record_reboot,
     release_abandoned_pins,
     with_all_steps,
     with_safe_steps,
@@ -379,7 +379,7 @@ class StateManager:
         """Plan a state repair and apply only its automatic steps. Return the resulting state and the full plan."""
         state = self.state
         if rules.has_rebooted_since(state):
-            state = mark_changed_at_boot(rules.managers, state, rules.policy_change_since(state))
+            state = record_reboot(rules.managers, state, rules.policy_change_since(state))
         repair = _plan_safe_steps(rules, state)
         after = with_safe_steps(replace(state, boot_id=rules.boot_id), repair, rules.policy_change_since(state))
         if after == self.state:

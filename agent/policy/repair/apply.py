@@ -145,8 +145,8 @@ def _with_outcome(managers: Managers, step: RepairStep, before: State, after: St
     return replace(step, text=text, applied_text=f"{step.text}; the pod now has {outcome}")
 
 
-def mark_changed_at_boot(managers: Managers, state: State, change: Change) -> State:
-    """Mark the pods that a reboot has left with hardware that is gone or misaligned, so that the agent allocates them again.
+def record_reboot(managers: Managers, state: State, change: Change) -> State:
+    """Record that the pods whose hardware a reboot has removed or misaligned are to be allocated again.
 
     CPUs that go offline on a running machine may return at any moment. After a reboot, the workload has never had them.
     """
@@ -159,11 +159,10 @@ def mark_changed_at_boot(managers: Managers, state: State, change: Change) -> St
                 causes.add(Reason.MEMORY_MISSING)  # otherwise only the configuration has changed
     pods = dict(state.pods)
     for uid, record in state.pods.items():
-        suspect = replace(record, degraded=PodProblem(str(Reason.HARDWARE_GONE), ""))
         obligations = find_obligations(managers, state.grants, record)
         if obligations and not record.obligations and state.policy.online != change.now.online:
             obligations |= {Obligation.WHOLE_CORES}  # 0.5.0 did not record whether the pod had them
-        suspect = replace(suspect, obligations=obligations)
+        suspect = replace(record, obligations=obligations | {Obligation.REALLOCATION})
         known = record.degraded.message if record.degraded is not None else ""  # the state does not have the old layout
         for difference in find_differences(managers, state.grants, suspect, losses.get(uid, ())):
             if difference.reason in causes or (difference.reason is Reason.MISALIGNED and difference.text not in known):

@@ -17,6 +17,7 @@ from agent.model.state import (
     FirstGrant,
     Grants,
     MemoryState,
+    Obligation,
     PodPhase,
     PodRecord,
     State,
@@ -99,8 +100,8 @@ def repair_allocations(managers: Managers, state: State, losses: Losses, devices
         state = _admit_again(managers, state, moving, devices)
     pods = {}
     for uid, record in state.pods.items():
-        if record.degraded_reason == Reason.HARDWARE_GONE:  # from now on, the pod moves only in another repair
-            record = replace(record, degraded=None)
+        if Obligation.REALLOCATION in record.obligations:  # from now on, the pod moves only in another repair
+            record = replace(record, obligations=record.obligations - {Obligation.REALLOCATION})
         pods[uid] = with_mark(managers, state.grants, record)
     return replace(state, pods=pods)
 

@@ -404,6 +404,8 @@ class Life(Model):
             count = len(grants.cpu.entries.get(uid, {}).get("init", ()))
             if count != whole_cpus(first) or ("init" in memory and size < memory_of(first)["memory"]):
                 faults.add("size of the init container")
+            if any(block.nodes & ~here.numa_mask for block in memory.get("init", ())):
+                faults.add("lost memory")
         pool = set(grants.cpu.pod_entries.get(uid, ())).difference(*(each.cpus for each in containers.values()))
         if pool and any(
             set(grants.cpu.entries[uid].get(name, ())) != pool for name in containers if not containers[name].cpus

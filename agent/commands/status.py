@@ -36,6 +36,7 @@ from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet, union
 from agent.model.isolation import Isolation
 from agent.model.plurals import format_count, format_cpus, replace_cores_with_cpus
+from agent.model.problems import ProblemKind
 from agent.policy.differences import SHORTAGE_REASONS
 from agent.serve.control_client import ControlClient
 
@@ -223,6 +224,10 @@ def _format_status_lines(status: Mapping[str, Any], output: str, *, include_node
         yield from format_node_status(status, time.time(), wide=wide, width=width)
     elif status["pods"] or status["refused"]:
         yield from format_pod_table(status, time.time(), wide=wide, width=width, all_reasons=True)
+        names = set(map(_format_namespaced_name, status["pods"]))
+        for problem, details in zip(status["problems"], status.get("problemDetails", ()), strict=False):
+            if details["kind"] == ProblemKind.MEMORY and names.intersection(details["pods"]):
+                yield toned("problem", Tone.WARNING) + f"  {problem}"
     else:
         yield "no matching pods"
 

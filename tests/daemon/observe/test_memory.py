@@ -7,8 +7,11 @@ import pytest
 from agent.formats.results.status import select_problems
 from agent.model.problems import ProblemKind
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
+from agent.serve.control import ControlServer
 from tests.daemon.scripted_node import Node
+from tests.kube import servers
 from tests.policy.nodes import machine, managers
+from tests.support.forked import run_pinfold
 from tests.support.pinned_memory import GIB, write_meminfo, write_usage
 from tests.support.waiting import wait_until
 
@@ -73,6 +76,16 @@ def test_widened_container_is_confined_again_only_when_its_memory_fits(node, con
         assert (node.kernel.read(container / "cpuset.mems"), node.status()["ready"]) == ("0-1", True)
         write_meminfo(node.folder, 0, free_mib=1000)
         assert (node.verdict(), node.kernel.read(container / "cpuset.mems")) == (("applied", ""), "0")
+
+
+def test_status_of_one_pod_shows_only_its_own_memory_problems(node, container):
+    node.pods["web"] = servers.pod("web", cpu="")
+    socket = node.folder / "control.sock"
+    with node.agent(managers=STATIC), ControlServer(socket, node.daemon.call):
+        set_size(node, "memory", "10Gi")
+        wait_for_problem(node, "all NUMA nodes while")
+        shown = [run_pinfold("status", name, "--socket", socket).stdout for name in ("db", "web")]
+    assert ["all NUMA nodes while" in text for text in shown] == [True, False]
 
 
 def test_two_containers_are_not_confined_to_the_same_free_pages(node):

@@ -282,7 +282,10 @@ class Life(Model):
         if self.random.random() < 0.5 and before.grants.cpu.held <= self.managers.machine.topology.all:
             self.boots += 1
         self.restart()
-        assert self.state.grants.allocation_maps == before.grants.allocation_maps, "an unchanged machine moves a pod"
+        for uid in before.grants.holders:
+            assert FirstGrant.of(self.state.grants, uid) == FirstGrant.of(before.grants, uid), (
+                "an unchanged machine moves a pod"
+            )
 
     def reboot(self) -> None:
         random = self.random
@@ -374,12 +377,14 @@ class Life(Model):
     def count_needed_nodes(self, uid) -> int:
         """Return the fewest NUMA nodes that could hold the pod, or in scope container its largest container."""
         pod, here = self.state.pods[uid].pod, self.managers.machine
+        isolated = self.config.isolated_cpus  # a container has either these or the others
+        is_isolated = bool(self.state.grants.cpu.held_by(uid) & isolated)
         is_whole = self.policy.pod_scope or self.is_pod_level(uid)
         requests = (
             [pod_requests(pod, SizingOptions())] if is_whole else [each.resources.requests for each in pod.containers]
         )
         sizes = {
-            "cpu": Counter(cpu.numa for cpu in here.topology.cpus).values(),
+            "cpu": Counter(cpu.numa for cpu in here.topology.cpus if (cpu.id in isolated) == is_isolated).values(),
             "memory": [self.spare_bytes({node}, "memory", ()) for node in here.numa_memory],
         }
         needed = 1 + (

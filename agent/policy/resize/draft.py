@@ -190,6 +190,8 @@ class ResizeDraft:
         manager = self.managers.cpu
         if manager is None or not (held or (self.may_pin and total)):
             return None
+        if held and not held & manager.topology.all and total > len(held):
+            return {"cpu": ()}  # nothing shows on which NUMA nodes the increase belongs
         total -= len(held - manager.topology.all)  # offline CPUs stay allocated until a repair
         held &= manager.topology.all
         free = (self.shared | self.idle) - manager.reserved - held if total > len(held) else CPUSet()

@@ -303,3 +303,11 @@ def test_memory_that_outlives_its_policy_still_follows_a_resize(node):
     node.configure(memory_policy="None")
     node.run(pod("db", 2, "3Gi"))
     assert node.served("db") == {"app": ("1-2", 3)}
+
+
+def test_pod_whose_cpus_are_all_offline_does_not_grow_on_another_numa_node(node):
+    node.configure(memory_policy="None")
+    node.run(pod("db", 2), pod("job", 5), pod("db", 4))
+    node.machine = nodes.machine({0: "0,3-7", 1: "8-15"})
+    node.step()
+    assert node.show("db")[0] == "1-2"

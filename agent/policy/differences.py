@@ -257,6 +257,9 @@ def _compare_numa_nodes(managers: Managers, grants: Grants, record: PodRecord) -
     units = list_units(managers, grants, record.pod)
     pod_nodes = union_of(unit.nodes for unit in units)
     topology = managers.machine.topology
+    for name, cpus in grants.cpu.entries.get(record.pod.uid, {}).items():
+        if not cpus & topology.all:  # it gets its replacements where it was
+            pod_nodes |= find_home(managers, record, name)
     for unit in units:
         home = find_home(managers, record, unit.containers[0])
         if not home or not unit.nodes & ~home:

@@ -228,7 +228,7 @@ class Life(Model):
         self.apply_rules()
 
     def change_policy(self) -> None:
-        unmarked = [uid for uid in self.state.pods if not self.is_waiting(uid)]
+        unmarked = [uid for uid, record in self.state.pods.items() if not (record.degraded or record.unplaced)]
         for uid in unmarked:  # the scope decides whether some pods get exclusive CPUs, but only until their next resize
             if not any(each.wanted_cpus for each in self.containers(uid).values()):
                 self.in_shared_pool[uid] = self.state.pods[uid].pod.containers, self.state.pods[uid].pod.resources
@@ -626,6 +626,7 @@ def live(seed, captured) -> None:
     [
         pytest.param(range(4), (), id="quick"),
         pytest.param(range(4, 60), (), id="long", marks=pytest.mark.long),
+        pytest.param([3593, 4350], (), id="offline-containers", marks=pytest.mark.long),
         pytest.param(range(12), UNUSUAL, id="unusual", marks=pytest.mark.long),
         pytest.param(range(5000), (), id="exhaustive", marks=pytest.mark.exhaustive),
         pytest.param(range(300), EVERY, id="every-machine", marks=pytest.mark.exhaustive),

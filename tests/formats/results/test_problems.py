@@ -38,6 +38,7 @@ def test_problems_of_a_0_3_0_agent_are_selected_too() -> None:
         ProblemKind.CPU_TOKENS: ["pinfold.dev/exclusive-cpus is not advertised"],
         ProblemKind.CPU_CONFLICT: [conflict],
         ProblemKind.QUEUES: [],
+        ProblemKind.MEMORY: [],
         ProblemKind.POD_METADATA: [],
         ProblemKind.OTHER: ["NRI: not connected yet"],
     }

@@ -67,6 +67,7 @@ def test_process_affinity_is_updated_when_container_is_resized(
     agent: Agent, tmp_path: Path, process: subprocess.Popen[bytes]
 ) -> None:
     """The fixture's agent only provides its cgroup; this test decides, saves and applies the resize itself."""
+    agent.stop()  # it would remove the test's cgroup while that is empty
     managers = real_managers()
     parent = PurePosixPath(f"pinfold-test-daemon-{os.getpid()}") / "resize"
     hierarchy = detect_hierarchy(ROOT)

@@ -25,7 +25,7 @@ from agent.policy.managers import Managers
 from agent.policy.pod_sources import KUBELET_SOURCES
 from agent.policy.pods.cpu_preferences import granted_preferences
 from agent.policy.preferences import is_met, without_whole_cores
-from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
+from agent.policy.topologymanager.options import TopologyScope
 
 
 class Reason(StrEnum):
@@ -179,7 +179,7 @@ def follow_affinities(managers: Managers, grants: Grants, record: PodRecord) -> 
         is_single = unit.nodes.bit_count() == 1
         home = find_home(managers, record, unit.containers[0])
         has_moved = bool(home and unit.nodes & ~home)
-        is_newly_aligned = not home and is_single and _is_strict(managers)
+        is_newly_aligned = not home and is_single and managers.topology.name.is_strict
         if has_moved or is_newly_aligned:
             affinities |= dict.fromkeys(unit.containers, Affinity(unit.nodes, is_single))
     return affinities
@@ -187,10 +187,6 @@ def follow_affinities(managers: Managers, grants: Grants, record: PodRecord) -> 
 
 def _is_pod_level(grants: Grants, uid: str) -> bool:
     return uid in grants.cpu.pod_entries or uid in grants.memory.pod_entries
-
-
-def _is_strict(managers: Managers) -> bool:
-    return managers.topology.name in (TopologyPolicyName.RESTRICTED, TopologyPolicyName.SINGLE_NUMA_NODE)
 
 
 def _compare_cpu_counts(grants: Grants, record: PodRecord, requests: ExclusiveRequests) -> Iterator[Difference]:
@@ -252,7 +248,9 @@ def _sum_blocks(blocks: Blocks) -> Counter[str]:
 
 def _compare_numa_nodes(managers: Managers, grants: Grants, record: PodRecord) -> Iterator[Difference]:
     """`best-effort` accepts any NUMA nodes, but a pod that a reboot has misaligned gets another try."""
-    if not _is_strict(managers) and not (managers.aligned and Obligation.REALLOCATION in record.obligations):
+    if not managers.topology.name.is_strict and not (
+        managers.aligned and Obligation.REALLOCATION in record.obligations
+    ):
         return
     units = list_units(managers, grants, record.pod)
     pod_nodes = union_of(unit.nodes for unit in units)

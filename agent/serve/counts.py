@@ -13,10 +13,8 @@ from agent.policy.admission.placements import placements
 from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.managers import Managers
 from agent.policy.reconcile.observation import Decision, DecisionKind
-from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
+from agent.policy.topologymanager.options import TopologyScope
 from agent.serve.series import Counters
-
-_GUARANTEED = (TopologyPolicyName.RESTRICTED, TopologyPolicyName.SINGLE_NUMA_NODE)
 
 
 def count_decision(counters: Counters, decision: Decision, managers: Managers, grants: Grants) -> None:
@@ -98,7 +96,7 @@ def _count_cpu_assignment(
             "physical_cpu",
             aligned=_count_spanned_topology_units(topology, cpus, "core") * topology.cpus_per_core <= len(cpus),
         )
-    if managers.topology.name in _GUARANTEED:
+    if managers.topology.name.is_strict:
         _count_alignment(counters, "numa_node", aligned=_count_spanned_topology_units(topology, cpus, "numa") == 1)
     if managers.cpu.options.prefer_uncore:
         _count_alignment(counters, "uncore_cache", aligned=_count_spanned_topology_units(topology, cpus, "uncore") == 1)

@@ -37,7 +37,7 @@ from agent.policy.repair.apply import (
     with_all_steps,
     with_safe_steps,
 )
-from agent.policy.repair.plan import Change, RepairPlan, RepairStep
+from agent.policy.repair.plan import DEFAULT_TOLERANCE_BYTES, Change, RepairPlan, RepairStep
 from agent.policy.resize.state import Actuation
 from agent.process.bounded_calls import BackgroundCall, BoundedCalls
 
@@ -69,7 +69,7 @@ class NodeRules:
     node: NodeCapacity
     policy: PolicyInForce
     boot_id: str = ""
-    tolerance_bytes: int = 64 << 20  # the allowed difference in a NUMA node's memory between boots
+    tolerance_bytes: int = DEFAULT_TOLERANCE_BYTES  # the allowed difference in a NUMA node's memory between boots
     confirm_added: bool = False  # whether added CPUs need an administrator's confirmation
     options: LoopOptions = field(default_factory=LoopOptions)
 

@@ -36,9 +36,8 @@ class FreeHugepages:
 
     rule: FreeHugepagesRule
     free: Mapping[int, Mapping[str, int]]  # NUMA id -> resource ("hugepages-2Mi") -> bytes, as the kernel reports
-    running: frozenset[str] = (
-        frozenset()
-    )  # UIDs of the pods that are not rejected, because they may have their pages already
+    # UIDs of the pods that are not rejected, because they may have their pages already
+    running: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

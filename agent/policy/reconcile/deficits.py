@@ -28,7 +28,6 @@ from agent.policy.refusal import Refusal
 from agent.policy.topologymanager.options import TopologyPolicyName
 
 _MAX_NODE_SETS = 64  # the sets of several NUMA nodes that are places of their own
-_STRICT_POLICIES = (TopologyPolicyName.SINGLE_NUMA_NODE, TopologyPolicyName.RESTRICTED)
 
 Holders = frozenset[str]  # pod UIDs
 
@@ -87,7 +86,7 @@ class NodeHoldings:
         except Refusal:
             return []
         everywhere = self._find_node_deficits(pod, count)
-        is_aligned = managers.topology.name in _STRICT_POLICIES
+        is_aligned = managers.topology.name.is_strict
         pools = managers.cpu.ordinary_and_isolated_pools if managers.cpu is not None else ()
         places: dict[tuple[Deficit, ...], Place] = {}
 
@@ -131,7 +130,7 @@ class NodeHoldings:
         if wanted.numa_node is not None:
             yield 1 << wanted.numa_node, False
             return
-        is_aligned = policy in _STRICT_POLICIES
+        is_aligned = policy.is_strict
         width = self._find_narrowest_width(pod) if is_aligned else 0
         if policy is TopologyPolicyName.SINGLE_NUMA_NODE and width:
             yield from ((1 << node, False) for node in nodes)

@@ -18,6 +18,7 @@ from agent.model.quantity import ZERO
 from agent.model.state import Affinity, Grants, PodRecord, ResizeState, Shortfall
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
+from agent.policy.marks import to_affinities
 from agent.policy.node_fit import (
     NodeCapacity,
     OutOfResource,
@@ -93,7 +94,7 @@ def decide_resize(
         )
     if pinned is None:
         return ResizeResult(ResizeState.IN_PROGRESS, grants)
-    affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in pinned.affinities.items()}
+    affinities = to_affinities(pinned.affinities)
     return ResizeResult(ResizeState.IN_PROGRESS, pinned.grants, affinities=affinities)
 
 

@@ -20,8 +20,6 @@ from agent.policy.preferences import restrict_for_pod
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 from agent.policy.topologymanager.providers import memory_family
 
-_STRICT_POLICIES = (TopologyPolicyName.RESTRICTED, TopologyPolicyName.SINGLE_NUMA_NODE)
-
 
 def node_shortfall(refusal: OutOfResource) -> Shortfall:
     """Return the resource and the amount that the node lacks, according to an OutOfResource rejection."""
@@ -109,7 +107,7 @@ def _compute_memory_shortfalls(
         for each in blocks:
             machine = release(machine, each)
         own = union_of(map(nodes_of, blocks))
-        strict = managers.aligned and managers.topology.name in _STRICT_POLICIES
+        strict = managers.aligned and managers.topology.name.is_strict
         family = memory_family(machine, wanted, {})
         size = 1 if family is None else family.preferred_size
         nodes = own if strict and own.bit_count() >= size else 0
@@ -144,7 +142,7 @@ def required_numa_nodes(
     Under the restricted and single-numa-node policies, these are its own nodes, plus as many others as the new size needs.
     Nodes with more free CPUs are added first, unless they are too small or `avoided`.
     """
-    if not managers.aligned or managers.topology.name not in _STRICT_POLICIES:
+    if not managers.aligned or not managers.topology.name.is_strict:
         return 0
     masks, size = managers.machine.topology.numa_masks, 1
     if managers.topology.name is TopologyPolicyName.RESTRICTED:

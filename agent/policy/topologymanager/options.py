@@ -25,6 +25,11 @@ class TopologyPolicyName(StrEnum):
     RESTRICTED = "restricted"
     SINGLE_NUMA_NODE = "single-numa-node"
 
+    @property
+    def is_strict(self) -> bool:
+        """Whether the policy rejects a pod that it cannot align."""
+        return self in (TopologyPolicyName.RESTRICTED, TopologyPolicyName.SINGLE_NUMA_NODE)
+
 
 class TopologyScope(StrEnum):
     """The values of topologyManagerScope."""

@@ -35,6 +35,7 @@ from agent.policy.reconcile.steps import (
     admit_new,
     follow_known,
     place,
+    place_after_allocations,
     release_unknown,
     replace_lost,
     try_resizes,
@@ -130,6 +131,9 @@ def _decide(
     free = retry or run.released or run.resized
     place(run, retry=free)
     admit_new(run, wanted, rejected, retry=free)
+    while run.state.grants != grants and managers.topology.name.is_strict:
+        grants = run.state.grants
+        place_after_allocations(run)
     update_marks(run)
     after = replace(run.state, generation=state.generation + 1) if run.state != state else state
     return Plan(after, run.refused, tuple(run.decisions), misaligned(managers, after, seen.devices))

@@ -631,14 +631,30 @@ def place(run: Reconciliation, *, retry: bool) -> None:
             if not waited:  # an agent that has just started does not know the devices of any pod
                 run.put(replace(record, unplaced=awaiting(missing)))
             continue
-        verdict = run.admit(record.pod, record.source)
-        if verdict.admitted:
-            run.grant(replace(record, unplaced=None), verdict)
-            run.decisions.append(run.describe_admission(DecisionKind.PLACED, record.pod, verdict))
-        elif (after := _still_unplaced(run, record, verdict)) != record:
-            run.put(after)
-            if waited:
-                run.decisions.append(_build_unplaced_decision(run, record.pod, verdict.reason, verdict))
+        _try_place(run, record)
+
+
+def place_after_allocations(run: Reconciliation) -> None:
+    """Retry the unplaced pods that can fit because there is less room.
+
+    In scope container, the first container takes the first NUMA node that holds it, even if the others then do not fit.
+    """
+    for record in run.state.pods.values():
+        if record.unplaced is None or len(record.pod.containers) == 1 or record.phase is PodPhase.TERMINATING:
+            continue
+        if not run.awaited(record):
+            _try_place(run, record)
+
+
+def _try_place(run: Reconciliation, record: PodRecord) -> None:
+    verdict = run.admit(record.pod, record.source)
+    if verdict.admitted:
+        run.grant(replace(record, unplaced=None), verdict)
+        run.decisions.append(run.describe_admission(DecisionKind.PLACED, record.pod, verdict))
+    elif (after := _still_unplaced(run, record, verdict)) != record:
+        run.put(after)
+        if is_awaiting(record.unplaced):
+            run.decisions.append(_build_unplaced_decision(run, record.pod, verdict.reason, verdict))
 
 
 def _still_unplaced(run: Reconciliation, record: PodRecord, verdict: AdmissionResult) -> PodRecord:

@@ -282,7 +282,7 @@ class Life(Model):
         if self.random.random() < 0.5 and before.grants.cpu.held <= self.managers.machine.topology.all:
             self.boots += 1
         self.restart()
-        for uid in before.grants.holders:
+        for uid in before.pods:
             assert FirstGrant.of(self.state.grants, uid) == FirstGrant.of(before.grants, uid), (
                 "an unchanged machine moves a pod"
             )
@@ -627,6 +627,7 @@ def live(seed, captured) -> None:
         pytest.param(range(4), (), id="quick"),
         pytest.param(range(4, 60), (), id="long", marks=pytest.mark.long),
         pytest.param([3593, 4350], (), id="offline-containers", marks=pytest.mark.long),
+        pytest.param([3128], (), id="fits-with-less-room", marks=pytest.mark.long),
         pytest.param(range(12), UNUSUAL, id="unusual", marks=pytest.mark.long),
         pytest.param(range(5000), (), id="exhaustive", marks=pytest.mark.exhaustive),
         pytest.param(range(300), EVERY, id="every-machine", marks=pytest.mark.exhaustive),

@@ -7,6 +7,7 @@ Sources: kubelet apis/podresources/server_v1.go (which containers, in which orde
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from enum import StrEnum
 
 from agent.model.cpuset import CPUSet
@@ -47,6 +48,7 @@ def podresources_view(
     passed: the devices that another PodResources server reports, by pod UID and container name.
     """
     pods = tuple(pods)
+    grants = _without_contested_cpus(grants)
     return PodResourcesView(
         pods=tuple(_build_pod_view(pod, grants, shape, passed.get(pod.uid, {})) for pod in pods if not pod.terminal),
         ended=tuple(_build_pod_view(pod, Grants(), shape, {}) for pod in pods if pod.terminal),
@@ -70,6 +72,8 @@ class PodResourcesViewBuilder:
 
         devices: the devices that another PodResources server reports, which are passed through.
         """
+        if any(record.degraded for record in state.pods.values()):
+            state = replace(state, grants=_without_contested_cpus(state.grants))
 
         def build_pod_entry(uid: str) -> tuple[bool, PodView]:
             pod = state.pods[uid].pod
@@ -88,6 +92,20 @@ class PodResourcesViewBuilder:
             allocatable_memory=_allocatable_memory(state.grants),
             allocatable_devices=devices.allocatable,
         )
+
+
+def _without_contested_cpus(grants: Grants) -> Grants:
+    """A damaged state can allocate a CPU to two pods. Until the repair, both run on it."""
+    cpu = grants.cpu
+    seen = contested = CPUSet()
+    for held in map(cpu.held_by, grants.holders):
+        contested |= seen & held
+        seen |= held
+    if not contested:
+        return grants
+    entries = {uid: {name: cpus - contested for name, cpus in own.items()} for uid, own in cpu.entries.items()}
+    pod_entries = {uid: cpus - contested for uid, cpus in cpu.pod_entries.items()}
+    return replace(grants, cpu=replace(cpu, entries=entries, pod_entries=pod_entries))
 
 
 def _build_pod_view(pod: Pod, grants: Grants, response_format: Shape, devices: Mapping[str, Passed]) -> PodView:

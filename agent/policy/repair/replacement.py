@@ -36,6 +36,7 @@ from agent.policy.repair.substitution import replace_cpus
 from agent.policy.resize.feasibility import assume_devices
 from agent.policy.resize.granted import resize_granted
 from agent.policy.resize.pinned import alone
+from agent.policy.room import effective_reservations
 
 Losses = Mapping[str, Sequence[Difference]]  # by pod UID
 # pod UID -> the devices beside which to try the pod in turn. Other pods' devices are assumed to be where they were aligned.
@@ -190,6 +191,15 @@ def _admit_again(managers: Managers, state: State, uids: Sequence[str], devices:
 
 
 def _admit(managers: Managers, state: State, record: PodRecord, devices: DeviceChoices) -> State | None:
+    """Admit a pod that the state lacks. It takes the room of waiting resizes only if it fits nowhere else."""
+    waiting = effective_reservations(managers, state.grants, state.pods.values())
+    admitted = _admit_beside(managers, state, record, devices, waiting) if waiting else None
+    return admitted or _admit_beside(managers, state, record, devices, ())
+
+
+def _admit_beside(
+    managers: Managers, state: State, record: PodRecord, devices: DeviceChoices, waiting: Sequence[ResizeReservation]
+) -> State | None:
     managers = with_own_core_rule(managers, record)
     split_cores = CPUSet()
     if managers.cpu is not None:  # the kubelet's algorithm can take their free threads, despite full-pcpus-only
@@ -200,7 +210,7 @@ def _admit(managers: Managers, state: State, record: PodRecord, devices: DeviceC
     if choices[-1] is not None and not choices[-1].containers:
         choices.append(None)  # a pod without devices may fit only beside those of the node
     for choice in choices:
-        for reserved in ([], [ResizeReservation("", split_cores, {})]):
+        for reserved in (waiting, [*waiting, ResizeReservation("", split_cores, {})]):
             result = admit_pod(
                 managers, None, state, record.pod, None, choice, reserved=reserved, is_standalone=is_standalone
             )

@@ -222,6 +222,7 @@ class Obligation(StrEnum):
     EXCLUSIVE_CPUS = "exclusive-cpus"  # the static CPU policy applies to the pod
     WHOLE_CORES = "whole-cores"  # `full-pcpus-only` applies to it
     RESIZE = "resize"  # its kubelet has granted a size that its allocation has not reached yet
+    ALIGNMENT = "alignment"  # it is misaligned, and waits for a repair
     REALLOCATION = "reallocation"  # a reboot has changed its hardware, so it may move without a repair
 
 

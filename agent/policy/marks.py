@@ -57,7 +57,9 @@ def with_mark(
         return record
     differences = find_differences(managers, grants, record, losses)
     reasons = {difference.reason for difference in differences}
-    obligations = find_obligations(managers, grants, record)
+    obligations = find_obligations(managers, grants, record) - {Obligation.ALIGNMENT}
+    if Reason.MISALIGNED in reasons:
+        obligations |= {Obligation.ALIGNMENT}
     if Reason.RESIZE_SHORT not in reasons:
         obligations -= {Obligation.RESIZE}
     if not reasons.intersection(SIZE_REASONS) and not grants.cpu.held_by(record.pod.uid):

@@ -163,6 +163,24 @@ def test_pod_that_0_5_0_has_left_short_without_a_mark_is_marked_and_gets_the_res
             assert len(allocations(current)["db"].containers[0].cpu_ids) == 8
 
 
+def test_pod_that_0_5_0_has_split_in_a_repair_is_marked_and_not_moved(tmp_path, tmp_path_factory):
+    release = install("0.5.0", tmp_path_factory)
+    settings = {"topologyManagerPolicy": "single-numa-node"}
+    with launched(agents(tmp_path, release, reservedSystemCPUs="0,16", **settings)[1]) as earlier:
+        for name, cpus in (("db", "4"), ("job", "10")):
+            earlier.manifest(name, pod_text(name, cpus))
+            earlier.until_pod(name)
+    current, earlier = agents(tmp_path, release, reservedSystemCPUs="0-1,16-17", **settings)
+    with launched(earlier):
+        earlier.until(lambda status: status["pods"][0]["degraded"])
+        run(release, "-m", "agent", "checkpoint", "repair", "--apply", f"--config={tmp_path / 'config.yaml'}")
+        assert not earlier.until(lambda status: status["ready"])["pods"][0]["degraded"]
+        before = allocations(earlier)
+    with launched(current):
+        db, job = current.until(lambda status: status["ready"])["pods"]
+        assert (db["degradedReason"], job["degraded"], allocations(current)) == ("Misaligned", "", before)
+
+
 def test_preferences_do_not_move_the_pods_of_0_3_0_which_ignores_them(tmp_path, tmp_path_factory):
     current, earlier = agents(tmp_path, install("0.3.0", tmp_path_factory), **POLICIES)
     with launched(current):

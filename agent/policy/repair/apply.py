@@ -29,7 +29,7 @@ from agent.model.state import (
     nodes_of,
 )
 from agent.policy.cpumanager.static import numa_nodes_of
-from agent.policy.differences import RESIZE_REASONS, Difference, Reason, find_differences, find_obligations
+from agent.policy.differences import Difference, Reason, find_differences, find_obligations
 from agent.policy.managers import Managers
 from agent.policy.marks import with_mark
 from agent.policy.memorymanager.tables import charged_blocks
@@ -104,13 +104,13 @@ def plan_repair(
     for step in plan.steps:
         is_loss = step.pods and step.rule in _LOSS_REASONS
         steps.append(_with_outcome(managers, step, before, after) if is_loss else step)
-    for uid, mark in without_keys(plan.marks, losses).items():
+    for uid in without_keys(plan.marks, losses):
         text = f"pod {records[uid].pod.namespaced_name}: {_describe_differences(managers, before, uid)}"
         if FirstGrant.of(plan.safe, uid) != FirstGrant.of(after.grants, uid) or after.pods[uid].degraded is None:
             steps.append(
                 _with_outcome(managers, RepairStep(RepairRule.REALLOCATED, False, text, (uid,)), before, after)
             )
-        elif mark.reason not in RESIZE_REASONS:
+        else:
             steps.append(RepairStep(RepairRule.NO_ROOM, True, f"{text}; there is no room to repair that", (uid,)))
     marks = _list_marks(after.pods)
     return replace(plan, steps=tuple(steps), whole=after.grants, marks_after=marks, records_after=after.pods)
@@ -157,15 +157,19 @@ def record_reboot(managers: Managers, state: State, change: Change) -> State:
         for resource, table in saved.memory.items():
             if abs(table.total - sizes.get(resource, 0)) > (change.tolerance_bytes if resource == MEMORY else 0):
                 causes.add(Reason.MEMORY_MISSING)  # otherwise only the configuration has changed
+    # The state has no SMT siblings, and NUMA nodes only with the memory policy Static.
+    saved_nodes = state.grants.memory.machine.keys()
+    has_other_nodes = bool(saved_nodes) and saved_nodes != managers.machine.numa_memory.keys()
+    has_other_cpus = state.policy.online != change.now.online
     pods = dict(state.pods)
     for uid, record in state.pods.items():
         obligations = find_obligations(managers, state.grants, record)
-        if obligations and not record.obligations and state.policy.online != change.now.online:
+        if obligations and not record.obligations and has_other_cpus:
             obligations |= {Obligation.WHOLE_CORES}  # 0.5.0 did not record whether the pod had them
         suspect = replace(record, obligations=obligations | {Obligation.REALLOCATION})
-        known = record.degraded.message if record.degraded is not None else ""  # the state does not have the old layout
+        blames_layout = has_other_cpus or has_other_nodes or Obligation.ALIGNMENT not in obligations
         for difference in find_differences(managers, state.grants, suspect, losses.get(uid, ())):
-            if difference.reason in causes or (difference.reason is Reason.MISALIGNED and difference.text not in known):
+            if difference.reason in causes or (difference.reason is Reason.MISALIGNED and blames_layout):
                 pods[uid] = suspect
     return replace(state, pods=pods)
 
@@ -216,8 +220,12 @@ def with_all_steps(state: State, plan: RepairPlan, change: Change) -> State:
 def _merge_records(
     records: Mapping[str, PodRecord], planned: Mapping[str, PodRecord], marks: Mapping[str, PodProblem]
 ) -> dict[str, PodRecord]:
-    """A plan that another program has built has only marks."""
-    return {uid: planned.get(uid) or replace(record, degraded=marks.get(uid)) for uid, record in records.items()}
+    """A plan that another program has built has no records. Its marks replace only those of losses."""
+    merged = {}
+    for uid, record in records.items():
+        is_loss = record.degraded_reason in (Reason.HARDWARE_GONE, *_LOSS_REASONS.values())
+        merged[uid] = planned.get(uid) or replace(record, degraded=marks.get(uid, None if is_loss else record.degraded))
+    return merged
 
 
 def _repair_initial_allocation(

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import UTC, datetime
 
 import pytest
 
 from agent.daemon.decide.target import compute_cgroup_intents
 from agent.formats.results.status import encode_status
 from agent.model.cpuset import CPUSet, node_ids
-from agent.model.podresources import NodeDevices
-from agent.model.state import nodes_of
+from agent.model.podresources import NodeDevices, PassedDevices
+from agent.model.state import PodProblem, nodes_of
+from agent.node.state.store import StateStore
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.managers import ManagerConfig, policy_in_force, start
 from agent.policy.memorymanager.tables import charged_blocks
-from agent.policy.podresources import podresources_view
+from agent.policy.podresources import PodResourcesViewBuilder, podresources_view
 from agent.policy.reconcile.observation import DesiredPod
+from agent.policy.repair.apply import with_safe_steps
+from agent.policy.repair.plan import RepairPlan
 from agent.policy.room import effective_reservations
 from tests.policy import nodes
 from tests.policy.cpu_machines import regular
@@ -74,6 +78,11 @@ class Node:
         self.machine = hardware
         self.boots += 1
         self.step()
+
+    def edit_state(self, **fields):
+        with StateStore(self.directory) as store:
+            store.load(datetime.now(UTC))
+            store.save(replace(self.state, generation=self.state.generation + 1, **fields))
 
     def plan(self):
         return [f"{step.rule}: {step.text}" for step in self.agent.plan_repair().steps]
@@ -311,3 +320,56 @@ def test_pod_whose_cpus_are_all_offline_does_not_grow_on_another_numa_node(node)
     node.machine = nodes.machine({0: "0,3-7", 1: "8-15"})
     node.step()
     assert node.show("db")[0] == "1-2"
+
+
+def test_split_pod_moves_after_a_reboot_only_if_the_machine_has_changed(node):
+    node.run(pod("db", 4), pod("job", 3))
+    node.configure("0-1")
+    node.repair()
+    node.end("job")
+    mark = PodProblem("Misaligned", "the words of another release")
+    node.edit_state(pods={"db": replace(node.state.pods["db"], degraded=mark)})
+    node.reboot(node.machine)
+    assert node.show("db") == ("2-4,8", [0], "Misaligned")
+    node.reboot(machine(regular(16, numa=4), 8))
+    assert node.show("db") == ("4-7", [1], None)
+
+
+@pytest.mark.parametrize(("has_other_room", "cpus"), [(True, "8-9"), (False, "6-7")])
+def test_pod_that_moves_takes_reserved_room_only_if_it_fits_nowhere_else(node, has_other_room, cpus):
+    node.machine = nodes.machine({0: "0-7", 1: "8-15", 2: "16-17"})
+    node.configure(memory_policy="None")
+    node.run(pod("db", 2), pod("job", 3), pod("big", 8), pod("db", 6), pod("lost", 2))
+    if has_other_room:
+        node.end("big")
+    node.reboot(nodes.machine({0: "0-7", 1: "8-15"}))
+    assert node.show("lost") == (cpus, [], None)
+
+
+def test_plan_names_a_pod_whose_resize_waits(node):
+    node.run(pod("db", 2), pod("job", 4), pod("db", 5))
+    assert node.plan() == [
+        "no-room: pod default/db: container app has 2 exclusive CPUs instead of 5; there is no room to repair that"
+    ]
+
+
+def test_plan_of_another_program_keeps_the_mark_of_a_waiting_resize(node):
+    node.run(pod("db", 2), pod("job", 4), pod("db", 5))
+    plan = RepairPlan((), node.state.grants, node.state.grants)
+    assert with_safe_steps(node.state, plan, node.agent.rules.policy_change_since(node.state)) is node.state
+
+
+def test_cpu_with_two_owners_is_served_for_neither_until_the_repair(node):
+    def list_served_cpus():
+        view = builder.build_view(node.state, CPUSet(), PassedDevices())
+        return [str(served.containers[0].cpus) for served in view.pods]
+
+    builder = PodResourcesViewBuilder()
+    node.run(pod("a", 2), pod("b", 2))
+    assert list_served_cpus() == ["1-2", "3-4"]
+    cpu = replace(node.state.grants.cpu, entries={**node.state.grants.cpu.entries, "b": {"app": CPUSet.parse("2-3")}})
+    node.edit_state(grants=replace(node.state.grants, cpu=cpu))
+    node.step()
+    assert (list_served_cpus(), node.served("a")) == (["1", "3"], {"app": ("1", 1)})
+    node.repair()
+    assert list_served_cpus() == ["1-2", "3-4"]

@@ -38,6 +38,7 @@ from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.sandboxes import is_sandboxed_handler
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from agent.policy.grants import holds
+from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.reconcile.holding import (
     SHARE,
     can_get_exclusive_resources,
@@ -134,7 +135,7 @@ class StartGate:
             events.append(Event.START_CONTAINER)
         if self._keeps_cpuset_on_update or self.options.sandboxed_handlers:
             events.append(Event.UPDATE_CONTAINER)
-        if self.options.after_update:
+        if self.options.after_update or self._get_snapshot().rules.managers.memory is not None:
             events.append(Event.POST_UPDATE_CONTAINER)
         self._validates = runtime.supports_validating_plugins and not self._skip_validation
         if self._validates:
@@ -182,8 +183,7 @@ class StartGate:
             case Event.UPDATE_CONTAINER if container is not None:
                 return self._handle_update_container(container)
             case Event.POST_UPDATE_CONTAINER if container and event.pod_uid in self._get_snapshot().state.pods:
-                # nothing waits for the response, because the loop itself may have requested the update
-                self._submit(StartRequest(_to_container_cgroup(container), container.pod, 0.0, needs_decision=False))
+                self._follow_update(container)
             case Event.REMOVE_CONTAINER if container is not None:
                 self.starting -= {container.id}
                 self._created_with.pop(container.id, None)
@@ -195,6 +195,14 @@ class StartGate:
                 if holds(self._get_snapshot().state.grants, event.pod_uid):
                     self._wake()
         return None
+
+    def _follow_update(self, container: NRIContainer) -> None:
+        """Nothing waits for the loop here, because the loop itself may have requested the update."""
+        if self.options.after_update:
+            self._submit(StartRequest(_to_container_cgroup(container), container.pod, 0.0, needs_decision=False))
+        # With a higher memory limit, the container could fill its NUMA nodes before the next poll.
+        if charged_blocks(self._get_snapshot().state.grants.memory, container.pod_uid):
+            self._wake()
 
     @property
     def _sets_cpuset_in_spec(self) -> bool:

@@ -35,7 +35,7 @@ Record = Mapping[str, Any]  # one round: "pods", "side", and the counters of "id
 Series = tuple[int, str, int]  # shared pods, side, rounds
 _FEW, _MANY, _ROUNDS = 10, 110, 5
 _BOTH = ("arrival", "departure")
-_BOOT_SECONDS = 4 * 3600.0
+_STEP_SECONDS = 4 * 3600.0
 
 
 def rows(scale: Scale) -> Iterator[Row]:
@@ -77,7 +77,7 @@ def _pack_previous_release(directory: Path) -> Path:
 
 
 def _select_hardware() -> Hardware:
-    hardware = Hardware(node_gib=3, boot_seconds=_BOOT_SECONDS)
+    hardware = Hardware(node_gib=3, step_seconds=_STEP_SECONDS)
     if accelerator() == KVM:
         return hardware
     program = packages.qemu.install() / "qemu-system-x86_64"

@@ -5,12 +5,16 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import time
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.systemd.cache import run
 
-BOOT_SECONDS = 1500.0  # one boot with everything that is done in it, on a busy machine
+# A guest that finishes no step for this long hangs. The longest command of a step times out after 900 s. A whole boot has no
+# limit here, because it takes three times as long on a slow machine that also runs the cluster.
+STEP_SECONDS = 1000.0
 JOB_DISK = "700M"
 # Without this CPU model threads do not show as siblings.
 CPU = "max,vendor=GenuineIntel,family=6,model=85,stepping=7"
@@ -38,7 +42,7 @@ class Hardware:
     """What a scenario may choose about its machine."""
 
     node_gib: int = 1  # the memory of each NUMA node
-    boot_seconds: float = BOOT_SECONDS
+    step_seconds: float = STEP_SECONDS
     program: str = "qemu-system-x86_64"
     options: tuple[str, ...] = ()
 
@@ -105,16 +109,10 @@ class Machine:
             *("-append", " ".join((*KERNEL_ARGUMENTS, arguments))),
         ]
         console.write_text("")
-        seconds = self._hardware.boot_seconds
-        try:
-            done = subprocess.run(
-                command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=seconds, check=False
-            )
-        except subprocess.TimeoutExpired as error:
-            raise AssertionError(f"no power-off within {seconds} s\n{_tail(console)}") from error
-        if done.returncode < 0 or b"Kernel panic" in console.read_bytes():
-            raise EmulatorCrashError(f"{done.stderr}\n{_tail(console)}")
-        assert done.returncode == 0, f"{done.stderr}\n{_tail(console)}"
+        status, errors = run_while_it_progresses(command, console, self._hardware.step_seconds)
+        if status < 0 or b"Kernel panic" in console.read_bytes():
+            raise EmulatorCrashError(f"{errors}\n{_tail(console)}")
+        assert status == 0, f"{errors}\n{_tail(console)}"
 
     def out(self) -> Path:
         """Return a directory with the files that the guest wrote to /job/out."""
@@ -122,6 +120,20 @@ class Machine:
         shutil.rmtree(found, ignore_errors=True)
         run(["debugfs", "-R", f"rdump /out {self._directory}", str(self._job)])
         return found
+
+
+def run_while_it_progresses(command: list[str], console: Path, seconds: float) -> tuple[int, str]:
+    """Return the command's exit status and its errors. Kill it and fail if the console does not grow for this long."""
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            while True:
+                with suppress(subprocess.TimeoutExpired):
+                    errors = process.communicate(timeout=seconds / 20)[1]
+                    return process.returncode, errors
+                silence = time.time() - console.stat().st_mtime
+                assert silence < seconds, f"the guest has finished no step for {seconds} s\n{_tail(console)}"
+        finally:
+            process.kill()
 
 
 def _tail(console: Path) -> str:

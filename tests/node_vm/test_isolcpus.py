@@ -21,7 +21,7 @@ from tests.systemd.document import GUIDES, sections, select
 from tests.twin import host
 from tests.twin.compare import unexplained
 
-pytestmark = [pytest.mark.long, pytest.mark.exhaustive("vm:isolcpus"), pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.long, pytest.mark.exhaustive("vm:isolcpus"), pytest.mark.timeout(3600)]
 
 
 @pytest.fixture(scope="module")

@@ -187,6 +187,18 @@ CHECKS = {
             "examples/kubernetes/queues.yaml",
         ),
     ),
+    "real-pages": Check(
+        "4",
+        (
+            "agent/daemon/enforce/narrowing.py",
+            "agent/daemon/observe/memory.py",
+            "agent/node/cgroups/hugetlb.py",
+            "agent/policy/memorymanager/overflow.py",
+            "agent/policy/memorymanager/shortage.py",
+            "tests/node_vm/api_server.py",
+            "tests/node_vm/inside_memory.py",
+        ),
+    ),
     "twin-shapes": Check("4", ("agent/policy/cgroups/", "tests/e2e/test_twin.py", "tests/twin/shapes.py")),
     "vm:interference": Check(
         "4",

@@ -399,6 +399,7 @@ def daemonset() -> Any:
         until(lambda: "NRI is connected" in agent_log() and status()["ready"], "the agent's pod", interval=2)
         agent = Path("/proc", sh("pgrep", "-f", "agent run")["said"].strip())
         seen["taken over"] = running()
+        seen["oom_score_adj"] = int((agent / "oom_score_adj").read_text())
         create_pod("new", new=guaranteed("2"))
         until(lambda: set(verdicts().values()) == {"applied"}, "the verdicts", interval=1)
         until(lambda: status()["hostIsolation"]["parts"]["services"]["state"] != "pending", "the units", interval=2)
@@ -533,9 +534,22 @@ def after_reboot() -> Any:
 
 
 if __name__ == "__main__":
+    from tests.node_vm.inside_memory import memory_with_pinfold, memory_without_pinfold
     from tests.node_vm.inside_twin import twin_cri, twin_kubelet, twin_pinfold
 
     run_steps(
         [start, pods, restarts, delete, own_cpusets, pod_pool, migration, earlier_release],
-        [after_reboot, daemonset, roll_back, migrate, crun, broken_agent, twin_kubelet, twin_cri, twin_pinfold],
+        [
+            after_reboot,
+            daemonset,
+            roll_back,
+            migrate,
+            crun,
+            broken_agent,
+            twin_kubelet,
+            memory_without_pinfold,
+            memory_with_pinfold,
+            twin_cri,
+            twin_pinfold,
+        ],
     )

@@ -14,6 +14,7 @@ CPUs 0-3 are NUMA node 0, CPUs 4-7 node 1, and 0-1 are reserved. `inside_kubelet
     crun   after the reboot, with crun: 1 exclusive CPU, and a container `beside` with a fraction of a CPU
 
 Then `inside_twin.py` runs the same seeded pods under the static kubelet and under pinfold.
+`inside_memory.py` fills a NUMA node, with and without pinfold.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from tests.e2e import packages
 from tests.e2e.images import PAUSE, busybox_archive
 from tests.node_vm.daemonset import write_static_pod
 from tests.node_vm.inside_kubelet import IMAGE
+from tests.node_vm.inside_memory import HUGE_MIB, PROGRAM_MIB
 from tests.node_vm.inside_twin import TUNED
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.release.earlier import extract_release
@@ -315,3 +317,56 @@ def test_no_drop_in_outlives_its_container(everything: Seen) -> None:
 def test_agent_logs_no_traceback(everything: Seen) -> None:
     assert "admitted pod=default/db-node" in everything["logs"]
     assert "Traceback" not in everything["logs"]
+
+
+def test_oom_killer_spares_the_pod_of_the_chart(everything: Seen) -> None:
+    assert step(everything, "daemonset")["oom_score_adj"] == -997
+
+
+@pytest.mark.exhaustive("real-pages")
+class TestRealPages:
+    @pytest.fixture
+    def pinned(self, everything: Seen) -> Seen:
+        return step(everything, "memory_with_pinfold")
+
+    @pytest.fixture
+    def plain(self, everything: Seen) -> Seen:
+        return step(everything, "memory_without_pinfold")
+
+    @pytest.mark.parametrize(("event", "db_mib"), [("resize", 1000), ("repair", 500)])
+    def test_container_and_its_neighbor_use_their_limits(self, pinned, plain, event: str, db_mib: int) -> None:
+        assert (pinned["first nodes"], pinned["marks"]["near"]) == (["0"] * 3, "MemoryShortened")
+        for seen in (plain, pinned):
+            assert seen["kills"] == 0
+            for name, mib in (("db", db_mib), ("near", 200)):
+                assert seen[event][name]["events"]["oom_kill"] == "0"
+                assert sum(seen[event][name]["mib"]) >= mib - 2 * PROGRAM_MIB
+
+    def test_container_is_not_confined_to_a_full_numa_node(self, pinned) -> None:
+        assert (pinned["decrease"]["mems"], pinned["decrease"]["events"]["oom_kill"]) == ("0-1", "0")
+
+    def test_hugetlb_limits_survive_a_resize_only_with_pinfold(self, pinned, plain) -> None:
+        assert (plain["hugetlb limits"], plain["hugepages after a resize"].keys()) == (["0", "0"], {"exit"})
+        assert pinned["hugetlb limits"] == [str(HUGE_MIB << 20)] * 2
+        assert pinned["hugepages"]["mib"] == pinned["hugepages after a resize"]["mib"] == [HUGE_MIB, 0]
+
+    def test_hugepages_that_another_program_uses_are_reported_for_a_pod_of_the_kubelet(self, pinned) -> None:
+        assert "NUMA node 0 cannot provide 16 MiB of the hugepages-2Mi" in pinned["hugepages in use"]
+
+    def test_container_follows_its_hugepages_to_another_numa_node(self, pinned) -> None:
+        assert pinned["hugepages after a repair"]["mib"] == [0, HUGE_MIB]
+
+    def test_pin_does_not_move_a_service_to_a_numa_node_that_cannot_hold_it(self, pinned) -> None:
+        seen = pinned["pins"]
+        assert [seen[name]["code"] for name in ("hugepages", "first", "move")] == [1, 0, 1]
+        assert "more of hugepages-2Mi" in seen["hugepages"]["said"]
+        assert "NUMA node 0 cannot hold store.service" in seen["move"]["said"]
+        assert seen["move"]["mems"] == "1"
+
+    def test_full_numa_node_is_reported_before_it_kills_and_named_afterwards(self, pinned) -> None:
+        seen = pinned["pins"]
+        assert "default/store" in seen["warning"]
+        assert seen["page"]
+        assert seen["metrics"]
+        assert (seen["ready"], seen["growth"], pinned["oom_score_adj"]) == (True, {"exit": -9}, ["-999"] * 2)
+        assert "below its limit, so NUMA node 1" in seen["kill"]

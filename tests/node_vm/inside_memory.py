@@ -1,0 +1,271 @@
+"""Guest steps in which programs touch all the memory of their limits, first without pinfold and then with it.
+
+Each NUMA node has 1 GiB, and all pods are allocated on node 0. The steps run between those of `inside_twin.py`.
+
+    db    grows beyond its NUMA node; it has an init container, whose memory it reuses
+    dpdk  has hugepages
+    near  a pod-level allocation, which a repair shortens
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+from urllib.request import urlopen
+
+from tests.node_vm.api_server import APIServer
+from tests.node_vm.guest import CGROUP, JOB, exhaustive, properties, sh, status, until
+from tests.node_vm.inside_kubelet import change_mode, describe_container, edit_kubelet_config, guaranteed, run
+from tests.node_vm.inside_twin import PERIOD, list_cgroups, reset_node_for_pinfold, start_agent
+
+KUBELET_UNIT = Path("/etc/systemd/system/kubelet.service")
+SETTINGS = "enforcement: {periodSeconds: 5}\nsources: {manifests: {path: /run/pins}}\n"
+HUGE_MIB = 16
+PROGRAM_MIB = 12  # of a limit, for the interpreter and its page tables
+TOUCH = Path("/run/touch.py")
+TOUCH_PROGRAM = """\
+import mmap, signal, sys
+MAP_HUGETLB = 0x40000
+size = int(sys.argv[1]) << 20
+pages = mmap.mmap(-1, size, mmap.MAP_PRIVATE | (MAP_HUGETLB if "huge" in sys.argv else 0))
+pages[::4096] = b"x" * (size // 4096)
+print("touched", flush=True)
+signal.pause()
+"""
+
+
+def set_hugepages(*mib_by_node: int) -> None:
+    for node, mib in enumerate(mib_by_node):
+        Path(f"/sys/devices/system/node/node{node}/hugepages/hugepages-2048kB/nr_hugepages").write_text(str(mib // 2))
+
+
+def read(group: Path, name: str) -> str:
+    return (group / name).read_text().strip()
+
+
+def count_kills() -> int:
+    return int(re.findall(r"oom_kill (\d+)", Path("/proc/vmstat").read_text())[0])
+
+
+def touch(stack: ExitStack, group: Path, mib: int, kind: str = "", prefix: str = "") -> dict[str, Any]:
+    """Start a program in a cgroup that keeps this much memory until the stack is closed, and return the kernel's view."""
+    command = f"echo $$ > {group}/cgroup.procs && exec {prefix} python3 -IS {TOUCH} {mib} {kind}"
+    process = stack.enter_context(
+        subprocess.Popen(["sh", "-c", command], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    )
+    stack.callback(process.kill)
+    if not process.stdout.readline():
+        return {"exit": process.wait()}
+    if group == CGROUP:
+        return {}
+    stat = read(group, "hugetlb.2MB.numa_stat" if kind else "memory.numa_stat").splitlines()[0]
+    return {
+        "mib": [int(size) >> 20 for size in re.findall(r"N\d=(\d+)", stat)],
+        "mems": read(group, "cpuset.mems.effective"),
+        "events": dict(map(str.split, read(group, "memory.events").splitlines())),
+    }
+
+
+def set_size(server: APIServer, name: str, cpu: str, mib: int) -> Path:
+    """Create or resize a pod, and return its container's cgroup once the kubelet reports the size."""
+    size = {"cpu": cpu, "memory": f"{mib}Mi"} | ({"hugepages-2Mi": f"{HUGE_MIB}Mi"} if name == "dpdk" else {})
+    resources = {"resources": {"requests": size, "limits": size}}
+    container = describe_container(name, "exec sleep 100000")
+    spec = {
+        "nodeName": "node",
+        "hostNetwork": True,
+        "enableServiceLinks": False,
+        "dnsPolicy": "Default",
+        "securityContext": {},
+        "restartPolicy": "Always",
+        "terminationGracePeriodSeconds": 1,
+        "containers": [container | resources],
+    }
+    if name == "db":
+        spec["initContainers"] = [describe_container("init", "true") | {"resources": guaranteed("1")}]
+    if name == "near":
+        spec |= resources | {"containers": [container]}
+    server.put(name, spec=spec)
+
+    def has_size() -> bool:
+        reported = server.pods[name]["status"]
+        (state,) = reported["containerStatuses"]
+        assert state["ready"], reported
+        assert name == "near" or state["resources"]["limits"] == size, reported
+        return True
+
+    until(has_size, f"{size} for {name}")
+    return list_cgroups({name: server.pods[name]})[f"{name}/{name}"]
+
+
+@contextmanager
+def node_with_api_server() -> Iterator[APIServer]:
+    server = APIServer()
+    standalone = KUBELET_UNIT.read_text()
+    TOUCH.write_text(TOUCH_PROGRAM)
+    Path("/run/kubeconfig").write_text(server.format_kubeconfig())
+    KUBELET_UNIT.write_text(standalone.replace(" --config", " --kubeconfig=/run/kubeconfig --config"))
+    run("systemctl", "daemon-reload")
+    edit_kubelet_config({"contentType": "application/json"})
+    set_hugepages(HUGE_MIB, HUGE_MIB)
+    reset_node_for_pinfold("cgroup")
+    Path("/var/lib/pinfold").mkdir(mode=0o700)  # the next reset removes it
+    yield server
+    for name in list(server.pods):
+        server.delete(name)
+    until(lambda: not any((CGROUP / "kubepods.slice").glob("*-pod*")), "the deletion of the pods")
+    run("systemctl", "stop", "kubelet", "pinfold", "pinfold.slice")
+    # With this trace of a pin, the twin's `pinfold uninstall` would reload systemd.
+    shutil.rmtree("/run/systemd/system.control/pinfold.slice.d", ignore_errors=True)
+    set_hugepages(0, 0)
+    KUBELET_UNIT.write_text(standalone)
+    run("systemctl", "daemon-reload")
+
+
+def wait_for_mems(group: Path, nodes: str) -> None:
+    until(lambda: read(group, "cpuset.mems.effective") == nodes, f"NUMA nodes {nodes} for {group}")
+
+
+def wait_for_problem(text: str) -> str:
+    return until(lambda: next(problem for problem in status()["problems"] if text in problem), text, interval=2)
+
+
+def repair() -> None:
+    until(lambda: any("repair" in problem for problem in status()["problems"]), "a pending repair", interval=2)
+    change_mode("repair", {"directory": "/var/lib/pinfold", "apply": True})
+    change_mode("look", {})
+
+
+def use_limits(server: APIServer, *, has_pinfold: bool) -> dict[str, Any]:
+    kills = count_kills()
+    db = set_size(server, "db", "1", 200)
+    seen: dict[str, Any] = {}
+    with ExitStack() as stack:
+        touch(stack, CGROUP, HUGE_MIB, "huge", prefix="numactl --membind=0")
+        dpdk = set_size(server, "dpdk", "1", 32)
+        seen["hugepages in use"] = wait_for_problem("too few free hugepages") if has_pinfold else ""
+    near = set_size(server, "near", "900m", 200)
+    seen["first nodes"] = [read(group, "cpuset.mems.effective") for group in (db, near, dpdk)]
+
+    def fill(db_mib: int) -> dict[str, Any]:
+        with ExitStack() as stack:
+            return {"db": touch(stack, db, db_mib - PROGRAM_MIB), "near": touch(stack, near, 200 - PROGRAM_MIB)}
+
+    def fill_hugepages() -> dict[str, Any]:
+        with ExitStack() as stack:
+            return touch(stack, dpdk, HUGE_MIB, "huge")
+
+    seen["hugepages"] = fill_hugepages()
+    set_size(server, "dpdk", "1", 48)
+    if has_pinfold:
+        until(lambda: read(dpdk.parent, "hugetlb.2MB.max") != "0", "the pod's hugetlb limit")
+    seen["hugetlb limits"] = [read(dpdk.parent, f"hugetlb.2MB.{name}") for name in ("max", "rsvd.max")]
+    seen["hugepages after a resize"] = fill_hugepages()
+
+    set_size(server, "db", "1", 1000)
+    wait_for_mems(db, "0-1")
+    seen["status"] = wait_for_problem("all NUMA nodes") if has_pinfold else ""
+    seen["resize"] = fill(1000)
+    with ExitStack() as stack:
+        touch(stack, db, 300, prefix="numactl --membind=1")
+        with ExitStack() as others:
+            fill_numa_node(others, 0, leave_mib=150)
+            set_size(server, "db", "1", 500)
+            if has_pinfold:
+                until(lambda: "does not fit there now" in str(status()["pods"]), "the postponement", interval=2)
+            seen["decrease"] = touch(others, db, 200 - 2 * PROGRAM_MIB)
+        if has_pinfold:
+            wait_for_mems(db, "0")
+    if has_pinfold:
+        wait_for_mems(near, "0")
+        set_hugepages(0, HUGE_MIB)
+        repair()
+        seen["hugepages after a repair"] = fill_hugepages()
+    set_hugepages(400, HUGE_MIB)  # node 0 loses that much ordinary memory
+    if has_pinfold:
+        repair()
+        seen["marks"] = {pod["name"]: pod["degradedReason"] for pod in status()["pods"]}
+    seen["repair"] = fill(500)
+    return seen | {"kills": count_kills() - kills}
+
+
+@exhaustive("real-pages")
+def memory_without_pinfold() -> Any:
+    with node_with_api_server() as server:
+        return use_limits(server, has_pinfold=False)
+
+
+@exhaustive("real-pages")
+def memory_with_pinfold() -> Any:
+    with node_with_api_server() as server:
+        Path("/run/pins").mkdir()
+        PERIOD.write_text(SETTINGS)
+        start_agent()
+        agent = Path("/proc", properties("pinfold", "MainPID")["MainPID"])
+        seen = {"pins": pin_on_full_node()} | use_limits(server, has_pinfold=True)
+        return seen | {"oom_score_adj": [read(agent, "oom_score_adj"), read_score_of_device_plugin()]}
+
+
+def read_score_of_device_plugin() -> str:
+    unit = "pinfold-device-plugin.service"
+    shutil.copy(JOB / "systemd" / unit, "/run/systemd/system")
+    run("systemctl", "start", "--no-block", unit)
+    pid = until(lambda: int(properties(unit, "MainPID")["MainPID"]), "the device plugin")
+    until(lambda: "device-plugin" in read(Path(f"/proc/{pid}"), "cmdline"), "its program")
+    score = read(Path(f"/proc/{pid}"), "oom_score_adj")
+    run("systemctl", "stop", unit)
+    Path("/run/systemd/system", unit).unlink()
+    return score
+
+
+def start_service(name: str, arguments: str) -> Path:
+    """Start the program as a service, or restart it, and return its cgroup once it has its memory."""
+    output = Path(f"/run/{name}.out")
+    output.unlink(missing_ok=True)
+    Path(f"/run/systemd/system/{name}.service").write_text(
+        f"[Service]\nExecStart=python3 -IS {TOUCH} {arguments}\nStandardOutput=file:{output}\nOOMPolicy=continue\n"
+    )
+    run("systemctl", "restart", name)
+    until(output.read_text, f"the memory of {name}")
+    return CGROUP / properties(name, "ControlGroup")["ControlGroup"].lstrip("/")
+
+
+def fill_numa_node(stack: ExitStack, node: int, leave_mib: int) -> None:
+    """Use a NUMA node's memory in a process that pinfold does not know."""
+    from agent.node.machine.numa import read_available_memory
+
+    mib = (read_available_memory(Path("/"))[node]["memory"] >> 20) - leave_mib
+    assert "exit" not in touch(stack, CGROUP, mib, prefix=f"choom -n -900 -- numactl --membind={node}")
+
+
+def pin_on_full_node() -> dict[str, Any]:
+    def pin(name: str, node: int) -> dict[str, Any]:
+        return sh("pinfold", "pin", name, "--cpu=1", "--memory=300Mi", f"--prefer=numa-node={node}")
+
+    start_service("huge", f"{HUGE_MIB + 8} huge")
+    seen: dict[str, Any] = {"hugepages": pin("huge", 1)}
+    start_service("store", "50")
+    seen["first"] = pin("store", 1)
+    group = start_service("store", "50")
+    with ExitStack() as stack:
+        fill_numa_node(stack, 0, leave_mib=120)
+        seen["move"] = pin("store", 0) | {"mems": read(group.parent, "cpuset.mems")}
+    with ExitStack() as stack:
+        fill_numa_node(stack, 1, leave_mib=120)
+        seen["warning"] = wait_for_problem("NUMA node 1 cannot provide")
+        seen["ready"] = status()["ready"]
+        for name, path in (("page", ""), ("metrics", "metrics")):
+            with urlopen(f"http://127.0.0.1:9557/{path}", timeout=60) as response:
+                seen[name] = re.findall(
+                    r"NUMA node 1 cannot provide|shortage_bytes{.*} [1-9]", response.read().decode()
+                )
+        seen["growth"] = touch(stack, group, 230, prefix="choom -n 1000 --")
+    seen["kill"] = wait_for_problem("OOM kill,")
+    run("systemctl", "stop", "store", "huge")
+    run("pinfold", "unpin", "store")
+    return seen

@@ -113,6 +113,18 @@ CHECKS = {
         ),
     ),
     "overload": Check("2", ("agent/daemon/enforce/gate.py", "agent/process/own_", "tests/e2e/test_workloads.py")),
+    "real-pages": Check(
+        "2",
+        (
+            "agent/daemon/enforce/narrowing.py",
+            "agent/daemon/observe/memory.py",
+            "agent/node/cgroups/hugetlb.py",
+            "agent/policy/memorymanager/overflow.py",
+            "agent/policy/memorymanager/shortage.py",
+            "tests/node_vm/api_server.py",
+            "tests/node_vm/inside_memory.py",
+        ),
+    ),
     "vm:node": Check(
         "2",
         (
@@ -185,18 +197,6 @@ CHECKS = {
             "agent/accountant/replica.py",
             "agent/queues/accounting/election.py",
             "examples/kubernetes/queues.yaml",
-        ),
-    ),
-    "real-pages": Check(
-        "4",
-        (
-            "agent/daemon/enforce/narrowing.py",
-            "agent/daemon/observe/memory.py",
-            "agent/node/cgroups/hugetlb.py",
-            "agent/policy/memorymanager/overflow.py",
-            "agent/policy/memorymanager/shortage.py",
-            "tests/node_vm/api_server.py",
-            "tests/node_vm/inside_memory.py",
         ),
     ),
     "twin-shapes": Check("4", ("agent/policy/cgroups/", "tests/e2e/test_twin.py", "tests/twin/shapes.py")),

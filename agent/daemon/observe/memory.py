@@ -31,9 +31,9 @@ from agent.policy.memorymanager.shortage import (
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.pin_health import PinHealth, PinReading
 
-# With many pods, only every second or third period of 10 s has a sample.
-_INTERVAL_SECONDS_PER_POD = 0.2
-_MAX_INTERVAL_SECONDS = 25.0
+# Reading a pod takes about 0.15 ms, so with many pods, only some periods of 10 s have a sample.
+_INTERVAL_SECONDS_PER_POD = 0.22
+_MAX_INTERVAL_SECONDS = 55.0
 _MAX_NAMED_PODS = 5
 
 
@@ -53,16 +53,19 @@ class MemoryWatch:
         self._enforcement = enforcement
         self._next_sample_seconds = -math.inf
         self._shortages: Mapping[Pool, Shortage] = {}
+        self._unused: Mapping[Pool, Mapping[str, int]] = {}  # at the last sample
         self._kills = PinHealth()  # of the pods that `PinWatch` does not cover
         self.missing_bytes: Mapping[Pool, int] = {}
 
     def sample(self, snapshot: Snapshot, now_seconds: float) -> None:
-        """Read the NUMA nodes and the pods, if that is due at this monotonic time."""
+        """Read the NUMA nodes. Also read the pods, if that is due at this monotonic time or a node seems to have filled up."""
         hierarchy = self._enforcement.hierarchy
-        if hierarchy is None or now_seconds < self._next_sample_seconds:
-            return
         promises = snapshot.enforcement_target.promises
-        if not (promises or self._shortages or self._kills.readings):
+        if hierarchy is None or not (promises or self._shortages or self._kills.readings):
+            return
+        before = read_available(snapshot.rules.options)
+        suspected = update_shortages({}, self._unused, [before])
+        if now_seconds < self._next_sample_seconds and suspected.keys() <= self._shortages.keys():
             return
         self._next_sample_seconds = now_seconds + min(len(promises) * _INTERVAL_SECONDS_PER_POD, _MAX_INTERVAL_SECONDS)
         groups = self._enforcement.located.find_pod_cgroups()
@@ -74,9 +77,9 @@ class MemoryWatch:
                 return read_resident_memory(hierarchy.directory("memory", groups[uid]))
             return read_hugepage_usage(hierarchy, groups[uid], resource)
 
-        before = read_available(snapshot.rules.options)
-        unused = find_unused(promises, read_usage)
-        self._shortages = update_shortages(self._shortages, unused, (before, read_available(snapshot.rules.options)))
+        self._unused = find_unused(promises, read_usage)
+        after = read_available(snapshot.rules.options)
+        self._shortages = update_shortages(self._shortages, self._unused, (before, after))
         self.missing_bytes = {pool: shortage.missing_bytes for pool, shortage in self._shortages.items()}
 
         readings = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from agent.daemon.observe.memory import MemoryWatch
 from agent.formats.results.status import select_problems
 from agent.model.problems import ProblemKind
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
@@ -53,6 +54,21 @@ def test_full_numa_node_is_a_problem_that_changes_neither_readiness_nor_admissio
         node.list_pod("new", app="1")
         assert node.status()["ready"]
         assert node.manager.state.grants.memory.entries["new"]["app"][0].nodes == 0b01
+
+
+def test_pods_are_read_early_only_if_their_numa_node_seems_to_have_filled_up(node, container):
+    def sample(used_mib, free_mib):
+        write_usage(container.parent, used_mib, 0)
+        write_meminfo(node.folder, 0, free_mib=free_mib)
+        watch.sample(node.manager.snapshot, now_seconds=0.0)
+        return [size >> 20 for size in watch.missing_bytes.values()]
+
+    with node.agent(managers=STATIC):
+        node.status()
+        watch = MemoryWatch(node.daemon._enforcement)
+        assert sample(used_mib=24, free_mib=50) == []
+        assert sample(used_mib=4, free_mib=50) == []  # the pod is not read yet
+        assert sample(used_mib=4, free_mib=30) == [30]
 
 
 def test_oom_kill_below_the_limit_names_the_numa_node(node, container):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import threading
@@ -180,13 +181,17 @@ def printed() -> dict[str, dict[str, str]]:
 def running() -> dict[str, dict[str, str]]:
     """Return the PID, allowed CPUs, memory nodes and CPU quota of each running container."""
     found = {}
-    scopes = list((CGROUP / "kubepods.slice").rglob("cri-containerd-*.scope"))
-    for scope in (*scopes, *(each / "container" for each in scopes if (each / "container").exists())):
-        for pid in (scope / "cgroup.procs").read_text().split():
-            if name := re.search(r"\bCONTAINER=(\w+)", Path(f"/proc/{pid}/environ").read_text()):
-                allowed = dict(re.findall(r"(\w+)_allowed_list:\t(.*)", Path(f"/proc/{pid}/status").read_text()))
-                quota = (scope / "cpu.max").read_text().split()[0]
-                found[name[1]] = {"pid": pid, "cpus": allowed["Cpus"], "mems": allowed["Mems"], "quota": quota}
+    # The kubelet removes a deleted pod's cgroups some time after the agent has released it. Unlike a glob, the walk skips them.
+    for directory, _, _ in os.walk(CGROUP / "kubepods.slice"):
+        if not re.search(r"/cri-containerd-\w+\.scope(/container)?$", directory):
+            continue
+        scope = Path(directory)
+        with suppress(OSError):
+            for pid in (scope / "cgroup.procs").read_text().split():
+                if name := re.search(r"\bCONTAINER=(\w+)", Path(f"/proc/{pid}/environ").read_text()):
+                    allowed = dict(re.findall(r"(\w+)_allowed_list:\t(.*)", Path(f"/proc/{pid}/status").read_text()))
+                    quota = (scope / "cpu.max").read_text().split()[0]
+                    found[name[1]] = {"pid": pid, "cpus": allowed["Cpus"], "mems": allowed["Mems"], "quota": quota}
     return found
 
 

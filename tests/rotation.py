@@ -268,6 +268,8 @@ def stage_of(check: str) -> str:
     """Return the stage of .ci/run that runs a check."""
     if check.startswith("vm:"):
         return check
+    if check == "real-pages":
+        return "vm:kubelet"
     return "tools" if check in ("image", "pythons") else "cluster"
 
 

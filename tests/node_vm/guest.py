@@ -147,7 +147,7 @@ def run_steps(first_boot: Sequence[Step], second_boot: Sequence[Step], *, with_p
         try:
             seen[step.__name__] = step()
         except Exception:  # noqa: BLE001 - reported by the tests of this step and of later ones
-            seen["error"] = traceback.format_exc()
+            seen["error"] = traceback.format_exc() + sh("systemctl", "status", "--failed", "--full")["said"]
             print(seen["error"], sh("pinfold", "status")["said"])
             break
         finally:

@@ -28,9 +28,11 @@ from agent.serve.control_client import (
     ExecFinished,
     ExecGrant,
     ExecRequest,
+    RemoteError,
 )
 
 REPORT_SECONDS = 60.0  # how long to retry reporting an init container's exit while the agent restarts
+SYSTEMD_SECONDS = 90.0  # how long to wait for a busy systemd; its own default timeout for the start of a unit
 RETRY_SECONDS = 0.5
 
 
@@ -67,7 +69,7 @@ def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbos
 
     def request_container_cgroups(pid: int) -> Sequence[Path]:
         request = ExecRequest(pod, container, pid, Process.from_pid(pid).started)
-        granted.append(ExecGrant.decode(client.call(PREPARE, request.encode())))
+        granted.append(request_cgroups(client, request))
         if verbose:
             _print_allocation(request, granted[0])
         return granted[0].cgroups
@@ -78,6 +80,25 @@ def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbos
         print_line(f"pinfold: warning: chrt cannot set a real-time policy: {realtime.CAUSE}", err=True)
         print_line(format_hint(realtime.REMEDY), err=True)
     return _propagate_exit_status(ended)
+
+
+def request_cgroups(client: ControlClient, request: ExecRequest) -> ExecGrant:
+    """Ask the agent for the container's cgroups, and repeat the request while systemd is busy. Raises AgentError.
+
+    After one timeout, as during a slow daemon-reload, the agent suspends its calls to systemd so that its loop keeps running.
+    """
+    deadline = time.monotonic() + SYSTEMD_SECONDS
+    has_warned = False
+    while True:
+        try:
+            return ExecGrant.decode(client.call(PREPARE, request.encode()))
+        except RemoteError as error:
+            if error.kind != "SystemdUnreachableError" or time.monotonic() > deadline:
+                raise
+            if not has_warned:
+                print_line(f"pinfold: warning: {error}; retrying for up to {SYSTEMD_SECONDS:g} s", err=True)
+                has_warned = True
+        time.sleep(RETRY_SECONDS)
 
 
 def _print_allocation(request: ExecRequest, grant: ExecGrant) -> None:

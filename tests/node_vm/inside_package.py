@@ -155,11 +155,10 @@ def package_pin() -> Any:
         "systemctl daemon-reload",
         "systemctl restart db orphan indexer",
         f"systemd-run --unit=box --slice=pinfold-pin.box.slice {SLEEP}",
+        "systemctl restart batch",
     )
     ran = [run_block(command) for command in commands]
-    # These commands can keep an emulated systemd from answering the agent, and `pinfold exec` fails until it answers again.
     until(lambda: pod("db")["containers"][0]["enforcement"] == "applied", "the restarted service")
-    ran.append(run_block("systemctl restart batch"))
     PIDS.update({name: int(properties(name, "MainPID")["MainPID"]) for name in ("db", "orphan", "box", "other")})
     until(lambda: pod("batch"), "the pod")
     procs = scope_of("batch", "main") / "cgroup.procs"

@@ -64,7 +64,8 @@ class ExecUnits:
         process.ensure_running()
         inside = group.parent
         if not self._hierarchy.exists(inside):
-            self._bus.start_slice(inside.name, "Pod of pinfold exec", properties_of(pod_settings))
+            with contextlib.suppress(UnitExistsError):  # a request that timed out has queued its start
+                self._bus.start_slice(inside.name, "Pod of pinfold exec", properties_of(pod_settings))
             wait_for_unit(lambda: self._hierarchy.exists(inside), inside.name)
         if pod_settings:
             self.writer.write(inside, pod_settings)

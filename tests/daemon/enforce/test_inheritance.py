@@ -21,7 +21,7 @@ from agent.node.cgroups.units import UnitWriter
 from agent.policy.cgroups.names import ContainerCgroup, Driver, KubepodsCgroup
 from tests.daemon.enforce.test_scope import iterate
 from tests.daemon.scripted_node import Node
-from tests.node.cgroups.test_units import Subtree
+from tests.node.cgroups.scripted_units import Subtree
 
 ALL, POOL = "0-7", "0,2-7"
 BURSTABLE, BEST_EFFORT = QOSClass.BURSTABLE, QOSClass.BEST_EFFORT

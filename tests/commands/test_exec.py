@@ -1,0 +1,80 @@
+"""`pinfold exec` with a real agent loop and control socket, while systemd is busy."""
+
+from __future__ import annotations
+
+import os
+import time
+
+import pytest
+
+from agent.commands import exec as exec_command
+from agent.daemon.decide.state import LoopOptions
+from agent.daemon.enforce.enforcement import Enforcement
+from agent.node.cgroups.enforcer import CgroupEnforcer
+from agent.node.cgroups.systemd import SystemdUnreachableError
+from agent.node.machine.processes import Process
+from agent.serve.control import ControlServer
+from agent.serve.control_client import ControlClient, ExecRequest, RemoteError
+from tests.daemon.loops import looping
+from tests.node.cgroups.scripted_manager import RefusalError
+from tests.node.cgroups.scripted_units import Subtree
+from tests.support.agents import pod_text
+from tests.support.state_managers import rules, started
+
+
+@pytest.fixture
+def systemd(tmp_path, monkeypatch):
+    monkeypatch.setattr("agent.node.cgroups.systemd.BACKOFF_SECONDS", 0.3)
+    monkeypatch.setattr(exec_command, "RETRY_SECONDS", 0.02)
+    subtree = Subtree(tmp_path, timeout_seconds=0.3)
+    with subtree.manager.listening():
+        yield subtree
+
+
+@pytest.fixture
+def prepare(tmp_path, systemd):
+    """Return a function that requests the cgroups of a pod with one exclusive CPU."""
+    (manifests := tmp_path / "manifests").mkdir()
+    (manifests / "job.yaml").write_text(pod_text("job", "1"))
+    enforcer = CgroupEnforcer(systemd.writer, systemd.exec.find, time.monotonic)
+    enforcement = Enforcement(enforcer=enforcer, exec_cgroups=systemd.exec, hierarchy=systemd.hierarchy)
+    with (
+        started(tmp_path / "state", rules(options=LoopOptions(manifests=manifests))) as state_manager,
+        looping(state_manager, enforcement) as daemon,
+        ControlServer(tmp_path / "control.sock", daemon.call),
+    ):
+        (record,) = state_manager.state.pods.values()
+        process = Process.from_pid(os.getpid())
+        request = ExecRequest("job", record.pod.containers[0].name, process.pid, process.started)
+        yield lambda: exec_command.request_cgroups(ControlClient(tmp_path / "control.sock"), request)
+
+
+def test_exec_waits_for_the_backoff_after_a_slow_daemon_reload(systemd, prepare):
+    systemd.manager.mute = True
+    with pytest.raises(SystemdUnreachableError):
+        systemd.bus.version()
+    systemd.manager.mute = False
+    (scope,) = prepare().cgroups
+    assert systemd.kernel.read(scope / "cpuset.cpus") == "1"
+
+
+def test_exec_uses_the_slice_of_its_own_request_that_timed_out(systemd, prepare):
+    def time_out(member, body):
+        systemd.manager.act = start_late
+        raise RefusalError("org.freedesktop.DBus.Error.NoReply", "timeout")
+
+    def start_late(member, body):
+        systemd.manager.act = systemd.act
+        systemd.act(member, body)
+        return systemd.act(member, body)
+
+    systemd.manager.act = time_out
+    (scope,) = prepare().cgroups
+    assert systemd.kernel.read(scope / "cpuset.cpus") == "1"
+
+
+def test_exec_gives_up_if_systemd_hangs(systemd, prepare, monkeypatch):
+    monkeypatch.setattr(exec_command, "SYSTEMD_SECONDS", 0.5)
+    systemd.manager.mute = True
+    with pytest.raises(RemoteError, match="timed out"):
+        prepare()

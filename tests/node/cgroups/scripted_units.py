@@ -1,0 +1,80 @@
+"""A fake systemd with units on a simulated kernel."""
+
+from __future__ import annotations
+
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from agent.model.cpuset import CPUSet
+from agent.node.cgroups.exec import ExecCgroups, ExecUnits
+from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
+from agent.node.cgroups.systemd import TIMEOUT_SECONDS, SystemdBus
+from agent.node.cgroups.units import UnitWriter
+from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.node.cgroups.scripted_manager import Answer, RefusalError, ScriptedManager
+
+
+class Subtree:
+    """A fake systemd that applies properties to the simulated kernel. Like the real one, it then resets all other settings.
+
+    lost: the properties that it accepts but does not apply.
+    refuses: reject every call.
+    """
+
+    def __init__(self, root: Path, timeout_seconds: float = TIMEOUT_SECONDS) -> None:
+        self.kernel = ScriptedV2(root / "cgroup")
+        self.hierarchy: Hierarchy = detect_hierarchy(self.kernel.root, self.kernel)
+        self.manager = ScriptedManager(root, act=self.act)
+        self.bus = SystemdBus(root, timeout_seconds)
+        self.writer = UnitWriter(self.hierarchy, self.bus, files=self.kernel)
+        self.properties: dict[PurePosixPath, dict[str, Any]] = {}
+        self.exec = ExecCgroups(self.hierarchy, units=ExecUnits(self.hierarchy, self.bus, self.writer))
+        self.lost: set[str] = set()
+        self.refuses = ""
+
+    def act(self, member: str, body: tuple[Any, ...]) -> Answer:
+        if self.refuses:
+            raise RefusalError("org.freedesktop.systemd1.NoSuchUnit", self.refuses)
+        match member:
+            case "SetUnitProperties":
+                self.tell(self.group(body[0]), dict(body[2]))
+            case "StartTransientUnit":
+                self.start(body[0], dict(body[2]))
+                return "o", ("/job",)
+            case "StopUnit":
+                self.hierarchy.remove(self.group(body[0]))
+                return "o", ("/job",)
+        return "", ()
+
+    def start(self, unit: str, said: dict[str, Any]) -> None:
+        inside = self.group(said["Slice"][1]) if "Slice" in said else PurePosixPath("pinfold.slice")
+        if self.hierarchy.exists(inside / unit):
+            raise RefusalError("org.freedesktop.systemd1.UnitExists", "was already loaded")
+        self.hierarchy.create(inside / unit)
+        self.tell(inside / unit, said)
+        for pid in said.get("PIDs", ("au", ()))[1]:
+            self.kernel.run(inside / unit, pid)
+
+    def tell(self, group: PurePosixPath, said: dict[str, Any]) -> None:
+        for name, file in (("AllowedCPUs", "cpuset.cpus"), ("AllowedMemoryNodes", "cpuset.mems")):
+            if name in said and name not in self.lost:
+                self.kernel.write(self.kernel.root / group / file, str(CPUSet(int.from_bytes(said[name][1], "little"))))
+        known = self.properties.setdefault(group, {})
+        known |= {name: value for name, (_, value) in said.items()}
+        quota = known["CPUQuotaPerSecUSec"] // 10 if "CPUQuotaPerSecUSec" in known else "max"
+        files = {"cpu.weight": known.get("CPUWeight", 100), "cpu.max": f"{quota} 100000", "io.weight": "default 100"}
+        files |= {"memory.max": known.get("MemoryMax", "max"), "memory.high": "max", "memory.oom.group": 0}
+        for file, value in files.items():
+            if (path := self.kernel.root / group / file).exists() and self.kernel.read(path) != str(value):
+                self.kernel.write(path, str(value))
+
+    def group(self, unit: str) -> PurePosixPath:
+        (found,) = self.kernel.root.rglob(unit.replace("\\", "[\\]"))
+        return PurePosixPath(found.relative_to(self.kernel.root))
+
+    @property
+    def asked(self) -> list[str]:
+        return [member for member, _ in self.manager.calls]
+
+    def says(self, group: PurePosixPath, name: str = "cpuset.cpus") -> str:
+        return self.kernel.read(self.kernel.root / group / name)

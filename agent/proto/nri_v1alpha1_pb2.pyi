@@ -212,19 +212,23 @@ class UpdateContainerRequest(_message.Message):
 
     POD_FIELD_NUMBER: _builtins.int
     CONTAINER_FIELD_NUMBER: _builtins.int
+    LINUX_RESOURCES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def pod(self) -> Global___PodSandbox: ...
     @_builtins.property
     def container(self) -> Global___Container: ...
+    @_builtins.property
+    def linux_resources(self) -> Global___LinuxResources: ...
     def __init__(
         self,
         *,
         pod: Global___PodSandbox | None = ...,
         container: Global___Container | None = ...,
+        linux_resources: Global___LinuxResources | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "pod", b"pod"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "linux_resources", b"linux_resources", "pod", b"pod"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "pod", b"pod"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "linux_resources", b"linux_resources", "pod", b"pod"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

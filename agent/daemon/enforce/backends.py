@@ -240,6 +240,7 @@ def _build_cri_backend(
         kubelet=kubelet,
         kubelet_root=section.kubeletCgroupRoot,
         units=units,
+        through_runtime=True,
         conflicting_manager=policy_watch.describe_conflict,
         root=Path(config.node.root),
     )

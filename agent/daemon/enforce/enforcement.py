@@ -39,6 +39,7 @@ from agent.policy.cgroups.intents import Intent, Intents
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, PoolChange, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import Observed, Settings
+from agent.policy.cgroups.spec_quotas import plan_quotas_beside_runtime
 from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation, adjust_settings_for_task_locations
 from agent.policy.cgroups.verification import (
     APPLIED,
@@ -93,6 +94,7 @@ class Enforcement:
     kubelet_root: str = "/"  # the kubelet's `cgroupRoot`
     units: UnitWriter | None = None  # writes the cgroups that systemd manages, if any
     inheritance: Inheritance | None = None  # only with backend `cgroup` on cgroup v2
+    through_runtime: bool = False  # backend `cri`
     affinities: AffinityReader = field(default_factory=AffinityReader)
     observe_reason: str = ""  # the reason for observe-only mode, in which allocations are not applied
     # returns a description of any other manager that pins CPUs on this node
@@ -314,6 +316,8 @@ class Enforcement:
         self._record_inheritance(snapshot, sources)
         plan = pins_of(intents, snapshot.groups, pool_change) if snapshot.groups or pool_change else PinPlan()
         pinned = {pin.key for pin in plan.pins if pin.key in snapshot.groups}
+        if self.through_runtime:
+            plan = plan_quotas_beside_runtime(plan, intents, target.state.pods)
         resizing = in_progress(target.state)
         # A pod that is not being resized may also run already, as after the loss of the state.
         limits = limits_to_check(plan, target.state.pods)

@@ -15,7 +15,7 @@ import logging
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import CancelledError
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from agent.daemon.decide.state import Snapshot
@@ -37,8 +37,8 @@ from agent.policy.cgroups.intents import Intent
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.sandboxes import is_sandboxed_handler
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
+from agent.policy.cgroups.spec_quotas import keep_newer_quota, without_own_quota
 from agent.policy.grants import holds
-from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.reconcile.holding import (
     SHARE,
     can_get_exclusive_resources,
@@ -63,7 +63,7 @@ class GateOptions:
     unplaced: str = SHARE
     # pin during CreateContainer, because the runtime writes the cgroups and must not be called from an NRI event
     in_creation: bool = False
-    # pin again after the runtime has updated a container, because systemd then applies the cpuset that it last loaded
+    # also pin shared containers again after an update by the runtime, because systemd then applies the cpuset that it last loaded
     after_update: bool = False
     sandboxed_handlers: Collection[str] = ()  # the patterns of `enforcement.sandboxedHandlers`
     # whether `agent.daemon.enforce.sandboxes` updates the specs when the shared pool changes
@@ -130,13 +130,11 @@ class StartGate:
     def on_connected(self, runtime: Runtime) -> Collection[Event]:
         self._runtime, self._wait = runtime, min(self.options.wait_seconds, runtime.request_seconds / 2)
         events = [Event.RUN_POD_SANDBOX, Event.STOP_POD_SANDBOX, Event.REMOVE_POD_SANDBOX]
-        events += [Event.CREATE_CONTAINER, Event.STOP_CONTAINER, Event.REMOVE_CONTAINER]
+        events += [Event.CREATE_CONTAINER, Event.POST_UPDATE_CONTAINER, Event.STOP_CONTAINER, Event.REMOVE_CONTAINER]
         if not self.options.in_creation:
             events.append(Event.START_CONTAINER)
         if self._keeps_cpuset_on_update or self.options.sandboxed_handlers:
             events.append(Event.UPDATE_CONTAINER)
-        if self.options.after_update or self._get_snapshot().rules.managers.memory is not None:
-            events.append(Event.POST_UPDATE_CONTAINER)
         self._validates = runtime.supports_validating_plugins and not self._skip_validation
         if self._validates:
             events.append(Event.VALIDATE_CONTAINER_ADJUSTMENT)
@@ -198,10 +196,14 @@ class StartGate:
 
     def _follow_update(self, container: NRIContainer) -> None:
         """Nothing waits for the loop here, because the loop itself may have requested the update."""
-        if self.options.after_update:
-            self._submit(StartRequest(_to_container_cgroup(container), container.pod, 0.0, needs_decision=False))
+        snapshot = self._get_snapshot()
+        key = _to_container_cgroup(container)
+        settings = None if self.options.in_creation else exclusive_cgroup_settings(snapshot, key)
+        has_unwanted_quota = settings is not None and settings.quota_us == NO_LIMIT
+        if has_unwanted_quota or self.options.after_update:
+            self._submit(StartRequest(key, container.pod, 0.0, needs_decision=False))
         # With a higher memory limit, the container could fill its NUMA nodes before the next poll.
-        if charged_blocks(self._get_snapshot().state.grants.memory, container.pod_uid):
+        if holds(snapshot.state.grants, container.pod_uid):
             self._wake()
 
     @property
@@ -226,23 +228,27 @@ class StartGate:
             return None
         if not self.options.updates_sandboxes and not holds(snapshot.state.grants, container.pod_uid):
             return None  # the pod's cgroup follows the shared pool, and the spec would not
-        settings = sandbox_settings(snapshot.enforcement_target, _to_container_cgroup(container))
-        # the request has the kubelet's quota, which is newer than the state during a resize
-        return settings if settings.quota_us == NO_LIMIT else replace(settings, quota_us=None)
+        return without_own_quota(sandbox_settings(snapshot.enforcement_target, _to_container_cgroup(container)))
 
     def _handle_update_container(self, container: NRIContainer) -> Settings | None:
         """Handle UpdateContainer, and return the settings that override those of the update, if any."""
         snapshot = self._get_snapshot()
+        record = snapshot.state.pods.get(container.pod_uid)
+        if record is None:
+            return None  # a pod that is not adopted yet keeps the CPUs that it has
         if self._is_sandboxed(container):
-            # a pod that is not adopted yet keeps the CPUs that it has
-            return self._get_sandbox_settings(container) if container.pod_uid in snapshot.state.pods else None
-        if self._keeps_cpuset_on_update:
-            key = _to_container_cgroup(container)
-            settings = exclusive_cgroup_settings(snapshot, key)
-            if settings and settings.mems and (kept := self.postponed.get(key)):
-                return replace(settings, mems=settings.mems | (kept.settings.mems or 0))
-            return settings
-        return None
+            settings = self._get_sandbox_settings(container)
+            # Kata would give no vCPUs to the other containers, unless they get their quotas back too.
+            if settings is None or (len(record.pod.containers) > 1 and not self.options.updates_sandboxes):
+                return settings
+            return keep_newer_quota(settings, record, container.name, container.quota_us)
+        key = _to_container_cgroup(container)
+        if not self._keeps_cpuset_on_update or (settings := exclusive_cgroup_settings(snapshot, key)) is None:
+            return None
+        mems = settings.mems
+        if mems and (kept := self.postponed.get(key)):
+            mems |= kept.settings.mems or 0
+        return Settings(settings.cpus, mems)
 
     def _handle_create_container(self, container: NRIContainer) -> Settings | None:
         """Handle CreateContainer, and return the settings to put in the container's spec, if any.

@@ -18,6 +18,7 @@ from agent.node.cgroups.errors import CgroupError, CgroupGoneError
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.sandboxes import compute_released_spec_settings, compute_spec_settings, is_sandboxed_handler
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
+from agent.policy.cgroups.spec_quotas import keep_newer_quota
 from agent.policy.cgroups.tasks import ContainerTaskLocation
 from agent.process.bounded_calls import BoundedCalls
 from agent.process.worker import RetryLoop
@@ -115,6 +116,11 @@ class SandboxUpdater:
             return
         if self._sent.get(key.instance) == settings and not self._has_unwanted_quota(key, settings):
             return
+        if settings.quota_us is not None:
+            stored_us = self._client.get_container_quota(key.instance)
+            settings = keep_newer_quota(settings, target.state.pods[key.pod], key.container, stored_us)
+            if settings.quota_us is None and self._sent.get(key.instance) == settings:
+                return
         was_sent = self._sent.pop(key.instance, None) is not None  # a failed update can be partly applied
         # a cpuset in a spec that has none would give a container without a limit one vCPU for each CPU of the node
         if not target.released or was_sent or self._client.get_container_cpuset(key.instance):
@@ -127,10 +133,10 @@ class SandboxUpdater:
     def _has_unwanted_quota(self, key: ContainerCgroup, settings: Settings) -> bool:
         """Return whether the spec has a quota although `settings` remove it.
 
-        Each update by the kubelet restores the quota, unless the gate is connected. Kata then sizes the virtual machine
+        An update by the kubelet can restore the quota. Kata then sizes the virtual machine
         for that container alone. The pod's record does not show when this happens, so the runtime is asked.
         """
-        return settings.quota_us == NO_LIMIT and self._client.has_container_quota(key.instance)
+        return settings.quota_us == NO_LIMIT and self._client.get_container_quota(key.instance) != NO_LIMIT
 
     def _report_failure(self, error: Exception) -> None:
         if not isinstance(error, CgroupError):

@@ -22,6 +22,7 @@ from agent.node.state.mode import Mode
 from agent.policy.cgroups.intents import intent
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.settings import Settings
+from agent.policy.cgroups.spec_quotas import without_own_quota
 from agent.policy.grants import holds
 from agent.policy.reconcile.devices import is_awaiting
 
@@ -160,7 +161,7 @@ def start_outcome(snapshot: Snapshot, container: ContainerCgroup) -> StartOutcom
 def exclusive_cgroup_settings(
     snapshot: Snapshot, container: ContainerCgroup, *, include_shared: bool = False
 ) -> Settings | None:
-    """Return the cgroup settings (CPUs, memory nodes, quota) of a container with exclusive resources.
+    """Return the CPUs, memory nodes and quota for the spec of a container with exclusive resources.
 
     Return None for other containers, and after `pinfold release`.
 
@@ -173,4 +174,4 @@ def exclusive_cgroup_settings(
         return None
     found = intent(container, state.grants, {container.pod: record.pod}, snapshot.enforcement_target.cgroup_options())
     wanted = found.settings
-    return Settings(wanted.cpus, wanted.mems, wanted.quota_us) if found.own or wanted.mems or include_shared else None
+    return without_own_quota(wanted) if found.own or wanted.mems or include_shared else None

@@ -23,7 +23,7 @@ from agent.errors import AgentError, BadInputError
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.policy.cgroups.names import CgroupNameError, checked_container_name, checked_uid, nested_slices, parse_cgroup
-from agent.policy.cgroups.settings import CFS_PERIOD_US, Settings
+from agent.policy.cgroups.settings import CFS_PERIOD_US, NO_LIMIT, Settings, normalize_quota
 from agent.proto import nri_v1alpha1_pb2 as nri
 from agent.proto import ttrpc_pb2 as ttrpc
 
@@ -280,6 +280,7 @@ class NRIContainer:
     is_restart: whether the container has been restarted.
     is_created: whether the container exists but has not been started.
     runtime_handler: the handler of the pod's RuntimeClass; empty for the runtime's default handler.
+    quota_us: the CFS quota in the spec; for UpdateContainer, the one after the update.
     """
 
     id: str
@@ -291,6 +292,7 @@ class NRIContainer:
     is_restart: bool = False
     is_created: bool = False
     runtime_handler: str = ""
+    quota_us: int = NO_LIMIT
 
 
 @dataclass(frozen=True, slots=True)
@@ -411,6 +413,9 @@ def read_event(call: Call) -> ContainerEvent | None:
         return None
     event, kind = _REQUESTS[call.method]
     request = _parse_protobuf(kind(), call.payload)
+    if isinstance(request, nri.UpdateContainerRequest):  # a zero means "unchanged", and is not merged
+        update = request.linux_resources.cpu
+        request.container.linux.resources.cpu.MergeFrom(nri.LinuxCPU(quota=update.quota, period=update.period))
     return _decode_event(event, request.pod, request.container)
 
 
@@ -425,7 +430,8 @@ def _decode_container(pod: nri.PodSandbox | None, container: nri.Container) -> N
         uid, name = checked_uid(pod.uid), checked_container_name(container.name)
     except CgroupNameError:
         return None
-    shares = container.linux.resources.cpu.shares.value
+    cpu = container.linux.resources.cpu
+    shares = cpu.shares.value
     # The kubelet rounds shares down, so take the smallest request that yields them. The minimum is 2 shares.
     millis = -(-shares * 1000 // 1024) if shares > 2 else 0
     shown = f"{pod.namespace[:63]}/{pod.name[:253]}"
@@ -435,7 +441,8 @@ def _decode_container(pod: nri.PodSandbox | None, container: nri.Container) -> N
     )
     qos = _get_pod_qos_class(pod)
     handler = pod.runtime_handler[:_MAX_TEXT]
-    return NRIContainer(container.id, name, uid, shown, qos, millis, is_restart, is_created, handler)
+    quota_us = normalize_quota(cpu.quota.value, cpu.period.value)
+    return NRIContainer(container.id, name, uid, shown, qos, millis, is_restart, is_created, handler, quota_us)
 
 
 def _get_pod_qos_class(pod: nri.PodSandbox) -> QOSClass | None:

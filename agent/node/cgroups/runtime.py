@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import PurePosixPath
 from typing import TypeVar
@@ -23,12 +24,13 @@ from agent.node.cgroups.errors import (
     NotEffectiveError,
     PartitionError,
     RuntimeCallError,
+    run_all_writes,
 )
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.kubepods import has_crun_subgroup
 from agent.node.cgroups.units import UnitWriter, is_runtime_scope
 from agent.policy.cgroups.names import ContainerCgroup, parse_cgroup
-from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, Observed, Settings, lacking
+from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, Observed, Settings, lacking, normalize_quota
 from agent.process.bounded_calls import BoundedCalls
 from agent.proto import cri_runtime_v1_pb2 as cri
 from agent.proto import cri_runtime_v1_pb2_grpc as cri_grpc
@@ -106,10 +108,11 @@ class CRIClient:
         response = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id))
         return CPUSet.parse(response.status.resources.linux.cpuset_cpus)
 
-    def has_container_quota(self, container_id: str) -> bool:
-        """Return whether the runtime has stored a CFS quota for the container. Raises the same errors as `update`."""
+    def get_container_quota(self, container_id: str) -> int:
+        """Return the CFS quota that the runtime has stored for the container, or NO_LIMIT. Raises the same errors as `update`."""
         response = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id))
-        return response.status.resources.linux.cpu_quota > 0
+        resources = response.status.resources.linux
+        return normalize_quota(resources.cpu_quota, resources.cpu_period)
 
     def update(self, container_id: str, resources: cri.LinuxContainerResources) -> None:
         """Update a container's resources.
@@ -191,7 +194,7 @@ class RuntimeWriter:
         return self._hierarchy.prepare_memory_limit(group, limit_bytes)
 
     def write(self, group: PurePosixPath, settings: Settings) -> None:
-        """Send each setting to the runtime separately, then verify that the cgroup has it.
+        """Send each setting but the quota to the runtime separately, then verify that the cgroup has it.
 
         Raises the first CgroupError after all settings have been attempted.
         Raises ValueError for an empty cpuset, because the CRI would treat it as "no change".
@@ -209,12 +212,30 @@ class RuntimeWriter:
         if self._is_migrating():
             self._hierarchy.write(group, lacking(self._hierarchy.observe(group), settings))
             return
-        self._send_updates(group, parsed.container_id, settings)
+        writes = [partial(self._update_and_verify, group, parsed.container_id, replace(settings, quota_us=None))]
+        if settings.quota_us is not None:
+            writes.append(partial(self._write_quota, group, parsed.container_id, Settings(quota_us=settings.quota_us)))
+        run_all_writes(writes)
+
+    def _update_and_verify(self, group: PurePosixPath, container_id: str, settings: Settings) -> None:
+        self._send_updates(group, container_id, settings)
         try:
             self._verify_applied(group, settings)
         except NotEffectiveError:  # containerd applies the previous settings to a container that it is still starting
-            self._send_updates(group, parsed.container_id, settings)
+            self._send_updates(group, container_id, settings)
             self._verify_applied(group, settings)
+
+    def _write_quota(self, group: PurePosixPath, container_id: str, quota: Settings) -> None:
+        """Leave the kubelet's quota in the spec unless the mount is read-only; see `agent.policy.cgroups.spec_quotas`."""
+        if not lacking(self._hierarchy.observe(group, quota), quota):
+            return
+        try:
+            if isinstance(self._around, UnitWriter) and is_runtime_scope(group):
+                self._around.write_scope(group, quota)
+            else:
+                self._hierarchy.write(group, quota)
+        except CgroupPermissionError:
+            self._send_updates(group, container_id, quota)
 
     def write_exclusive(self, units: UnitWriter, group: PurePosixPath, settings: Settings) -> None:
         """Write a cgroup that has exclusive CPUs. Raises the same errors as `write`.

@@ -21,6 +21,7 @@ from agent.model.state import State
 from agent.policy.cgroups.intents import CgroupOptions, intent, released
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
+from agent.policy.cgroups.spec_quotas import has_unreported_cpu_limit
 from agent.policy.grants import holds
 
 
@@ -33,7 +34,8 @@ def compute_spec_settings(key: ContainerCgroup, state: State, options: CgroupOpt
     """Return the CPUs, memory nodes and CFS quota for the spec of a sandboxed container.
 
     The quota is removed only if no container beside it keeps one. Otherwise Kata would size the virtual machine for
-    those containers alone. The quota is None if pinfold has never had a reason to change it.
+    those containers alone. A resized container keeps its quota until the pod's status shows it. The quota is None if pinfold
+    has never had a reason to change it.
     """
     record = state.pods.get(key.pod)
     if record is None:
@@ -45,7 +47,7 @@ def compute_spec_settings(key: ContainerCgroup, state: State, options: CgroupOpt
         for name in (*names, key.container)
     }
     may_lack_quota = holds(state.grants, key.pod) or record.may_have_lost_cpus
-    if quotas != {NO_LIMIT} and may_lack_quota:
+    if may_lack_quota and (quotas != {NO_LIMIT} or has_unreported_cpu_limit(record)):
         options = replace(options, lift_quotas=False, unpinned=frozenset(pods))
     return intent(key, state.grants, pods, options).settings
 

@@ -48,6 +48,11 @@ def quota_of(cpu_millis: int) -> int:
     return max(cpu_millis * CFS_PERIOD_US // 1000, MIN_QUOTA_US)
 
 
+def normalize_quota(quota_us: int, period_us: int) -> int:
+    """Convert the quota in a container's spec to one per CFS_PERIOD_US, or to NO_LIMIT. Either value is 0 if it is unset."""
+    return quota_us * CFS_PERIOD_US // (period_us or CFS_PERIOD_US) if quota_us > 0 else NO_LIMIT
+
+
 def quota_and_period(quota_us: int, period_us: int) -> tuple[int, int]:
     """Convert a quota per CFS_PERIOD_US to a cgroup's current period, such as the kubelet's `cpuCFSQuotaPeriod`.
 

@@ -254,7 +254,7 @@ def test_cri_backend_creates_non_exclusive_container_in_shared_pool(tmp_path):
         node.list_pod(pod("mixed", cpu="2", proxy="200m"))
         response = node.runtime.call("CreateContainer", request("mixed", 0.2, name="proxy"))
         cpu = nri.CreateContainerResponse.FromString(response.payload).adjust.linux.resources.cpu
-        assert (cpu.cpus, cpu.quota.value) == ("0,4-7", 20_000)
+        assert (cpu.cpus, cpu.quota.value) == ("0,4-7", 0)
 
 
 def test_containers_start_without_waiting_after_release_command(node: Node) -> None:
@@ -335,7 +335,7 @@ def test_new_guaranteed_pod_triggers_source_poll_before_containers_start(node: N
 def test_cri_o_receives_cpuset_on_container_create_and_update(tmp_path: Path) -> None:
     with gated(tmp_path, name="cri-o") as node:
         node.create_cgroup("db")
-        assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 6, 8, 10, 11, 14))
+        assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 6, 8, 9, 10, 11, 14))
         created = nri.CreateContainerResponse.FromString(node.runtime.call("CreateContainer", request("db")).payload)
         cpu = created.adjust.linux.resources.cpu
         assert (cpu.cpus, cpu.quota.value) == ("1", -1)
@@ -347,6 +347,19 @@ def test_cri_o_receives_cpuset_on_container_create_and_update(tmp_path: Path) ->
         assert node.runtime.call("CreateContainer", request("small")).payload == b""
         node.daemon.call("release", {"apply": True})
         assert node.runtime.call("CreateContainer", request("db")).payload == b"", "released: no container is pinned"
+
+
+@pytest.mark.parametrize("options", [{"name": "cri-o"}, {"required": True}])
+def test_quota_of_a_resize_stays_in_the_spec_and_is_removed_from_the_cgroup(tmp_path, options):
+    with gated(tmp_path, **options) as node:
+        group = node.create_cgroup("db")
+        node.runtime.call("StartContainer", request("db"))
+        node.daemon.call("look", {})
+        updated = nri.UpdateContainerResponse.FromString(node.runtime.call("UpdateContainer", request("db")).payload)
+        assert [each.linux.resources.cpu for each in updated.update] == [nri.LinuxCPU(cpus="1")]
+        node.kernel.write(group / "cpu.max", "200000 100000")
+        node.runtime.call("PostUpdateContainer", request("db"))
+        wait_until(lambda: node.kernel.read(group / "cpu.max") == "max 100000")
 
 
 def test_update_by_the_runtime_does_not_confine_a_container_to_a_full_numa_node(tmp_path: Path) -> None:
@@ -363,7 +376,7 @@ def test_update_of_a_container_with_pinned_memory_makes_the_agent_poll_at_once(t
     with gated(tmp_path, rules(managers(MACHINE, memory_policy="Static"))) as node:
         assert node.runtime.events & 1 << (Event.POST_UPDATE_CONTAINER - 1)
         before = node.woken
-        for uid in ("unlisted", "db"):
+        for uid in ("unlisted", "small"):
             node.runtime.call("PostUpdateContainer", request(uid))
         assert (node.woken, node.requests) == (before + 1, [])
 
@@ -371,7 +384,7 @@ def test_update_of_a_container_with_pinned_memory_makes_the_agent_poll_at_once(t
 def test_cri_backend_creates_containers_with_their_cpuset(tmp_path: Path) -> None:
     with gated(tmp_path, in_creation=True) as node:
         node.block_loop()  # it may be calling the runtime, which waits for the gate
-        assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 10, 11))
+        assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 9, 10, 11))
         created = nri.CreateContainerResponse.FromString(node.runtime.call("CreateContainer", request("db")).payload)
         assert created.adjust.linux.resources.cpu.cpus == "1"
         assert (node.cgroups.pinned, node.started()) == ([], {"pinned": 1})

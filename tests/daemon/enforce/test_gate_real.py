@@ -103,7 +103,7 @@ def test_only_a_sandboxed_handler_gets_cpus_in_its_spec(node: Node) -> None:
     assert node.runtime.read_spec(vm)["cpu"].items() >= {"cpus": "0", "mems": "0", "quota": 50_000}.items()
     node.agent.start()
     until_connected(node.agent)
-    node.runtime.call("UpdateContainerResources", {1: vm, 2: {4: 1 << 28}})
+    node.runtime.call("UpdateContainerResources", {1: vm, 2: {1: 100_000, 2: 100_000, 4: 1 << 28}})
     assert node.runtime.read_spec(vm)["cpu"].items() >= {"cpus": "1", "quota": -1}.items()
 
 

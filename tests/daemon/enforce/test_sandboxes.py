@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from contextlib import ExitStack, contextmanager
+from copy import deepcopy
 
 import pytest
 
@@ -46,6 +47,17 @@ def test_sandboxed_container_gets_its_cpus_and_memory_nodes_at_creation_and_upda
         assert node.runtime.events & 1 << (Event.UPDATE_CONTAINER - 1)
         for cpu in (create(node, sandboxed("db")), update(node, sandboxed("db"))):
             assert (cpu.cpus, cpu.mems, cpu.quota.value) == ("1", "0", -1)
+
+
+@pytest.mark.parametrize(
+    ("quota", "period", "answer"), [(200_000, 100_000, 0), (100_000, 100_000, -1), (50_000, 50_000, -1)]
+)
+def test_update_keeps_its_quota_only_if_it_changes_the_cpu_limit(tmp_path, quota, period, answer):
+    with gated(tmp_path, **KATA) as node:
+        subject = sandboxed("db")
+        resources = {"cpu": {"quota": {"value": quota}, "period": {"value": period}}}
+        message = nri.UpdateContainerRequest(pod=subject.pod, container=subject.container, linux_resources=resources)
+        assert update(node, message).quota.value == answer
 
 
 def test_other_handlers_and_released_nodes_keep_their_spec(tmp_path):
@@ -195,9 +207,32 @@ def test_quota_that_the_kubelet_restores_without_nri_is_removed_again(node):
     assert node.runtime.calls.count("update") == 4
 
 
+def test_quota_of_a_resize_is_removed_only_after_the_status_has_shown_it(node):
+    main, proxy = node.run_sandbox("db", main="2", proxy="1")
+    old = node.pods["db"]["spec"]["containers"][0]["resources"]
+    with node.updating():
+        node.wait_for_spec(proxy, "3", -1)
+        for instance, quota in ((main, 300_000), (proxy, 100_000)):  # before the agent sees the resize
+            node.runtime.specs[instance].cpu_quota = quota
+        node.wait_for_spec(proxy, "3", -1)
+        assert node.runtime.spec(main) == ("1-2", 300_000)
+        resized = deepcopy(node.pods["db"])
+        new = {"cpu": "3", "memory": "64Mi"}
+        resized["spec"]["containers"][0]["resources"] = {"requests": new, "limits": new}
+        resized["status"]["containerStatuses"][0] |= {"allocatedResources": new, "resources": old}
+        node.pods["db"] = resized
+        node.wait_for_spec(proxy, "3", 100_000)  # or it would get no vCPU
+        assert node.runtime.spec(main) == ("1-2,4", 300_000)
+        node.list_pod("db", main="3", proxy="1")
+        node.wait_for_spec(main, "1-2,4", -1)
+        node.wait_for_spec(proxy, "3", -1)
+
+
 def test_quota_that_stays_after_an_update_is_reported(node):
     (vm,) = node.run_sandbox("db", main="2")
-    node.runtime.on_update = lambda uid: node.runtime.specs[vm].MergeFrom(cri.LinuxContainerResources(cpu_quota=1000))
+    node.runtime.on_update = lambda uid: node.runtime.specs[vm].MergeFrom(
+        cri.LinuxContainerResources(cpu_quota=200_000)
+    )
     with node.updating():
         wait_until(lambda: "still has a CFS quota" in str(node.status()["problems"]))
         node.runtime.on_update = node.confine

@@ -87,6 +87,7 @@ def test_state_change_call_and_per_event_call_decode_identically() -> None:
         QOSClass.BURSTABLE,
         500,
         is_created=True,
+        quota_us=50_000,
     )
     assert start == nri.ContainerEvent(Event.START_CONTAINER, web.pod_uid, QOSClass.BURSTABLE, web)
     change = nri_v1alpha1_pb2.StateChangeEvent.FromString(recorded_call("start").payload)

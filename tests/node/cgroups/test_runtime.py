@@ -1,5 +1,6 @@
 """Tests of how backend `cri` handles the runtime's errors and stored cpusets."""
 
+import errno
 import socket
 from contextlib import closing
 from typing import Any
@@ -8,13 +9,18 @@ import pytest
 
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
+from agent.model.state import PodRecord, Resize
 from agent.node.cgroups.errors import CgroupGoneError, RuntimeCallError
 from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.runtime import CRIClient, RuntimeCpusetSyncer, RuntimeWriter
-from agent.policy.cgroups.names import Driver, pod_cgroup
+from agent.policy.cgroups.intents import CgroupOptions, Intents
+from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
+from agent.policy.cgroups.pins import pins_of
 from agent.policy.cgroups.settings import Settings
+from agent.policy.cgroups.spec_quotas import plan_quotas_beside_runtime
 from agent.process.bounded_calls import BoundedCalls
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.policy import nodes
 
 
 def test_unresponsive_runtime_blocks_the_caller_only_once(tmp_path):
@@ -73,6 +79,51 @@ def test_update_lost_during_container_start_is_retried_immediately(tmp_path):
     RuntimeWriter(hierarchy, runtime).write(group, Settings(cpus=CPUSet.parse("1")))
     assert runtime.updates == ["1", "1"]
     assert hierarchy.observe(group).effective == CPUSet.parse("1")
+
+
+class ReapplyingRuntime:
+    """A runtime that applies the whole spec at every update, as containerd does."""
+
+    def __init__(self, hierarchy, group):
+        self.hierarchy, self.group, self.quota = hierarchy, group, 200_000
+
+    def update(self, container_id, resources):
+        self.quota = resources.cpu_quota or self.quota
+        self.hierarchy.write(self.group, Settings(CPUSet.parse(resources.cpuset_cpus) or None, quota_us=self.quota))
+
+
+class ReadOnlyFiles:
+    def __init__(self, kernel):
+        self.kernel = kernel
+
+    def __getattr__(self, name):
+        return getattr(self.kernel, name)
+
+    def write(self, path, text):
+        raise OSError(errno.EROFS, "Read-only file system")
+
+
+@pytest.mark.parametrize(
+    ("is_read_only", "reported_cpus", "in_cgroup", "in_spec"),
+    [(False, "2", -1, 200_000), (True, "2", -1, -1), (True, "3", 200_000, 200_000)],
+)
+def test_spec_keeps_the_kubelets_quota_while_the_status_needs_it(
+    tmp_path, is_read_only, reported_cpus, in_cgroup, in_spec
+):
+    kernel = ScriptedV2(tmp_path / "cgroup")
+    hierarchy = detect_hierarchy(kernel.root, kernel)
+    group = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "db") / ("a" * 64)
+    hierarchy.create(group)
+    hierarchy.write(group, Settings(CPUSet.parse("1-3")))
+    runtime = ReapplyingRuntime(hierarchy, group)
+    writer = RuntimeWriter(detect_hierarchy(kernel.root, ReadOnlyFiles(kernel)) if is_read_only else hierarchy, runtime)
+    record = PodRecord(nodes.pod("db"), resize=Resize(actual=nodes.pod("db", cpu=reported_cpus)))
+    intents = Intents(nodes.grants(nodes.cpus("0", db={"app": "1-2"})), {"db": record.pod}, CgroupOptions())
+    plan = pins_of(intents, {ContainerCgroup("db", "app"): hierarchy.observe(group)})
+    for pin in plan_quotas_beside_runtime(plan, intents, {"db": record}).pins:
+        writer.write(group, pin.settings)
+    seen = hierarchy.observe(group)
+    assert (str(seen.effective), seen.quota_us, runtime.quota) == ("1-2", in_cgroup, in_spec)
 
 
 class StoringRuntime:

@@ -43,6 +43,7 @@ from agent.policy.reconcile.holding import (
     SHARE,
     can_get_exclusive_resources,
     container_start_delay_reason,
+    has_other_cpu_request,
     needs_cpuset_before_start,
 )
 from agent.policy.reconcile.observation import DesiredPod
@@ -50,6 +51,7 @@ from agent.process.own_weight import raise_own_cpu_weight
 from agent.serve.series import Counters
 
 _log = logging.getLogger("pinfold")
+_POLL_SECONDS = 0.1  # while a container waits for the status of its resize
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,6 +115,8 @@ class StartGate:
         """IDs of the created containers whose start the plugin has not seen. It misses one that began before it connected."""
         self.created: frozenset[str] = frozenset()
         """UIDs of the pods that had no allocation yet when the runtime called CreateContainer."""
+        self.started_before_resize: Mapping[str, NRIContainer] = {}
+        """The containers that started with a CPU request that no pod source had reported yet, by ID."""
         self.is_connected = False
         self.problem = "NRI: not connected yet"
         """The reason why containers may start unpinned; empty if the gate is working."""
@@ -185,6 +189,7 @@ class StartGate:
             case Event.REMOVE_CONTAINER if container is not None:
                 self.starting -= {container.id}
                 self._created_with.pop(container.id, None)
+                self.started_before_resize = without_key(self.started_before_resize, container.id)
             case Event.STOP_CONTAINER | Event.STOP_POD_SANDBOX | Event.REMOVE_POD_SANDBOX:
                 if container is not None:
                     self.instances = without_key(self.instances, container.id)
@@ -266,6 +271,8 @@ class StartGate:
                 if not in_creation or not has_allocation_decision(snapshot.state, key.pod):
                     outcome = self._wait_for_reconcile_loop(container, pin=False)
                 self._reject_if_unplaced(container)
+            else:
+                self._wait_for_resize(container, self._wait)
         snapshot = self._get_snapshot()
         if in_creation:
             self._record_start(container, outcome or start_outcome(snapshot, key))
@@ -300,6 +307,20 @@ class StartGate:
                 )
             raise CreationRejectedError(reason)
 
+    def _awaits_resize(self, container: NRIContainer) -> bool:
+        """Return whether the container has a size that the agent does not know yet, as with `resizePolicy: RestartContainer`."""
+        snapshot = self._get_snapshot()
+        if snapshot.mode is Mode.RELEASED or not can_get_exclusive_resources(container.qos, snapshot.rules.managers):
+            return False
+        return has_other_cpu_request(snapshot.state.pods.get(container.pod_uid), container.name, container.cpu_millis)
+
+    def _wait_for_resize(self, container: NRIContainer, seconds: float) -> None:
+        """Poll the pod sources until the container's new size is saved, or for this long."""
+        deadline = time.monotonic() + seconds
+        while self._awaits_resize(container) and (left := deadline - time.monotonic()) > 0:
+            self._wake()
+            time.sleep(min(left, _POLL_SECONDS))
+
     def _pin_before_start(self, container: NRIContainer) -> StartOutcome:
         snapshot = self._get_snapshot()
         if snapshot.mode is Mode.RELEASED or not needs_cpuset_before_start(
@@ -310,12 +331,15 @@ class StartGate:
 
     def _record_start(self, container: NRIContainer, outcome: StartOutcome) -> None:
         self.starting -= {container.id}
+        if self._awaits_resize(container):
+            self.started_before_resize = {**self.started_before_resize, container.id: container}
+            outcome = StartOutcome.UNKNOWN
         self._counters.add("pinfold_container_starts_total", outcome=outcome)
         if outcome in (StartOutcome.LATE, StartOutcome.UNKNOWN):
             why = (
                 "timed out waiting for the reconcile loop"
                 if outcome is StartOutcome.LATE
-                else "no pod source has reported the pod yet"
+                else "no pod source has reported the pod or its resize yet"
             )
             log_event(
                 _log,
@@ -332,6 +356,7 @@ class StartGate:
         began, last = time.monotonic(), self._last
         if last is not None and not last.pod_unknown and not last.response.done() and began > last.due + self._wait:
             return StartOutcome.LATE  # the loop is stuck: do not delay every container of the node
+        self._wait_for_resize(container, self._wait / 2)  # the rest is for the cgroup
         needs_decision = can_get_exclusive_resources(container.qos, self._get_snapshot().rules.managers)
         key, due = _to_container_cgroup(container), began + self._wait
         request = StartRequest(key, container.pod, due, pin, needs_decision, container.qos)

@@ -15,16 +15,18 @@ from agent.daemon.enforce.starts import exclusive_cgroup_settings
 from agent.daemon.problems import ProblemReporter
 from agent.log import log_event
 from agent.model.derived import find_changed_keys
+from agent.model.state import PodRecord
 from agent.node.cgroups.errors import CgroupError
 from agent.node.state.late_starts import LateStartsError, LateStartsFile
 from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.events import PodEvent
-from agent.policy.reconcile.holding import describe_missed_wait
+from agent.policy.reconcile.holding import describe_missed_wait, has_other_cpu_request
 from agent.policy.reconcile.late_starts import (
     LatePinnedContainers,
     describe_unpinned_start,
     disable_restarts_for_all_containers,
+    find_resized_while_running,
 )
 from agent.policy.reconcile.observation import DesiredPod
 from agent.process.bounded_calls import BoundedCalls
@@ -60,7 +62,9 @@ class UnpinnedStartTracker:
         self._calls = calls
         self._emit_event = emit_event
         self._restart = restart
-        self._pods = state_manager.state.pods
+        self._state = state_manager.state  # this and the next: at the last update
+        self._running: Collection[ContainerCgroup] = ()
+        self._resized: set[ContainerCgroup] = set()  # see `find_resized_while_running`
         self._file = LateStartsFile(state_manager.directory, state_manager.file_ops, state_manager.rules.boot_id)
         try:
             self._late = self._saved = self._file.load()
@@ -82,12 +86,19 @@ class UnpinnedStartTracker:
         all_sources_synced: whether all pod sources have responded. If so, `found_unpinned` covers every running
             exclusive container.
         """
-        self._report_missed_waits()
-        pods = self._state_manager.state.pods
+        state = self._state_manager.state
+        pods = state.pods
+        self._report_missed_waits(self._state.pods, pods)
+        self._resized = {key for key in self._resized if key in found_unpinned or key in running}
+        self._resized |= find_resized_while_running(self._state, state, self._running, running)
+        self._state = state
+        self._running = running
         starting = self._gate.starting - {key.instance for key in running} if self._gate is not None else ()
-        found = {
-            key for key, late in found_unpinned.items() if late and key.pod in pods and key.instance not in starting
-        }
+        found = set()
+        for key, was_unpinned in found_unpinned.items():
+            is_late = (was_unpinned and key not in self._resized) or self._started_on_old_cpus(key)
+            if is_late and key.pod in pods and key.instance not in starting:
+                found.add(key)
         for key in sorted(found - self._late.running, key=str):
             self._log_and_emit_event(
                 key, "StartedUnpinned", "container started unpinned", describe_unpinned_start((key.container,))
@@ -109,14 +120,20 @@ class UnpinnedStartTracker:
                 self._log_and_emit_event(key, "RestartingUnpinned", "restarting a container", text)
                 self._restart(key)
 
-    def _report_missed_waits(self) -> None:
+    def _started_on_old_cpus(self, key: ContainerCgroup) -> bool:
+        """Return whether an exclusive container started for a resize that the agent has seen only afterward."""
+        container = self._gate.started_before_resize.get(key.instance) if self._gate is not None else None
+        if container is None or key.container not in self._state.grants.cpu.entries.get(key.pod, ()):
+            return False
+        return not has_other_cpu_request(self._state.pods.get(key.pod), key.container, container.cpu_millis)
+
+    def _report_missed_waits(self, before: Mapping[str, PodRecord], pods: Mapping[str, PodRecord]) -> None:
         """Tell the owner of each pod that the runtime has started although it had to wait for its allocation."""
-        before, self._pods = self._pods, self._state_manager.state.pods
         if self._gate is None or self._state_manager.mode is Mode.RELEASED:
             return
         managers, default = self._state_manager.managers, self._gate.options.unplaced
-        for uid in find_changed_keys(before, self._pods):
-            record, listed = self._pods.get(uid), self._find_pod(uid)
+        for uid in find_changed_keys(before, pods):
+            record, listed = pods.get(uid), self._find_pod(uid)
             if (
                 record
                 and listed

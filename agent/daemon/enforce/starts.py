@@ -39,7 +39,7 @@ class StartOutcome(StrEnum):
     UNPLACED = "unplaced"
     """The container started in the shared pool, because its pod could not be allocated exclusive resources."""
     UNKNOWN = "unknown"
-    """The container started before any pod source reported its pod."""
+    """The container started before any pod source reported its pod, or its resize."""
     LATE = "late"
     """The container started before the reconcile loop handled its start request."""
     FAILED = "failed"

@@ -5,9 +5,11 @@ It waits for its cpuset to be written and, with `enforcement.unplaced: wait`, fo
 
 from __future__ import annotations
 
-from agent.model.pod import Pod, QOSClass
+from agent.model.pod import CPU, Pod, QOSClass
 from agent.model.state import Grants, PodPhase, PodRecord
+from agent.policy.cgroups.settings import shares_of
 from agent.policy.managers import Managers
+from agent.policy.pods.cpu_limits import has_claimed_cpu
 from agent.policy.reconcile.beside_kubelet import is_critical_pod, is_static_pod
 from agent.policy.reconcile.devices import asks_for_a_place, is_awaiting
 from agent.policy.reconcile.observation import DesiredPod
@@ -32,6 +34,19 @@ def needs_cpuset_before_start(qos: QOSClass | None, managers: Managers, grants: 
     """Return whether a container of this QoS class may need its cgroup written before it starts."""
     narrowed = managers.cpu is not None and grants.cpu.default != managers.machine.topology.all
     return qos is not None and (narrowed or can_get_exclusive_resources(qos, managers))
+
+
+def has_other_cpu_request(record: PodRecord | None, name: str, cpu_millis: int) -> bool:
+    """Return whether the runtime's CPU request for a container is from a resize that the pod's record lacks.
+
+    cpu_millis: derived from the container's CPU shares; 0 if it has none.
+    """
+    if record is None or not cpu_millis or has_claimed_cpu(record.pod):
+        return False
+    for container in record.pod.containers:
+        if container.name == name and (request := container.resources.requests.get(CPU)):
+            return shares_of(request.milli_value()) != shares_of(cpu_millis)
+    return False
 
 
 def container_start_delay_reason(

@@ -5,10 +5,11 @@ In such a container, a program that reads the CPU count only at startup uses the
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
 from agent.model.cpuset import CPUSet
+from agent.model.derived import find_changed_keys
 from agent.model.state import State
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Observed
@@ -62,6 +63,27 @@ def has_inherited_cpuset(
     """
     cpus, pod = observed[key].effective, observed.get(PodCgroup(key.pod))
     return not cpus <= exclusive_cpus and (pod is None or cpus == pod.effective or bool(cpus & reserved))
+
+
+def find_resized_while_running(
+    before: State, after: State, ran: Collection[ContainerCgroup], running: Collection[ContainerCgroup]
+) -> set[ContainerCgroup]:
+    """Return the containers that a resize has given more exclusive CPUs after their start. They did not start unpinned.
+
+    ran, running: the running containers in each state. `ran` lacks the pods that no source had listed, as at the agent's start.
+    """
+    old_entries, new_entries = before.grants.cpu.entries, after.grants.cpu.entries
+    resized = set()
+    for uid in find_changed_keys(old_entries, new_entries):
+        if uid not in after.pods or after.pods[uid].resize.generation == 1:
+            continue
+        known = [key for key in ran if key.pod == uid] or [key for key in running if key.pod == uid]
+        for key in known:
+            if len(new_entries.get(uid, {}).get(key.container, ())) > len(
+                old_entries.get(uid, {}).get(key.container, ())
+            ):
+                resized.add(key)
+    return resized
 
 
 def describe_unpinned_start(containers: tuple[str, ...]) -> str:

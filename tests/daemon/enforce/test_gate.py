@@ -344,7 +344,7 @@ def test_cri_o_receives_cpuset_on_container_create_and_update(tmp_path: Path) ->
         assert [(each.container_id, each.linux.resources.cpu.cpus) for each in updated.update] == [(ID, "1")]
         node.runtime.call("StartContainer", request("db"))
         assert node.cgroups.pinned == ["db/app"]
-        assert node.runtime.call("CreateContainer", request("small")).payload == b""
+        assert node.runtime.call("CreateContainer", request("small", 0.5)).payload == b""
         node.daemon.call("release", {"apply": True})
         assert node.runtime.call("CreateContainer", request("db")).payload == b"", "released: no container is pinned"
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import replace
 
 import click
@@ -20,6 +22,7 @@ from agent.proto import nri_v1alpha1_pb2 as nri
 from tests.daemon.enforce.test_gate import ID, gated, request
 from tests.kube import servers
 from tests.policy.nodes import pod
+from tests.support.waiting import wait_until
 
 CREATED, RUNNING = 1, 3
 OTHER_ID = "d" * 64
@@ -120,6 +123,57 @@ def test_unplaced_container_is_reported_as_late_after_cpus_are_allocated(tmp_pat
         assert pods_started_unpinned(node) == []
         del node.kubelet.pods[0]
         assert pods_started_unpinned(node) == ["large"]
+
+
+@pytest.mark.parametrize("is_agent_down", [False, True])
+def test_container_that_a_resize_pins_is_neither_reported_nor_restarted(tmp_path, is_agent_down):
+    stopped = []
+    fields = {"running_containers": (ContainerCgroup("small", "app", ID),), "restartable": ("app",)}
+    with ExitStack() as stack:
+        node = stack.enter_context(gated(tmp_path, outputs={"restart": stopped.append}))
+        group = node.create_cgroup("small")
+        node.runtime.call("StartContainer", request("small", 0.5))
+        node.list_pod(pod("small", cpu="500m"), **fields)
+        if is_agent_down:
+            stack.close()
+            node = stack.enter_context(gated(tmp_path, connect=False, outputs={"restart": stopped.append}))
+            connect(node, "small")
+        node.list_pod(pod("small", cpu="1"), **fields)
+        assert (pods_started_unpinned(node), node.events, stopped) == ([], [], [])
+        assert node.kernel.read(group / "cpuset.cpus") == "2"
+
+
+def test_container_of_a_resized_pod_is_reported_if_it_restarts_without_the_gate(tmp_path):
+    with gated(tmp_path) as node:
+        node.list_pod(pod("small", cpu="500m"), running_containers=(ContainerCgroup("small", "app", ID),))
+        node.create_cgroup("small", instance=OTHER_ID)
+        node.kubelet.instances = {OTHER_ID: ContainerCgroup("small", "app")}
+        node.list_pod(pod("small", cpu="1"), running_containers=(ContainerCgroup("small", "app", OTHER_ID),))
+        assert pods_started_unpinned(node) == ["small"]
+
+
+@pytest.mark.parametrize("method", ["CreateContainer", "StartContainer"])
+@pytest.mark.parametrize(("old", "new"), [("2", 4), ("4", 2), ("1500m", 4)])
+def test_container_that_restarts_for_a_resize_waits_for_its_new_cpus(tmp_path, method, old, new):
+    with gated(tmp_path, name="cri-o") as node, ThreadPoolExecutor() as thread:
+        node.list_pod(pod("jvm", cpu=old))
+        group, polls = node.create_cgroup("jvm"), node.woken
+        answer = thread.submit(node.runtime.call, method, request("jvm", new))
+        wait_until(lambda: node.woken > polls + 1 or answer.done())  # the first poll has the old status
+        node.kubelet.pods[-1] = pod("jvm", cpu=str(new))
+        in_spec = nri.CreateContainerResponse.FromString(answer.result().payload).adjust.linux.resources.cpu.cpus
+        assert len(CPUSet.parse(in_spec or node.kernel.read(group / "cpuset.cpus"))) == new
+        assert pods_started_unpinned(node) == []
+
+
+@pytest.mark.parametrize(("new", "marked"), [(2, ["jvm"]), (5, ["jvm"]), (0.5, [])])
+def test_container_is_reported_if_the_status_of_its_resize_comes_too_late(tmp_path, new, marked):
+    with gated(tmp_path, wait=0.05) as node:
+        node.list_pod(pod("jvm", cpu="4"))
+        node.kernel.write(node.create_cgroup("jvm") / "cpuset.cpus", "2-5")
+        node.runtime.call("StartContainer", request("jvm", new))
+        node.list_pod(pod("jvm", cpu=str(new)))
+        assert (pods_started_unpinned(node), node.started()) == (marked, {"unknown": 1})
 
 
 def test_release_and_resume_commands_cause_no_late_start_reports(tmp_path):

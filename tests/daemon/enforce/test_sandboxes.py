@@ -72,7 +72,7 @@ def test_other_handlers_and_released_nodes_keep_their_spec(tmp_path):
 @pytest.mark.parametrize(("updates", "expected"), [(True, "0,2-7"), (False, "")])
 def test_shared_pod_gets_the_shared_pool_only_if_its_spec_can_follow_it(tmp_path, updates, expected):
     with gated(tmp_path, sandboxed_handlers=[""], updates_sandboxes=updates) as node:
-        assert create(node, sandboxed("small", "")) == nri.LinuxCPU(cpus=expected)
+        assert create(node, sandboxed("small", "", cpus=0.5)) == nri.LinuxCPU(cpus=expected)
 
 
 def test_without_the_cri_a_spec_keeps_its_cpus_after_a_release(tmp_path):
@@ -91,7 +91,7 @@ def test_virtual_machine_has_vcpus_and_host_cpus_for_every_request(tmp_path):
             node.list_pod(pod(uid, cpu=str(sizes[0]), log=str(sizes[1])))
             quotas, cpus = 0, CPUSet()
             for name, limit in limits.items():
-                spec = create(node, sandboxed(uid, name=name))
+                spec = create(node, sandboxed(uid, name=name, cpus=limit))
                 quotas += max(spec.quota.value, 0) / 100_000 if spec.HasField("quota") else limit
                 cpus |= CPUSet.parse(spec.cpus)
             assert (quotas or len(cpus)) == sum(sizes) <= len(cpus), sizes

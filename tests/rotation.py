@@ -49,6 +49,7 @@ DEVICE_PLUGIN = (
 # Each group has about a quarter of the time. A check `vm:NAME` is that stage of .ci/run; most of `vm:kubelet` always runs.
 CHECKS = {
     "device-upgrade": Check("1", (*DEVICE_PLUGIN, "agent/migration/plugin_bridge.py")),
+    "resizes": Check("1", ("agent/policy/cgroups/spec_quotas.py", "tests/e2e/test_resize.py")),
     "unpinned-restart": Check(
         "1",
         (

@@ -1,0 +1,76 @@
+"""Resizes of a pinned pod, as the kubelet, a ResourceQuota and the container see them."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.e2e.node import POLLING
+from tests.e2e.workloads import ONE_CPU, assert_pinned, container, pod
+from tests.support.waiting import wait_for_value
+
+pytestmark = [pytest.mark.real, pytest.mark.exhaustive("resizes"), pytest.mark.timeout(1800)]
+
+# As with Kata, the tasks are in another cgroup of the pod.
+MOVE_TO_SANDBOX = """
+cd /sys/fs/cgroup/cpuset$(cat /proc/$0/cpuset)
+mkdir ../sandbox && cp ../cpuset.cpus ../cpuset.mems ../sandbox
+for pid in $(cat cgroup.procs); do echo $pid > ../sandbox/cgroup.procs; done
+"""
+
+
+def resize(cluster, cpu):
+    resources = {"requests": {"cpu": cpu}, "limits": {"cpu": cpu}}
+    patch = {"spec": {"containers": [{"name": "main", "resources": resources}]}}
+    cluster.kubectl("patch", "pod", "app", "--subresource=resize", "-p", json.dumps(patch))
+    cluster.wait(f"jsonpath={{.status.containerStatuses[0].resources.limits.cpu}}={cpu}", "pod/app")
+
+
+def check_that_resizes_end(cluster):
+    read_quota = ("exec", "app", "--", "cat", "/sys/fs/cgroup/cpu/cpu.cfs_quota_us")
+    for cpu, quota_us in ("500m", 50_000), ("1", -1), ("1200m", 120_000), ("1", -1):
+        resize(cluster, cpu)
+        cluster.wait(rf"jsonpath={{.status.used.limits\.cpu}}={cpu}", "resourcequota/team")
+        wait_for_value(lambda: int(cluster.kubectl(*read_quota)), quota_us, **POLLING)
+        wait_for_value(lambda: cluster.metric('pinfold_resizes{state="in-progress"}'), 0, **POLLING)
+    assert (cluster.restarts("app"), "StartedUnpinned" in cluster.events("app")) == (0, False)
+
+
+@pytest.fixture
+def resource_quota(cluster):
+    cluster.kubectl("create", "quota", "team", "--hard=limits.cpu=4")
+    cluster.wait("jsonpath={.status.used}", "resourcequota/team")
+    yield
+    cluster.kubectl("delete", "quota", "team")
+
+
+@pytest.mark.parametrize(
+    ("enforcement", "first_cpu"),
+    [
+        pytest.param({"nri": {"required": True}}, "1", id="required"),
+        pytest.param({"backend": "cri"}, "1", id="cri"),
+        pytest.param({"sandboxedHandlers": [""]}, "1", id="sandbox"),
+        pytest.param({"restartUnpinned": True}, "300m", id="restartUnpinned"),
+    ],
+)
+def test_status_and_resource_quota_follow_each_resize_without_a_restart(
+    cluster, resource_quota, enforcement, first_cpu
+):
+    with cluster.configured(**enforcement):
+        cluster.start(pod("app", {"limits": {"cpu": first_cpu, "memory": "64Mi"}}))
+        if "sandboxedHandlers" in enforcement:
+            cluster.run("sh", "-ec", MOVE_TO_SANDBOX, cluster.pid("app"))
+        check_that_resizes_end(cluster)
+        cluster.kubectl("delete", "pod", "app", "--grace-period=1")
+
+
+def test_container_that_restarts_for_a_resize_starts_on_its_new_cpus(cluster):
+    policy = [{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]
+    cluster.start(pod("app", containers=[container("main", ONE_CPU, resizePolicy=policy)]))
+    pinned = assert_pinned(cluster.first_cpus("app"))
+    for restarts, (cpu, cpus) in enumerate([("500m", cluster.cpus), ("1", pinned)], start=1):
+        resize(cluster, cpu)
+        cluster.wait(f"jsonpath={{.status.containerStatuses[0].restartCount}}={restarts}", "pod/app")
+        assert cluster.first_cpus("app") == cpus
+    assert "StartedUnpinned" not in cluster.events("app")

@@ -144,7 +144,12 @@ def _config() -> tuple[Schema, dict[str, Schema]]:
     # A later Kubernetes version may have more policy options.
     reviewed = "|".join(map(str, range(OLDEST_MINOR, NEWEST_MINOR + 1)))
     config["if"] = {"properties": {"kubeletVersion": {"pattern": rf"^v?1\.({reviewed})([^0-9]|$)"}}}
-    config["then"] = {"properties": {key: names(valid, *NEWER_OPTIONS) for key, valid in POLICY_OPTIONS.items()}}
+    config["then"] = {
+        "properties": {
+            key: names(valid, *(name for name in NEWER_OPTIONS if name not in valid.names))
+            for key, valid in POLICY_OPTIONS.items()
+        }
+    }
     sections["EnforcementSection"]["properties"]["hostIsolation"]["anyOf"].append(_FLAG)
     return config, sections
 

@@ -861,8 +861,9 @@ class Config(Section):
     """Whether resources are aligned per `container` or per `pod`. Pod-level allocation requires `pod`. See
     `pinfold docs pod-level`."""
     topologyManagerPolicyOptions: dict[str, str] = {}
-    """Options of the Topology Manager policy: `prefer-closest-numa-nodes` and `max-allowable-numa-nodes`. The latter is
-    validated but has no effect, because pinfold does not limit the number of NUMA nodes."""
+    """Options of the Topology Manager policy: `prefer-closest-numa-nodes`, `numa-allocation-strategy`, `numa-score-weights`
+    and `max-allowable-numa-nodes`. The last is validated but has no effect, because pinfold does not limit the number of
+    NUMA nodes."""
     featureGates: dict[str, bool] = {}
     """Kubernetes feature gates, including `AllAlpha` and `AllBeta`. The defaults are those of `kubeletVersion`, except that
     `PodLevelResourceManagers` is enabled unless `kubeletConfig` is set."""

@@ -19,7 +19,7 @@ from agent.config.schema import Config
 from agent.daemon.enforce.backends import Backend, build_backend
 from agent.errors import AgentError
 from agent.kube.sources.manifests import ManifestDirectory
-from agent.model.versions import NEWEST_MINOR, find_newer_policy_options, is_version_at_least
+from agent.model.versions import NEWEST_MINOR, is_version_at_least
 from agent.node.host.settings import check_service_isolation_support
 from agent.node.state.store import check_directory
 from agent.policy.cpumanager.options import ALIGN_BY_SOCKET
@@ -28,6 +28,7 @@ from agent.policy.reconcile.queueing.queue_review import find_unknown_preemptibi
 from agent.serve.loop import ServingLoop
 from agent.serve.sockets import SocketFile
 from agent.setup.ineffective import find_ineffective_settings
+from agent.setup.managers import find_ignored_policy_options
 from agent.setup.servers import build_http_tls, configured_sockets
 from agent.setup.sources import build_pod_sources as pod_sources
 from agent.setup.sources import resolve_accountant_connection, resolve_apiserver_connection
@@ -173,8 +174,8 @@ def _version_warnings(loaded: LoadedConfig) -> Iterator[str]:
         )
         yield f"{loaded.find_key_origin('kubeletVersion')}: kubeletVersion {version}: {known}"
     for key in ("cpuManagerPolicyOptions", "topologyManagerPolicyOptions"):
-        for name in find_newer_policy_options(getattr(loaded.config, key), version):
-            yield f"{loaded.find_key_origin(f'{key}.{name}')}: {key}.{name} is ignored: not supported by this pinfold version"
+        for name, why in find_ignored_policy_options(loaded.config, key).items():
+            yield f"{loaded.find_key_origin(f'{key}.{name}')}: {key}.{name} is ignored: {why}"
 
 
 def is_start_gate_enabled(config: Config) -> bool:

@@ -20,7 +20,7 @@ from agent.model.safe_text import visible
 from agent.model.versions import CPU_OPTIONS, find_newer_policy_options
 from agent.policy.feature_gates import known_gates, similar_gates_pattern
 from agent.policy.go_text import percentage
-from agent.policy.topologymanager.options import MAX_ALLOWABLE, PREFER_CLOSEST
+from agent.policy.topologymanager.options import OPTION_NAMES
 
 HUGEPAGES_PATTERN = "^hugepages-[1-9][0-9]*[KMG]i$"
 
@@ -51,7 +51,7 @@ _FILE_SYSTEM_SIGNALS = (
 MEMORY_TYPES = MapKeys("memory type", ("memory",), has_hugepages=True)
 POLICY_OPTIONS = {
     "cpuManagerPolicyOptions": MapKeys("option", tuple(CPU_OPTIONS)),
-    "topologyManagerPolicyOptions": MapKeys("option", (PREFER_CLOSEST, MAX_ALLOWABLE)),
+    "topologyManagerPolicyOptions": MapKeys("option", OPTION_NAMES),
 }
 RESERVATIONS = {
     "systemReserved": _RESERVED,

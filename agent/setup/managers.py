@@ -24,7 +24,14 @@ from agent.policy.go_text import percentage, quote
 from agent.policy.managers import ManagerConfig
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from agent.policy.node_fit import NodeCapacity
-from agent.policy.topologymanager.options import TopologyScope
+from agent.policy.topologymanager.options import (
+    ALLOCATION_STRATEGY,
+    SCORE_WEIGHTS,
+    TopologyOptionError,
+    TopologyScope,
+    parse_score_weights,
+    parse_strategy,
+)
 
 _MEMORY_SIGNAL = "memory.available"
 POD_LEVEL_MANAGERS = "PodLevelResourceManagers"
@@ -133,7 +140,7 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
         }
     return ManagerConfig(
         cpu_policy=config.cpuManagerPolicy,
-        cpu_options=_supported_policy_options(config.cpuManagerPolicyOptions, config),
+        cpu_options=_supported_policy_options(config, "cpuManagerPolicyOptions"),
         reserved_cpus=explicit,
         reserved_cpu_millis=kept["cpu"].milli_value() if "cpu" in kept else 0,
         memory_policy=config.memoryManagerPolicy,
@@ -141,7 +148,7 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
         node_reserved_memory={r: q.value() for r, q in kept.items() if is_memory(r)},
         topology_policy=config.topologyManagerPolicy,
         topology_scope=scope,
-        topology_options=_supported_policy_options(config.topologyManagerPolicyOptions, config),
+        topology_options=_supported_policy_options(config, "topologyManagerPolicyOptions"),
         feature_gates=feature_gates(config),
         kubelet_version=config.kubeletVersion,
         min_shared_cpus=config.node.minSharedCPUs,
@@ -155,9 +162,27 @@ def removes_pod_quotas(config: Config) -> bool:
     return config.cpuCFSQuota and config.enforcement.podQuota != "strict" and not config.enforcement.containersOnly
 
 
-def _supported_policy_options(options: Mapping[str, str], config: Config) -> Mapping[str, str]:
-    ignored = find_newer_policy_options(options, config.kubeletVersion)
-    return {name: text for name, text in options.items() if name not in ignored}
+def find_ignored_policy_options(config: Config, key: str) -> Mapping[str, str]:
+    """Return why each option in the map `key` is ignored instead of rejected.
+
+    Released versions accept any value of KEP-6007's options, so an invalid one must not stop the agent.
+    """
+    options: Mapping[str, str] = getattr(config, key)
+    newer = find_newer_policy_options(options, config.kubeletVersion)
+    ignored = dict.fromkeys(newer, "not supported by this pinfold version")
+    if key == "topologyManagerPolicyOptions":
+        for name, parse in (ALLOCATION_STRATEGY, parse_strategy), (SCORE_WEIGHTS, parse_score_weights):
+            try:
+                parse(options.get(name, ""))
+                ignored.pop(name, None)
+            except TopologyOptionError as error:
+                ignored[name] = f"{error}; {error.hint}"
+    return ignored
+
+
+def _supported_policy_options(config: Config, key: str) -> Mapping[str, str]:
+    ignored = find_ignored_policy_options(config, key)
+    return {name: text for name, text in getattr(config, key).items() if name not in ignored}
 
 
 def read_free_hugepages(config: Config, root: Path | None = None) -> FreeHugepages | None:

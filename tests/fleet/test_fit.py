@@ -76,6 +76,13 @@ def test_admission_inputs_round_trip_for_every_captured_machine(path: Path) -> N
     assert decode_admission_inputs(encode_admission_inputs(inputs)) == expected
 
 
+@pytest.mark.parametrize(("strategy", "fits"), [("none", True), ("least-allocated", False)])
+def test_fit_follows_the_allocation_strategy(strategy, fits) -> None:
+    containers = [spec(cpu)["containers"][0] | {"name": name} for name, cpu in zip("abc", "114", strict=True)]
+    worker = Worker(small(topology_options={"numa-allocation-strategy": strategy}))
+    assert bool(fit_on_node(worker, {"containers": containers}).cpus) == fits
+
+
 PREFERENCES = st.sampled_from(
     ["", "", "", "whole-cores", "one-thread-per-core,one-l3-cache", "one-l3-cache", "efficiency-cores", "numa-node=0"]
 )

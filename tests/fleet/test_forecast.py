@@ -32,6 +32,13 @@ def test_victim_frees_its_device_in_any_qos_class(victim, memory_policy):
     assert node.reason(job("urgent", 2, 1)) == ""
 
 
+@pytest.mark.parametrize(("strategy", "fits"), [("none", True), ("least-allocated", False)])
+def test_forecast_follows_the_allocation_strategy(strategy, fits):
+    node = Node(small(topology_options={"numa-allocation-strategy": strategy})).run(job("first", 1))
+    node.bind(job("second", 1))
+    assert (not node.reason(job("large", 4))) == is_placed_after(node, job("large", 4)) == fits
+
+
 def test_unreported_burstable_pod_takes_its_device():
     node = Node(gpus=(0, 1))
     node.bind(job("burstable", 1, 1, burstable=True))

@@ -90,6 +90,14 @@ def test_version_0_1_records_replay_with_original_feature_gate_defaults():
         ({"kubeletVersion": "1.38"}, 1),
         ({"kubeletVersion": "1.40", "cpuManagerPolicyOptions": {"future": "true"}}, 2),
         ({"topologyManagerPolicy": "restricted", "topologyManagerPolicyOptions": {"numa-allocation-strategy": "x"}}, 1),
+        ({"topologyManagerPolicy": "restricted", "topologyManagerPolicyOptions": {"numa-score-weights": "cpu"}}, 1),
+        (
+            {
+                "topologyManagerPolicy": "restricted",
+                "topologyManagerPolicyOptions": {"numa-allocation-strategy": "none"},
+            },
+            0,
+        ),
     ],
 )
 def test_newer_kubelet_versions_and_options_cause_warnings(tmp_path, values, warnings):

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from agent.model.cpuset import CPUSet, NodeMask, union
-from agent.model.pod import ContainerKind, Pod, most_at_once
+from agent.model.pod import CPU, ContainerKind, Pod, most_at_once
 from agent.model.state import Blocks, CPUState, Grants, MemoryState, NUMANodeState
 from agent.policy.allocation.misalignment import Situation, anchors, misalignment
 from agent.policy.allocation.result import MergeStep
@@ -22,7 +23,9 @@ from agent.policy.memorymanager.placement import check_page_sizes
 from agent.policy.refusal import AllocationError, Shortage, TopologyAffinityError
 from agent.policy.topologymanager.hints import Hint, ProviderHints
 from agent.policy.topologymanager.merge import merge
+from agent.policy.topologymanager.options import AllocationStrategy
 from agent.policy.topologymanager.providers import cpu_hints, filter_cpu_hints, memory_hints
+from agent.policy.topologymanager.scores import Utilization, Utilizations, rank_by_strategy
 
 
 @dataclass(slots=True)
@@ -122,8 +125,11 @@ class AdmissionDraft:
         Raises TopologyAffinityError if the topology policy rejects the merged hint.
         """
         managers = self.managers
+        rank = None
+        if managers.topology.strategy is not AllocationStrategy.NONE:
+            rank = partial(rank_by_strategy, managers.topology, self._find_utilizations(providers))
         merged = merge(
-            managers.machine.numa_mask, managers.machine.distances, managers.topology, providers, self.numa_order
+            managers.machine.numa_mask, managers.machine.distances, managers.topology, providers, self.numa_order, rank
         )
         self.merges.append(MergeStep(container, tuple(providers), merged))
         if not merged.admit:
@@ -135,6 +141,21 @@ class AdmissionDraft:
             why = misalignment(managers, merged, now)
             raise TopologyAffinityError(f"{message}{why.note}", hint=why.hint, rule=why.rule, shortage=why.shortage)
         return merged.best
+
+    def _find_utilizations(self, providers: Sequence[ProviderHints]) -> Utilizations:
+        """Return the amounts of the CPUs and memory types that have hints. The pod's earlier containers count as allocated."""
+        utilizations: dict[str, dict[int, Utilization]] = {
+            resource: {} for provider in providers for resource in provider or ()
+        }
+        if CPU in utilizations and (manager := self.managers.cpu) is not None:
+            for node, mask in manager.topology.numa_masks.items():
+                cpus = manager.allocatable & CPUSet(mask)
+                utilizations[CPU][node] = Utilization(len(cpus), len(cpus & self.shared))
+        for node, state in self.machine.items():
+            for resource, table in state.memory.items():
+                if resource in utilizations:
+                    utilizations[resource][node] = Utilization(table.allocatable, table.free)
+        return utilizations
 
     def pick_cpus(self, count: int, affinity: Hint, *, devices: bool, container: str = "") -> CPUSet:
         """Choose exclusive CPUs without removing them from the shared pool.

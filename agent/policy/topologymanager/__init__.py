@@ -16,6 +16,7 @@ Rules and their sources (kubelet cm/topologymanager, KEP-693):
   and identical.
 * A preferred result wins. Otherwise the result has as many nodes as the resource that needs the most, if there is one.
 * Among results of equal size, the lowest node ids win. With `prefer-closest-numa-nodes` (KEP-3545), the closest nodes win.
+  `numa-allocation-strategy` (KEP-6007) decides before the ids do (scores.py).
   Unlike in the kubelet, a pod without devices prefers the nodes that the kubelet takes devices from last (devices.py).
 * `best-effort` admits every result. `restricted` requires a preferred result, and `single-numa-node` requires a preferred
   result with one node. `none` skips the merge.

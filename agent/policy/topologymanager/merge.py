@@ -5,10 +5,12 @@ Source: kubelet cm/topologymanager, policies and HintMerger.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import combinations
+from math import comb
 
-from agent.model.cpuset import NodeMask, bits
+from agent.model.cpuset import NodeMask, bits, node_mask
 from agent.policy.topologymanager.distances import NUMADistances, numa_distances
 from agent.policy.topologymanager.hints import (
     CapacityHints,
@@ -22,6 +24,8 @@ from agent.policy.topologymanager.hints import (
 )
 from agent.policy.topologymanager.options import TopologyPolicy, TopologyPolicyName
 from agent.policy.topologymanager.search import CommonMasks
+
+_MAX_RANKED_SETS = 2000  # all sets of one size for up to 13 NUMA nodes, and all pairs for up to 63
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +55,7 @@ def merge(
     policy: TopologyPolicy,
     providers: Sequence[ProviderHints],
     order: Sequence[int] = (),
+    rank: Callable[[NodeMask], int] | None = None,
 ) -> Merged:
     """Merge the hints of all providers, and return the best hint and whether the policy admits it.
 
@@ -64,6 +69,7 @@ def merge(
     numa_nodes: all NUMA nodes of the machine.
     distances: NUMA id -> row of the sysfs distance file.
     order: all NUMA nodes, in the order in which they win a tie. By default, the lowest ID wins, as in the kubelet.
+    rank: breaks a tie before `order` does; the lowest wins. A result that is not preferred follows the ranks of single nodes.
     """
     considered = tuple(_flatten_provider_hints(providers))
     if policy.name is TopologyPolicyName.NONE:
@@ -71,6 +77,9 @@ def merge(
     single = policy.name is TopologyPolicyName.SINGLE_NUMA_NODE
     closest = numa_distances(numa_nodes, distances) if policy.prefer_closest_numa_nodes and not single else None
     hints = [item.hints for item in considered]
+    tie_order = order or list(bits(numa_nodes))
+    if rank is not None:
+        order = sorted(tie_order, key=lambda node: rank(1 << node))
     # The searches break ties by the lowest ID, so the nodes are renumbered in the given order.
     new_ids = dict(zip(order, bits(numa_nodes), strict=True)) if order else {}
     if new_ids:
@@ -81,6 +90,13 @@ def merge(
     )
     if new_ids and best.affinity is not None:
         best = replace(best, affinity=renumber(best.affinity, {new: old for old, new in new_ids.items()}))
+    if rank is not None and best.preferred and best.affinity and best.affinity.bit_count() > 1:
+        if comb(len(order), best.affinity.bit_count()) <= _MAX_RANKED_SETS:
+            apart = None if closest is None else numa_distances(numa_nodes, distances)
+            equals = _list_equally_good_sets(considered, best.affinity, tie_order, apart)
+            best = Hint(min(equals, key=rank, default=best.affinity), True)
+        else:
+            exact = False
     for item in considered:
         if isinstance(item.hints, CapacityHints):
             exact &= item.hints.exact
@@ -88,6 +104,20 @@ def merge(
         best = replace(best, affinity=None)
     admit = policy.name is TopologyPolicyName.BEST_EFFORT or best.preferred
     return Merged(best, admit, exact, considered)
+
+
+def _list_equally_good_sets(
+    considered: Sequence[Considered], best: NodeMask, order: Sequence[int], distances: NUMADistances | None
+) -> list[NodeMask]:
+    """Return the preferred sets of NUMA nodes with the size and distance of `best`, in the order in which they win a tie."""
+    offers = [_normalize_hints_for_merge(item.hints) for item in considered]
+    equals = []
+    # Reversed twice, so that the last node of a set counts most, as the highest bit of a mask does.
+    for nodes in map(node_mask, combinations(reversed(order), best.bit_count())):
+        is_preferred = all(offer.anywhere_preferred or _has_preferred_hint(offer, nodes) for offer in offers)
+        if is_preferred and (distances is None or distances.total(nodes) == distances.total(best)):
+            equals.append(nodes)
+    return equals[::-1]
 
 
 def _flatten_provider_hints(providers: Sequence[ProviderHints]) -> list[Considered]:
@@ -134,7 +164,7 @@ def _best_hint(
 def _best_single_node_hint(hints_per_resource: Sequence[MergeHints], numa_nodes: NodeMask) -> Hint:
     """Return the best hint for the single-numa-node policy: the lowest NUMA node that is acceptable to every resource."""
     for node in bits(numa_nodes):
-        having = [_has_preferred_hint_for_node(offer, 1 << node) for offer in hints_per_resource]
+        having = [_has_preferred_hint(offer, 1 << node) for offer in hints_per_resource]
         if any(having) and all(
             has or offer.anywhere_preferred for has, offer in zip(having, hints_per_resource, strict=True)
         ):
@@ -142,10 +172,10 @@ def _best_single_node_hint(hints_per_resource: Sequence[MergeHints], numa_nodes:
     return Hint(numa_nodes, all(offer.anywhere_preferred for offer in hints_per_resource))
 
 
-def _has_preferred_hint_for_node(resource_hints: MergeHints, node: NodeMask) -> bool:
+def _has_preferred_hint(resource_hints: MergeHints, nodes: NodeMask) -> bool:
     if isinstance(resource_hints.hints, CapacityHints):
-        return resource_hints.hints.prefers(node) and resource_hints.hints.admits(node)
-    return any(hint.preferred and hint.affinity == node for hint in resource_hints.hints)
+        return resource_hints.hints.prefers(nodes) and resource_hints.hints.admits(nodes)
+    return any(hint.preferred and hint.affinity == nodes for hint in resource_hints.hints)
 
 
 def deciding(merged: Merged, numa_nodes: NodeMask, policy: TopologyPolicy) -> tuple[Considered, ...]:
@@ -162,9 +192,7 @@ def deciding(merged: Merged, numa_nodes: NodeMask, policy: TopologyPolicy) -> tu
         if not (offer := _normalize_hints_for_merge(item.hints)).anywhere_preferred
     ]
     if policy.name is TopologyPolicyName.SINGLE_NUMA_NODE:
-        able = [
-            any(_has_preferred_hint_for_node(offer, 1 << node) for node in bits(numa_nodes)) for _, offer in restricting
-        ]
+        able = [any(_has_preferred_hint(offer, 1 << node) for node in bits(numa_nodes)) for _, offer in restricting]
     else:
         able = [
             bool(offer.hints) and CommonMasks([offer], numa_nodes, None).best_preferred().mask is not None

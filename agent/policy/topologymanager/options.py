@@ -13,8 +13,12 @@ from agent.policy.go_text import parse_bool, quote
 
 PREFER_CLOSEST = "prefer-closest-numa-nodes"
 MAX_ALLOWABLE = "max-allowable-numa-nodes"
+ALLOCATION_STRATEGY = "numa-allocation-strategy"
+SCORE_WEIGHTS = "numa-score-weights"
+OPTION_NAMES = (PREFER_CLOSEST, MAX_ALLOWABLE, ALLOCATION_STRATEGY, SCORE_WEIGHTS)
 DEFAULT_MAX_ALLOWABLE = 8  # the kubelet's default, and its minimum
 _INTEGER = re.compile(r"[+-]?[0-9]+", re.ASCII)
+_WEIGHT = re.compile(r"\+?0*(100|[0-9]{1,2})")
 
 
 class TopologyPolicyName(StrEnum):
@@ -38,6 +42,14 @@ class TopologyScope(StrEnum):
     POD = "pod"
 
 
+class AllocationStrategy(StrEnum):
+    """The values of numa-allocation-strategy."""
+
+    NONE = "none"
+    MOST_ALLOCATED = "most-allocated"
+    LEAST_ALLOCATED = "least-allocated"
+
+
 class TopologyOptionError(BadInputError):
     """The topology manager cannot start with this configuration on this machine."""
 
@@ -55,6 +67,8 @@ class TopologyPolicy:
     name: TopologyPolicyName = TopologyPolicyName.NONE
     prefer_closest_numa_nodes: bool = False
     scope: TopologyScope = TopologyScope.CONTAINER
+    strategy: AllocationStrategy = AllocationStrategy.NONE
+    score_weights: tuple[tuple[str, int], ...] = ()  # pairs of a resource and its weight
 
 
 def validate_topology_options(
@@ -80,11 +94,13 @@ def validate_topology_options(
             prefer_closest = _parse_boolean(name, options[name])
         elif name == MAX_ALLOWABLE:
             _validate_max_allowable_numa_nodes(name, options[name])
-        else:
+        elif name not in OPTION_NAMES:
             raise TopologyOptionError(
                 f"unknown Topology Manager Policy option: {quote(name)}",
-                hint=f"use one of the supported options: {MAX_ALLOWABLE}, {PREFER_CLOSEST}",
+                hint=f"use one of the supported options: {', '.join(sorted(OPTION_NAMES))}",
             )
+    strategy = parse_strategy(options.get(ALLOCATION_STRATEGY, ""))
+    weights = parse_score_weights(options.get(SCORE_WEIGHTS, ""))
     if prefer_closest:
         _require_numa_distances(numa_nodes, distances)
     if policy not in list(TopologyPolicyName):
@@ -96,7 +112,33 @@ def validate_topology_options(
         raise TopologyOptionError(
             f"unknown scope: {quote(scope)}", hint=f"set topologyManagerScope to one of: {', '.join(TopologyScope)}"
         )
-    return TopologyPolicy(TopologyPolicyName(policy), prefer_closest, TopologyScope(scope))
+    return TopologyPolicy(TopologyPolicyName(policy), prefer_closest, TopologyScope(scope), strategy, weights)
+
+
+def parse_strategy(text: str) -> AllocationStrategy:
+    """Parse the value of numa-allocation-strategy, where "" means `none`. Raises TopologyOptionError."""
+    try:
+        return AllocationStrategy(text or AllocationStrategy.NONE)
+    except ValueError as error:
+        raise TopologyOptionError(
+            f"bad value for option {quote(ALLOCATION_STRATEGY)}: {quote(text)}",
+            hint=f"use one of: {', '.join(AllocationStrategy)}",
+        ) from error
+
+
+def parse_score_weights(text: str) -> tuple[tuple[str, int], ...]:
+    """Parse the value of numa-score-weights, such as "cpu=3,memory=1". Raises TopologyOptionError."""
+    weights = {}
+    for entry in filter(str.strip, text.split(",")):
+        resource, _, number = map(str.strip, entry.partition("="))
+        weight = _WEIGHT.fullmatch(number)
+        if not resource or weight is None:
+            raise TopologyOptionError(
+                f"bad value for option {quote(SCORE_WEIGHTS)}: {quote(entry)}",
+                hint="use weights from 0 to 100, as in cpu=3,memory=1",
+            )
+        weights[resource] = int(weight[1])
+    return tuple(weights.items())
 
 
 def _parse_boolean(name: str, text: str) -> bool:

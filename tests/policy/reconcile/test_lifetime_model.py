@@ -103,6 +103,8 @@ class Life(Model):
         self.options = dict.fromkeys(self.random.sample(OPTIONS, self.random.choice([0, 0, 1])), "true")
         isolated = CPUSet.parse("6-7,14-15" if not captured and self.random.random() < 0.15 else "")
         self.config = replace(self.config, cpu_options=self.config.cpu_options | self.options, isolated_cpus=isolated)
+        strategy = {1: "least-allocated", 2: "most-allocated"}.get(seed % 5, "none")
+        self.config = replace(self.config, topology_options={"numa-allocation-strategy": strategy})
         self.hugepage_node = None if captured else self.random.choice(self.nodes)
         self.capacity = replace(self.capacity, allocatable={**self.capacity.allocatable, **amounts(f"{HUGE}=2Gi")})
         self.offline, self.lost_memory, self.boots, self.is_paused = set(), {}, 0, False

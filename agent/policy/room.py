@@ -81,7 +81,7 @@ def find_reservations(
         if target.uid == before:
             break
         later = (each.pod.uid for each in records if each.admitted_seconds > record.resize.since_seconds)
-        taken = union_of(_numa_nodes_of_pod(managers, grants, uid) for uid in later)
+        taken = union_of(numa_nodes_of_pod(managers, grants, uid) for uid in later)
         if (reservation := _reserve_for_pod(managers, free, record, target, taken)) is not None:
             found.append(reservation)
             free = without_reserved(free, [reservation])
@@ -96,7 +96,8 @@ def pods_affecting_reservations(state: State, changing: Collection[PodRecord]) -
     return (pods | {uid: state.pods[uid] for uid in state.grants.holders if uid in state.pods}).values()
 
 
-def _numa_nodes_of_pod(managers: Managers, grants: Grants, uid: str) -> NodeMask:
+def numa_nodes_of_pod(managers: Managers, grants: Grants, uid: str) -> NodeMask:
+    """Return the NUMA nodes of a pod's memory, or else of its exclusive CPUs; 0 if it has neither."""
     memory_nodes = nodes_of(charged_blocks(grants.memory, uid))
     return memory_nodes or numa_nodes_of(managers.machine.topology, grants.cpu.held_by(uid)) or 0
 

@@ -76,6 +76,7 @@ class NodeView(AgentRuntimeStatus):
             verification=self.verification,
             interference=interference or NodeInterference(),
             devices=self.devices,
+            resize_hints=None if waiting is None else waiting.resize_hints,
         )
         return {**status, "evictions": list(map(encode_eviction, self.evictions)), "drift": list(self.drift)}
 
@@ -101,6 +102,7 @@ class NodeView(AgentRuntimeStatus):
             self.state if self.waiting is None else self.waiting.shown_state,
             pod,
             self.devices,
+            is_paused=self.paused and pod.uid in self.state.pods,
             enforcement=(*notes, *misaligned, *stops),
             queues=self.preview_queues(self),
         )

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable, Set
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 
@@ -21,7 +22,10 @@ from agent.model.plurals import format_count
 from agent.model.state import State
 from agent.node.cgroups.errors import CgroupBusyError, CgroupTimeoutError, PartitionError
 from agent.node.state.decision_log import DecisionLog
+from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import CgroupKey
+from agent.policy.differences import RESIZE_REASONS
+from agent.policy.dry_run.remedies import RemedyFinder
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
 from agent.policy.reconcile.events import PodEvent, PodEvents
 from agent.policy.reconcile.observation import Decision, DecisionKind
@@ -89,8 +93,17 @@ class EventRecorder:
 
         created_pod_uids: the pods for which the runtime has begun to create a container.
         """
-        for event in self._events.update(self._state_manager.state, created_pod_uids):
-            self._emit_event(event)
+        manager = self._state_manager
+        finder = None
+        for event in self._events.update(manager.state, created_pod_uids):
+            hint = ""
+            if event.reason in RESIZE_REASONS:
+                is_paused = manager.mode is not Mode.RUNNING
+                finder = finder or RemedyFinder(
+                    manager.managers, manager.node_capacity, manager.state, manager.devices, is_paused=is_paused
+                )
+                hint = finder.find(event.pod.uid).hint
+            self._emit_event(replace(event, message=f"{event.message} ({hint})") if hint else event)
 
     def record_state_repairs(self) -> None:
         """Log the automatic state repairs. If other repairs need an administrator's confirmation, fail the readiness check."""

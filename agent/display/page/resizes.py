@@ -27,7 +27,7 @@ def render_resizes(pods: Sequence[Mapping[str, Any]], records: Mapping[str, PodR
 
 
 def _render_resize(pod: Mapping[str, Any], record: PodRecord | None) -> str:
-    lines = ["" if record is None else "; ".join(_describe_changes(record)), pod["resizeMessage"]]
+    lines = ["" if record is None else "; ".join(_describe_changes(record)), pod["resizeMessage"], pod["resizeHint"]]
     paragraphs = "".join(f'<p class="wrap">{safe(line)}</p>' for line in lines if line)
     return (
         f'<div class="refusal" {render_search_attributes(pod)}><h3 class="wrap">{safe(format_pod_name(pod))} '

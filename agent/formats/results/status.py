@@ -66,6 +66,7 @@ def encode_status(
     verification: NodeVerification = _UNVERIFIED,
     interference: NodeInterference = _UNMEASURED,
     devices: NodeDevices = NO_DEVICES,
+    resize_hints: Mapping[str, str] | None = None,
 ) -> dict[str, Any]:
     """Return the node's status, with CPU lists in kernel list format and sizes in bytes.
 
@@ -74,6 +75,7 @@ def encode_status(
     pods: whether to include the list of pods.
     misaligned: the reason why each pod's devices are not aligned with its CPUs, by pod UID.
     late_starts: the containers that started before their cpuset was applied, by pod UID.
+    resize_hints: what would end each waiting resize, by pod UID.
     """
     late = late_starts or {}
     reservations = effective_reservations(managers, state.grants, state.pods.values()) if pods else ()
@@ -85,6 +87,9 @@ def encode_status(
         | ({"claimedDevices": encode_claimed_devices(devices.claims[uid].devices)} if uid in devices.claims else {})
         for uid, record in (state.pods.items() if pods else ())
     ]
+    for entry in shown:
+        if resize_hints and entry["uid"] in resize_hints:
+            entry["resizeHint"] = resize_hints[entry["uid"]]
     counts = verification.count_by_outcome(state)
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     return {

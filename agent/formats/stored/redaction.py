@@ -255,6 +255,8 @@ class Redaction:
 
         Each entry of `problems` is replaced by a placeholder, because it may contain file names.
         """
+        for pod in status["pods"]:  # a message can name a later pod
+            self._redact_pod_name_and_uid(pod)
         pods = [self._redact_pod_status_entry(pod) for pod in status["pods"]]
         rejected = [
             {**self._redact_pod_name_and_uid(each), **self._redact_messages(each)} for each in status["refused"]

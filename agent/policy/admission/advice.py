@@ -21,7 +21,7 @@ from agent.policy.room import free_for_new_pods, pods_affecting_reservations, wa
 from agent.policy.topologymanager.devices import describe_devices
 from agent.policy.topologymanager.options import TopologyPolicyName
 
-_LESS_STRICT = {  # topology policy -> less strict policies
+LESS_STRICT = {  # topology policy -> less strict policies
     TopologyPolicyName.SINGLE_NUMA_NODE: (TopologyPolicyName.RESTRICTED, TopologyPolicyName.BEST_EFFORT),
     TopologyPolicyName.RESTRICTED: (TopologyPolicyName.BEST_EFFORT,),
 }
@@ -96,7 +96,7 @@ def _with_capacity_advice(
     empty = replace(state, grants=fresh(managers), pods={})
     if fits_alone := admit_pod(managers, node, empty, pod, devices=devices).admitted:
         ways.append("wait for other pods to terminate")
-    for policy in _LESS_STRICT.get(managers.topology.name, ()) if rejected.reason == "TopologyAffinityError" else ():
+    for policy in LESS_STRICT.get(managers.topology.name, ()) if rejected.reason == "TopologyAffinityError" else ():
         looser = replace(managers, topology=replace(managers.topology, name=policy))
         if admit_pod(looser, node, state, pod, devices=devices, amounts=amounts).admitted:
             ways.append(f"use topologyManagerPolicy: {policy}")

@@ -21,6 +21,7 @@ from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.sharing import find_sharing_reasons
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.dry_run.queue_finding import QueueFinding
+from agent.policy.dry_run.remedies import RemedyFinder
 from agent.policy.dry_run.replicas import ReplicaFit, count_replicas
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.grants import holds, remove
@@ -39,7 +40,6 @@ from agent.policy.reconcile.preview import (
     QueuePreview,
     ResizeOutcome,
     changes_pin_preferences,
-    hint_for_infeasible_resize,
     is_in_place_resize,
     preview_resize,
 )
@@ -117,7 +117,7 @@ def try_pod(node: NodeSnapshot, desired: DesiredPod, enforcement_notes: Iterable
     pod = desired.pod
     here = _find_running_pod(node.state, pod)
     if here is not None and (same_sizes(pod, here.pod) or same_sizes(pod, here.resize.desired or here.pod)):
-        return _review_admitted_pod(node.managers, node.capacity, node.state, here, node.devices, enforcement_notes)
+        return _review_admitted_pod(node, here, enforcement_notes)
     return _try_new_pod(replace(node, inventory=DeviceInventory.of(node.devices)), desired, here)
 
 
@@ -137,7 +137,7 @@ def try_manifest(node: NodeSnapshot, desired: DesiredPod) -> DryRun:
     gate = None if node.queues is None else node.queues.gate
     keeps_cpus = same_sizes(here.pod, desired.pod) and not changes_pin_preferences(node.state, here, desired.pod)
     if keeps_cpus and (gate is None or is_in_same_queue(here.pod, desired.pod, gate.label)):
-        return _review_admitted_pod(node.managers, node.capacity, node.state, here, node.devices, notes)
+        return _review_admitted_pod(node, here, notes)
     managers = node.managers
     preview = preview_resize(
         managers, node.capacity, node.state, here, desired.pod, is_paused=node.is_paused, queues=gate
@@ -155,7 +155,8 @@ def try_manifest(node: NodeSnapshot, desired: DesiredPod) -> DryRun:
         hint=preview.hint,
         shared=find_sharing_reasons(record.pod, managers, (record, grants)) if accepted else {},
     )
-    verdict = replace(verdict, admitted=accepted, reason=preview.reason, message=preview.message, hint=preview.hint)
+    derivation = _with_remedies(replace(node, state=preview.state), derivation)
+    verdict = replace(verdict, admitted=accepted, reason=preview.reason, message=preview.message, hint=derivation.hint)
     queue = QueueFinding()
     if gate is not None and not admitted_by_kubelet(here.source):
         held = charged_pod(here, managers.resize_rule) if is_in_same_queue(here.pod, desired.pod, gate.label) else None
@@ -303,22 +304,18 @@ def format_lint_findings(findings: Iterable[LintFinding]) -> list[str]:
     return [LintNote(f"{each}: {each.advice}") for each in findings]
 
 
-def _review_admitted_pod(
-    managers: Managers,
-    capacity: NodeCapacity,
-    state: State,
-    record: PodRecord,
-    devices: NodeDevices,
-    enforcement_notes: Iterable[str],
-) -> DryRun:
+def _review_admitted_pod(snapshot: NodeSnapshot, record: PodRecord, enforcement_notes: Iterable[str]) -> DryRun:
     """Explain the allocation of an admitted pod. If the pod runs without the allocation that it requested, explain why."""
+    managers = snapshot.managers
+    state = snapshot.state
+    devices = snapshot.devices
     pod, mark = record.pod, record.unplaced
     rule = "already admitted; its allocation is " + ("degraded" if record.degraded else "unchanged")
     if managers.cpu is None:
         rule = "cpuManagerPolicy none: no container is allocated exclusive CPUs"
     verdict = AdmissionResult(True, state.grants, exclusive_requests(pod, managers.gates), rule=rule)
     why = verdict
-    node = None if admitted_by_kubelet(record.source) else capacity
+    node = None if admitted_by_kubelet(record.source) else snapshot.capacity
     own = devices_for_admission(pod, devices)
     if mark is not None:
         why = admit_pod(managers, node, state, pod, devices=own)
@@ -327,16 +324,26 @@ def _review_admitted_pod(
     if mark is not None:
         verdict = replace(verdict, reason=mark.reason, message=mark.message)
         derivation = replace(derivation, admitted=True, reason=mark.reason, message=mark.message, hint="")
+    derivation = _with_remedies(snapshot, derivation)
     notes = [*enforcement_notes, *_describe_resize(record), *_collect_pod_warnings(managers, pod)]
     if record.degraded is not None:
         notes.insert(0, f"degraded ({record.degraded.reason}): {record.degraded.message}")
     return DryRun(verdict, derivation, notes, claimed=devices.claims.get(pod.uid, NO_CLAIMS).devices)
 
 
+def _with_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivation:
+    """Add what would end the pod's resize, if it waits."""
+    finder = RemedyFinder(node.managers, node.capacity, node.state, node.devices, is_paused=node.is_paused)
+    remedies = finder.find(derivation.pod.uid)
+    if not remedies.hint:
+        return derivation
+    return replace(derivation, hint=remedies.hint, pods_in_the_way=remedies.pods_in_the_way)
+
+
 def _describe_resize(record: PodRecord) -> Iterator[str]:
     resize = record.resize
     if resize.state is not ResizeState.NONE:
-        why = "; ".join(filter(None, (resize.message or resize.error, hint_for_infeasible_resize(resize))))
+        why = resize.message or resize.error
         yield f"resize {resize.state}" + (f": {why}" if why else "")
 
 

@@ -12,6 +12,7 @@ from functools import cached_property, partial
 
 from agent.model.pod import Pod
 from agent.model.state import PodRecord, ResizeState, State
+from agent.policy.dry_run.remedies import RemedyFinder
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.pods.host_workloads import is_host_workload
@@ -102,6 +103,12 @@ class WaitingPods:
             if run.state.grants == state.grants and _describe_wait(run.state.pods[uid]) == _describe_wait(pods[uid]):
                 pods[uid] = run.state.pods[uid]
         return replace(state, pods=pods)
+
+    @cached_property
+    def resize_hints(self) -> Mapping[str, str]:
+        """What would end each waiting resize, by UID."""
+        finder = RemedyFinder(self.managers, self.node, self.state, self.seen.devices, is_paused=self.seen.paused)
+        return {uid: finder.find(uid).hint for uid in finder.waiting}
 
     def preview(self, queues: QueueGate | None, reclaim: ReclaimingGate | None, state: State, pod: Pod) -> WaitPreview:
         """Return what would happen about a manifest pod that is not admitted, beside the other waiting pods.

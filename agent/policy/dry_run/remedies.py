@@ -1,0 +1,137 @@
+"""Finds what would end a waiting resize now. Each remedy is verified on a copy of the node."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from agent.model.podresources import NodeDevices
+from agent.model.state import PodPhase, PodRecord, ResizeState, State
+from agent.policy.admission.advice import LESS_STRICT
+from agent.policy.differences import RESIZE_REASONS
+from agent.policy.managers import Managers
+from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.node_fit import NodeCapacity, PodAmounts
+from agent.policy.pods.host_workloads import is_host_workload
+from agent.policy.reconcile.beside_kubelet import PAUSED_HINT, admitted_by_kubelet, is_critical_pod, is_static_pod
+from agent.policy.reconcile.observation import Observation
+from agent.policy.reconcile.preview import hint_for_infeasible_resize
+from agent.policy.reconcile.queue_gate import OVER_QUEUE
+from agent.policy.reconcile.steps import Reconciliation, place, try_resizes
+from agent.policy.room import numa_nodes_of_pod, waiting_target
+
+# A trial repeats every waiting resize, and an Event's trials run in the reconcile loop.
+_MAX_NEIGHBORS = 12
+_MAX_ADVISED_PODS = 8
+LAST_RESORT = "request another size, such as the previous one"
+
+
+@dataclass(frozen=True, slots=True)
+class Remedies:
+    """The ways out of a waiting resize; empty if the pod has none that waits."""
+
+    hint: str = ""
+    pods_in_the_way: tuple[str, ...] = ()  # the resize ends if any one of them is deleted
+
+
+def has_waiting_resize(record: PodRecord) -> bool:
+    """Return whether the pod waits for pinfold, and not for its kubelet or its queue, to get a new size."""
+    if record.phase is PodPhase.TERMINATING:
+        return False
+    if admitted_by_kubelet(record.source):
+        is_unplaced = record.unplaced is not None and waiting_target(record) is record.pod
+        return is_unplaced or record.degraded_reason in RESIZE_REASONS
+    return record.resize.state in (ResizeState.DEFERRED, ResizeState.INFEASIBLE) and record.resize.reason != OVER_QUEUE
+
+
+class RemedyFinder:
+    """The trials for one state, which its waiting resizes share. Not thread-safe."""
+
+    def __init__(
+        self, managers: Managers, node: NodeCapacity, state: State, devices: NodeDevices, *, is_paused: bool
+    ) -> None:
+        self._managers = managers
+        self._node = node
+        self._state = state
+        self._devices = devices
+        self._is_paused = is_paused
+        self._amounts = PodAmounts()
+        self._without: dict[str, Reconciliation] = {}
+        self.waiting = [uid for uid, record in state.pods.items() if has_waiting_resize(record)]
+
+    def find(self, uid: str) -> Remedies:
+        """Return the remedies for a pod of the state."""
+        if uid not in self.waiting:
+            return Remedies()
+        if hint := hint_for_infeasible_resize(self._state.pods[uid].resize):
+            return Remedies(hint)
+        if self._is_paused:
+            return Remedies(PAUSED_HINT)
+        if uid not in self.waiting[:_MAX_ADVISED_PODS]:
+            return Remedies(LAST_RESORT)
+        ways = ["recreate the pod with the new size"] if self._fits_if_recreated(uid) else []
+        in_the_way = [other for other in self._list_neighbors(uid) if _is_resized(self._delete(other.pod.uid), uid)]
+        if in_the_way:
+            ways.append(self._advise_on_neighbors(in_the_way))
+        for policy in LESS_STRICT.get(self._managers.topology.name, ()):
+            looser = replace(self._managers, topology=replace(self._managers.topology, name=policy))
+            if _is_resized(self._retry(looser), uid):
+                ways.append(f"use topologyManagerPolicy: {policy}")
+                break
+        return Remedies(", or ".join(ways) or LAST_RESORT, tuple(other.pod.namespaced_name for other in in_the_way))
+
+    def _advise_on_neighbors(self, in_the_way: list[PodRecord]) -> str:
+        """Name the least disruptive change of one neighbor."""
+        for record in in_the_way:
+            if record.phase is PodPhase.TERMINATING:
+                return f"wait for {record.pod.namespaced_name} to terminate"
+        for record in in_the_way:
+            if self._fits_if_recreated(record.pod.uid):
+                return f"recreate {record.pod.namespaced_name}"
+        pod = in_the_way[0].pod
+        return f"{'unpin' if is_host_workload(pod.uid) else 'delete'} {pod.namespaced_name}"
+
+    def _list_neighbors(self, uid: str) -> list[PodRecord]:
+        """Return the largest pods, preferably on the pod's NUMA nodes. The smallest with the lowest priority comes first."""
+        grants = self._state.grants
+        own_nodes = numa_nodes_of_pod(self._managers, grants, uid)
+
+        def size(record: PodRecord) -> tuple[bool, int, int]:
+            other = record.pod.uid
+            is_near = bool(numa_nodes_of_pod(self._managers, grants, other) & own_nodes)
+            return (
+                is_near,
+                len(grants.cpu.held_by(other)),
+                sum(block.size for block in charged_blocks(grants.memory, other)),
+            )
+
+        neighbors = []
+        for other, record in self._state.pods.items():
+            if other != uid and not is_critical_pod(record.pod) and not is_static_pod(record.pod):
+                neighbors.append(record)
+        largest = sorted(neighbors, key=size)[-_MAX_NEIGHBORS:]
+        return sorted(largest, key=lambda record: record.pod.priority or 0)
+
+    def _fits_if_recreated(self, uid: str) -> bool:
+        record = self._state.pods[uid]
+        pod = record.resize.desired or record.pod
+        return not is_host_workload(uid) and self._delete(uid).admit(pod, record.source).admitted
+
+    def _delete(self, uid: str) -> Reconciliation:
+        if uid not in self._without:
+            self._without[uid] = self._retry(self._managers, self._state.pods[uid])
+        return self._without[uid]
+
+    def _retry(self, managers: Managers, deleted: PodRecord | None = None) -> Reconciliation:
+        """Serve everything that waits, because another pod may take the room first."""
+        state = self._state
+        seen = Observation(devices=self._devices)
+        run = Reconciliation(managers, self._node, state, seen, state, self._amounts, advises=False)
+        if deleted is not None:
+            run.release(deleted)
+        try_resizes(run, retry=True)
+        place(run, retry=True)
+        return run
+
+
+def _is_resized(run: Reconciliation, uid: str) -> bool:
+    return not has_waiting_resize(run.state.pods[uid])

@@ -1,0 +1,85 @@
+"""Every remedy that is named for a waiting resize ends it."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from agent.formats.stored.redaction import Redaction
+from agent.model.podresources import NodeDevices
+from agent.policy.dry_run.remedies import LAST_RESORT, RemedyFinder
+from agent.policy.managers import start
+from tests.daemon.enforce.test_gate import gated
+from tests.policy.nodes import machine, managers, pod
+from tests.policy.resize_model import GPU, Model
+from tests.support.state_managers import rules
+
+ALL_THREE = "recreate the pod with the new size, or recreate test/pod-web, or use topologyManagerPolicy: best-effort"
+
+
+def test_status_explain_and_the_event_name_the_remedies(tmp_path):
+    under = rules(managers(machine({0: "0-3", 1: "4-7"}), topology_policy="single-numa-node"))
+    with gated(tmp_path, under) as node:
+        node.list_pod(pod("web", cpu="2"))
+        node.list_pod(pod("db", cpu="2"))
+        status = node.daemon.call("status", {})
+        explained = node.daemon.call("explain", {"pod": "test/pod-db"})["pods"][0]
+        node.daemon.call("pause", {"on": True})
+        assert "pause --off" in node.daemon.call("status", {})["pods"][0]["resizeHint"]
+    assert [each["resizeHint"] for each in status["pods"]] == [ALL_THREE, "", ""]
+    assert f"hint: {ALL_THREE}" in explained["text"]
+    assert explained["json"]["podsInTheWay"] == ["test/pod-web"]
+    assert [(each.reason, each.message.endswith(f"({ALL_THREE})")) for each in node.events] == [
+        ("ResizeDoesNotFit", True)
+    ]
+    assert "pod-web" not in str(Redaction(b"key").status(status))
+
+
+def apply_remedy(model, name, remedy):
+    """Do what the text says, as a user would."""
+    verb, *_, last = remedy.split()
+    subject = last.removeprefix("default/") if "/" in last else name
+    if verb == "use":
+        model.managers = start(model.managers.machine, replace(model.managers.config, topology_policy=last))
+        model.reconcile(retry=True)
+    else:
+        manifest = model.pods[subject]
+        model.leave(subject)
+        if verb == "recreate":
+            model.request(manifest)
+            assert not model.is_waiting(subject)
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param(range(20), id="quick"),
+        pytest.param(range(20, 120), id="long", marks=pytest.mark.long),
+        pytest.param(range(2000), id="exhaustive", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_each_remedy_ends_the_resize(seeds):
+    applied = Counter()
+    for seed in seeds:
+        model = Model(seed)
+        for _ in range(5):
+            model.arrive()
+        for rejected in model.pods.keys() - model.state.pods.keys():
+            del model.pods[rejected]
+        for name in list(model.pods):
+            if model.is_waiting(name):
+                continue
+            model.request(model.build(name, 6, 0.1))
+            devices = NodeDevices(model.devices, {GPU: tuple(1 << node for node in model.nodes)})
+            remedies = RemedyFinder(model.managers, model.capacity, model.state, devices, is_paused=False).find(name)
+            assert bool(remedies.hint) == model.is_waiting(name), (seed, name)
+            deletions = [f"delete {other}" for other in remedies.pods_in_the_way]
+            for remedy in filter(None, remedies.hint.removeprefix(LAST_RESORT).split(", or ") + deletions):
+                trial = model.fork()
+                apply_remedy(trial, name, remedy)
+                assert not trial.is_waiting(name), (seed, name, remedy)
+                applied[re.match(r"\w+ \w+", remedy)[0]] += 1
+    assert len(applied) == 4, applied

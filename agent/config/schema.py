@@ -608,6 +608,9 @@ class EvictionSection(Section):
     """How long a pod may run without its requested exclusive CPUs or memory before it is evicted."""
     intervalSeconds: Annotated[float, Field(gt=0, le=86_400)] = 60.0
     """The minimum interval between evictions on this node."""
+    resizes: bool = False
+    """Whether to also evict a pod whose increase can never be pinned in place, if this node could pin a new pod of that size.
+    See `pinfold docs resize`."""
 
 
 class NRISection(Section):

@@ -438,7 +438,12 @@ class Daemon:
             self._devices.follow_pods(seen.wanted)
             self._devices.report_misaligned(self._outputs.announce)
             if self._outputs.evictions is not None:
-                self._outputs.evictions.update(self._state_manager.state, seen, ready=self.health_checks.is_ready())
+                self._outputs.evictions.update(
+                    self._state_manager.state,
+                    seen,
+                    ready=self.health_checks.is_ready(),
+                    managers=self._state_manager.managers,
+                )
         return decisions
 
     def _read_host_units(self, max_age_seconds: float | None) -> None:

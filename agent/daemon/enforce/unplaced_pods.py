@@ -1,4 +1,4 @@
-"""Evicts pods that are still unplaced (without their exclusive resources) after a timeout.
+"""Evicts pods that are still unplaced (without their exclusive resources), or cannot grow in place, after a timeout.
 
 Pods are evicted one at a time, with an Event for each. Eviction is disabled by default.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import queue
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from contextlib import ExitStack
 
 from agent.config.schema import Config
@@ -17,13 +17,21 @@ from agent.kube.evictor import EvictionOutcome, EvictionResult, Evictor
 from agent.log import log_event
 from agent.model.pod import Pod
 from agent.model.state import State
+from agent.policy.managers import Managers
 from agent.policy.reconcile.events import PodEvent
-from agent.policy.reconcile.eviction import EvictionRule, next_eviction, waiting_since
+from agent.policy.reconcile.eviction import (
+    EvictionRule,
+    find_outgrown_pods,
+    identify_resize,
+    next_eviction,
+    waiting_since,
+)
 from agent.policy.reconcile.observation import Observation
 from agent.serve.series import Counters
 from agent.setup.sources import resolve_apiserver_connection
 
 _log = logging.getLogger("pinfold")
+_MAX_REMEMBERED_RESIZES = 1000
 _MAX_DOUBLINGS = 6  # caps the exponential backoff for a pod whose eviction failed
 
 
@@ -53,34 +61,46 @@ class EvictionScheduler:
         self._failures: dict[str, int] = {}
         self._not_before: dict[str, float] = {}
         self._due = clock()
-        self._in_flight: tuple[Pod, str] | None = None  # the pod being evicted, and the reason
+        self._in_flight: PodEvent | None = None  # written if the current eviction succeeds
+        self._evicted_seconds: dict[Hashable, float] = {}  # see `find_outgrown_pods`
 
     def submit_result(self, result: EvictionResult) -> None:
         """Queue the result of an eviction for the next `update` call to process."""
         self._results.put(result)
 
-    def update(self, state: State, observation: Observation, *, ready: bool) -> None:
+    def update(self, state: State, observation: Observation, *, ready: bool, managers: Managers | None = None) -> None:
         """Process the results of finished evictions. If the agent is ready, evict the next pod whose timeout has expired."""
         now = self._clock()
         while not self._results.empty():
             self._record_result(self._results.get(), now)
-        self._since = waiting_since(self._since, state, observation, ready=ready, now=now)
+        outgrown: set[str] = set()
+        if self._rule.resizes and managers is not None:
+            outgrown = find_outgrown_pods(managers, state, self._evicted_seconds)
+        self._since = waiting_since(self._since, state, observation, ready=ready, now=now, outgrown=outgrown)
         for uid in self._failures.keys() - state.pods.keys():
             del self._failures[uid], self._not_before[uid]
         if self._in_flight is not None or now < self._due:
             return
-        pod = next_eviction(state, observation, self._since, self._not_before, now, self._rule.after_seconds)
-        mark = state.pods[pod.uid].unplaced if pod is not None else None
-        if pod is None or mark is None:
+        pod = next_eviction(state, observation, self._since, self._not_before, now, self._rule.after_seconds, outgrown)
+        if pod is None:
             return
-        seconds = now - self._since[pod.uid]
-        self._in_flight = (pod, f"unplaced on this node for {seconds:.0f} s: {mark.message}")
+        record = state.pods[pod.uid]
+        if record.unplaced is not None:
+            message = f"unplaced on this node for {now - self._since[pod.uid]:.0f} s: {record.unplaced.message}"
+            self._in_flight = PodEvent(pod, "EvictedUnplaced", message, warning=True)
+        else:
+            message = "the new size can never be pinned in place, so the pod must be recreated with that size"
+            self._in_flight = PodEvent(pod, "EvictedForResize", message, warning=True)
+            self._evicted_seconds.setdefault(identify_resize(record.pod), observation.now_seconds)
+            if len(self._evicted_seconds) > _MAX_REMEMBERED_RESIZES:
+                del self._evicted_seconds[next(iter(self._evicted_seconds))]
         self._due = now + self._rule.interval_seconds
-        log_event(_log, logging.WARNING, "evicting", pod=pod.namespaced_name, uid=pod.uid, message=self._in_flight[1])
+        log_event(_log, logging.WARNING, "evicting", pod=pod.namespaced_name, uid=pod.uid, message=message)
         self._evict(pod)
 
     def _record_result(self, result: EvictionResult, now: float) -> None:
-        pod, why = self._in_flight if self._in_flight is not None else (result.pod, "")
+        event = self._in_flight
+        pod = result.pod if event is None else event.pod
         self._in_flight = None
         self._counters.add("pinfold_evictions_total", outcome=str(result.outcome))
         again = self._back_off(pod, result, now)
@@ -95,8 +115,8 @@ class EvictionScheduler:
             hint=result.hint,
             again_in_seconds=f"{again:.0f}",
         )
-        if result.outcome is EvictionOutcome.EVICTED:
-            self._emit_event(PodEvent(pod, "EvictedUnplaced", why, warning=True))
+        if result.outcome is EvictionOutcome.EVICTED and event is not None:
+            self._emit_event(event)
 
     def _back_off(self, pod: Pod, result: EvictionResult, now: float) -> float:
         """Schedule the next attempt to evict this pod, and return the backoff in seconds.
@@ -134,7 +154,10 @@ def start_evictions(
 
     evictor = Evictor(HTTPClient(resolve_apiserver_connection(config)), on_result)
     evictions = EvictionScheduler(
-        EvictionRule(section.afterSeconds, section.intervalSeconds), evictor.evict, counters, emit_event
+        EvictionRule(section.afterSeconds, section.intervalSeconds, section.resizes),
+        evictor.evict,
+        counters,
+        emit_event,
     )
     evictor.worker.start()
     stack.callback(evictor.worker.stop)

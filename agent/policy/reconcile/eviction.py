@@ -1,4 +1,4 @@
-"""Selects a pod to evict because it has been unplaced for too long, so that it can be scheduled on another node.
+"""Selects a pod to evict because it has been unplaced for too long, or because only a new pod can get its new size.
 
 These pods are never evicted: pods without a controller, static pods, DaemonSet pods (they would return to this node),
 critical pods, invalid pods, and pods that are unplaced only because of a pause or unreported devices. Eviction
@@ -8,16 +8,23 @@ disruption budgets when it receives the Eviction.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Hashable, Iterator, Mapping
 from dataclasses import dataclass
+from math import inf
 
-from agent.model.pod import Pod
+from agent.model.pod import ContainerKind, Pod
 from agent.model.state import PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.pod import INVALID_POD
+from agent.policy.allocation.scopes import admit
+from agent.policy.eligibility import exclusive_requests_in_scope
+from agent.policy.grants import fresh
+from agent.policy.managers import Managers
+from agent.policy.memorymanager.overflow import find_missing_bytes
+from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.beside_kubelet import (
     CRITICAL_PRIORITY as CRITICAL_PRIORITY,  # re-exported for compatibility
 )
-from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet, is_critical_pod, is_static_pod
+from agent.policy.reconcile.beside_kubelet import PAUSED, PINS_KEPT, admitted_by_kubelet, is_critical_pod, is_static_pod
 from agent.policy.reconcile.devices import DEVICES_AWAITED
 from agent.policy.reconcile.observation import DesiredPod, Observation
 
@@ -39,6 +46,43 @@ class EvictionRule:
 
     after_seconds: float  # how long a pod must be unplaced before it is evicted
     interval_seconds: float  # the minimum time between two eviction attempts
+    resizes: bool = False  # whether the pods of `find_outgrown_pods` are evicted too
+
+
+def identify_resize(pod: Pod) -> Hashable:
+    """Return a value that is equal for a pod and its replacement, if they have the same size."""
+    workload = pod.name.rpartition("-")[0] or pod.name
+    return pod.namespace, workload, frozenset(pod_requests(pod, SizingOptions()).items())
+
+
+def find_outgrown_pods(managers: Managers, state: State, evicted_seconds: Mapping[Hashable, float]) -> set[str]:
+    """Return the UIDs of the pods whose increase can never fit in place, but would fit a new pod on the empty node.
+
+    A pod that this node cannot pin at all may fit nowhere, so its replacements would be evicted forever. So would those that
+    start with the old size and are resized again.
+
+    evicted_seconds: the Unix time of the first eviction for each result of `identify_resize`.
+    """
+    uids = set()
+    for uid, record in state.pods.items():
+        if record.degraded_reason != PINS_KEPT or not _lacks_resources(managers, state, record.pod):
+            continue
+        is_replacement = record.admitted_seconds > evicted_seconds.get(identify_resize(record.pod), inf)
+        if not is_replacement and admit(managers, fresh(managers), record.pod).admitted:
+            uids.add(uid)
+    return uids
+
+
+def _lacks_resources(managers: Managers, state: State, pod: Pod) -> bool:
+    requests = exclusive_requests_in_scope(managers, pod)
+    allocated = state.grants.cpu.entries.get(pod.uid, {})
+    for container in pod.containers:
+        is_short = requests.cpus.get(container.name, 0) > len(allocated.get(container.name, ()))
+        if is_short and container.kind is not ContainerKind.INIT:
+            return True
+    return requests.pod_cpus > len(state.grants.cpu.held_by(pod.uid)) or bool(
+        find_missing_bytes(state.grants.memory, pod)
+    )
 
 
 def kept(pod: Pod, controller: str, mark: PodProblem) -> str:
@@ -58,19 +102,25 @@ def kept(pod: Pod, controller: str, mark: PodProblem) -> str:
 
 
 def waiting_since(
-    before: Mapping[str, float], state: State, seen: Observation, *, ready: bool, now: float
+    before: Mapping[str, float],
+    state: State,
+    seen: Observation,
+    *,
+    ready: bool,
+    now: float,
+    outgrown: Collection[str] = (),
 ) -> Mapping[str, float]:
     """Return the time at which each evictable pod's eviction timer started, by pod UID.
 
-    A timer runs while the pod is unplaced. All timers reset if the agent is paused or not ready, or if a pod source is
-    unreachable.
+    A timer runs while the pod is unplaced or in `outgrown`. All timers reset if the agent is paused or not ready, or if a
+    pod source is unreachable.
 
     before: the start times that the previous call returned.
     now: the current time on a monotonic clock.
     """
     if not ready or seen.paused or seen.silent_sources:
         return {}
-    return {record.pod.uid: before.get(record.pod.uid, now) for record, _ in _evictable_pods(state, seen)}
+    return {record.pod.uid: before.get(record.pod.uid, now) for record, _ in _evictable_pods(state, seen, outgrown)}
 
 
 def next_eviction(
@@ -80,6 +130,7 @@ def next_eviction(
     not_before: Mapping[str, float],
     now: float,
     after: float,
+    outgrown: Collection[str] = (),
 ) -> Pod | None:
     """Return the next pod to evict, if any. The pod with the lowest priority is chosen; on a tie, the one admitted last.
 
@@ -88,7 +139,7 @@ def next_eviction(
     after: the number of seconds that a pod must be unplaced before it is evicted.
     """
     chosen: Pod | None = None
-    for record, wanted in _evictable_pods(state, seen):
+    for record, wanted in _evictable_pods(state, seen, outgrown):
         uid = record.pod.uid
         if uid not in since or now < since[uid] + after or now < not_before.get(uid, now):
             continue
@@ -97,17 +148,20 @@ def next_eviction(
     return chosen
 
 
-def _evictable_pods(state: State, observation: Observation) -> Iterator[tuple[PodRecord, DesiredPod]]:
-    """Yield the unplaced pods that may be evicted and that a pod source still reports, in admission order."""
-    unplaced = {uid: record for uid, record in state.pods.items() if record.unplaced is not None}
+def _evictable_pods(
+    state: State, observation: Observation, outgrown: Collection[str]
+) -> Iterator[tuple[PodRecord, DesiredPod]]:
+    """Yield the pods that may be evicted and that a pod source still reports, in admission order."""
+    waiting = {uid: record for uid, record in state.pods.items() if record.unplaced is not None or uid in outgrown}
     listed = {
         each.pod.uid: each
         for each in observation.wanted
-        if each.pod.uid in unplaced and admitted_by_kubelet(each.source)
+        if each.pod.uid in waiting and admitted_by_kubelet(each.source)
     }
-    for uid, record in unplaced.items():
+    for uid, record in waiting.items():
         wanted = listed.get(uid)
-        if wanted is None or record.unplaced is None or record.phase is PodPhase.TERMINATING or wanted.terminal:
+        mark = record.unplaced or record.degraded
+        if wanted is None or mark is None or record.phase is PodPhase.TERMINATING or wanted.terminal:
             continue
-        if not kept(wanted.pod, wanted.controller, record.unplaced):
+        if not kept(wanted.pod, wanted.controller, mark):
             yield record, wanted

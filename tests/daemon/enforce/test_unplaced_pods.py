@@ -16,15 +16,25 @@ from agent.daemon.enforce.unplaced_pods import EvictionScheduler
 from agent.daemon.preflight import config_errors
 from agent.kube.evictor import EvictionOutcome, EvictionResult
 from agent.model.pod import Pod
+from agent.model.state import State
+from agent.policy.grants import fresh
+from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.eviction import EvictionRule
+from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.serve.series import Counters
 from tests.kube.servers import Answer, Asked, event, pod_list, served
 from tests.kube.servers import pod as listed
+from tests.policy.cpu_machines import regular
 from tests.policy.reconcile.test_eviction import node, pod
+from tests.policy.resizing import capacity
 from tests.serve.test_podresources_upstream import samples
 from tests.support.agents import Agent, running
+from tests.support.nodes import named
+from tests.support.nodes import node as managers_of
+from tests.support.pods import guaranteed
 from tests.support.ports import reserve_port
+from tests.support.states import EPOCH
 from tests.support.waiting import wait_until
 
 
@@ -66,6 +76,47 @@ def test_pods_are_evicted_one_after_another() -> None:
     bench.answer("b", EvictionOutcome.GONE)
     assert bench.update(152) == []
     assert [each.reason for each in bench.events] == ["EvictedUnplaced"]
+
+
+def evictions_during(sizes, *, resizes=True, controller="ReplicaSet", neighbor="500m"):
+    """Create and resize a workload's pod three times, on NUMA nodes with 6 and 8 allocatable CPUs."""
+    managers = managers_of(
+        regular(16, numa=2, smt=2), topology_policy="single-numa-node", cpu_options={"full-pcpus-only": "true"}
+    )
+    state, now, events = State(EPOCH, grants=fresh(managers)), 0, []
+
+    def evict(evicted):
+        scheduler.submit_result(EvictionResult(evicted, EvictionOutcome.EVICTED, ""))
+
+    scheduler = EvictionScheduler(EvictionRule(100, 1000, resizes), evict, Counters(), events.append, lambda: now)
+    for name in ("web-a", "web-b", "web-c"):
+        now += 10_000
+        for cpus in (*sizes, sizes[-1], sizes[-1]):
+            now += 100
+            pods = (named(name, guaranteed(cpus, "1Gi")), named("other", guaranteed(neighbor, "1Gi")))
+            seen = Observation([DesiredPod(each, "apiserver", controller=controller) for each in pods], now_seconds=now)
+            state = decide(managers, capacity("cpu=15 memory=8Gi"), state, seen, {}).state
+            scheduler.update(state, seen, ready=True, managers=managers)
+        assert state.pods[name].degraded
+    return [(each.pod.name, each.reason) for each in events]
+
+
+def test_pod_that_can_never_grow_in_place_is_evicted_but_not_its_replacements():
+    assert evictions_during(("2", "8")) == [("web-a", "EvictedForResize")]
+
+
+@pytest.mark.parametrize(
+    ("sizes", "options"),
+    [
+        pytest.param(("2", "8"), {"resizes": False}, id="by default"),
+        pytest.param(("2", "8"), {"controller": ""}, id="no controller"),
+        pytest.param(("2", "10"), {}, id="fits nowhere"),
+        pytest.param(("2", "6"), {"neighbor": "2"}, id="fits later"),
+        pytest.param(("4", "3"), {}, id="decrease"),
+    ],
+)
+def test_other_resized_pods_are_not_evicted(sizes, options):
+    assert evictions_during(sizes, **options) == []
 
 
 def test_evictions_are_separated_by_the_interval() -> None:

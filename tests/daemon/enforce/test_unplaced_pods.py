@@ -175,7 +175,7 @@ class APIServer:
     refusals: list[tuple[int, dict[str, str]]] = field(default_factory=list)
     evictions: list[str] = field(default_factory=list)
     events: list[tuple[str, str]] = field(default_factory=list)
-    deleted: list[Any] = field(default_factory=list)
+    changes: list[tuple[str, Any]] = field(default_factory=list)
     over: threading.Event = field(default_factory=threading.Event)
 
     def answer(self, asked: Asked, to: Answer) -> None:
@@ -188,8 +188,8 @@ class APIServer:
             to.open()
             told = 0
             while not self.over.wait(0.02):
-                for each in self.deleted[told:]:
-                    to.send(event("DELETED", each))
+                for change in self.changes[told:]:
+                    to.send(event(*change))
                     told += 1
         else:
             to.json(pod_list(*self.pods.values()))
@@ -203,13 +203,15 @@ class APIServer:
             return
         assert asked.body["deleteOptions"]["preconditions"]["uid"] == self.pods[name]["metadata"]["uid"]
         gone = self.pods.pop(name)
-        gone["metadata"]["resourceVersion"] = str(100 + len(self.deleted))
+        gone["metadata"]["resourceVersion"] = str(100 + len(self.changes))
         to.json({"kind": "Status", "status": "Success"}, 201)
-        self.deleted.append(gone)
+        self.changes.append(("DELETED", gone))
 
 
 @contextmanager
-def agent_with_api_server(tmp_path: Path, server: APIServer, **eviction: float) -> Iterator[tuple[Agent, int]]:
+def agent_with_api_server(
+    tmp_path: Path, server: APIServer, policy="none", **eviction: float
+) -> Iterator[tuple[Agent, int]]:
     port = reserve_port()
     with served(server.answer) as part:
         config: dict[str, Any] = {
@@ -218,6 +220,7 @@ def agent_with_api_server(tmp_path: Path, server: APIServer, **eviction: float) 
             "reports": {"kubernetes": {"nodeResourceTopology": False, "placementAnnotations": False}},
             "node": {"root": str(Path(__file__).parents[3] / "fixtures" / "sysfs" / "two-socket-smt"), "name": "n1"},
             "http": {"port": port},
+            "topologyManagerPolicy": policy,
         }
         try:
             with running(tmp_path, **config) as agent:
@@ -250,6 +253,17 @@ def test_evicts_unplaced_pod_but_not_exempt_pods(tmp_path: Path) -> None:
         }
         assert server.evictions == ["web"]
         agent.until_logged("unplaced on this node for")
+
+
+def test_agent_evicts_a_pod_that_has_outgrown_its_numa_node(tmp_path: Path) -> None:
+    server = APIServer({"web": controller_owned_pod("web", cpu="4")})
+    with agent_with_api_server(tmp_path, server, "single-numa-node", afterSeconds=0.2, resizes=True) as (agent, _):
+        agent.until(lambda status: status["pods"])
+        resized = controller_owned_pod("web", cpu="16")
+        resized["metadata"]["resourceVersion"] = "50"
+        server.changes.append(("MODIFIED", resized))
+        wait_until(lambda: ("EvictedForResize", "web") in server.events)
+    assert (server.evictions, server.events[0]) == (["web"], ("PinsKept", "web"))
 
 
 def test_rejected_or_failed_eviction_is_retried(tmp_path: Path) -> None:

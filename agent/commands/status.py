@@ -360,6 +360,8 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
             yield f"{name} " + toned("preferences not met", Tone.WARNING) + f": {unmet}"
         if pod.get("resizeHint"):
             yield f"  hint: {pod['resizeHint']}"
+        if lowered := pod.get("loweredQuotas"):
+            yield f"{name} has lowered CPU quotas, to share the pod's limit: {lowered}"
         if reservation := pod.get("reservation"):
             cpus = [format_cpus(CPUSet.parse(reservation["cpus"]))] if reservation["cpus"] else []
             amounts = ", ".join((*cpus, *map(format_memory_block, reservation["memory"])))

@@ -30,6 +30,7 @@ from agent.daemon.enforce.verification import ContainerVerifier
 from agent.daemon.inbox import ChangedInput, ControlRequest, Inbox
 from agent.daemon.initial_state import read_running_container_cpusets
 from agent.daemon.observe.confined_units import BEFORE_ALLOCATING_SECONDS, ConfinedUnits, asks_for_new_cpus
+from agent.daemon.observe.cpu_demands import DemandMeter
 from agent.daemon.observe.devices import DeviceWatch
 from agent.daemon.observe.host_workloads import find_newly_running_pods
 from agent.daemon.observe.interference import InterferenceMeter
@@ -165,6 +166,7 @@ class Daemon:
         self._verifier = ContainerVerifier(enforcement)
         self._meter = inputs.meter or InterferenceMeter(enforcement)
         self._memory = MemoryWatch(enforcement)
+        self._demands = DemandMeter(enforcement)
         self._methods = ControlMethods(
             state_manager,
             self._desired,
@@ -487,6 +489,8 @@ class Daemon:
             with self._step("host isolation"):
                 self._outputs.host.update(self._state_manager.snapshot)
         if resync:
+            with self._step("CPU demands"):
+                self._demands.sample(target, time.monotonic())
             self._enforcement.invalidate_cache()
         elif not self._enforcement.needs_apply(target):
             return
@@ -542,6 +546,7 @@ class Daemon:
                 mispinned=self._mispinned,
                 late_starts=self._late.containers_by_pod(),
                 verification=self._verifier.verification,
+                cpu_demands=self._demands.list_shown(manager.snapshot.enforcement_target),
                 missing_memory=self._memory.missing_bytes,
                 hugepages=manager.rules.options.reported_hugepages(),
                 pending=self._queues.select_pending(

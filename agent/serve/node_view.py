@@ -19,6 +19,7 @@ from agent.model.pod import Pod
 from agent.model.problems import Problem, ProblemKind
 from agent.model.queue import QUEUE_LABEL
 from agent.model.state import Epoch, State
+from agent.policy.cgroups.intents import Demands
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.managers import Managers
@@ -46,6 +47,7 @@ class NodeView(AgentRuntimeStatus):
     preview_queues: Callable[[NodeView], QueuePreview | None] = lambda view: None  # may wait for an accountant
     drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
     missing_memory: Mapping[Pool, int] = field(default_factory=dict, kw_only=True)  # allocated bytes that are taken
+    cpu_demands: Demands = field(default_factory=dict)  # of the pods whose CPU limit is shared
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
     report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
     failed_checks: int = 0  # how many of the first `problems` are failed health checks
@@ -76,6 +78,7 @@ class NodeView(AgentRuntimeStatus):
             verification=self.verification,
             interference=interference or NodeInterference(),
             devices=self.devices,
+            cpu_demands=self.cpu_demands,
             resize_hints=None if waiting is None else waiting.resize_hints,
         )
         return {**status, "evictions": list(map(encode_eviction, self.evictions)), "drift": list(self.drift)}

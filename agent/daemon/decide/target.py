@@ -9,11 +9,12 @@ from functools import cached_property
 
 from agent.model.machine import Machine
 from agent.model.state import State
-from agent.policy.cgroups.intents import CgroupOptions, Intents, released
+from agent.policy.cgroups.intents import CgroupOptions, Demands, Intents, released
 from agent.policy.grants import holds
 from agent.policy.memorymanager.hugepages import count_hugepages
 from agent.policy.memorymanager.overflow import Overflow, Owner, find_overflows
 from agent.policy.memorymanager.shortage import Pool, list_promises
+from agent.policy.pods.cpu_limits import list_limit_sharers
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 
 
@@ -52,6 +53,20 @@ class EnforcementTarget:
                 limits[uid] = sizes
         return limits
 
+    @cached_property
+    def limit_sharers(self) -> Mapping[str, list[str]]:
+        """The containers that share what the exclusive ones leave of their pod's CPU limit, by UID."""
+        if self.released or self.strict_pod_quota or not (self.cfs_quota and self.lift_quotas):
+            return {}
+        cpu = self.state.grants.cpu
+        sharers = {}
+        for uid, exclusive in cpu.entries.items():
+            if uid not in self.state.pods or uid in cpu.pod_entries:
+                continue
+            if containers := list_limit_sharers(self.state.pods[uid].pod, exclusive):
+                sharers[uid] = [container.name for container in containers]
+        return sharers
+
     def is_same_as(self, other: EnforcementTarget | None) -> bool:
         """Return whether two targets are equal, comparing the state and the machine by identity for speed."""
         return (
@@ -83,7 +98,7 @@ class EnforcementTarget:
         )
 
 
-def compute_cgroup_intents(target: EnforcementTarget) -> Intents:
+def compute_cgroup_intents(target: EnforcementTarget, demands: Demands | None = None) -> Intents:
     """Return the desired settings of all cgroups."""
     state, machine = target.state, target.machine
     pods = {uid: record.pod for uid, record in state.pods.items()}
@@ -91,7 +106,7 @@ def compute_cgroup_intents(target: EnforcementTarget) -> Intents:
         frozenset(uid for uid, record in state.pods.items() if not admitted_by_kubelet(record.source))
     )
     unpinned = (uid for uid, record in state.pods.items() if record.may_have_lost_cpus)
-    options = replace(options, unpinned=frozenset(unpinned))
+    options = replace(options, unpinned=frozenset(unpinned), demands=demands or {})
     if target.released:
         return released(state.grants, pods, options, machine.topology.all, machine.nodes_with_memory)
     return Intents(state.grants, pods, options)

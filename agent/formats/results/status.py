@@ -25,12 +25,14 @@ from agent.policy.admission.sharing import (
     find_sharing_reasons,
     main_sharing_reason,
 )
+from agent.policy.cgroups.intents import Demands
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.grants import ResizeReservation
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.pods.cpu_limits import describe_lowered_limits
 from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile.late_starts import describe_unpinned_start
 from agent.policy.reconcile.observation import Refused
@@ -67,6 +69,7 @@ def encode_status(
     interference: NodeInterference = _UNMEASURED,
     devices: NodeDevices = NO_DEVICES,
     resize_hints: Mapping[str, str] | None = None,
+    cpu_demands: Demands | None = None,
 ) -> dict[str, Any]:
     """Return the node's status, with CPU lists in kernel list format and sizes in bytes.
 
@@ -76,6 +79,7 @@ def encode_status(
     misaligned: the reason why each pod's devices are not aligned with its CPUs, by pod UID.
     late_starts: the containers that started before their cpuset was applied, by pod UID.
     resize_hints: what would end each waiting resize, by pod UID.
+    cpu_demands: those of the pods whose shared containers divide the pod's CPU limit.
     """
     late = late_starts or {}
     reservations = effective_reservations(managers, state.grants, state.pods.values()) if pods else ()
@@ -88,8 +92,12 @@ def encode_status(
         for uid, record in (state.pods.items() if pods else ())
     ]
     for entry in shown:
-        if resize_hints and entry["uid"] in resize_hints:
-            entry["resizeHint"] = resize_hints[entry["uid"]]
+        uid = entry["uid"]
+        if resize_hints and uid in resize_hints:
+            entry["resizeHint"] = resize_hints[uid]
+        if cpu_demands and uid in cpu_demands:
+            exclusive = state.grants.cpu.entries[uid]
+            entry["loweredQuotas"] = describe_lowered_limits(state.pods[uid].pod, exclusive, cpu_demands[uid])
     counts = verification.count_by_outcome(state)
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     return {

@@ -38,17 +38,18 @@ from agent.policy.eligibility import has_slice as has_slice
 from agent.policy.grants import holds
 from agent.policy.memorymanager.overflow import Owner, blocks_of, find_missing_bytes, find_owner
 from agent.policy.pods.cpu_limits import (
-    divide_pod_limit,
     has_claimed_cpu,
     kubelet_limit_millis,
     needs_no_pod_quota,
     pod_limit_millis,
+    shared_limit_millis,
 )
 from agent.policy.pods.cpu_preferences import granted_preferences, usable_threads
 from agent.policy.pods.partitions import is_partitioned
 from agent.policy.pods.requests import SizingOptions, pod_limits, pod_requests
 
 UNKNOWN_QUOTA = 0  # no valid quota is this low
+Demands = Mapping[str, Mapping[str, int]]  # millicores by pod UID and container; see `shared_limit_millis`
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +70,7 @@ class CgroupOptions:
     lift_quotas: bool = True  # the feature gate DisableCPUQuotaWithExclusiveCPUs
     topology: CPUTopology | None = None  # for the containers that run on one thread per core
     overflows: Collection[Owner] = ()  # from `find_overflows`, which needs the records of all pods
+    demands: Demands = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,7 +312,8 @@ def _adjusted_container_quota(
     if own:
         return _quota_set_by_kubelet(pod, container)
     if _is_pod_quota_disabled(cpu_state, pod, options):
-        return _quota_for_limit(divide_pod_limit(pod, list_exclusive_containers(cpu_state, pod))[container.name])
+        exclusive = list_exclusive_containers(cpu_state, pod)
+        return _quota_for_limit(shared_limit_millis(pod, exclusive, container, options.demands.get(pod.uid, {})))
     # the quota may have been lowered or removed under an earlier allocation or configuration
     if pod.uid in cpu_state.entries or pod.uid in options.unpinned:
         return _quota_set_by_kubelet(pod, container)

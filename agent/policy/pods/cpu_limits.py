@@ -1,15 +1,16 @@
 """Decides the CPU limits of the shared containers in a pod that has a pod-level limit and exclusive CPUs (scope `container`).
 
-The pod's CFS quota would throttle its exclusive containers, so pinfold removes it. The shared containers then divide the
-rest of the pod's limit. If that would leave one of them too little, they all keep the limits that the kubelet gives them,
-and the pod can exceed its own.
+The pod's CFS quota would throttle its exclusive containers, so pinfold removes it. The shared containers then share the
+rest of the pod's limit. No cgroup contains only them, so each one's quota follows the others' recent usage, their *demand*.
+Each keeps a minimum, and only those minimums let a busy pod exceed its limit for more than two samples.
 
 All amounts are millicores. `exclusive` names the containers that have exclusive CPUs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from bisect import bisect_right
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
@@ -19,6 +20,8 @@ from agent.model.quantity import Quantity
 # No limit is lowered below one CPU, so a single thread is never slower than under the kubelet.
 LOWEST_SHARE_MILLIS = 1000
 _LOWEST_LIMIT_MILLIS = 10  # the kernel's minimum quota
+_STEP_MILLIS = 10  # systemd stores a quota in whole percents
+BUSY_MILLIS = 1 << 40  # the demand of a container that uses all that it gets
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,25 +63,58 @@ def needs_no_pod_quota(pod: Pod, exclusive: Collection[str]) -> bool:
     return any(container.name in exclusive for container in containers)
 
 
-def divide_pod_limit(pod: Pod, exclusive: Collection[str]) -> dict[str, int]:
-    """Return the limit of each container, by name, for a pod whose own quota is removed; 0 means no limit.
+def list_limit_sharers(pod: Pod, exclusive: Collection[str]) -> list[Container]:
+    """Return the containers that share the rest of the pod's limit once its own quota is removed."""
+    if not pod_limit_millis(pod) or has_claimed_cpu(pod) or not needs_no_pod_quota(pod, exclusive):
+        return []
+    return _list_shared_containers(pod, exclusive)
 
-    Each shared sidecar and app container gets its least share, and an equal part of what is left, up to the kubelet's limit.
-    Ordinary init containers keep the kubelet's limit, and so do all containers if the least shares do not fit.
+
+def shared_limit_millis(pod: Pod, exclusive: Collection[str], container: Container, demands: Mapping[str, int]) -> int:
+    """Return a container's limit in a pod whose own quota is removed; 0 means no limit.
+
+    A shared sidecar or app container gets its max-min fair share, as if it were busy: the rest of the pod's limit is handed out
+    in equal parts on top of the minimums, and no other container takes more than its demand. Subtracting the others' usage
+    instead would make the quotas of two busy containers oscillate. All other containers keep the kubelet's limit.
+
+    demands: by container; 0 if missing.
     """
-    limits = {container.name: kubelet_limit_millis(pod, container) for container in pod.containers}
-    shared = _list_shared_containers(pod, exclusive)
-    shares = {container.name: _least_share_millis(pod, container) for container in shared}
-    left = _remaining_millis(pod, exclusive) - sum(shares.values())
-    if not pod_limit_millis(pod) or left < 0 or has_claimed_cpu(pod):
-        return limits
-    # those with the least room come first, so that the others get what they cannot use
-    names = sorted(shares, key=lambda name: limits[name] - shares[name])
-    for index, name in enumerate(names):
-        more = min(left // (len(names) - index), limits[name] - shares[name])
-        limits[name] = shares[name] + more
-        left -= more
-    return limits
+    limit = kubelet_limit_millis(pod, container)
+    sharers = list_limit_sharers(pod, exclusive)
+    if container not in sharers:
+        return limit
+    bounds = []
+    for sharer in sharers:
+        demand = BUSY_MILLIS if sharer.name == container.name else demands.get(sharer.name, 0)
+        bounds.append((_least_share_millis(pod, sharer), min(demand, kubelet_limit_millis(pod, sharer))))
+
+    def total_with(part: int) -> int:
+        return sum(min(least + part, most) for least, most in bounds)
+
+    parts = range(_STEP_MILLIS, min(limit, BUSY_MILLIS) + _STEP_MILLIS, _STEP_MILLIS)
+    steps = bisect_right(parts, _remaining_millis(pod, exclusive), key=total_with)
+    return min(_least_share_millis(pod, container) + steps * _STEP_MILLIS, limit)
+
+
+def follow_usage(demand_millis: int, usage_millis: float) -> int:
+    """Return a container's demand after a new sample of its usage.
+
+    The demand is a little above the usage, because a throttled container uses slightly less than its quota. It stays the same
+    within a margin, so that steady usage causes no writes.
+    """
+    if 1.02 * usage_millis - 25 <= demand_millis <= 1.15 * usage_millis + 50:
+        return demand_millis
+    return 50 * round(1.08 * usage_millis / 50)
+
+
+def describe_lowered_limits(pod: Pod, exclusive: Collection[str], demands: Mapping[str, int]) -> str:
+    """Name the containers whose limit is below the kubelet's; "" if there is none."""
+    texts = []
+    for container in pod.containers:
+        usual = kubelet_limit_millis(pod, container)
+        if (limit := shared_limit_millis(pod, exclusive, container, demands)) < usual:
+            texts.append(f"{container.name} {_format_millis(limit)} instead of {_format_millis(usual)}")
+    return ", ".join(texts)
 
 
 def find_limit_excess(pod: Pod, exclusive: Collection[str]) -> LimitExcess | None:
@@ -86,14 +122,18 @@ def find_limit_excess(pod: Pod, exclusive: Collection[str]) -> LimitExcess | Non
     pod_limit = pod_limit_millis(pod)
     if not pod_limit or not needs_no_pod_quota(pod, exclusive):
         return None
-    limits = divide_pod_limit(pod, exclusive)
-    if sum(limits[container.name] for container in _list_lasting_containers(pod)) > pod_limit:
+
+    def sum_limits_if_busy(containers: Sequence[Container]) -> int:
+        demands = {container.name: BUSY_MILLIS for container in containers}
+        return sum(shared_limit_millis(pod, exclusive, container, demands) for container in containers)
+
+    if sum_limits_if_busy(_list_lasting_containers(pod)) > pod_limit:
         return _describe_lasting_excess(pod, exclusive)
-    started_millis = 0
+    sidecars = []
     for container in pod.containers:
         if container.kind is ContainerKind.SIDECAR:
-            started_millis += limits[container.name]
-        elif container.kind is ContainerKind.INIT and started_millis + limits[container.name] > pod_limit:
+            sidecars.append(container)
+        elif container.kind is ContainerKind.INIT and sum_limits_if_busy([*sidecars, container]) > pod_limit:
             return LimitExcess(
                 f"the pod can exceed its CPU limit of {_format_millis(pod_limit)} while init container {container.name} runs",
                 f"set CPU limits for it and for the sidecars before it that add up to at most {_format_millis(pod_limit)}",
@@ -115,7 +155,7 @@ def _describe_lasting_excess(pod: Pod, exclusive: Collection[str]) -> LimitExces
         advice = f"set CPU limits for {names}, and {advice}" if remaining < _sum_lowest_limits(shared) else own_limits
         return LimitExcess(message, advice, is_lasting=True)
     rest = f"only {_format_millis(remaining)}" if remaining > 0 else "nothing"
-    message = f"{summary}: its exclusive CPUs leave {rest} for {names}, so the kubelet's quotas stay in place"
+    message = f"{summary}: its exclusive CPUs leave {rest} for {names}, but no quota is lowered below one CPU"
     needed = pod_limit - remaining + sum(_least_share_millis(pod, container) for container in shared)
     advice += f" to {_format_millis(needed)}"
     if remaining >= _sum_lowest_limits(shared):

@@ -9,6 +9,7 @@ import click
 import pytest
 
 from agent.commands.status import format_node_status
+from agent.daemon.observe.cpu_demands import DemandMeter
 from agent.formats.stored.redaction import Redaction
 from agent.formats.workloads.node_pods import decode_node_pod
 from agent.formats.workloads.pod_messages import decode_pod_message
@@ -40,12 +41,12 @@ def run_with_budget(node, budget):
     return main, proxy
 
 
-def test_sidecar_keeps_its_quota_if_nothing_remains_and_every_view_says_so(node):
+def test_sidecar_keeps_one_cpu_if_nothing_remains_and_every_view_says_so(node):
     main, proxy = run_with_budget(node, "2")
     with node.agent(managers=managers(T8)):
         status = node.status()
         explained = node.daemon.call("explain", {"pod": "db"})["pods"][0]["text"]
-    assert (node.allowed(main), node.allowed(proxy)) == (("1-2", None), (SHARED, 200_000))
+    assert (node.allowed(main), node.allowed(proxy)) == (("1-2", None), (SHARED, 100_000))
     shown = click.unstyle("\n".join(format_node_status(status)))
     for text in (status["pods"][0]["canExceedLimit"], shown, explained):
         assert "the pod can exceed its CPU limit of 2: its exclusive CPUs leave nothing for envoy" in text
@@ -53,12 +54,47 @@ def test_sidecar_keeps_its_quota_if_nothing_remains_and_every_view_says_so(node)
     assert "envoy" not in str(Redaction(b"key").status(status))
 
 
+def test_quotas_follow_the_usage_and_steady_usage_causes_no_write(node, monkeypatch):
+    _, *shared = node.run_pod("db", main="1", loader="7", mesh="7", log="7")
+    spec = node.pods["db"]["spec"]
+    spec["resources"] = {key: {"cpu": "7", "memory": "1Gi"} for key in ("requests", "limits")}
+    for container in spec["containers"][1:]:
+        del container["resources"]
+    clock, used, sample = [0], dict.fromkeys(shared, 0), DemandMeter.sample
+    monkeypatch.setattr(DemandMeter, "sample", lambda meter, target, _: sample(meter, target, clock[0]))
+
+    def run_period(*wanted_cpus):
+        clock[0] += 10
+        for group, cpus in zip(shared, wanted_cpus, strict=True):
+            used[group] += int(100 * min(cpus * 100_000, node.allowed(group)[1]))
+            (node.kernel.root / group / "cpu.stat").write_text(f"usage_usec {used[group]}\n")
+        node.daemon.call("look", {})
+        return [node.allowed(group)[1] / 100_000 for group in shared]
+
+    with node.agent(managers=managers(T8), resync_seconds=3600):
+        assert run_period(0, 0, 0) == [6, 6, 6]
+        assert run_period(9, 0, 0) == [6, 3, 3]
+        shown = click.unstyle("\n".join(format_node_status(node.status())))
+        assert "loader 6 instead of 7, mesh 3 instead of 7, log 3 instead of 7" in shown
+        assert run_period(9, 9, 9) == [2, 2, 2]
+        run_period(9, 1, 0)
+        assert run_period(9, 1, 0) == [4.9, 3, 2.45]
+        node.kernel.writes.clear()
+        for mesh in (0.95, 1.05, 1):
+            run_period(9, mesh, 0.01)
+        assert node.kernel.writes == []
+        for group in shared:
+            (node.kernel.root / group / "cpu.stat").unlink()
+        assert node.verdict(index=1) == ("applied", "")
+        assert [node.allowed(group)[1] for group in shared] == [200_000] * 3
+
+
 def test_quota_that_an_earlier_agent_left_at_the_minimum_is_raised(node):
     _, proxy = run_with_budget(node, "2")
     node.hierarchy.write(proxy, Settings(quota_us=1000))
     with node.agent(managers=managers(T8)):
         assert node.verdict(index=1) == ("applied", "")
-    assert node.allowed(proxy) == (SHARED, 200_000)
+    assert node.allowed(proxy) == (SHARED, 100_000)
 
 
 def test_switch_to_strict_pod_quota_gives_a_sidecar_the_kubelets_quota_back(node):

@@ -16,6 +16,7 @@ from tests.support.pods import app, guaranteed, init, pod, sidecar, sized
 
 GIB = 1 << 30
 OURS = CgroupOptions(owned=frozenset({"u1"}))
+ALL_BUSY = replace(OURS, demands={"u1": dict.fromkeys("abcd", 8000)})
 
 
 def grants(default: str, pod_cpus: str | None = None, **entries: str) -> Grants:
@@ -99,10 +100,10 @@ def test_pod_quota_is_removed_when_a_container_has_exclusive_cpus() -> None:
     [
         pytest.param("", "", [100_000, 100_000], id="equal parts"),
         pytest.param("", "cpu=500m", [100_000, 100_000], id="a small request takes nothing from the other"),
-        pytest.param("cpu=1500m", "", [400_000, 400_000], id="less than one CPU would be left for the other"),
+        pytest.param("cpu=1500m", "", [150_000, 100_000], id="less than one CPU would be left for the other"),
     ],
 )
-def test_shared_containers_divide_the_rest_of_the_pod_limit_if_each_gets_one_cpu(one, other, quotas):
+def test_busy_containers_divide_the_rest_of_the_pod_limit_and_each_gets_one_cpu(one, other, quotas):
     """In a pod of 4 CPUs with an exclusive slice of 2, the workers share the other 2."""
     whole = pod(
         guaranteed("2", name="db"),
@@ -111,7 +112,7 @@ def test_shared_containers_divide_the_rest_of_the_pod_limit_if_each_gets_one_cpu
         resources=sized("cpu=4", "cpu=4 memory=4Gi"),
     )
     held = grants("0,3-7", db="1-2")
-    assert [desired_settings(name, held, whole).settings.quota_us for name in ("a", "b")] == quotas
+    assert [desired_settings(name, held, whole, ALL_BUSY).settings.quota_us for name in ("a", "b")] == quotas
     assert (
         desired_settings("db", held, whole).settings.quota_us
         == desired_settings("pod", held, whole).settings.quota_us
@@ -127,8 +128,8 @@ def test_shared_containers_divide_the_rest_of_the_pod_limit_if_each_gets_one_cpu
         pytest.param("4", "", 200_000, id="without a limit of its own"),
         pytest.param("3", "", 100_000, id="one CPU is left"),
         pytest.param("2300m", "300m", 30_000, id="its own limit is left"),
-        pytest.param("2999m", "", 299_900, id="less than one CPU is left, so the pod's limit applies"),
-        pytest.param("2", "", 200_000, id="nothing is left, so the pod's limit applies"),
+        pytest.param("2999m", "", 100_000, id="less than one CPU is left"),
+        pytest.param("2", "", 100_000, id="nothing is left"),
         pytest.param("2", "300m", 30_000, id="nothing is left, so its own limit applies"),
     ],
 )
@@ -146,7 +147,9 @@ def test_shared_container_gets_the_rest_of_the_pod_limit_unless_that_is_too_litt
 def test_share_that_a_container_cannot_use_goes_to_the_others():
     shared = (app("cpu=0", "cpu=1200m", "a"), app(name="b"), app("cpu=2", name="c"), app("cpu=0", "cpu=100m", "d"))
     one = pod(guaranteed("2", name="db"), *shared, resources=sized("cpu=8300m", "cpu=8300m memory=4Gi"))
-    quotas = [desired_settings(each.name, grants("0,3-7", db="1-2"), one).settings.quota_us for each in shared]
+    quotas = [
+        desired_settings(each.name, grants("0,3-7", db="1-2"), one, ALL_BUSY).settings.quota_us for each in shared
+    ]
     assert quotas == [120_000, 200_000, 300_000, 10_000]
 
 

@@ -22,6 +22,7 @@ from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import NO_LIMIT
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
+from agent.policy.pods.cpu_limits import BUSY_MILLIS
 from agent.policy.pods.validation import validate_pod
 from tests.policy.nodes import machine, managers
 from tests.twin.allowances import (
@@ -30,7 +31,6 @@ from tests.twin.allowances import (
     allowed_reductions,
     by_kubelet_rule,
     container_limit,
-    peak,
     pod_limit,
     request_millis,
 )
@@ -192,24 +192,28 @@ def test_memory_nodes_are_restricted_only_to_those_of_an_allocation_that_covers_
     assert restricted >= 100
 
 
+def usable_while_busy(case, containers):
+    """Return the millicores that these containers can use together."""
+    intents = case.intents(CgroupOptions(demands={UID: {one["name"]: BUSY_MILLIS for one in containers}}))
+    (pod_quota, quotas), counts, total = case.quotas(intents), case.cpu_counts(intents), 0
+    for container in containers:
+        limit = container_limit(case.shape, container, "cpu")
+        # the kernel cannot enforce less than 10m, with or without pinfold
+        total += limit if limit < 10 else min(quotas[container["name"]], 1000 * counts[container["name"]])
+    return min(total, pod_quota, 1000 * len(intents.of(PodCgroup(UID)).settings.cpus))
+
+
 def test_pod_stays_within_its_limit_unless_status_and_lint_say_otherwise(cases):
     outcomes = Counter()
     for case in cases:
-        intents, limit = case.intents(), pod_limit(case.shape, "cpu")
-        pod_quota, quotas = case.quotas(intents)
-        pod_bound = min(pod_quota, 1000 * len(intents.of(PodCgroup(UID)).settings.cpus))
-        usable = {}
-        for name, count in case.cpu_counts(intents).items():
-            usable[name] = min(quotas[name], 1000 * count)
-        for container in list_containers(
-            case.shape
-        ):  # the kernel cannot enforce less than 10m, with or without pinfold
-            if container_limit(case.shape, container, "cpu") < 10:
-                usable[container["name"]] = container_limit(case.shape, container, "cpu")
-        if min(pod_bound, sum(usable[one["name"]] for one in list_lasting(case.shape))) > max(limit, 10):
+        limit, sidecars, expected = max(pod_limit(case.shape, "cpu"), 10), [], None
+        for container in case.shape["initContainers"]:
+            if not is_ordinary_init(case.shape, container):
+                sidecars.append(container)
+            elif usable_while_busy(case, [*sidecars, container]) > limit:
+                expected = "note"
+        if usable_while_busy(case, list_lasting(case.shape)) > limit:
             expected = "warning"
-        else:
-            expected = "note" if min(pod_bound, peak(case.shape, usable)) > max(limit, 10) else None
         finding = case.lint()
         assert (finding and finding.severity) == expected, case.shape
         assert case.status()["canExceedLimit"] == (

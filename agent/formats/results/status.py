@@ -83,7 +83,7 @@ def encode_status(
     """
     late = late_starts or {}
     reservations = effective_reservations(managers, state.grants, state.pods.values()) if pods else ()
-    shown = [
+    shown: list[dict[str, Any]] = [
         _add_enforcement_results(
             _encode_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())), record, verification
         )

@@ -68,7 +68,7 @@ def test_decision_is_logged_only_after_state_is_saved(node):
 
 def test_eviction_controller_is_notified_when_agent_is_not_ready(node):
     seen = []
-    node.outputs = {"evictions": SimpleNamespace(update=lambda *_, ready: seen.append(ready))}
+    node.outputs = {"evictions": SimpleNamespace(update=lambda *_, ready, managers: seen.append(ready))}
     node.restart()
     node.hotplug(1)
     assert (seen[0], seen[-1]) == (True, False)

@@ -21,6 +21,7 @@ from agent.policy.room import numa_nodes_of_pod, waiting_target
 
 # A trial repeats every waiting resize, and an Event's trials run in the reconcile loop.
 _MAX_NEIGHBORS = 12
+_MAX_REPEATED_RESIZES = 48  # in the trials without the neighbors of one pod
 _MAX_ADVISED_PODS = 8
 LAST_RESORT = "request another size, such as the previous one"
 
@@ -108,7 +109,8 @@ class RemedyFinder:
         for other, record in self._state.pods.items():
             if other != uid and not is_critical_pod(record.pod) and not is_static_pod(record.pod):
                 neighbors.append(record)
-        largest = sorted(neighbors, key=size)[-_MAX_NEIGHBORS:]
+        count = min(_MAX_NEIGHBORS, max(1, _MAX_REPEATED_RESIZES // len(self.waiting)))
+        largest = sorted(neighbors, key=size)[-count:]
         return sorted(largest, key=lambda record: record.pod.priority or 0)
 
     def _fits_if_recreated(self, uid: str) -> bool:

@@ -38,6 +38,23 @@ def test_status_explain_and_the_event_name_the_remedies(tmp_path):
     assert "pod-web" not in str(Redaction(b"key").status(status))
 
 
+@pytest.mark.parametrize(("waiting", "neighbors"), [(1, 12), (8, 6)])
+def test_fewer_neighbors_are_tried_when_many_resizes_wait(tmp_path, waiting, neighbors):
+    under = rules(managers(machine({0: "0-15", 1: "16-31"}), topology_policy="single-numa-node"))
+    with gated(tmp_path, under) as node:
+        for number in range(14):
+            node.list_pod(pod(f"p{number}", cpu="1"))
+        for number in range(waiting):
+            node.list_pod(pod(f"p{number}", cpu="2"))
+        explained = node.daemon.call("explain", {"pod": "test/pod-p0"})["pods"][0]
+    assert len(explained["json"]["podsInTheWay"]) == neighbors
+
+
+def lacks_its_size(model, name):
+    """As in the kubelet, an admission can take the sibling of a reserved CPU. Such a pod is marked, but has its size."""
+    return model.is_waiting(name) and model.state.pods[name].degraded_reason != "Misaligned"
+
+
 def apply_remedy(model, name, remedy):
     """Do what the text says, as a user would."""
     verb, *_, last = remedy.split()
@@ -50,7 +67,7 @@ def apply_remedy(model, name, remedy):
         model.leave(subject)
         if verb == "recreate":
             model.request(manifest)
-            assert not model.is_waiting(subject)
+            assert not lacks_its_size(model, subject)
 
 
 @pytest.mark.parametrize(
@@ -75,11 +92,11 @@ def test_each_remedy_ends_the_resize(seeds):
             model.request(model.build(name, 6, 0.1))
             devices = NodeDevices(model.devices, {GPU: tuple(1 << node for node in model.nodes)})
             remedies = RemedyFinder(model.managers, model.capacity, model.state, devices, is_paused=False).find(name)
-            assert bool(remedies.hint) == model.is_waiting(name), (seed, name)
+            assert bool(remedies.hint) == lacks_its_size(model, name), (seed, name)
             deletions = [f"delete {other}" for other in remedies.pods_in_the_way]
             for remedy in filter(None, remedies.hint.removeprefix(LAST_RESORT).split(", or ") + deletions):
                 trial = model.fork()
                 apply_remedy(trial, name, remedy)
-                assert not trial.is_waiting(name), (seed, name, remedy)
+                assert not lacks_its_size(trial, name), (seed, name, remedy)
                 applied[re.match(r"\w+ \w+", remedy)[0]] += 1
     assert len(applied) == 4, applied

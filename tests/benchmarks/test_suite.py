@@ -26,6 +26,7 @@ ROW = Row(
     target=Target("p50 < 1 ms", "p50", 1.0),
 )
 NEED_ROOT = (
+    "budget",
     "enforce",
     "gate",
     "gate_busy",
@@ -38,7 +39,8 @@ NEED_ROOT = (
 )
 NEED_HISTORY = ("fleet", "reclaim")  # they extract a release, and only the `real` tests of CI have the git history
 NEED_CLUSTER = ("burst", "devices", "kubelet", "placement")  # tests/e2e and tests/extender run them in their clusters
-SLOW = ("accountant", "fleet", "pods", "queue_rules", "startup", "systemd")  # each takes over 30 s at its smallest size
+# each takes over 30 s at its smallest size
+SLOW = ("accountant", "budget", "fleet", "pods", "queue_rules", "startup", "systemd")
 CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0, 10.0), (1000.0, 100.0))),))
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from release.deb import make
 from tests.node_vm.scenario import Seen, run_scenario, step
-from tests.release.earlier import extract_release
+from tests.release.earlier import pack_release
 from tests.systemd.cache import PYTHON, run
 from tests.systemd.document import GUIDES, sections, select
 from tests.twin import host
@@ -67,16 +67,6 @@ def repack(package: Path, directory: Path) -> list[Path]:
         for cache in tree.rglob("__pycache__"):
             archive.add(cache, cache.relative_to(tree))
     return [first, newer, bytecode]
-
-
-def pack_release(version: str, directory: Path) -> Path:
-    """Return an archive with the code of an earlier release, and its bytecode."""
-    tree = extract_release(version, directory / version, "agent", "pinfold")
-    assert compileall.compile_dir(tree, quiet=1)
-    path = directory / f"{version}.tar"
-    with tarfile.open(path, "w") as archive:
-        archive.add(tree, version)
-    return path
 
 
 def failures(seen: Seen) -> list[Seen]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import io
 import subprocess
 import tarfile
@@ -24,3 +25,13 @@ def extract_release(version: str, directory: Path, *paths: str) -> Path:
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
         tar.extractall(directory)
     return directory
+
+
+def pack_release(version: str, directory: Path) -> Path:
+    """Return an archive with the code of an earlier release, and its bytecode."""
+    tree = extract_release(version, directory / version, "agent", "pinfold")
+    assert compileall.compile_dir(tree, quiet=1)
+    path = directory / f"{version}.tar"
+    with tarfile.open(path, "w") as archive:
+        archive.add(tree, version)
+    return path

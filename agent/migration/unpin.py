@@ -286,4 +286,4 @@ def clear_runtime_cpu_quotas(config: Config, state: State, endpoint: str) -> Non
         for key, group in scan_kubepods_cgroups(hierarchy, top, containers).items():
             with suppress(CgroupGoneError):
                 if isinstance(key, ContainerCgroup) and key.container and hierarchy.observe(group).quota_us == NO_LIMIT:
-                    RuntimeWriter(hierarchy, client).write(group, Settings(quota_us=NO_LIMIT))
+                    RuntimeWriter(hierarchy, client).store_quota(group, NO_LIMIT)

@@ -237,6 +237,15 @@ class RuntimeWriter:
         except CgroupPermissionError:
             self._send_updates(group, container_id, quota)
 
+    def store_quota(self, group: PurePosixPath, quota_us: int) -> None:
+        """Put a quota into a container's spec, so that it outlasts the agent. Raises CgroupError.
+
+        As in `write`, the runtime is not called for a container with crun's inner cgroup.
+        """
+        parsed = parse_cgroup(group)
+        if parsed is not None and parsed.container_id and not has_crun_subgroup(self._hierarchy, group):
+            self._update_and_verify(group, parsed.container_id, Settings(quota_us=quota_us))
+
     def write_exclusive(self, units: UnitWriter, group: PurePosixPath, settings: Settings) -> None:
         """Write a cgroup that has exclusive CPUs. Raises the same errors as `write`.
 

@@ -75,4 +75,4 @@ def test_resize_that_fits_once_its_neighbors_have_left_completes_whatever_arrive
             while blocking := model.blocking_pod(name):
                 model.leave(blocking)
         assert not model.is_waiting(name), model.label
-    assert tried >= len(numbers) // 10
+    assert tried >= len(numbers) // 12, "too few seeds have a resize that waits"

@@ -41,12 +41,18 @@ def compare_allowances(shape: Shape, kubelet: Snapshot, pinfold: Snapshot) -> li
     return unexplained(f"the start of {shape}", *allowances, allowed_reductions(shape, "pod-level-by-default"))
 
 
+def _is_lowered_to_one_cpu(difference: Difference) -> bool:
+    """On a node with two CPUs, an exclusive CPU leaves less than that minimum of any pod's limit."""
+    return difference.pinfold == "100000" and difference.baseline.isdecimal() and int(difference.baseline) > 100_000
+
+
 def compare_shape(shape: Shape, kubelet: Snapshot, pinfold: Snapshot) -> list[str]:
     """Like `compare_allowances`, but also compare every other setting."""
     allowed = list(ALLOWED)
     if "resources" in shape:
         allowed += [Allowed("pod-level-by-default", "shape*", setting) for setting in (*CPUS, *NODES)]
         allowed.append(Allowed("pod-level-quota", "shape*", "cpu.cfs_quota_us", lambda each: each.pinfold == "-1"))
+        allowed.append(Allowed("pod-limit-in-container-scope", "shape/*", "cpu.cfs_quota_us", _is_lowered_to_one_cpu))
     return compare_allowances(shape, kubelet, pinfold) + unexplained(f"the start of {shape}", kubelet, pinfold, allowed)
 
 

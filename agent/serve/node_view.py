@@ -47,7 +47,7 @@ class NodeView(AgentRuntimeStatus):
     preview_queues: Callable[[NodeView], QueuePreview | None] = lambda view: None  # may wait for an accountant
     drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
     missing_memory: Mapping[Pool, int] = field(default_factory=dict, kw_only=True)  # allocated bytes that are taken
-    cpu_demands: Demands = field(default_factory=dict)  # of the pods whose CPU limit is shared
+    cpu_demands: Demands = field(default_factory=dict, kw_only=True)  # of the pods whose CPU limit is shared
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
     report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
     failed_checks: int = 0  # how many of the first `problems` are failed health checks

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from pathlib import Path
 
 import click
 
-from agent.commands.output import print_document, print_line, print_lines
+from agent.commands.output import print_document, print_line, print_lines, terminal_width
 from agent.display.terminal_text import labelled, unwrapped
 from agent.errors import AgentError, BadInputError
 from agent.manual import DATA_FORMATS, MERGED_PAGES, find_pages, section_of
@@ -40,8 +39,8 @@ def _complete_page_name(context: click.Context, parameter: click.Parameter, pref
 def command(page: str | None, path_only: bool) -> int:
     """Print a page of the manual, or list all pages if PAGE is omitted.
 
-    Pages are written in Markdown; on a terminal they are shown through $PAGER. JSON Schemas and other data files are selected
-    by their file name. The exit status is 2 if the page does not exist.
+    On a terminal, a page is formatted and shown through $PAGER; a pipe gets its Markdown. JSON Schemas and other data files
+    are selected by their file name. The exit status is 2 if the page does not exist.
 
     \b
     Examples:
@@ -58,8 +57,10 @@ def command(page: str | None, path_only: bool) -> int:
     path = _select_page(pages, page)
     if path_only:
         print_line(unwrapped(str(path)))
-    elif sys.stdout.isatty() and path.suffix == ".md":
-        click.echo_via_pager(path.read_text(encoding="utf-8"))
+    elif (width := terminal_width()) and path.suffix == ".md":
+        from agent.commands.docs_rendering import render_page
+
+        click.echo_via_pager(render_page(path.read_text(encoding="utf-8"), width))
     else:
         print_document(path.read_bytes())
     return 0

@@ -10,10 +10,14 @@ import sys
 from collections import Counter
 from pathlib import Path
 
+import click
 import pytest
+from rich.markdown import Markdown
 
 from agent.cli import main
 from agent.commands.docs import find_manual_directory
+from agent.commands.docs_rendering import render_page
+from agent.manual import find_pages
 
 MANUAL = find_manual_directory()
 
@@ -78,7 +82,8 @@ def test_pager_is_used_only_on_a_terminal(tmp_path: Path) -> None:
     pager, paged = tmp_path / "pager", tmp_path / "paged"
     pager.write_text(f"#!/bin/sh\ncat > {paged}\n")
     pager.chmod(0o755)
-    command, environment = [sys.executable, "-m", "agent", "docs", "glossary"], {**os.environ, "PAGER": str(pager)}
+    command = [sys.executable, "-m", "agent", "docs", "glossary"]
+    environment = {**os.environ, "PAGER": str(pager), "COLUMNS": "80"}
     controller, terminal = pty.openpty()
     try:
         piped = subprocess.run(command, env=environment, stdin=terminal, capture_output=True, timeout=60, check=True)
@@ -87,7 +92,44 @@ def test_pager_is_used_only_on_a_terminal(tmp_path: Path) -> None:
     finally:
         os.close(controller)
         os.close(terminal)
-    assert paged.read_bytes().strip() == piped.stdout.strip() != b""
+    assert piped.stdout == (MANUAL / "reference/glossary.md").read_bytes()
+    assert paged.read_text().split()[0] == "Glossary"
+    assert max(map(len, paged.read_text().splitlines())) <= 80
+
+
+@pytest.mark.parametrize("name", ["install", "troubleshooting", "configuration", "migration"])
+def test_rendered_page_fits_80_columns_and_keeps_all_words_and_code(name: str) -> None:
+    source = find_pages(MANUAL)[name].read_text(encoding="utf-8")
+    rendered = click.unstyle(render_page(source, 80))
+    code_lines = set()
+    words = set()
+    for block in Markdown(source).parsed:
+        if block.type == "fence":
+            assert f"\n{block.content}" in f"{rendered}\n"
+            code_lines.update(block.content.splitlines())
+        for token in block.children or ():
+            words.update(token.content.split())
+    assert [word for word in words if word not in rendered and len(word) < 70] == []
+    assert {line for line in rendered.splitlines() if len(line) > 80} <= code_lines
+
+
+def test_only_a_table_that_is_too_wide_becomes_a_list() -> None:
+    table = "| Key | Meaning |\n| - | - |\n| `port` | see [the guide](../guides/try.md#top) and [below](#end) |\n"
+    assert click.unstyle(render_page(table, 80)).split("\n")[0].split() == ["Key", "Meaning"]
+    assert click.unstyle(render_page(table, 40)).split("\n") == [
+        "Key: port",
+        "    Meaning: see the guide",
+        "    (pinfold docs try) and below",
+    ]
+
+
+def test_agent_and_commands_do_not_import_the_renderer() -> None:
+    program = (
+        "import sys, agent.daemon.run, agent.cli as c; [c.cli.get_command(None, name) for name in c.COMMANDS];"
+        "print(*sys.modules)"
+    )
+    modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert not {"rich", "markdown_it", "pygments"}.intersection(modules)
 
 
 def test_shell_completes_page_names() -> None:

@@ -286,7 +286,9 @@ def format_numa_table(nodes: Sequence[Mapping[str, Any]], *, wide: bool, width: 
 
 
 def _format_cpu_list(cpus: str) -> Cell:
-    return Cell(cpus, brief=format_count(len(CPUSet.parse(cpus)), "CPU"))
+    """Name the CPUs with their noun, because a bare ID would be read as a count."""
+    listed = CPUSet.parse(cpus)
+    return Cell(format_cpus(listed) if listed else "", brief=format_count(len(listed), "CPU"))
 
 
 def _format_free_memory(memory_state: Mapping[str, Any]) -> Cell:

@@ -61,18 +61,30 @@ def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = N
     asked = exclusive_requests(pod, managers.gates)
     if holds(grants, pod.uid):
         return AdmissionResult(True, grants, asked)
-    usual = _admit_with_preferences(managers, grants, pod, asked, devices)
+    usual = _admit_in_any_order(managers, grants, pod, asked, devices)
     if not usual.admitted or not managers.config.confined_cpus:
         return usual
 
     def admit_again(managers: Managers, grants: Grants) -> AdmissionResult | None:
-        result = _admit_with_preferences(managers, grants, pod, asked, devices)
+        result = _admit_in_any_order(managers, grants, pod, asked, devices)
         return result if result.admitted else None
 
     best, after = avoid_confined_cpus(
         managers, grants, pod.uid, usual, admit_again, has_devices=bool(devices.containers)
     )
     return replace(best, grants=after)
+
+
+def _admit_in_any_order(
+    managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests, devices: DeviceHints
+) -> AdmissionResult:
+    """Admit the pod. A tie-breaker that the kubelet lacks is dropped if it leaves no room for a later container."""
+    result = _admit_with_preferences(managers, grants, pod, asked, devices)
+    if not result.admitted and devices.order and len(result.merges) > 1:
+        second = _admit_with_preferences(managers, grants, pod, asked, replace(devices, order=()))
+        if second.admitted:
+            return second
+    return result
 
 
 def _admit_with_preferences(

@@ -18,6 +18,7 @@ from agent.policy.topologymanager.merge import merge
 from agent.policy.topologymanager.options import TopologyPolicy, TopologyPolicyName
 from agent.policy.topologymanager.providers import enumerate_hints
 from tests.policy.cpu_machines import regular
+from tests.policy.nodes import pod
 from tests.support.nodes import named, node
 from tests.support.pods import guaranteed
 from tests.support.states import EPOCH
@@ -44,6 +45,13 @@ def test_pod_without_devices_gets_the_numa_nodes_that_devices_need_last(policy, 
     state, devices = State(EPOCH, grants=fresh(managers)), PodDevices({}, {GPU: gpus})
     verdict = admit_pod(managers, None, state, named("a", guaranteed(cpus)), devices=devices)
     assert node_ids(numa_nodes_of(managers.machine.topology, verdict.grants.cpu.held_by("a"))) == expected
+
+
+def test_containers_that_fit_only_in_the_kubelets_order_get_it():
+    managers = node(regular(16, numa=2), topology_policy="single-numa-node")
+    state = State(EPOCH, grants=fresh(managers))
+    verdict = admit_pod(managers, None, state, pod("a", cpu="2", large="8"), devices=PodDevices({}, {GPU: (1, 2)}))
+    assert {name: node_ids(hint.affinity) for name, hint in verdict.affinities.items()} == {"app": (0,), "large": (1,)}
 
 
 @pytest.mark.parametrize("closest", [False, True])

@@ -23,9 +23,10 @@ HIDE_HYPERTHREADS = "hide-hyperthreads.resource-policy.nri.io"
 GRANTED_PREFERENCES = "pinfold.dev/granted-cpu-preferences"
 DEVICE_NUMA_NODE = "pinfold.dev/device-numa-node"  # the NUMA node of the device in `near=`
 DEVICE_NUMA_ERROR = f"{DEVICE_NUMA_NODE}-error"  # why that node is unknown; the prefixes below cover this key too
+PREDICTED_PLACEMENT = "kai.scheduler/numa-placement-predicted"  # KAI-Scheduler writes it before it binds the pod
 # The prefixes of all annotations that affect which CPUs a pod gets. One omits its last letter, to find that misspelling.
 PLACEMENT_ANNOTATIONS = (
-    *(PREFER_ISOLATED, LOAD_BALANCING),
+    *(PREFER_ISOLATED, LOAD_BALANCING, PREDICTED_PLACEMENT),
     *(CPU_PREFERENCES[:-1], HIDE_HYPERTHREADS, GRANTED_PREFERENCES, DEVICE_NUMA_NODE),
 )
 # The agent adds this annotation to its own copy of a pod whose status lists CPU time from a resource claim.

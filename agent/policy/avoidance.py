@@ -63,7 +63,7 @@ def avoid_confined_cpus(
     grants: the allocations before the request.
     usual: the result of `decide(managers, grants)`.
     decide: repeats the request; returns None if it is rejected.
-    has_devices: whether the pod has devices. It then stays on the NUMA nodes of `usual`.
+    has_devices: whether the pod has devices, or is where its scheduler expects it. It then stays on the NUMA nodes of `usual`.
     """
     if managers.cpu is None or not managers.config.confined_cpus:
         return usual, usual.grants

@@ -14,7 +14,7 @@ from agent.fleet.allocations import ALLOCATIONS
 from agent.fleet.forecast import AWAITS_REPORT, PREEMPTING, Forecast
 from agent.fleet.placement import UNREADABLE
 from agent.fleet.room import NO_DEVICES, NO_NUMA_NODE
-from agent.model.pod import CPU_PREFERENCES
+from agent.model.pod import CPU_PREFERENCES, PREDICTED_PLACEMENT
 from agent.model.podresources import CPU_TOKENS, NodeDevices
 from agent.policy.reconcile.devices import is_awaiting
 from tests.fleet.agents import NOW, small
@@ -36,6 +36,13 @@ def test_victim_frees_its_device_in_any_qos_class(victim, memory_policy):
 def test_forecast_follows_the_allocation_strategy(strategy, fits):
     node = Node(small(topology_options={"numa-allocation-strategy": strategy})).run(job("first", 1))
     node.bind(job("second", 1))
+    assert (not node.reason(job("large", 4))) == is_placed_after(node, job("large", 4)) == fits
+
+
+@pytest.mark.parametrize(("zone", "fits"), [("node-0", True), ("node-1", False)])
+def test_forecast_follows_the_prediction_of_another_scheduler(zone, fits):
+    node = Node(gpus=(1, 1))
+    node.bind(job("head", 1, annotations={PREDICTED_PLACEMENT: json.dumps([{"zone": zone, "amount": {"cpu": "1"}}])}))
     assert (not node.reason(job("large", 4))) == is_placed_after(node, job("large", 4)) == fits
 
 

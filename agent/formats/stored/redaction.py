@@ -2,7 +2,7 @@
 
 Each pod, namespace and container name becomes a pseudonym that is consistent within one bundle and differs between
 bundles. Decisions can therefore still be replayed, but names cannot be recovered. Labels and annotations are
-removed, except for requests for isolated CPUs and CPU preferences.
+removed, except for requests for isolated CPUs, CPU preferences and the predicted NUMA nodes.
 """
 
 from __future__ import annotations
@@ -14,12 +14,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from agent.formats.parsing.json_text import compact
+from agent.formats.served.occupancy import zone_name
 from agent.formats.workloads.pods import decode_pod
 from agent.model.eviction import UNITS_PREFIX
 from agent.model.pod import (
     CPU_PREFERENCES,
     DEVICE_NUMA_NODE,
     GRANTED_PREFERENCES,
+    PREDICTED_PLACEMENT,
     PREFER_ISOLATED,
     Container,
     ContainerStatus,
@@ -34,6 +37,7 @@ from agent.policy.pods.cpu_preferences import (
     parse_preferences,
     requested_preferences,
 )
+from agent.policy.topologymanager.prediction import parse_prediction
 
 REDACTED = "(redacted)"
 _TOKEN = re.compile(r"[A-Za-z0-9](?:[-A-Za-z0-9._]*[A-Za-z0-9])?", re.ASCII)
@@ -133,7 +137,10 @@ class Redaction:
         )
 
     def _redact_annotations(self, pod: Pod) -> dict[str, str]:
-        return self._redact_isolated_cpu_annotations(pod) | self._redact_preference_annotations(pod)
+        kept = self._redact_isolated_cpu_annotations(pod) | self._redact_preference_annotations(pod)
+        if zones := [{"zone": zone_name(node), "amount": amounts} for node, amounts in parse_prediction(pod).items()]:
+            kept[PREDICTED_PLACEMENT] = compact(zones)
+        return kept
 
     def _redact_isolated_cpu_annotations(self, pod: Pod) -> dict[str, str]:
         """Return the pod's isolated-CPU annotations, with container names replaced by pseudonyms."""

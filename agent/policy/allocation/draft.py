@@ -5,12 +5,11 @@ A draft exists only during one call of `agent.policy.allocation.scopes.admit`. A
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 
 from agent.model.cpuset import CPUSet, NodeMask, union
-from agent.model.pod import CPU, ContainerKind, Pod, most_at_once
+from agent.model.pod import CPU, MEMORY, ContainerKind, Pod, most_at_once
 from agent.model.state import Blocks, CPUState, Grants, MemoryState, NUMANodeState
 from agent.policy.allocation.misalignment import Situation, anchors, misalignment
 from agent.policy.allocation.result import MergeStep
@@ -24,6 +23,7 @@ from agent.policy.refusal import AllocationError, Shortage, TopologyAffinityErro
 from agent.policy.topologymanager.hints import Hint, ProviderHints
 from agent.policy.topologymanager.merge import merge
 from agent.policy.topologymanager.options import AllocationStrategy
+from agent.policy.topologymanager.prediction import PredictedAmounts, parse_prediction, rank_by_prediction
 from agent.policy.topologymanager.providers import cpu_hints, filter_cpu_hints, memory_hints
 from agent.policy.topologymanager.scores import Utilization, Utilizations, rank_by_strategy
 
@@ -125,9 +125,7 @@ class AdmissionDraft:
         Raises TopologyAffinityError if the topology policy rejects the merged hint.
         """
         managers = self.managers
-        rank = None
-        if managers.topology.strategy is not AllocationStrategy.NONE:
-            rank = partial(rank_by_strategy, managers.topology, self._find_utilizations(providers))
+        rank = self._build_tie_breaker(providers, asked)
         merged = merge(
             managers.machine.numa_mask, managers.machine.distances, managers.topology, providers, self.numa_order, rank
         )
@@ -141,6 +139,32 @@ class AdmissionDraft:
             why = misalignment(managers, merged, now)
             raise TopologyAffinityError(f"{message}{why.note}", hint=why.hint, rule=why.rule, shortage=why.shortage)
         return merged.best
+
+    def _build_tie_breaker(
+        self, providers: Sequence[ProviderHints], asked: Mapping[str, int]
+    ) -> Callable[[NodeMask], tuple[int, ...]] | None:
+        """Return the key for equally good NUMA nodes: the scheduler's prediction, then the allocation strategy."""
+        policy = self.managers.topology
+        has_strategy = policy.strategy is not AllocationStrategy.NONE
+        unused = self._find_unused_prediction()
+        if not unused and not has_strategy:
+            return None
+        utilizations = self._find_utilizations(providers) if has_strategy else {}
+        return lambda nodes: (*rank_by_prediction(unused, asked, nodes), rank_by_strategy(policy, utilizations, nodes))
+
+    def _find_unused_prediction(self) -> PredictedAmounts:
+        """Return the predicted amounts, less those of the app containers and sidecars that are already aligned."""
+        unused = parse_prediction(self.pod, self.managers.machine.numa_mask)
+        for node, amounts in unused.items():
+            for container in self.pod.containers:
+                hint = self.affinities.get(container.name)
+                if container.kind is ContainerKind.INIT or hint is None:
+                    continue
+                if CPU in amounts and (cpus := self.cpus.get(container.name)):
+                    amounts[CPU] -= (cpus.mask & self.managers.machine.topology.numa_masks.get(node, 0)).bit_count()
+                if MEMORY in amounts and hint.affinity == 1 << node and MEMORY in container.resources.requests:
+                    amounts[MEMORY] -= container.resources.requests[MEMORY].value()
+        return unused
 
     def _find_utilizations(self, providers: Sequence[ProviderHints]) -> Utilizations:
         """Return the amounts of the CPUs and memory types that have hints. The pod's earlier containers count as allocated."""

@@ -10,9 +10,10 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import islice
 
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUSet, node_mask
+from agent.model.derived import without_key
 from agent.model.plurals import format_count
-from agent.model.pod import Container, Pod, most_at_once
+from agent.model.pod import PREDICTED_PLACEMENT, Container, Pod, most_at_once
 from agent.model.state import Grants
 from agent.policy.allocation.draft import AdmissionDraft
 from agent.policy.allocation.pod_level import admit_pod_level
@@ -43,6 +44,7 @@ from agent.policy.refusal import AllocationError, Refusal, SMTAlignmentError, To
 from agent.policy.topologymanager.devices import NO_HINTS, DeviceHints
 from agent.policy.topologymanager.hints import Hint
 from agent.policy.topologymanager.options import TopologyScope
+from agent.policy.topologymanager.prediction import parse_prediction
 
 # With topology policy `none`, the kubelet stores no hint, and so reads an empty one (Go's zero value).
 UNALIGNED = Hint(None, False)
@@ -69,9 +71,8 @@ def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = N
         result = _admit_in_any_order(managers, grants, pod, asked, devices)
         return result if result.admitted else None
 
-    best, after = avoid_confined_cpus(
-        managers, grants, pod.uid, usual, admit_again, has_devices=bool(devices.containers)
-    )
+    keeps_nodes = bool(devices.containers) or _is_as_predicted(managers, pod, usual)
+    best, after = avoid_confined_cpus(managers, grants, pod.uid, usual, admit_again, has_devices=keeps_nodes)
     return replace(best, grants=after)
 
 
@@ -80,17 +81,33 @@ def _admit_in_any_order(
 ) -> AdmissionResult:
     """Admit the pod. A tie-breaker that the kubelet lacks is dropped if it leaves no room for a later container."""
     result = _admit_with_preferences(managers, grants, pod, asked, devices)
-    if not result.admitted and devices.order and len(result.merges) > 1:
+    if not _is_aligned(result) and parse_prediction(pod, managers.machine.numa_mask):
+        plain = replace(pod, annotations=without_key(pod.annotations, PREDICTED_PLACEMENT))
+        second = _admit_in_any_order(managers, grants, plain, asked, devices)
+        if not result.admitted or _is_aligned(second):
+            return second
+    elif not result.admitted and devices.order and len(result.merges) > 1:
         second = _admit_with_preferences(managers, grants, pod, asked, replace(devices, order=()))
         if second.admitted:
             return second
     return result
 
 
+def _is_aligned(result: AdmissionResult) -> bool:
+    return result.admitted and all(step.merged.best.preferred for step in result.merges)
+
+
+def _is_as_predicted(managers: Managers, pod: Pod, result: AdmissionResult) -> bool:
+    """Return whether the pod has exclusive CPUs, and only on the NUMA nodes that the scheduler has predicted."""
+    predicted = node_mask(parse_prediction(pod, managers.machine.numa_mask))
+    nodes = cpu_static.numa_nodes_of(managers.machine.topology, result.grants.cpu.held_by(pod.uid))
+    return bool(managers.aligned and nodes and not nodes & ~predicted)
+
+
 def _admit_with_preferences(
     managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests, devices: DeviceHints
 ) -> AdmissionResult:
-    """Admit the pod to the CPUs that it accepts. Among several L3 caches, the first with a preferred alignment wins."""
+    """Admit the pod to the CPUs that it accepts. Of the L3 caches that align it, a predicted one or the first wins."""
     try:
         if not (wanted := effective_preferences(managers, grants, pod)):
             return _admit_with_whole_cores(managers, grants, pod, asked, devices)
@@ -100,9 +117,11 @@ def _admit_with_preferences(
     results = []
     for restricted in choices:
         results.append(result := _admit_restricted(restricted, grants, pod, wanted, asked, devices))
-        if result.admitted and all(step.merged.best.preferred for step in result.merges):
+        if _is_aligned(result) and (
+            PREDICTED_PLACEMENT not in pod.annotations or _is_as_predicted(managers, pod, result)
+        ):
             return result
-    return next((each for each in results if each.admitted), results[-1])
+    return max((result for result in results if result.admitted), key=_is_aligned, default=results[-1])
 
 
 def _admit_restricted(

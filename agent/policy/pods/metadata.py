@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from agent.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION
-from agent.model.pod import Pod
+from agent.model.pod import PREDICTED_PLACEMENT, Pod
 from agent.model.queue import POD_GROUP_ANNOTATION
 from agent.policy.pods import kai
 
 _DECISION_LABELS = ("app.kubernetes.io/name",)
 _LABELS = (kai.PREEMPTIBILITY_LABEL, kai.PRIORITY_CLASS_LABEL, *_DECISION_LABELS)
 _QUEUE_ANNOTATIONS = frozenset({POD_GROUP_ANNOTATION, kai.FRACTION, kai.MEMORY_MIB, kai.DEVICES})
-_ANNOTATION_PREFIXES = ("kubernetes.io/config.", "pinfold.dev/", "target.workload.openshift.io/")
+_ANNOTATION_PREFIXES = ("kubernetes.io/config.", "pinfold.dev/", "target.workload.openshift.io/", PREDICTED_PLACEMENT)
 _ANNOTATION_DOMAINS = (".crio.io", ".resource-policy.nri.io")
 # written by the agent, and the last one by the scheduler extender
 _OWN_ANNOTATIONS = frozenset({STATUS_ANNOTATION, NOT_PINNED_ANNOTATION, "pinfold.dev/room-found"})

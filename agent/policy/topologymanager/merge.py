@@ -55,7 +55,7 @@ def merge(
     policy: TopologyPolicy,
     providers: Sequence[ProviderHints],
     order: Sequence[int] = (),
-    rank: Callable[[NodeMask], int] | None = None,
+    rank: Callable[[NodeMask], tuple[int, ...]] | None = None,
 ) -> Merged:
     """Merge the hints of all providers, and return the best hint and whether the policy admits it.
 

@@ -161,9 +161,7 @@ def _pod() -> Schema:
         **_requests(),
         gpus=_field(_NUMBER, "The effective GPUs as KAI-Scheduler counts them, to two decimal places."),
         requestedGpus=_field(_NUMBER, "The desired GPUs, counted in the same way."),
-        gpuMemory=_field(
-            gpu_memory, "GPUs requested with the annotation `gpu-memory`. They are not included in `gpus`."
-        ),
+        gpuMemory=_field(gpu_memory, "GPUs requested with a `gpu-memory` annotation. They are not included in `gpus`."),
         resize=_field(_ref("Resize"), "The state of the pod's in-place resize."),
         held=_field(_ref("Held"), "The pod-level allocation, or the sum of the containers' allocations, by zone."),
         unplaced=_field(_STRING, "Why the pod runs in the shared pool although it requested exclusive resources."),

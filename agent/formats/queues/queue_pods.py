@@ -15,6 +15,7 @@ from agent.formats.queues.pod_constraints import find_unchecked_constraints
 from agent.formats.workloads.manifests import apply_defaults
 from agent.formats.workloads.pods import PodError, decode_pod, has_plain_names
 from agent.model.pod import NodeRequirement, Pod, PodCondition, Toleration
+from agent.policy.pods.kai import is_queue_annotation
 
 _PER_POD_METADATA = ("uid", "name", "namespace", "creationTimestamp", "deletionTimestamp")
 _PLACEMENT_FIELDS = ("tolerations", "affinity")
@@ -24,7 +25,6 @@ _STATUS = ("phase", "allocatedResources", "resources")
 _CONTAINER_STATUS = ("name", "resources", "allocatedResources")
 _SCHEDULED = "PodScheduled"
 _CONDITIONS = (_SCHEDULED, "PodResizePending")
-_ANNOTATIONS = ("pod-group-name", "gpu-fraction", "gpu-memory", "gpu-fraction-num-devices")
 
 
 class QueuePods:
@@ -69,7 +69,9 @@ class QueuePods:
             template = self._templates[key] = _with_tolerations_and_affinity(as_stored(decode_pod(common)), common)
         labels, annotations = metadata.get("labels") or {}, metadata.get("annotations") or {}
         kept = {
-            key: text for key, text in annotations.items() if key in _ANNOTATIONS or key.startswith("kai.scheduler/")
+            key: text
+            for key, text in annotations.items()
+            if is_queue_annotation(key) or key.startswith("kai.scheduler/")
         }
         return Pod(
             uid,

@@ -11,10 +11,12 @@ Source: KAI-Scheduler 0.18, pod grouper.
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from agent.model.occupancy import GPUMemory
 from agent.model.pod import Pod, ResourceList
+from agent.model.quantity import Quantity, QuantityError
 from agent.model.queue import POD_GROUP_ANNOTATION, Preemptibility
 
 FRACTION = "gpu-fraction"  # a fraction of one device, between 0 and 1
@@ -23,6 +25,8 @@ DEVICES = "gpu-fraction-num-devices"  # the number of devices that the fraction 
 PREEMPTIBILITY_LABEL = "kai.scheduler/preemptibility"
 PRIORITY_CLASS_LABEL = "priorityClassName"  # KAI's label for overriding the priority class of a workload's pods
 NON_PREEMPTIBLE_PRIORITY = 100  # workloads with at least this priority are non-preemptible by default
+_CONTAINER_MEMORY = re.compile(r"nvidia\.com/container\..+\.gpu-memory\.(request|limit)")  # a quantity
+_MAX_MIB = 10**18  # the most that a node report accepts
 _MIG = re.compile(r"nvidia\.com/mig-([0-9]{1,3})g\.[0-9]{1,5}gb(\+.*)?")
 _WHOLE_GPU = re.compile(r"[^/]+/gpu")  # nvidia.com/gpu, amd.com/gpu
 _NUMBER = re.compile(r"[0-9]{1,18}")
@@ -58,6 +62,9 @@ class GPURequest:
         return GPUMemory(self.devices, self.memory_mib) if self.memory_mib else None
 
 
+_NO_GPUS = GPURequest()
+
+
 def whole(amount: float) -> int:
     """Round a positive amount to the nearest integer. Halves round up as in Go, not to even as with Python's `round`."""
     below = int(amount)
@@ -80,7 +87,11 @@ def gpu_request(pod: Pod, requests: ResourceList) -> GPURequest:
         devices = _parse_positive_int(annotations[DEVICES])
         if not devices:
             problems.append(f"annotation {DEVICES}: {annotations[DEVICES][:40]!r} is not a positive integer")
-    if (text := annotations.get(FRACTION)) and devices:
+    if (key := _find_container_memory_key(annotations)) and devices:
+        if memory := _parse_mebibytes(annotations[key]):
+            return GPURequest(devices, memory_mib=memory, mig_slices=slices)
+        problems.append(f"annotation {key}: {annotations[key][:40]!r} is not a positive quantity")
+    elif (text := annotations.get(FRACTION)) and devices:
         portion = float(text) if _DECIMAL.fullmatch(text) else 0.0
         if 0 < portion < 1:
             return GPURequest(devices, portion, mig_slices=slices)
@@ -91,6 +102,36 @@ def gpu_request(pod: Pod, requests: ResourceList) -> GPURequest:
         problems.append(f"annotation {MEMORY_MIB}: {text[:40]!r} is not a positive whole number of MiB")
     whole = sum(amount.value() for name, amount in requests.items() if _WHOLE_GPU.fullmatch(name))
     return GPURequest(whole, 1.0 if whole else 0.0, mig_slices=slices, problems=tuple(problems))
+
+
+def is_queue_annotation(key: str) -> bool:
+    """Return whether this annotation of a pod affects its queue or its charge."""
+    return key == POD_GROUP_ANNOTATION or is_gpu_annotation(key)
+
+
+def is_gpu_annotation(key: str) -> bool:
+    """Return whether `gpu_request` reads this annotation."""
+    return key in (FRACTION, MEMORY_MIB, DEVICES) or _CONTAINER_MEMORY.fullmatch(key) is not None
+
+
+def shared_gpu_request(pod: Pod) -> GPURequest:
+    """Return a pod's request for parts of GPUs. It has no devices if there is none."""
+    return gpu_request(pod, {}) if any(map(is_gpu_annotation, pod.annotations)) else _NO_GPUS
+
+
+def _find_container_memory_key(annotations: Mapping[str, str]) -> str:
+    """Return the key of a container's GPU memory request, or else of its limit. KAI admits only one such container."""
+    keys = filter(_CONTAINER_MEMORY.fullmatch, annotations)
+    return min(keys, key=lambda key: (key.endswith(".limit"), key), default="")
+
+
+def _parse_mebibytes(text: str) -> int:
+    """Convert a positive quantity to MiB, rounded down but at least 1; return 0 for any other text."""
+    try:
+        size = Quantity.parse(text).value()
+    except QuantityError:
+        return 0
+    return min(max(size >> 20, 1), _MAX_MIB) if size > 0 else 0
 
 
 def is_gpu(name: str) -> bool:

@@ -7,12 +7,10 @@ from dataclasses import replace
 
 from agent.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION
 from agent.model.pod import PREDICTED_PLACEMENT, Pod
-from agent.model.queue import POD_GROUP_ANNOTATION
 from agent.policy.pods import kai
 
 _DECISION_LABELS = ("app.kubernetes.io/name",)
 _LABELS = (kai.PREEMPTIBILITY_LABEL, kai.PRIORITY_CLASS_LABEL, *_DECISION_LABELS)
-_QUEUE_ANNOTATIONS = frozenset({POD_GROUP_ANNOTATION, kai.FRACTION, kai.MEMORY_MIB, kai.DEVICES})
 _ANNOTATION_PREFIXES = ("kubernetes.io/config.", "pinfold.dev/", "target.workload.openshift.io/", PREDICTED_PLACEMENT)
 _ANNOTATION_DOMAINS = (".crio.io", ".resource-policy.nri.io")
 # written by the agent, and the last one by the scheduler extender
@@ -32,7 +30,7 @@ def used_annotations(annotations: Mapping[str, object]) -> dict[str, object]:
     return {
         key: value
         for key, value in annotations.items()
-        if key in _QUEUE_ANNOTATIONS
+        if kai.is_queue_annotation(key)
         or key.startswith(_ANNOTATION_PREFIXES)
         or key.partition("/")[0].endswith(_ANNOTATION_DOMAINS)
     }
@@ -44,5 +42,7 @@ def with_decision_metadata(pod: Pod) -> Pod:
     The agent checks no queue for such a pod, and does not read what pinfold has written on it.
     """
     labels = {key: pod.labels[key] for key in _DECISION_LABELS if key in pod.labels}
-    keys = used_annotations(pod.annotations).keys() - _QUEUE_ANNOTATIONS - _OWN_ANNOTATIONS
-    return replace(pod, labels=labels, annotations={key: pod.annotations[key] for key in keys})
+    keys = used_annotations(pod.annotations).keys() - _OWN_ANNOTATIONS
+    return replace(
+        pod, labels=labels, annotations={key: pod.annotations[key] for key in keys if not kai.is_queue_annotation(key)}
+    )

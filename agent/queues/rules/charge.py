@@ -17,7 +17,7 @@ from typing import NamedTuple
 from agent.model.pod import CPU, MEMORY, Pod, ResourceList
 from agent.model.quantity import Quantity
 from agent.model.queue import QUEUE_LABEL, ZERO, QueueShare, ResourceQuantities
-from agent.policy.pods.kai import DEVICES, FRACTION, MEMORY_MIB, gpu_request, pod_preemptibility, resource_gpus
+from agent.policy.pods.kai import gpu_request, pod_preemptibility, resource_gpus, shared_gpu_request
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.queues.rules.quantities import plus
 from agent.queues.rules.resize_admission import CPUMemory, is_allocated
@@ -152,9 +152,9 @@ class PodCharges:
         """Return the resources that a pod counts against its queue, or None unless the pod is Pending or Running."""
         if pod.status.phase not in ("Pending", "Running"):
             return None
-        gpus = tuple(pod.annotations.get(key) for key in (FRACTION, MEMORY_MIB, DEVICES))
+        gpus = shared_gpu_request(pod)
         parts = pod.containers, pod.status, pod.resources, pod.overhead
-        key = (*map(id, parts), *gpus, pod.scheduling_gates, gpus[1] and pod.node_name, not pod.node_name)
+        key = (*map(id, parts), gpus, pod.scheduling_gates, gpus.memory_mib and pod.node_name, not pod.node_name)
         if (amounts := self._amounts.get(key)) is None:
             amounts = self._amounts[key] = _compute_allocated_and_requested(pod, self._options)
             self._pods.append(pod)

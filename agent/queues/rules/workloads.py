@@ -17,7 +17,7 @@ from agent.model.queue import (
     Queue,
     Topology,
 )
-from agent.policy.pods.kai import NON_PREEMPTIBLE_PRIORITY
+from agent.policy.pods.kai import NON_PREEMPTIBLE_PRIORITY, is_queue_annotation
 from agent.policy.pods.requests import RESIZE_PENDING, container_requests
 
 SCHEDULER_NAME = "kai-scheduler"
@@ -78,7 +78,6 @@ class Directory:
 _T = TypeVar("_T")
 _NO_RESOURCES: ResourceList = {}
 _LABELS = ("priorityClassName", "training.kubeflow.org/job-role", "ray.io/node-type")
-_ANNOTATIONS = (POD_GROUP_ANNOTATION, "gpu-fraction", "gpu-memory", "gpu-fraction-num-devices")
 
 
 @lru_cache(20_000)
@@ -160,7 +159,7 @@ def filter_queue_labels(labels: Mapping[str, _T], extra_keys: Collection[str]) -
 
 def filter_queue_annotations(annotations: Mapping[str, _T]) -> dict[str, _T]:
     """Return the pod annotations that queue accounting uses."""
-    return {key: annotations[key] for key in _ANNOTATIONS if key in annotations}
+    return {key: value for key, value in annotations.items() if is_queue_annotation(key)}
 
 
 def _without_limits(resources: ResourceRequirements) -> ResourceRequirements:

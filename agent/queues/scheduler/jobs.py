@@ -16,7 +16,7 @@ from agent.formats.queues.workload_manifests import SKIP_GROUPER_ANNOTATION
 from agent.model.plurals import format_count
 from agent.model.pod import Pod
 from agent.model.queue import ZERO, PodGroup, Preemptibility, ResourceQuantities
-from agent.policy.pods.kai import FRACTION, MEMORY_MIB, PRIORITY_CLASS_LABEL, gpu_request
+from agent.policy.pods.kai import PRIORITY_CLASS_LABEL, shared_gpu_request
 from agent.policy.pods.requests import resize_deferred
 from agent.queues.rules.charge import NO_AMOUNTS, ChargeOptions, PodCharge, PodCharges, waiting_amounts
 from agent.queues.rules.options import Profile
@@ -223,7 +223,7 @@ def _build_job(
 
 def _requests_gpu_memory(member: Member) -> bool:
     """Return whether a pod requests GPUs by memory size."""
-    return member.pod is not None and MEMORY_MIB in member.pod.annotations
+    return member.pod is not None and shared_gpu_request(member.pod).memory is not None
 
 
 def _has_scheduling_gate(member: Member) -> bool:
@@ -300,9 +300,7 @@ def _build_job_pod(member: Member, largest_device_mib: int | None) -> JobPod:
 
 def _get_fractional_gpus(pod: Pod) -> tuple[int, tuple[str, ...]]:
     """Return how many GPUs the pod requests a fraction of (0 if it requests whole GPUs), and the GPUs assigned to it."""
-    if FRACTION not in pod.annotations and MEMORY_MIB not in pod.annotations:
-        return 0, ()
-    asked = gpu_request(pod, {})
+    asked = shared_gpu_request(pod)
     if not asked.devices:
         return 0, ()
     return asked.devices, tuple(text for key, text in sorted(pod.labels.items()) if key.startswith(_GPU_GROUP))

@@ -11,7 +11,7 @@ from functools import lru_cache
 
 from agent.model.pod import CPU, MEMORY, NodeRequirement, Pod, Taint, Toleration
 from agent.model.queue import ClusterNode
-from agent.policy.pods.kai import MEMORY_MIB, is_gpu
+from agent.policy.pods.kai import is_gpu, shared_gpu_request
 from agent.policy.pods.requests import SizingOptions, pod_requests
 
 PODS = "pods"  # the resource name for a node's maximum number of pods
@@ -54,7 +54,7 @@ def needs_of(pod: Pod) -> NodeNeeds:
     if any(_is_extra_resource(name) for each in pod.containers for name in each.resources.requests):
         requests = pod_requests(pod, SizingOptions())
         extras = sorted((name, float(amount.number)) for name, amount in requests.items() if _is_extra_resource(name))
-    memory = MEMORY_MIB in pod.annotations
+    memory = shared_gpu_request(pod).memory is not None
     if not (pod.node_affinity or pod.tolerations or extras or memory):
         return NO_NEEDS
     return _needs(pod.node_affinity, pod.tolerations, ((PODS, 1.0), *extras), memory)

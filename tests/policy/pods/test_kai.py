@@ -5,6 +5,7 @@ import pytest
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.policy.pods.kai import gpu_request
+from agent.policy.pods.metadata import used_annotations
 
 
 @pytest.mark.parametrize(
@@ -52,3 +53,27 @@ def test_invalid_gpu_annotation_is_ignored_and_reported(annotations: dict[str, s
     request = gpu_request(Pod("u", "p", annotations=annotations), {"nvidia.com/gpu": Quantity.parse(1)})
     assert request.hundredths(1000) == 100
     assert len(request.problems) == 1
+
+
+REQUEST = "nvidia.com/container.main.gpu-memory.request"
+LIMIT = "nvidia.com/container.main.gpu-memory.limit"
+
+
+@pytest.mark.parametrize(
+    ("annotations", "memory"),
+    [
+        ({REQUEST: "20Gi"}, (1, 20480)),
+        ({REQUEST: "500M"}, (1, 476)),
+        ({LIMIT: "2Gi"}, (1, 2048)),
+        ({LIMIT: "2Gi", REQUEST: "1Gi"}, (1, 1024)),
+        ({REQUEST: "1Gi", "gpu-fraction": "0.5", "gpu-memory": "5"}, (1, 1024)),
+        ({REQUEST: "1Gi", "gpu-fraction-num-devices": "3"}, (3, 1024)),
+        ({REQUEST: "0"}, None),
+        ({REQUEST: "-1Gi"}, None),
+        ({REQUEST: "half"}, None),
+        ({REQUEST: "9" * 5000}, None),
+    ],
+)
+def test_container_requests_gpu_memory_as_a_quantity(annotations, memory) -> None:
+    request = gpu_request(Pod("u", "p", annotations=used_annotations(annotations)), {})
+    assert (request.memory, bool(request.problems)) == (memory, memory is None)

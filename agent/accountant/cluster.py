@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from http import HTTPStatus
 from pathlib import Path
 
-from agent.accountant.kind_watch import KINDS, LIST_BOUNDS, WatchedKind
+from agent.accountant.kind_watch import DRA_KINDS, KINDS, LIST_BOUNDS, WatchedKind, note_unlisted_gpus
 from agent.formats.queues.queue_objects import QueueObjects, decode_objects, joined
-from agent.kube.access import ConnectionSettings
+from agent.kube.access import AccessError, ConnectionSettings
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.kubeconfig import read_kubeconfig
 from agent.kube.paged_list import list_pages
@@ -27,10 +27,13 @@ def list_cluster_objects(kubeconfig: Path) -> QueueObjects:
 def _list_objects_of_kind(connection: ConnectionSettings, kind: WatchedKind) -> QueueObjects:
     try:
         return decode_objects(list(_list_documents(connection, kind)))
-    except StatusError as error:
-        if kind.optional and error.status == HTTPStatus.NOT_FOUND:
+    except AccessError as error:
+        status = error.status if isinstance(error, StatusError) else None
+        if kind.optional and status == HTTPStatus.NOT_FOUND:
             return QueueObjects()
-        if error.status != HTTPStatus.FORBIDDEN or kind.name == "Queue":
+        if kind in DRA_KINDS:
+            return note_unlisted_gpus(kind, error)
+        if status != HTTPStatus.FORBIDDEN or kind.name == "Queue":
             raise
         text = f"{kind.name}: omitted from the result, because this account is not allowed to list objects of this kind"
         return QueueObjects(others=(text,)) if kind.optional else QueueObjects(gaps=(text,))

@@ -13,6 +13,7 @@ from http import HTTPStatus
 from math import inf
 
 from agent.errors import AgentError
+from agent.formats.queues.dra_gpus import CLAIM, DRA_API, SLICE, GPUCount
 from agent.formats.queues.invalid_objects import InvalidObject
 from agent.formats.queues.kai_settings import KAI_API, NODE_POOL_LABEL, TOPOLOGY_API
 from agent.formats.queues.queue_objects import (
@@ -52,6 +53,11 @@ class WatchedKind:
 
 
 POD = WatchedKind("Pod", "v1", "/api/v1/pods")
+# These kinds only add GPUs, and the account of an earlier release may not list them. Nothing waits or fails for them.
+DRA_KINDS = (
+    WatchedKind(SLICE, DRA_API, f"/apis/{DRA_API}/resourceslices", optional=True, is_checked=False),
+    WatchedKind(CLAIM, DRA_API, f"/apis/{DRA_API}/resourceclaims", optional=True, is_checked=False),
+)
 KINDS = (
     WatchedKind("Queue", QUEUE_API, f"/apis/{QUEUE_API}/queues"),
     WatchedKind("PodGroup", POD_GROUP_API, f"/apis/{POD_GROUP_API}/podgroups"),
@@ -60,6 +66,7 @@ KINDS = (
     WatchedKind("SchedulingShard", KAI_API, f"/apis/{KAI_API}/schedulingshards", optional=True, is_checked=False),
     WatchedKind("Config", KAI_API, f"/apis/{KAI_API}/configs", optional=True),
     WatchedKind("Topology", TOPOLOGY_API, f"/apis/{TOPOLOGY_API}/topologies", optional=True, is_checked=False),
+    *DRA_KINDS,
     POD,
 )
 
@@ -67,8 +74,8 @@ KINDS = (
 LABELS = frozenset({QUEUE_LABEL, NODE_POOL_LABEL})  # KAI's defaults
 
 
-# Pods and pod groups are numerous, so they are stored without a QueueObjects wrapper.
-_Decoded = QueueObjects | Pod | PodGroup
+# Pods, pod groups and claims are numerous, so they are stored without a QueueObjects wrapper.
+_Decoded = QueueObjects | Pod | PodGroup | GPUCount
 _Entry = tuple[_Decoded | None, QueueObjects | None]  # an object, and the error in its latest version
 _DELETED: _Entry = None, None
 
@@ -103,7 +110,7 @@ class KindWatch:
         self._dirty: set[str] = set()  # UIDs added, changed or deleted since the last `pop_pod_changes`
         self._invalid: Mapping[str, QueueObjects] = {}  # the errors by UID; never changed in place
         self._changes = 0
-        self._listed = False
+        self._listed = kind in DRA_KINDS
         self._is_absent = False  # the last request showed that the cluster does not have this kind
         self._watch = SupervisedWatch(
             connection,
@@ -161,7 +168,8 @@ class KindWatch:
                 return self._joined[1]
             parts = [*(() if self.kind is POD else self._objects.values()), *self._invalid.values()]
         groups = QueueObjects(pod_groups=tuple([each for each in parts if isinstance(each, PodGroup)]))
-        self._joined = version, joined([groups, *[each for each in parts if isinstance(each, QueueObjects)]])
+        counts = QueueObjects(gpu_counts=tuple([part for part in parts if isinstance(part, GPUCount)]))
+        self._joined = version, joined([groups, counts, *[each for each in parts if isinstance(each, QueueObjects)]])
         return self._joined[1]
 
     def known_uids(self) -> Sequence[str]:
@@ -194,6 +202,8 @@ class KindWatch:
         """Report an optional kind as unknown, so that the other kinds need not wait for it."""
         problem = AccessError(f"{self.kind.name} objects cannot be listed: {error}", hint=getattr(error, "hint", None))
         unknown = QueueObjects(problems=(problem,), invalid=(InvalidObject(self.kind.name),))
+        if self.kind in DRA_KINDS:
+            unknown = note_unlisted_gpus(self.kind, error)
         with self._lock:
             self._changes += self._store_or_delete("", (None, unknown))
             self._listed = True
@@ -250,6 +260,8 @@ class KindWatch:
         if decoded.unknown_keys:  # the API server has validated them, so they belong to a newer version
             keys = (replace(key, is_problem=False, effect=BoundsEffect.NONE) for key in decoded.unknown_keys)
             decoded = replace(decoded, unknown_keys=tuple(keys))
+        if decoded.gpu_counts:
+            return decoded.gpu_counts[0]
         if decoded.pod_groups:
             (group,) = decoded.pod_groups
             group = replace(group, labels={key: value for key, value in group.labels.items() if key in self._labels})
@@ -284,9 +296,14 @@ class KindWatch:
         return True
 
 
+def note_unlisted_gpus(kind: WatchedKind, error: Exception) -> QueueObjects:
+    """Return the note for one of `DRA_KINDS` that cannot be listed."""
+    return QueueObjects(others=(f"{kind.name} objects cannot be listed, so their GPUs are not counted: {error}",))
+
+
 def _identify(invalid: QueueObjects | None) -> object:
     """Return a value by which the errors of two versions of an object can be compared."""
-    return invalid and ([*map(str, invalid.problems)], invalid.invalid)
+    return invalid and ([*map(str, invalid.problems)], invalid.invalid, invalid.others)
 
 
 def _parse_resource_version(version: str) -> int:

@@ -114,7 +114,12 @@ class ClusterObjectCache:
             self._pod_errors = self._pods.cached_objects()
             parts.append(self._pod_errors)
         if [*map(id, parts)] != [*map(id, self._read[0])]:
-            self._read = parts, joined(parts)
+            notes = QueueObjects()
+            if self._pods is None and any(count.gpus and not count.node for part in parts for count in part.gpu_counts):
+                notes = QueueObjects(
+                    others=("the GPUs of ResourceClaims are not counted, because pods are not watched",)
+                )
+            self._read = parts, joined([*parts, notes])
         objects = self._read[1]
         if more := _configured_label_keys(objects) - self._labels:
             self._relist_with_labels(more)

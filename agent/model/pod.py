@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from typing import NamedTuple
 
 from agent.model.quantity import Quantity, QuantityError
 
@@ -31,6 +32,15 @@ PLACEMENT_ANNOTATIONS = (
 )
 # The agent adds this annotation to its own copy of a pod whose status lists CPU time from a resource claim.
 CLAIMED_CPU = "pinfold.dev/claimed-cpu"
+
+
+class PodClaim(NamedTuple):
+    """A resource claim of a pod, as queues count it."""
+
+    key: str  # "KIND/NAMESPACE/NAME"
+    template: str  # the key of its template; "" if the pod names the claim, and so can share it with other pods
+    gpus: int | None = None  # None if both objects are unknown
+    is_plain: bool = False  # it asks for nothing but a number of GPUs
 
 
 class QOSClass(StrEnum):
@@ -201,6 +211,17 @@ class Pod:
     node_affinity: tuple[tuple[NodeRequirement, ...], ...] = ()
     tolerations: tuple[Toleration, ...] = ()
     unchecked_constraints: tuple[str, ...] = ()  # values of `agent.model.queue.Constraint`
+    claims: tuple[PodClaim, ...] = field(default=(), kw_only=True)
+
+    @property
+    def claimed_gpus(self) -> int:
+        """The GPUs of the known resource claims."""
+        return sum(claim.gpus or 0 for claim in self.claims) if self.claims else 0
+
+    @property
+    def has_unknown_claims(self) -> bool:
+        """Whether the pod has not finished, and may have more GPUs than `claimed_gpus`."""
+        return self.status.phase in ("Pending", "Running") and any(claim.gpus is None for claim in self.claims)
 
     @property
     def namespaced_name(self) -> str:

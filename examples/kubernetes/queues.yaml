@@ -62,6 +62,7 @@ metadata: {name: pinfold-queues}
 rules:
   - {apiGroups: [scheduling.run.ai], resources: [queues, podgroups], verbs: [list, watch]}
   - {apiGroups: [kai.scheduler], resources: [schedulingshards, configs, topologies], verbs: [list, watch]}
+  - {apiGroups: [resource.k8s.io], resources: [resourceslices, resourceclaims], verbs: [list, watch]} # GPUs from DRA
   - {apiGroups: [scheduling.k8s.io], resources: [priorityclasses], verbs: [list, watch]}
   - {apiGroups: [""], resources: [nodes], verbs: [list, watch]}
   - {apiGroups: [""], resources: [pods], verbs: [list, watch]}

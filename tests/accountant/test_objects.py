@@ -25,6 +25,8 @@ KINDS = {
     "schedulingshards": "SchedulingShardList",
     "configs": "ConfigList",
     "topologies": "TopologyList",
+    "resourceslices": "ResourceSliceList",
+    "resourceclaims": "ResourceClaimList",
     "pods": "PodList",
 }
 

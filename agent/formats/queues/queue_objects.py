@@ -17,6 +17,7 @@ from unicodedata import normalize
 from agent.errors import AgentError, BadInputError
 from agent.formats.parsing.fields import Field, FieldError, T
 from agent.formats.parsing.go_durations import duration
+from agent.formats.queues.dra_gpus import CLAIM, SLICE, TEMPLATE, GPUCount, decode_gpu_count
 from agent.formats.queues.invalid_objects import CHECKED_KINDS, InvalidObject, checked_fields, describe_invalid
 from agent.formats.queues.kai_settings import KAI_API, SINGLETON, Shard, decode_config, decode_shard
 from agent.formats.queues.other_schedulers import scheduler_of
@@ -115,6 +116,7 @@ class QueueObjects:
     warnings: tuple[ObjectWarning, ...] = ()  # other likely mistakes; unlike `unknown_keys`, they change no exit status
     # the files that define each Queue and PodGroup, by kind and name
     files: Mapping[tuple[str, str], tuple[str, ...]] = field(default_factory=dict)
+    gpu_counts: tuple[GPUCount, ...] = field(default=(), kw_only=True)  # of ResourceSlices and claims
 
 
 def decode_objects(documents: Iterable[object]) -> QueueObjects:
@@ -198,6 +200,13 @@ class _ObjectCollector:
             self._configs[_get_display_name(item)] = _decode_kai_config(item)
         elif item.get("kind") == USAGE_KIND:
             self._usage_by_queue |= _decode_queue_usage(item)
+        elif item.get("kind") in (SLICE, CLAIM, TEMPLATE) and str(item.get("apiVersion")).startswith(
+            "resource.k8s.io/"
+        ):
+            try:
+                self._found.append(decode_gpu_count(Field(item)))
+            except FieldError as error:
+                raise QueueObjectError(str(item["kind"]), _get_display_name(item), error) from error
         elif is_workload_manifest(item):
             self._workloads.append(_decode_workload_with_pods(item, self._reader))
         elif (item.get("apiVersion"), item.get("kind")) == ("v1", "ConfigMap"):
@@ -261,6 +270,7 @@ class _ObjectCollector:
             kind_defaults=self._kind_defaults,
             invalid=tuple(self.invalid),
             warnings=tuple(self._warnings),
+            gpu_counts=self._filter_by_kind(GPUCount),
         )
 
     def _filter_by_kind(self, kind: type[T]) -> tuple[T, ...]:
@@ -292,6 +302,7 @@ def joined(parts: Sequence[QueueObjects]) -> QueueObjects:
         tuple(each for part in parts for each in part.invalid),
         tuple(each for part in parts for each in part.warnings),
         files,
+        gpu_counts=tuple(count for part in parts for count in part.gpu_counts),
     )
 
 

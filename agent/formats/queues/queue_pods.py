@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from agent.formats.parsing.fields import Field, FieldError
+from agent.formats.queues.dra_gpus import decode_pod_claims
 from agent.formats.queues.pod_constraints import find_unchecked_constraints
 from agent.formats.workloads.manifests import apply_defaults
 from agent.formats.workloads.pods import PodError, decode_pod, has_plain_names
@@ -43,7 +44,8 @@ class QueuePods:
         if found is not None:
             return found
         pod = _with_tolerations_and_affinity(as_stored(decode_pod(document)), document)
-        return replace(pod, unchecked_constraints=find_unchecked_constraints(document))
+        claims = decode_pod_claims(document, pod.namespace)
+        return replace(pod, unchecked_constraints=find_unchecked_constraints(document), claims=claims)
 
     def _decode_with_cache(self, document: Mapping[str, object]) -> Pod | None:
         """Decode a pod, reusing the cached fields of pods with the same template.
@@ -95,6 +97,7 @@ class QueuePods:
             node_affinity=template.node_affinity,
             tolerations=template.tolerations,
             unchecked_constraints=find_unchecked_constraints(document),
+            claims=decode_pod_claims(document, namespace) if "resourceClaims" in spec else (),
         )
 
     def _intern_string_map(self, string_map: Mapping[str, str]) -> Mapping[str, str]:

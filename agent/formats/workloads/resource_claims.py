@@ -31,7 +31,7 @@ def decode_claim_references(pod: Mapping[str, object]) -> tuple[ClaimReference, 
     spec, status = Field(pod).get("spec"), Field(pod).get("status")
     references = []
     if spec.get("resourceClaims").present:
-        names = _decode_claim_names(spec, status)
+        names = decode_claim_names(spec, status)
         references += [ClaimReference(name) for name in names.values()]
         for container in (*spec.get("initContainers").elements(), *spec.get("containers").elements()):
             for use in container.get("resources").get("claims").elements():
@@ -46,7 +46,7 @@ def decode_claim_references(pod: Mapping[str, object]) -> tuple[ClaimReference, 
     return tuple(references)
 
 
-def _decode_claim_names(spec: Field, status: Field) -> dict[str, str]:
+def decode_claim_names(spec: Field, status: Field) -> dict[str, str]:
     """Return the names of the ResourceClaims by their names within the pod."""
     names = {}
     for entry in spec.get("resourceClaims").elements():

@@ -1,8 +1,7 @@
 """Reads a pod's GPU request and preemptibility as KAI-Scheduler does.
 
 GPUs are requested as whole devices, fractions, GPU memory or MIG slices. Fractions and GPU memory are requested with
-annotations, which take precedence over resource requests. GPUs in resource claims (DRA) are not counted, because
-claims are separate objects.
+annotations, which take precedence over resource requests. The GPUs of resource claims (DRA) are added to either.
 The preemptibility label takes precedence over the priority class. The PodGroup takes precedence over both
 (`agent.queues.rules.workloads`).
 Source: KAI-Scheduler 0.18, pod grouper.
@@ -22,6 +21,7 @@ from agent.model.queue import POD_GROUP_ANNOTATION, Preemptibility
 FRACTION = "gpu-fraction"  # a fraction of one device, between 0 and 1
 MEMORY_MIB = "gpu-memory"  # the memory on one device, in MiB
 DEVICES = "gpu-fraction-num-devices"  # the number of devices that the fraction or memory applies to
+DRA_GPUS = "resource.k8s.io/gpu"  # our name for the GPUs of a node's ResourceSlices
 PREEMPTIBILITY_LABEL = "kai.scheduler/preemptibility"
 PRIORITY_CLASS_LABEL = "priorityClassName"  # KAI's label for overriding the priority class of a workload's pods
 NON_PREEMPTIBLE_PRIORITY = 100  # workloads with at least this priority are non-preemptible by default
@@ -42,6 +42,7 @@ class GPURequest:
     memory_mib: int = 0
     mig_slices: int = 0  # counted one by one
     problems: tuple[str, ...] = field(default=())  # invalid annotations, which are ignored
+    claimed: int = field(default=0, kw_only=True)  # whole GPUs from resource claims
 
     def hundredths(self, device_memory_mib: int | None) -> int:
         """Return the request in hundredths of a GPU, the unit that KAI-Scheduler uses.
@@ -53,8 +54,8 @@ class GPURequest:
         """
         by_memory = self.memory
         if by_memory is not None:
-            return 100 * self.mig_slices + by_memory.hundredths(device_memory_mib)
-        return 100 * self.mig_slices + self.devices * whole(self.portion * 100)
+            return 100 * (self.mig_slices + self.claimed) + by_memory.hundredths(device_memory_mib)
+        return 100 * (self.mig_slices + self.claimed) + self.devices * whole(self.portion * 100)
 
     @property
     def memory(self) -> GPUMemory | None:
@@ -89,19 +90,21 @@ def gpu_request(pod: Pod, requests: ResourceList) -> GPURequest:
             problems.append(f"annotation {DEVICES}: {annotations[DEVICES][:40]!r} is not a positive integer")
     if (key := _find_container_memory_key(annotations)) and devices:
         if memory := _parse_mebibytes(annotations[key]):
-            return GPURequest(devices, memory_mib=memory, mig_slices=slices)
+            return GPURequest(devices, memory_mib=memory, mig_slices=slices, claimed=pod.claimed_gpus)
         problems.append(f"annotation {key}: {annotations[key][:40]!r} is not a positive quantity")
     elif (text := annotations.get(FRACTION)) and devices:
         portion = float(text) if _DECIMAL.fullmatch(text) else 0.0
         if 0 < portion < 1:
-            return GPURequest(devices, portion, mig_slices=slices)
+            return GPURequest(devices, portion, mig_slices=slices, claimed=pod.claimed_gpus)
         problems.append(f"annotation {FRACTION}: {text[:40]!r} is not between 0 and 1")
     elif (text := annotations.get(MEMORY_MIB)) and devices:
         if memory := _parse_positive_int(text):
-            return GPURequest(devices, memory_mib=memory, mig_slices=slices)
+            return GPURequest(devices, memory_mib=memory, mig_slices=slices, claimed=pod.claimed_gpus)
         problems.append(f"annotation {MEMORY_MIB}: {text[:40]!r} is not a positive whole number of MiB")
     whole = sum(amount.value() for name, amount in requests.items() if _WHOLE_GPU.fullmatch(name))
-    return GPURequest(whole, 1.0 if whole else 0.0, mig_slices=slices, problems=tuple(problems))
+    return GPURequest(
+        whole, 1.0 if whole else 0.0, mig_slices=slices, claimed=pod.claimed_gpus, problems=tuple(problems)
+    )
 
 
 def is_queue_annotation(key: str) -> bool:
@@ -139,13 +142,18 @@ def is_gpu(name: str) -> bool:
     return _WHOLE_GPU.fullmatch(name) is not None or _MIG.fullmatch(name) is not None
 
 
+def is_gpu_class(name: str) -> bool:
+    """Return whether a DeviceClass or a DRA driver counts as one for GPUs."""
+    return "gpu" in name.lower() and "/" not in name
+
+
 def resource_gpus(resources: ResourceList) -> float:
     """Count the GPUs in a node's or a queue's resource list: devices of any vendor (possibly fractional) and MIG slices."""
     gpus = 0.0
     for name, amount in resources.items():
         if (match := _MIG.fullmatch(name)) is not None:
             gpus += int(match[1]) * float(amount.number)
-        elif _WHOLE_GPU.fullmatch(name):
+        elif _WHOLE_GPU.fullmatch(name) or is_gpu_class(name):  # a Queue's status lists claims by their class
             gpus += float(amount.number)
     return gpus
 

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from agent.errors import AgentError
+from agent.formats.queues.dra_gpus import with_claimed_gpus
 from agent.formats.queues.queue_objects import QueueObjects
 from agent.model.queue import (
     QUEUE_LABEL,
@@ -26,6 +27,7 @@ from agent.queues.accounting.queue_status import StatusWatch
 from agent.queues.accounting.sources import Accounting, Taken
 from agent.queues.accounting.unchecked import UnknownInput, find_unknown_input
 from agent.queues.rules.charge import (
+    NANO,
     ChargeOptions,
     PodCharge,
     compute_max_node_charge,
@@ -166,7 +168,8 @@ class Accountant:
         if pods is not None and not self.pods_followed:
             self.pods_followed = True
             self.accounting.mark_pods_watched(now)
-        changed_pods = {**changes.pods, **(pods or {})}
+        changed_pods = {**self.observed.find_claim_users(changes.claims), **changes.pods, **(pods or {})}
+        changed_pods = {uid: pod and with_claimed_gpus(pod, self.known.gpu_counts) for uid, pod in changed_pods.items()}
         touched = self._find_pod_groups_to_recheck(changed_pods)
         self._update_observed_pods(changed_pods, changes.groups, gpu_changed, now)
         self._update_non_preemptible_pods(changes.groups, touched | self._find_pod_groups_to_recheck(changed_pods), now)
@@ -212,6 +215,8 @@ class Accountant:
     def _compute_reported_pod_charge(self, node: str, uid: str, pod: ReportedPod) -> PodCharge:
         if self._is_owned_by_other_scheduler(uid):
             pod = pod._replace(queue="")
+        if (stored := self.observed.pods.get(uid)) is not None and stored.claimed_gpus:  # a report has no claims
+            pod = pod._replace(allocated=pod.allocated._replace(gpu=pod.allocated.gpu + stored.claimed_gpus * NANO))
         charge = charge_of_reported(pod, self.directory, self._registry.device_memory.get(node))
         if pod.needs_mark:
             return charge
@@ -252,7 +257,7 @@ class Accountant:
                     report is not None
                     and uid in report.pods
                     and uid in changes
-                    and self._is_owned_by_other_scheduler(uid)
+                    and (self._is_owned_by_other_scheduler(uid) or observed.pods[uid].claims)
                 ):
                     self.accounting.restate(
                         place, {uid: self._compute_reported_pod_charge(place, uid, report.pods[uid])}, now

@@ -26,6 +26,9 @@ class ObservedPods:
         self.charges: dict[str, PodCharge] = {}
         self._of_group: dict[GroupKey, set[str]] = {}
         self._of_node: dict[str, set[str]] = {}
+        self._of_claim: dict[str, set[str]] = {}  # by the key of a claim or a template
+        self.with_unknown_claims: set[str] = set()
+        self.gpu_users: dict[str, set[str]] = {}  # by node
         self._names: dict[tuple[str, str], str] = {}
 
     def take(self, changes: PodChanges) -> None:
@@ -44,6 +47,10 @@ class ObservedPods:
                 self._of_node.setdefault(pod.node_name, set()).add(uid)
                 if group := pod.annotations.get(POD_GROUP_ANNOTATION):
                     self._of_group.setdefault((pod.namespace, group), set()).add(uid)
+                for key in _list_claim_keys(pod):
+                    self._of_claim.setdefault(key, set()).add(uid)
+                if pod.has_unknown_claims:
+                    self.with_unknown_claims.add(uid)
 
     def _remove_from_indexes(self, uid: str, pod: Pod) -> None:
         if self._names.get((pod.namespace, pod.name)) == uid:
@@ -51,6 +58,15 @@ class ObservedPods:
         remove_from_index(self._of_node, pod.node_name, uid)
         if group := pod.annotations.get(POD_GROUP_ANNOTATION):
             remove_from_index(self._of_group, (pod.namespace, group), uid)
+        for key in _list_claim_keys(pod):
+            remove_from_index(self._of_claim, key, uid)
+        self.with_unknown_claims.discard(uid)
+        if pod.node_name in self.gpu_users:
+            remove_from_index(self.gpu_users, pod.node_name, uid)
+
+    def find_claim_users(self, keys: Iterable[str]) -> dict[str, Pod]:
+        """Return the pods that use any of these claims or templates, by UID."""
+        return {uid: self.pods[uid] for key in keys for uid in self._of_claim.get(key, ())}
 
     def named(self, namespace: str, name: str) -> Pod | None:
         """Return the newest pod with this namespace and name, or None."""
@@ -89,8 +105,14 @@ class ObservedPods:
             return None
         if cores:
             found = with_core(found, cores.get((pod.namespace, pod.annotations.get(POD_GROUP_ANNOTATION, ""))))
+        if found.allocated.gpu:
+            self.gpu_users.setdefault(pod.node_name, set()).add(uid)
         self.charges[uid] = found
         return found
+
+
+def _list_claim_keys(pod: Pod) -> set[str]:
+    return {key for claim in pod.claims for key in (claim.key, claim.template)}
 
 
 class ReportedNodes:

@@ -5,10 +5,11 @@ Computing the changes is slow, so it is done before they are applied: applying t
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
+from agent.formats.queues.dra_gpus import GPUCount, with_slice_gpus
 from agent.formats.queues.queue_objects import QueueObjects
 from agent.model.pod import Pod
 from agent.model.queue import PodGroup
@@ -37,6 +38,7 @@ class KnownObjects:
     tree: QueueTree
     directory: Directory
     refused: tuple[QueueProblem, ...] = ()  # invalid queues, which the tree and directory omit
+    gpu_counts: Mapping[str, GPUCount] = field(default_factory=dict, kw_only=True)  # by key
 
     @classmethod
     def none(cls) -> KnownObjects:
@@ -52,6 +54,7 @@ class ObjectChanges:
     groups: set[GroupKey] | None  # pod groups whose pod charges may have changed; None means all
     pods: PodChanges  # changes to the pods that are listed in the objects
     nodes: bool  # whether any node was added, deleted or changed
+    claims: Collection[str] = field(default=(), kw_only=True)  # the keys of the GPU counts that have changed
 
 
 def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
@@ -59,6 +62,8 @@ def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
     had = before.objects
     if objects is had:
         return ObjectChanges(before, set(), {}, nodes=False)
+    if counts := {count.key: count for count in objects.gpu_counts}:
+        objects = replace(objects, nodes=with_slice_gpus(objects.nodes, objects.gpu_counts))
     tree, rejected = (before.tree, before.refused) if objects.queues == had.queues else build(objects.queues)
     directory = before.directory
     if tree is not before.tree or (objects.pod_groups, objects.priority_classes, objects.topologies) != (
@@ -71,10 +76,11 @@ def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
         if tree is before.tree:  # cached per-queue sums are keyed by the identity of this mapping
             directory = replace(directory, queues=before.directory.queues)
     return ObjectChanges(
-        KnownObjects(objects, tree, directory, rejected),
+        KnownObjects(objects, tree, directory, rejected, gpu_counts=counts),
         changed_groups(before.directory, directory),
         pod_changes(had.pods, objects.pods),
         objects.nodes != had.nodes,
+        claims={key for key, _ in counts.items() ^ before.gpu_counts.items()},
     )
 
 

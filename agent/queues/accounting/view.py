@@ -29,7 +29,15 @@ from agent.queues.scheduler.jobs import Job, Member, jobs_of_members
 from agent.queues.scheduler.node_fit import NodeFacts
 from agent.queues.scheduler.room import Room
 from agent.queues.scheduler.shards import Part, part_of, placed
-from agent.queues.scheduler.snapshot import Snapshot, free_room, list_problems, status_shares, tree_remarks, unallocated
+from agent.queues.scheduler.snapshot import (
+    Snapshot,
+    describe_uncounted_gpus,
+    free_room,
+    list_problems,
+    status_shares,
+    tree_remarks,
+    unallocated,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +72,8 @@ class Capture:
     is_alone: bool = (
         False  # the hosting agent's node has reported, and no other node is expected, even if not `complete`
     )
+    pods_with_unknown_claims: int = field(default=0, kw_only=True)
+    gpu_nodes: frozenset[str] = field(default=frozenset(), kw_only=True)  # the nodes on which pods use GPUs
 
     def part(self, shard: str | None = "") -> Part:
         """Return the part of the cluster that a SchedulingShard manages.
@@ -143,6 +153,7 @@ class AccountantView:
             remarks=(
                 *map(str, (*taken.objects.unknown_keys, *taken.objects.warnings)),
                 *taken.objects.others,
+                *describe_uncounted_gpus(taken.objects, taken.pods_with_unknown_claims, taken.gpu_nodes),
                 *tree_remarks(self.tree),
                 *self.part.remarks(taken.options.profile),
                 *self.part.find_past_usage_problems(taken.options),
@@ -177,6 +188,8 @@ def capture(accountant: Accountant, now: float) -> Capture:
         known.objects,
         accountant.options.fixed,
         accountant.is_alone(),
+        pods_with_unknown_claims=len(accountant.observed.with_unknown_claims),
+        gpu_nodes=frozenset(accountant.observed.gpu_users),
     )
 
 

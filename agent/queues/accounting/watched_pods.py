@@ -56,6 +56,7 @@ class WatchedPodDecoder:
             deletion_timestamp=pod.deletion_timestamp,
             generation=pod.generation,
             unchecked_constraints=pod.unchecked_constraints,
+            claims=pod.claims,
         )
 
     def _without_unused_fields(self, document: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -278,7 +278,7 @@ def answer_lines(answer: JobAnswer) -> Iterator[str]:
     pods = Work(job).next_pods()
     asked = amounts_text(summed(pod.amounts for pod in pods)) or "nothing"
     own = [each.constraint for each in answer.ignored if job.name in each.jobs]
-    if UncheckedConstraint.RESOURCE_CLAIMS in own:
+    if UncheckedConstraint.RESOURCE_CLAIMS in own and not any(pod.needs.dra_gpus for pod in pods):
         asked += " besides its resource claims"
     waiting = format_count(len(job.waiting), "pending pod")
     wants = f"requests {asked} to start {len(pods)} of {waiting}" if pods else "has no pod that can be scheduled"

@@ -154,7 +154,14 @@ class PodCharges:
             return None
         gpus = shared_gpu_request(pod)
         parts = pod.containers, pod.status, pod.resources, pod.overhead
-        key = (*map(id, parts), gpus, pod.scheduling_gates, gpus.memory_mib and pod.node_name, not pod.node_name)
+        key = (
+            *map(id, parts),
+            gpus,
+            pod.claimed_gpus,
+            pod.scheduling_gates,
+            gpus.memory_mib and pod.node_name,
+            not pod.node_name,
+        )
         if (amounts := self._amounts.get(key)) is None:
             amounts = self._amounts[key] = _compute_allocated_and_requested(pod, self._options)
             self._pods.append(pod)

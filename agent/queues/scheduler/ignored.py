@@ -14,7 +14,7 @@ from agent.queues.scheduler.room import WHOLE, Room
 # neighbours.
 _WHILE_RUNNING = frozenset({UncheckedConstraint.RESOURCE_CLAIMS, UncheckedConstraint.POD_ANTI_AFFINITY})
 _EFFECTS = {
-    UncheckedConstraint.RESOURCE_CLAIMS: "the claimed devices are not counted against queues or nodes",
+    UncheckedConstraint.RESOURCE_CLAIMS: "only the GPUs of known claims are counted, and no devices are selected",
     UncheckedConstraint.RUNTIME_CLASS: "the RuntimeClass's overhead, node selector and tolerations are not applied",
     UncheckedConstraint.CONFIG_MAPS: "KAI waits until the ConfigMaps exist",
     UncheckedConstraint.NODE_PLACEMENT: (

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from agent.formats.queues.workload_manifests import SKIP_GROUPER_ANNOTATION
 from agent.model.plurals import format_count
 from agent.model.pod import Pod
-from agent.model.queue import ZERO, PodGroup, Preemptibility, ResourceQuantities
+from agent.model.queue import ZERO, PodGroup, Preemptibility, ResourceQuantities, UncheckedConstraint
 from agent.policy.pods.kai import PRIORITY_CLASS_LABEL, shared_gpu_request
 from agent.policy.pods.requests import resize_deferred
 from agent.queues.rules.charge import NO_AMOUNTS, ChargeOptions, PodCharge, PodCharges, waiting_amounts
@@ -283,6 +283,10 @@ def _build_job_pod(member: Member, largest_device_mib: int | None) -> JobPod:
     bounded = None
     if not runs and _requests_gpu_memory(member):
         bounded = waiting_amounts(pod, largest_device_mib).quantities()
+    unchecked = pod.unchecked_constraints
+    # Without a template, a pending pod may share its claim, which then decides on its node.
+    if pod.claims and all(claim.is_plain and (runs or claim.template) for claim in pod.claims):
+        unchecked = tuple(name for name in unchecked if name != UncheckedConstraint.RESOURCE_CLAIMS)
     return JobPod(
         charge.pod,
         charge.requested.quantities(),
@@ -294,7 +298,7 @@ def _build_job_pod(member: Member, largest_device_mib: int | None) -> JobPod:
         runs and resize_deferred(pod),
         *_get_fractional_gpus(pod),
         needs_of(pod),
-        pod.unchecked_constraints,
+        unchecked,
     )
 
 

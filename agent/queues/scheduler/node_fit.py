@@ -11,7 +11,7 @@ from functools import lru_cache
 
 from agent.model.pod import CPU, MEMORY, NodeRequirement, Pod, Taint, Toleration
 from agent.model.queue import ClusterNode
-from agent.policy.pods.kai import is_gpu, shared_gpu_request
+from agent.policy.pods.kai import DRA_GPUS, is_gpu, shared_gpu_request
 from agent.policy.pods.requests import SizingOptions, pod_requests
 
 PODS = "pods"  # the resource name for a node's maximum number of pods
@@ -26,6 +26,10 @@ class NodeNeeds:
     tolerations: tuple[Toleration, ...] = ()
     extras: tuple[tuple[str, float], ...] = ((PODS, 1.0),)  # other resources
     gpu_memory: bool = False  # the pod requests GPU memory, so the node must publish its GPU memory size
+    dra_gpus: bool = field(default=False, kw_only=True)  # the pod claims GPUs, which a device plugin cannot provide
+    shared_claims: tuple[tuple[str, int], ...] = field(
+        default=(), kw_only=True
+    )  # claims without a template, and their GPUs
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,12 +41,20 @@ class NodeFacts:
     not_ready: str = ""  # why the node is unschedulable, if it is
     gpu_memory: bool = True  # the node publishes its GPU memory size
     extras: Mapping[str, float] = field(default_factory=dict)  # other allocatable resources
+    dra_gpus: bool = field(default=False, kw_only=True)  # its ResourceSlices have GPUs
 
     @classmethod
     def of(cls, node: ClusterNode) -> NodeFacts:
         """Extract the scheduling properties of a Node object."""
         extras = {name: float(amount.number) for name, amount in node.allocatable.items() if _is_extra_resource(name)}
-        return cls(node.labels, node.taints, node.not_ready, node.gpu_memory_mib is not None, extras)
+        return cls(
+            node.labels,
+            node.taints,
+            node.not_ready,
+            node.gpu_memory_mib is not None,
+            extras,
+            dra_gpus=DRA_GPUS in node.allocatable,
+        )
 
 
 NO_NEEDS = NodeNeeds()
@@ -55,9 +67,13 @@ def needs_of(pod: Pod) -> NodeNeeds:
         requests = pod_requests(pod, SizingOptions())
         extras = sorted((name, float(amount.number)) for name, amount in requests.items() if _is_extra_resource(name))
     memory = shared_gpu_request(pod).memory is not None
-    if not (pod.node_affinity or pod.tolerations or extras or memory):
+    if not (pod.node_affinity or pod.tolerations or extras or memory or pod.claims):
         return NO_NEEDS
-    return _needs(pod.node_affinity, pod.tolerations, ((PODS, 1.0), *extras), memory)
+    shared = tuple((claim.key, claim.gpus) for claim in pod.claims if claim.gpus and not claim.template)
+    resources = ((PODS, 1.0), *extras)
+    return _needs(
+        pod.node_affinity, pod.tolerations, resources, memory, dra_gpus=pod.claimed_gpus > 0, shared_claims=shared
+    )
 
 
 _needs = lru_cache(10_000)(NodeNeeds)  # interns equal values
@@ -93,6 +109,8 @@ def why_not(selector: tuple[tuple[str, str], ...], needs: NodeNeeds, node: NodeF
                 if name == PODS
                 else f"the node has insufficient {name} ({missing:g} more needed)"
             )
+    if needs.dra_gpus and not node.dra_gpus:
+        return "the node has no ResourceSlice with GPUs"
     if needs.gpu_memory and not node.gpu_memory:
         return "the node does not publish its GPU memory size (label nvidia.com/gpu.memory)"
     return ""

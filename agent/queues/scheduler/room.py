@@ -88,6 +88,7 @@ class Room:
         self._free_in_all: ResourceQuantities | None = None  # cached sum; None until computed
         self._parts: dict[str, Parts] = {}  # the shared GPUs of each node
         self._has_parts: dict[tuple[str, str], tuple[str, ...]] = {}  # the shared GPUs that a pod uses, by node and pod
+        self._claim_users = Counter[tuple[str, str]]()  # the number of pods, by node and shared claim
 
     @classmethod
     def whole(cls, free: ResourceQuantities, tolerance: float = 0.0) -> Room:
@@ -100,6 +101,7 @@ class Room:
         copied = copy(self)
         copied.free, copied._by_gpus, copied._by_cpus = dict(self.free), list(self._by_gpus), list(self._by_cpus)
         copied._extras = dict(self._extras)
+        copied._claim_users = self._claim_users.copy()
         copied._parts, copied._has_parts = dict(self._parts), dict(self._has_parts)
         copied._too_large, copied._lacked, copied._grown = dict(self._too_large), dict(self._lacked), list(self._grown)
         return copied
@@ -123,7 +125,7 @@ class Room:
     def take(self, pod: JobPod, node: str) -> None:
         """Allocate the pod's resources on the node."""
         if (node := self.home(node)) in self.free:
-            self._set_free_resources(node, minus(self.free[node], pod.amounts))
+            self._set_free_resources(node, minus(self.free[node], self._count_claim_user(node, pod, 1)))
             self._update_extra_resources(node, pod, -1.0)
             if pod.shares and node != WHOLE:
                 known = pod.devices if pod.node == node else ()
@@ -133,10 +135,20 @@ class Room:
     def give_back(self, pod: JobPod) -> None:
         """Release the pod's resources on its node."""
         if pod.node is not None and self.home(pod.node) in self.free:
-            self._add_free_resources(self.home(pod.node), pod.amounts)
+            self._add_free_resources(self.home(pod.node), self._count_claim_user(pod.node, pod, -1))
             self._update_extra_resources(pod.node, pod, 1.0)
             if devices := self._has_parts.pop((pod.node, pod.name), None):
                 self._parts[pod.node] = shared_gpus.give_back(pod.amounts.gpu, self._parts[pod.node], devices)
+
+    def _count_claim_user(self, node: str, pod: JobPod, change: int) -> ResourceQuantities:
+        """Record a pod's arrival (1) or departure (-1). Return its amounts without the GPUs that other pods claim too."""
+        amounts = pod.amounts
+        for claim, gpus in () if WHOLE in self.free else pod.needs.shared_claims:
+            before = self._claim_users[node, claim]
+            self._claim_users[node, claim] += change
+            if min(before, before + change) > 0:
+                amounts = amounts._replace(gpu=amounts.gpu - gpus)
+        return amounts
 
     def _update_extra_resources(self, node: str, pod: JobPod, sign: float) -> None:
         if extras := self._extras.get(node):

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 from agent.errors import AgentError
+from agent.formats.queues.dra_gpus import with_claimed_gpus, with_slice_gpus
 from agent.formats.queues.queue_objects import QueueObjectError, QueueObjects
+from agent.model.plurals import format_count
 from agent.model.queue import (
     POD_GROUP_ANNOTATION,
     RESOURCES,
@@ -15,8 +17,8 @@ from agent.model.queue import (
     QueueShare,
     QueueShares,
     ResourceQuantities,
-    UncheckedConstraint,
 )
+from agent.policy.pods.kai import resource_gpus
 from agent.queues.rules.charge import UTILITY_NAMESPACES, ChargeOptions, QueueTotals, Totals, quantities_of, with_core
 from agent.queues.rules.fair_share import FairShares, divide_cluster
 from agent.queues.rules.options import QueueOptions
@@ -66,6 +68,9 @@ def take_snapshot(
     part: the SchedulingShard that the objects belong to, or None for the whole cluster.
     """
     part = part or Part()
+    if counts := {count.key: count for count in objects.gpu_counts}:
+        pods = tuple(with_claimed_gpus(pod, counts) for pod in objects.pods)
+        objects = replace(objects, pods=pods, nodes=with_slice_gpus(objects.nodes, objects.gpu_counts))
     unreadable = {each.name for each in objects.problems if isinstance(each, QueueObjectError) and each.kind == "Queue"}
     tree, rejected = build(objects.queues, unreadable)
     directory = Directory.of(tree.queues.values(), objects.pod_groups, objects.priority_classes, objects.topologies)
@@ -111,7 +116,11 @@ def take_snapshot(
         list_problems(objects, rejected),
         from_status,
         room,
-        (*_collect_input_notes(objects, tree), *part.remarks(options.profile), *part.find_past_usage_problems(options)),
+        (
+            *_collect_input_notes(objects, tree, jobs),
+            *part.remarks(options.profile),
+            *part.find_past_usage_problems(options),
+        ),
         frozenset(protected),
         part,
     )
@@ -154,15 +163,30 @@ def list_problems(objects: QueueObjects, rejected: Iterable[QueueProblem]) -> tu
     return (*objects.problems, *located)
 
 
-def _collect_input_notes(objects: QueueObjects, tree: QueueTree) -> Iterator[str]:
+def _collect_input_notes(objects: QueueObjects, tree: QueueTree, jobs: Iterable[Job]) -> Iterator[str]:
     """Yield notes about missing input and about contradictory limits and quotas."""
     yield from map(str, (*objects.unknown_keys, *objects.warnings))
     yield from objects.others
     yield from objects.gaps
-    claiming = (pod for pod in objects.pods if UncheckedConstraint.RESOURCE_CLAIMS in pod.unchecked_constraints)
-    if count := sum(pod.status.phase in ("Pending", "Running") for pod in claiming):
-        yield f"{count} {'pod has' if count == 1 else 'pods have'} resource claims, whose devices are not counted"
+    gpu_nodes = {pod.node for job in jobs for pod in job.pods if pod.node and pod.amounts.gpu}
+    yield from describe_uncounted_gpus(objects, sum(pod.has_unknown_claims for pod in objects.pods), gpu_nodes)
     yield from tree_remarks(tree)
+
+
+def describe_uncounted_gpus(objects: QueueObjects, unknown: int, gpu_nodes: Container[str]) -> Iterator[str]:
+    """Yield notes about missing ResourceClaims and ResourceSlices.
+
+    unknown: the number of pods with unknown claims.
+    gpu_nodes: the nodes on which pods use GPUs.
+    """
+    if unknown:
+        pods = format_count(unknown, "pod has", "pods have")
+        yield f"{pods} resource claims, whose devices are not counted: the input lacks those `resourceclaims`"
+    if names := [node.name for node in objects.nodes if node.name in gpu_nodes and not resource_gpus(node.allocatable)]:
+        yield (
+            f"pods use GPUs on {format_count(len(names), 'node that lists', 'nodes that list')} none, such as {min(names)}: "
+            "if a DRA driver provides them, the input lacks its ResourceSlices (`resourceslices`)"
+        )
 
 
 def tree_remarks(tree: QueueTree) -> Iterator[str]:

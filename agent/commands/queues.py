@@ -294,8 +294,9 @@ class ParsedQueueInput:
     options: QueueOptions
 
     def compute_exit_status(self, status: int) -> int:
-        """Return exit status 2 if part of the input was ignored, otherwise `status`."""
-        return 2 if self.snapshot.problems or self.objects.unknown_keys or self.objects.gaps else status
+        """Return exit status 2 if part of the input was ignored, except for fields of a newer version; otherwise `status`."""
+        has_mistakes = any(key.is_problem for key in self.objects.unknown_keys)
+        return 2 if self.snapshot.problems or has_mistakes or self.objects.gaps else status
 
 
 def print_snapshot_warnings(snapshot: Snapshot) -> None:

@@ -117,3 +117,21 @@ def test_accountant_grpc_responses_list_ignored_constraints() -> None:
     simulation = message_from_json(queries.simulate_scheduling({}).encoded(), queues_v1_pb2.SimulateResponse)
     for found in (reclaim.ignored_constraints, simulation.ignored_constraints):
         assert [(each.constraint, list(each.jobs)) for each in found] == [("VOLUMES", ["ml/w"])]
+
+
+@pytest.mark.parametrize(
+    ("key", "uid", "status"),
+    [
+        ("consolidationMinRuntime", "u", 0),
+        ("consolidationMinRuntime", "", 0),
+        ("somethingNew", "u", 0),
+        ("somethingNew", "", 2),
+        ("parentQeue", "u", 2),
+    ],
+)
+def test_field_of_a_newer_queue_changes_no_exit_status(key: str, uid: str, status: int) -> None:
+    newer = queue("team", 8, **{key: "1m"})
+    newer["metadata"]["uid"] = uid
+    for command in (("status",), ("reclaim", "--job", "w"), ("simulate",)):
+        result = run([node("n1"), newer, pod("w")], *command)
+        assert (result.return_value, key in result.output) == (status, True)

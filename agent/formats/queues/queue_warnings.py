@@ -76,6 +76,7 @@ _SCHEMAS: Mapping[str, _Schema] = {
     },
     "PriorityClass": {**_OBJECT, **_keys("value globalDefault description preemptionPolicy")},
 }
+_NEWER_FIELDS = (("spec", "consolidationMinRuntime"),)  # of a Queue after 0.18; they are ignored with a note
 _HOLD_BOUNDS = (("spec",), ("spec", "resources"), ("spec", "parentQueue"))  # without another key, a bound is 0
 
 
@@ -93,7 +94,7 @@ def find_ignored_keys(document: Mapping[str, object], kind: str, name: str) -> I
         is_worth_a_note = path[0] == "spec" and (kind == "Queue" or has_similar_sibling)
         if not (is_strict or lacking or is_worth_a_note):
             continue
-        is_problem = is_strict or bool(lacking)
+        is_problem = (is_strict or bool(lacking)) and path not in _NEWER_FIELDS
         advice = _advise_on_key(kind, path, lacking or places) if is_problem else "it is ignored"
         text = f"{kind} {name}: {visible('.'.join(path))[:120]} is not a {kind} field; {advice}"
         loses_bounds = kind == "Queue" and any(place in _HOLD_BOUNDS for place in lacking)

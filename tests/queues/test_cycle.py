@@ -14,10 +14,13 @@ from agent.queues.rules.options import Profile, QueueOptions
 from agent.queues.rules.reclaim import Strategy
 from agent.queues.rules.tree import build
 from agent.queues.scheduler.cycle import EventKind, JobAnswer, ask
+from agent.queues.scheduler.deferred_resize import make_room_for
 from agent.queues.scheduler.jobs import Job
+from agent.queues.scheduler.reclaim_search import victim_order
 from agent.queues.scheduler.room import Room
 from agent.queues.scheduler.simulation import SimulationOutcome, charged, simulate
 from agent.queues.scheduler.snapshot import take_snapshot, unallocated
+from agent.queues.scheduler.turns import Work
 from tests.queues.build import amounts
 from tests.queues.test_simulation import worlds
 
@@ -408,6 +411,35 @@ def test_deferred_resize_preemption_evicts_pods_on_same_node() -> None:
     assert "the resize of pod t/web-0 is deferred" in off.reason
     on = answer(objects, "web", deferred_resize_preemption=True)
     assert (victims(on), on.reason) == (["t/there-2", "t/there-1"], "to resize pod t/web-0 on its node")
+
+
+def crowded_node(owner: str) -> list[Any]:
+    """Return a node on which a resize lacks 6 CPUs, beside a job with 9 CPUs and three younger ones with 1."""
+    queues = [queue("a", cpu=(16000, -1)), queue("b", cpu=(0, -1))]
+    small = [job(f"small{day}", owner, on="n1", day=day, cpu=1) for day in (2, 3, 4)]
+    web = with_deferred_resize(job("web", "a", on="n1", priority=75, cpu=4), 10)
+    return [node(cpu=16), queues, job("large", owner, on="n1", cpu=9), *small, web]
+
+
+@pytest.mark.parametrize(("owner", "kind"), [("a", EventKind.PREEMPTED), ("b", EventKind.RECLAIMED)])
+@pytest.mark.parametrize("effort", [0, 1000])
+def test_deferred_resize_puts_needless_victims_back(owner: str, kind: EventKind, effort: int) -> None:
+    result = answer(read(*crowded_node(owner)), "web", deferred_resize_preemption=True, search_effort=effort)
+    assert (result.event.kind, result.event.nodes, victims(result)) == (kind, ("n1",), ["t/large-0"])
+
+
+def test_deferred_resize_moves_a_victim_and_stays_on_its_node() -> None:
+    event = answer(read(*crowded_node("a"), node("n2", cpu=9)), "web", deferred_resize_preemption=True).event
+    assert (event.kind, event.nodes, event.moves) == (EventKind.CONSOLIDATED, ("n1",), {"t/large-0": "n2"})
+
+
+def test_released_function_for_a_deferred_resize_uses_the_same_search() -> None:
+    options = QueueOptions()
+    snapshot = take_snapshot(read(*crowded_node("b")), options)
+    *others, web = map(Work, snapshot.jobs)
+    order = victim_order(others, snapshot.shares, snapshot.total, options)
+    pieces = make_room_for(web.held[0], web, order, snapshot.shares, snapshot.room, options, 0, reclaims=True)
+    assert [piece.job.name for piece in pieces] == ["t/large"]
 
 
 def parts(name: str, of: str, portion: str, pods: int = 1, on: str = "", device: str = "") -> list[dict[str, Any]]:

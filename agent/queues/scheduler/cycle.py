@@ -26,7 +26,7 @@ from agent.queues.rules.quantities import minus, summed
 from agent.queues.rules.reclaim import Reclaimer, Strategy, can_reclaim
 from agent.queues.rules.reclaim_decision import TakeBack
 from agent.queues.rules.tree import QueueTree, ancestry
-from agent.queues.scheduler.deferred_resize import growing, make_room_for
+from agent.queues.scheduler.deferred_resize import growing, search_for_resize
 from agent.queues.scheduler.gang import is_met, place
 from agent.queues.scheduler.ignored import IgnoredConstraint, find_ignored_constraints
 from agent.queues.scheduler.jobs import Job
@@ -382,35 +382,23 @@ class Cycle:
         return replace(event, strategies=(Strategy.STEADY_FAIR_SHARE,))
 
     def _evict_for_resizes(self, cycle_number: int, action: EventKind) -> Iterator[SimulatedEvent]:
-        """Evict pods to make room for deferred resizes."""
+        """Evict or move pods to make room for deferred resizes."""
+        if not self._growing:
+            return
+        session = self._create_scheduling_session()
+        search = VictimSearch(session, self._now, self._effort)
         for work in sorted(self._growing, key=Work.rank):
             if not is_met(work.job.gang, work.held) or work.job.delayed_until > self._now:
                 continue
             for pod in growing(work, self._room):
-                order = (
-                    self._get_eviction_order()
-                    if action is EventKind.RECLAIMED
-                    else self._find_lower_priority_jobs(work)
-                )
-                pieces = make_room_for(
-                    pod,
-                    work,
-                    order,
-                    self.shares,
-                    self._room,
-                    self._options,
-                    self._now,
-                    reclaims=action is EventKind.RECLAIMED,
-                )
-                if pieces is not None:
-                    self.victims[work.job.name] = tuple(pieces)
+                finding = search_for_resize(pod, work.job, session, search, reclaims=action is EventKind.RECLAIMED)
+                self.shortened |= finding.shortened
+                if finding.outcome is not None:
                     self.attempts.setdefault(work.job.name, Attempts()).note = f"to resize pod {pod.name} on its node"
-                    self._evict(pieces)
-                    victims = tuple(dict.fromkeys(piece.job.name for piece in pieces))
-                    name, queue = work.job.name, work.job.queue
-                    yield SimulatedEvent(
-                        cycle_number, action, name, queue, victims, pods=(pod.name,), nodes=(pod.node or "",)
-                    )
+                    outcome = replace(finding.outcome, started=())  # the pod is already running
+                    event = self._evict_victims_and_start_job(work, outcome, cycle_number, action)
+                    yield replace(event, pods=(pod.name,), nodes=(pod.node or "",))
+        self._effort = search.effort
 
     def _get_eviction_order(self) -> Turns:
         if self._order is None:

@@ -26,6 +26,7 @@ class NodeNeeds:
     tolerations: tuple[Toleration, ...] = ()
     extras: tuple[tuple[str, float], ...] = ((PODS, 1.0),)  # other resources
     gpu_memory: bool = False  # the pod requests GPU memory, so the node must publish its GPU memory size
+    grows_on: str = field(default="", kw_only=True)  # the node of the deferred resize for which the pod stands in
     dra_gpus: bool = field(default=False, kw_only=True)  # the pod claims GPUs, which a device plugin cannot provide
     shared_claims: tuple[tuple[str, int], ...] = field(
         default=(), kw_only=True

@@ -21,7 +21,7 @@ from copy import copy
 from math import floor, inf
 from typing import NamedTuple, TypeAlias
 
-from agent.model.queue import ResourceQuantities
+from agent.model.queue import ZERO, ResourceQuantities
 from agent.queues.rules.quantities import minus, plus, summed
 from agent.queues.scheduler import shared_gpus
 from agent.queues.scheduler.node_fit import NO_NEEDS, NodeFacts, NodeNeeds, why_not
@@ -175,12 +175,19 @@ class Room:
         """Return whether the node has enough free resources for the pod and meets its requirements."""
         if (free := self.free.get(node)) is None:
             return False
+        if pod.needs.grows_on:
+            return node == pod.needs.grows_on and not self.is_overcommitted(node)
         for want, more in zip(pod.amounts, free, strict=True):
             if want > 0 and want - more > self._tolerance:
                 return False
         if pod.amounts.gpu and (pod.shares or node in self._parts) and not self._has_free_gpu_devices(pod, node):
             return False
         return not self.why_not(pod, node)
+
+    def is_overcommitted(self, node: str) -> bool:
+        """Return whether the node's pods request more CPU or memory than it has."""
+        free = self.free.get(node, ZERO)
+        return free.cpu < 0 or free.memory < 0
 
     def why_not(self, pod: JobPod, node: str) -> str:
         """Return why the pod cannot run on the node, such as an untolerated taint, or "" if all node predicates pass."""

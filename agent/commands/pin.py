@@ -31,6 +31,7 @@ from agent.model.pod import CPU, CPU_PREFERENCES, MEMORY, Pod, QOSClass
 from agent.model.problems import ProblemKind
 from agent.model.quantity import Quantity, QuantityError
 from agent.model.queue import QUEUE_LABEL, Preemptibility
+from agent.model.verdicts import format_cause
 from agent.node import host_services, services
 from agent.node.cgroups.realtime import forbids_realtime_in_cgroups
 from agent.node.cgroups.slices import UNIT_DIRECTORY
@@ -270,7 +271,7 @@ def pin_workload(
     preview = clients.agent.call("explain", {"manifest": text})["pods"][0]["json"] if needs_preview else {}
     if is_new and not preview["admitted"] and not preview.get("queue", {}).get("victims"):
         hint = "; ".join(filter(None, (preview["hint"], preview.get("queue", {}).get("noReclaim"))))
-        raise PinRejectedError(f"pod default/{pod} does not fit: {preview['message']}", hint=hint or None)
+        raise PinRejectedError(f"pod default/{pod} does not fit: {format_cause(preview['message'])}", hint=hint or None)
     if pins_memory and answer.get("predictsNodes"):
         _check_numa_nodes(clients, service, unit, text, limits[MEMORY].value())
     may_fit = not is_admitted or holders or preview.get("admitted", True)  # otherwise the page cache would go in vain

@@ -37,6 +37,7 @@ from agent.model.cpuset import CPUSet, union
 from agent.model.isolation import Isolation
 from agent.model.plurals import format_count, format_cpus, replace_cores_with_cpus
 from agent.model.problems import ProblemKind
+from agent.model.verdicts import format_cause
 from agent.policy.differences import SHORTAGE_REASONS
 from agent.serve.control_client import ControlClient
 
@@ -352,7 +353,7 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
         name = _format_namespaced_name(pod)
         for mark, word in {**POD_MARKS, "resizeMessage": f"resize {pod['resize']}"}.items():
             if pod.get(mark):
-                yield f"{name} " + toned(word, Tone.WARNING) + f": {replace_cores_with_cpus(pod[mark])}"
+                yield f"{name} " + toned(word, Tone.WARNING) + f": {format_cause(pod[mark])}"
         if granted := pod.get("cpuPreferences"):
             idle = union(CPUSet.parse(each.get("idleCpus", "")) for each in pod["containers"])
             yield f"{name} has the CPU preferences {describe_granted(granted, idle)}"
@@ -374,7 +375,7 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
         if has_interference(pod):
             yield f"{name} " + toned("disturbed", Tone.WARNING) + f": `pinfold explain {name}` shows the cause"
     for pod in status["refused"]:
-        message = replace_cores_with_cpus(pod["message"])
+        message = format_cause(pod["message"])
         yield f"{_format_namespaced_name(pod)} " + toned("rejected", Tone.BAD) + f": {pod['reason']}: {message}"
         if pod["hint"]:
             yield f"  hint: {replace_cores_with_cpus(pod['hint'])}"

@@ -31,6 +31,7 @@ from agent.model.eviction import Eviction
 from agent.model.pod import ContainerKind, Pod
 from agent.model.queue import QUEUE_LABEL
 from agent.model.state import PodRecord, ResizeState, State
+from agent.model.verdicts import format_cause
 from agent.node.machine.processes import Process
 from agent.node.state.holds import hold_path
 from agent.node.state.mode import Mode
@@ -254,7 +255,9 @@ class ControlMethods:
                 return False
             if self.get_waiting is not None and (name := each.pod.namespaced_name) in self.state_manager.rejected:
                 rejected = self.get_waiting().advised[name]
-                raise PinRejectedError(f"pod {name} was rejected: {rejected.message}", hint=rejected.hint or None)
+                raise PinRejectedError(
+                    f"pod {name} was rejected: {format_cause(rejected.message)}", hint=rejected.hint or None
+                )
             confirm_pod_pinned(
                 each.pod, self.state_manager, self.enforcement, [*self.health_checks.problems(), *self.problems()]
             )
@@ -337,7 +340,7 @@ def find_admitted_pod(state: State, rejected: Mapping[str, Refused], name: str) 
         if full in here:
             return here[full]
         if full in rejected:
-            why = f"{rejected[full].reason}: {rejected[full].message}"
+            why = f"{rejected[full].reason}: {format_cause(rejected[full].message)}"
             raise UnknownPodError(f"pod {full} was rejected: {why}", hint=rejected[full].hint)
     full = full_names(name)[-1]
     raise UnknownPodError(f"pod {full} not found on this node", hint=similar_pod(full, (*here, *rejected)) or None)

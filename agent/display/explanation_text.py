@@ -7,8 +7,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from agent.display.table import format_core_types
 from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import union_of
-from agent.model.plurals import format_count, format_cpus
+from agent.model.plurals import format_count, format_cpus, replace_cores_with_cpus
 from agent.model.state import Grants
+from agent.model.verdicts import format_cause
 from agent.policy.admission.explain import Derivation, NUMAReport, aligned_nodes
 from agent.policy.admission.placements import placements
 from agent.policy.admission.sharing import SharedPoolCause, SharingReason
@@ -59,9 +60,9 @@ def render_explanation(
             yield f"  unplaced: {derivation.reason}: {derivation.message}"
         yield from _render_shared_pool_reasons(derivation.shared)
     else:
-        yield f"  {derivation.reason}: {derivation.message}"
+        yield f"  {derivation.reason}: {format_cause(derivation.message)}"
     if derivation.hint:
-        yield f"  hint: {derivation.hint}"
+        yield f"  hint: {replace_cores_with_cpus(derivation.hint)}"
     yield f"  rule: {derivation.rule}"
     lacking = _find_lacking_resources(derivation)
     for report in derivation.resources:

@@ -8,8 +8,8 @@ from typing import Any
 from agent.display.table import Cell, TableLayout, Tone, table_lines
 from agent.model.byte_sizes import format_bytes, format_compared_bytes
 from agent.model.cpuset import CPUSet
-from agent.model.plurals import replace_cores_with_cpus
 from agent.model.quantity import Quantity
+from agent.model.verdicts import format_cause
 
 _SIZES = {"DESIRED": "requested", "ALLOCATED": "allocated", "ACTUAL": "actual", "EFFECTIVE": "effective"}
 _ZONE_AMOUNTS = {"ALLOCATABLE": "allocatable", "ALLOCATED": "held", "FREE": "free", "AVAILABLE": "available"}
@@ -78,7 +78,7 @@ def format_pod_sizes(
     yield from table_lines(heads, [[row[head] for head in heads] for row in rows], width=width, layout=layout)
     for pod in pods:
         if (resize := pod["resize"])["state"] != "none":
-            why = replace_cores_with_cpus(resize.get("message") or resize.get("reason") or "")
+            why = format_cause(resize.get("message") or resize.get("reason") or "")
             yield f"{pod['namespace']}/{pod['name']} resize {resize['state']}" + (f": {why}" if why else "")
 
 

@@ -140,7 +140,7 @@ def test_explain_predicts_the_agents_decision_for_an_edited_manifest(run: Run, a
     assert (status, out.splitlines()[0]) == (1, "pod default/db  Guaranteed, resize infeasible")
     agent.manifest("db", pod_text("db", "4"))
     pod = agent.until(lambda found: found["pods"][-1]["resize"] == "infeasible")["pods"][-1]
-    assert pod["resizeMessage"] in out
+    assert pod["resizeMessage"].removeprefix("Resize is infeasible") in out
     for each in (out, run("explain", *socket(agent), "db")[1], run("status", *socket(agent))[1]):
         assert "set resize.exclusive: true" in each
     assert run("explain", *socket(agent), "-", stdin=pod_text("db", "4"))[0] == 1

@@ -3,13 +3,58 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
+from urllib.request import urlopen
 
 import click
+import pytest
+import yaml
 
+from agent.cli import main
 from agent.commands.status import format_numa_table
+from tests.accountant import clusters
+from tests.support.agents import pod_text, queued_pod_text, running
+from tests.support.ports import reserve_port
 
 
 def test_numa_table_tells_a_cpu_id_from_a_count() -> None:
     node = {"node": 0, "cpus": "0-2,16", "reserved": "0", "shared": "16", "held": [{"cpus": "1-2"}], "memory": []}
     _, row = format_numa_table([node], wide=False)
     assert re.split("  +", click.unstyle(row)) == ["0", "CPUs 0-2,16", "CPU 0", "2 CPUs", "CPU 16"]
+
+
+def run(capsys: pytest.CaptureFixture[str], *arguments: object) -> tuple[object, str]:
+    with pytest.raises(SystemExit) as exited:
+        main(list(map(str, arguments)))
+    return exited.value.code, "".join(capsys.readouterr())
+
+
+def test_every_view_states_a_verdict_once_and_in_cpus(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    objects = tmp_path / "queues.yaml"
+    objects.write_text(yaml.safe_dump(clusters.queue("team", cpu_limit=4000)))
+    port = reserve_port()
+    queues = {"enabled": True, "objects": [str(objects)], "api": {"port": 0}}
+    with running(tmp_path, queues=queues, http={"port": port}, resize={"exclusive": True}) as agent:
+        agent.manifest("db", queued_pod_text("db", "2", "team"))
+        agent.manifest("web", pod_text("web", "2"))
+        agent.until(lambda status: len(status["pods"]) == 2)
+        agent.manifest("db", queued_pod_text("db", "10", "team"))
+        agent.manifest("web", pod_text("web", "1"))
+        agent.manifest("big", queued_pod_text("big", "10", "team"))
+        status = agent.until(lambda now: now["refused"] and all(pod["resize"] == "infeasible" for pod in now["pods"]))
+        control = f"--socket={tmp_path / 'control.sock'}"
+        views = [
+            run(capsys, "status", control)[1],
+            run(capsys, "explain", control, "db", "web", "big", agent.manifests / "db.yaml")[1],
+            run(capsys, "occupancy", f"--socket={tmp_path / 'node.sock'}")[1],
+        ]
+        with urlopen(f"http://127.0.0.1:{port}/") as response:
+            views.append(response.read().decode())
+        agent.until_logged("Pod resize Infeasible")
+        events = [line for line in agent.log().splitlines() if "Pod resize Infeasible" in line]
+    for view in views:
+        assert "exceeds limit 4 CPUs" in view
+        assert "limit 4 cores" not in view
+    for view in (*views, *events):
+        assert re.findall("(?:resize rejected|admission rejected|Resize is infeasible):.*", view) == []
+    assert status["refused"][0]["message"].startswith("admission rejected: pod default/big")

@@ -22,6 +22,7 @@ from agent.model.derived import without_key
 from agent.model.plurals import replace_cores_with_cpus
 from agent.model.pod import MEMORY, Pod
 from agent.model.state import PodPhase, PodRecord, ResizeState, State, nodes_of
+from agent.model.verdicts import format_cause
 from agent.node.cgroups.errors import CgroupError, CgroupTimeoutError
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.machine.devices import locate_device
@@ -245,7 +246,7 @@ def confirm_pod_pinned(
     """
     name, record = pod.namespaced_name, state_manager.state.pods.get(pod.uid)
     if (rejected := state_manager.rejected.get(name)) is not None:
-        message = replace_cores_with_cpus(f"pod {name} was rejected: {rejected.message}")
+        message = f"pod {name} was rejected: {format_cause(rejected.message)}"
         raise PinRejectedError(message, hint=replace_cores_with_cpus(rejected.hint) or None)
     if record is not None and record.resize.state is ResizeState.PENDING and state_manager.mode is not Mode.RUNNING:
         raise PinRejectedError(f"pod {name} cannot be resized: {PAUSED_MESSAGE}", hint=PAUSED_HINT)
@@ -254,7 +255,7 @@ def confirm_pod_pinned(
         if record.resize.error and _lowers_memory_limit(record):
             hint = _MEMORY_HINT
         lacks_room = record.resize.state is ResizeState.DEFERRED
-        message = replace_cores_with_cpus(f"pod {name} cannot be resized: {why}")
+        message = f"pod {name} cannot be resized: {format_cause(why)}"
         raise PinRejectedError(message, hint=None if lacks_room else hint)
     key, target = ContainerCgroup(pod.uid, CONTAINER), state_manager.snapshot.enforcement_target
     slices = require_workload_slices(enforcement)

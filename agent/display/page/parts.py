@@ -9,6 +9,7 @@ from agent.display.interference import has_interference
 from agent.display.page.html_text import query_value, safe
 from agent.display.table import POD_MARKS
 from agent.model.cpuset import CPUSet
+from agent.model.plurals import replace_cores_with_cpus
 
 # a pod's status omits the last key if it is empty
 PAGE_MARKS = {**POD_MARKS, "unmetPreferences": "preferences not met"}
@@ -38,7 +39,8 @@ def get_free_amount(numa_node: Mapping[str, Any], resource: str) -> int:
 
 
 def truncate_message(text: str) -> str:
-    """Cut off a message that is too long for the page."""
+    """Return a message in the page's units, and cut it off if it is too long."""
+    text = replace_cores_with_cpus(text)
     return text if len(text) <= _MAX_MESSAGE_LENGTH else text[:_MAX_MESSAGE_LENGTH] + " …"
 
 

@@ -20,6 +20,7 @@ from agent.formats.workloads.resource_claims import describe_claimed_devices
 from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
+from agent.model.verdicts import format_cause
 
 PodStatus = Mapping[str, Any]  # an entry of `pods` in the status, with its interference `readings`
 
@@ -153,7 +154,7 @@ def _render_badges(pod: PodStatus) -> Iterator[str]:
         if pod.get(mark):
             yield _render_badge("bad" if mark == "notApplied" else "warn", word, pod[mark])
     if pod["resize"] != "none":
-        yield _render_badge("warn", f"resize {pod['resize']}", pod["resizeMessage"])
+        yield _render_badge("warn", f"resize {pod['resize']}", format_cause(pod["resizeMessage"]))
     if claimed := pod.get("claimedDevices"):
         text = format_count(len(claimed), "claimed device")
         yield f'<span class="soft" title="{safe(describe_claimed_devices(claimed))}">{text}</span>'

@@ -15,6 +15,7 @@ from agent.display.page.parts import (
 )
 from agent.model.byte_sizes import format_bytes
 from agent.model.plurals import format_count
+from agent.model.verdicts import format_cause
 from agent.policy.refusal import TopologyAffinityError
 
 _EXPANDED_REJECTIONS = 3  # further pods are collapsed
@@ -34,7 +35,7 @@ def render_rejections(status: Mapping[str, Any]) -> str:
 def _render_rejection(rejection: Mapping[str, Any], numa_nodes: Sequence[Mapping[str, Any]]) -> str:
     requests = [_describe_request(name, amount, numa_nodes) for name, amount in rejection["asked"].items() if amount]
     summary = f'<p class="wrap">Requests {safe(" and ".join(requests))}.</p>' if requests else ""
-    message = f'<p class="wrap">{safe(truncate_message(rejection["message"]))}</p>'
+    message = f'<p class="wrap">{safe(truncate_message(format_cause(rejection["message"])))}</p>'
     hint = f'<p class="wrap"><b>Hint:</b> {safe(truncate_message(rejection["hint"]))}</p>' if rejection["hint"] else ""
     content = message + summary + hint
     if summary and rejection["reason"] == TopologyAffinityError.reason:  # its message lists every NUMA node

@@ -11,6 +11,7 @@ from agent.model.byte_sizes import format_compared_bytes
 from agent.model.pod import Pod, ResourceRequirements, is_memory
 from agent.model.quantity import Quantity
 from agent.model.state import PodRecord
+from agent.model.verdicts import format_cause
 
 _UNSET = ResourceRequirements()
 _WHOLE_POD = "(pod)"
@@ -28,7 +29,7 @@ def render_resizes(pods: Sequence[Mapping[str, Any]], records: Mapping[str, PodR
 
 def _render_resize(pod: Mapping[str, Any], record: PodRecord | None) -> str:
     lines = ["" if record is None else "; ".join(_describe_changes(record)), pod["resizeMessage"], pod["resizeHint"]]
-    paragraphs = "".join(f'<p class="wrap">{safe(line)}</p>' for line in lines if line)
+    paragraphs = "".join(f'<p class="wrap">{safe(format_cause(line))}</p>' for line in lines if line)
     return (
         f'<div class="refusal" {render_search_attributes(pod)}><h3 class="wrap">{safe(format_pod_name(pod))} '
         f'<span class="pill warn">{safe(pod["resize"])}</span></h3>{paragraphs}</div>'

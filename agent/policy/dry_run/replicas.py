@@ -9,6 +9,7 @@ from functools import partial
 from agent.model.plurals import format_count
 from agent.model.pod import Pod
 from agent.model.state import PodRecord, State
+from agent.model.verdicts import format_cause
 from agent.policy.admission.pod import admit_pod
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
@@ -45,7 +46,7 @@ class ReplicaFit:
         if self.fit == self.wanted:
             return
         if self.fit:  # the explanation itself is about the first
-            yield f"replica {self.fit + 1} does not fit: {self.reason}: {self.message}"
+            yield f"replica {self.fit + 1} does not fit: {self.reason}: {format_cause(self.message)}"
         if self.nodes is None:
             yield "no replica would fit on such a node, even without other pods"
         else:

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from agent.model.state import PodPhase, PodRecord, State
+from agent.model.verdicts import format_cause
 from agent.policy.admission.lint import LintSeverity
 from agent.policy.admission.pod import admit_pod
 from agent.policy.grants import holds, remove
@@ -81,4 +82,4 @@ def _revert_to_running_pod(edited_pod: DesiredPod, record: PodRecord) -> Desired
 
 def describe_rejected_edit(pod_name: str, reason: str) -> str:
     """Return the problem of a running pod that does not follow its manifest."""
-    return f"pod {pod_name} keeps running unchanged because its edited manifest was rejected: {reason}"
+    return f"pod {pod_name} keeps running unchanged because its edited manifest was rejected: {format_cause(reason)}"

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 
 from agent.model.pod import Container, ContainerKind, Pod, ResourceRequirements
 from agent.model.state import PodRecord, ResizeState
+from agent.model.verdicts import strip_verdict
 from agent.policy.reconcile.observation import Decision, DecisionKind
 from agent.policy.resize.state import same_sizes
 
@@ -47,7 +48,7 @@ def waits(desired: Pod, generation: int, state: ResizeState, detail: str, error:
     detail: the reason why a deferred resize does not fit, such as `OutOfcpu`.
     """
     word = "Infeasible" if state is ResizeState.INFEASIBLE else detail
-    return f"Pod resize {word}: {_format_resize_summary(desired, generation, error)}"
+    return f"Pod resize {word}: {_format_resize_summary(desired, generation, strip_verdict(error))}"
 
 
 def _format_resize_summary(pod: Pod, generation: int, error: str = "") -> str:

@@ -227,5 +227,5 @@ def test_explain_has_the_queues_verdict_on_new_pods_and_resizes(start):
     assert (first["json"]["admitted"], first["json"]["queue"]["name"]) == (True, "a")
     assert "note: queue a has room for the pod" in first["text"]
     assert (second["json"]["admitted"], second["json"]["reason"]) == (False, "OverQueue")
-    assert "allocated 4 cores + growth 1 core exceeds limit 4 cores" in second["text"]
+    assert "allocated 4 CPUs + growth 1 CPU exceeds limit 4 CPUs" in second["text"]
     assert [each["json"]["resize"] for cpus in (4, 5) for each in explain(("db", cpus))] == ["accepted", "infeasible"]

@@ -13,7 +13,8 @@ TIMEOUT_SECONDS = 10.0  # the default timeout of a call
 _OPTIONS = (
     ("grpc.max_receive_message_length", 64 * 1024 * 1024),
     ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.min_reconnect_backoff_ms", 100),
+    # Despite its name, this is the time that a busy agent has to accept a connection. A call's own timeout ends first.
+    ("grpc.min_reconnect_backoff_ms", 3_600_000),
     ("grpc.max_reconnect_backoff_ms", 2000),
 )
 

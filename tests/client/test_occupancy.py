@@ -129,3 +129,21 @@ def test_quantities_are_converted_exactly(text: str, number: str) -> None:
 def test_invalid_quantity_is_a_value_error() -> None:
     with pytest.raises(ValueError, match="4GB"):
         parse_quantity("4GB")
+
+
+def test_call_waits_for_a_frozen_agent_until_its_timeout(agent: Agent) -> None:
+    with connect(agent.directory / "node.sock") as node:
+        agent.process.send_signal(signal.SIGSTOP)
+        try:
+            with pytest.raises(grpc.RpcError) as raised:
+                get_occupancy(node, timeout_seconds=1)
+        finally:
+            agent.process.send_signal(signal.SIGCONT)
+        assert raised.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+        assert get_occupancy(node)["pods"]
+
+
+def test_call_does_not_wait_if_no_agent_runs(tmp_path: Path) -> None:
+    with connect(tmp_path / "node.sock") as node, pytest.raises(grpc.RpcError) as raised:
+        get_occupancy(node)
+    assert raised.value.code() is grpc.StatusCode.UNAVAILABLE

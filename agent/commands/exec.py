@@ -38,14 +38,15 @@ RETRY_SECONDS = 0.5
 
 @click.command(context_settings={"allow_interspersed_args": False})
 @click.argument("pod")
-@click.argument("container")
+@click.argument("container", metavar="[CONTAINER]")
 @click.argument("cmd", nargs=-1, required=True, type=click.UNPROCESSED)
 @add_socket_option
 @click.option("-v", "--verbose", is_flag=True, help="Print the command's CPUs and memory nodes to standard error.")
 def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbose: bool) -> int:
     """Run CMD as a container of a manifest pod, with that container's CPUs, memory nodes and limits.
 
-    POD is NAME or NAMESPACE/NAME. The command's exit status and signals are passed through. CMD keeps running if the agent
+    POD is NAME or NAMESPACE/NAME. If it has only one app container, `--` can take the place of CONTAINER.
+    The command's exit status and signals are passed through. CMD keeps running if the agent
     stops or restarts. If `pinfold exec` is terminated or killed, CMD and all its descendants are terminated. An init
     container is complete when its command exits with status 0. For systemd services and Podman or Docker containers, use
     `pinfold pin` instead.
@@ -56,6 +57,7 @@ def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbos
       pinfold exec -v batch/job main -- sh -c 'grep allowed_list /proc/self/status'
     """
     argv = cmd[1:] if cmd[0] == "--" else cmd  # click keeps "--" because option parsing stops at POD
+    container = "" if container == "--" else container
     if not argv:
         raise click.UsageError("no command given after --")
     if engine := detect_container_engine(argv):
@@ -104,7 +106,7 @@ def request_cgroups(client: ControlClient, request: ExecRequest) -> ExecGrant:
 def _print_allocation(request: ExecRequest, grant: ExecGrant) -> None:
     kind = "exclusive" if grant.exclusive else "shared"
     cpus, memory = grant.cpus or "inherited", grant.mems or "any"
-    print_line(f"pinfold: {request.pod} {request.container}: {kind} CPUs {cpus}, memory {memory}", err=True)
+    print_line(f"pinfold: {request.pod} {grant.container}: {kind} CPUs {cpus}, memory {memory}", err=True)
 
 
 def _report_exit(client: ControlClient, grant: ExecGrant, exit_status: ExitStatus) -> None:

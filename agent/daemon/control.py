@@ -300,12 +300,14 @@ class ControlMethods:
                 f"pod {pod.namespaced_name} is managed by `pinfold pin`",
                 hint=f"use `systemd-run --scope --slice={self.enforcement.slices.slice_path(pod.uid).name} COMMAND`",
             )
+        apps = [app.name for app in pod.containers if app.kind is ContainerKind.APP]
+        if not container and len(apps) == 1:
+            container = apps[0]
         found = next((each for each in pod.containers if each.name == container), None)
         if found is None:
             known = ", ".join(each.name for each in pod.containers)
-            raise UnknownPodError(
-                f"pod {pod.namespaced_name} has no container {container!r}", hint=f"available containers: {known}"
-            )
+            fault = f"no container {container!r}" if container else "several containers: name one before --"
+            raise UnknownPodError(f"pod {pod.namespaced_name} has {fault}", hint=f"available containers: {known}")
         self.state_manager.record_container_start(pod.uid, container)
         state = self.state_manager.state
         wanted, groups = self.enforcement.prepare_exec_cgroup(

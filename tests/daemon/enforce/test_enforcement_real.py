@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
 import pytest
+import yaml
 
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
@@ -184,3 +185,16 @@ def test_agent_is_not_ready_while_parent_cgroup_lacks_some_cpus(tmp_path: Path) 
             hierarchy.inherit_parent_cpuset(outer / "inner")
             agent.until(lambda status: status["ready"])
             agent.stop()
+
+
+def test_exec_needs_a_container_name_only_if_there_are_several(agent: Agent) -> None:
+    two = yaml.safe_load(pod_text("two"))
+    two["spec"]["containers"].append({"name": "log"})
+    agent.manifest("one", pod_text("one"))
+    agent.manifest("two", yaml.safe_dump(two))
+    agent.until(lambda status: len(status["pods"]) == 2)
+    command = [sys.executable, "-m", "agent", "exec", f"--socket={agent.directory / 'control.sock'}"]
+    assert subprocess.check_output([*command, "one", "--", "echo", "ran"]) == b"ran\n"
+    ambiguous = subprocess.run([*command, "two", "--", "true"], capture_output=True, text=True, check=False)
+    assert "has several containers" in ambiguous.stderr
+    assert "main, log" in ambiguous.stderr

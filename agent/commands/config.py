@@ -125,11 +125,11 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample
             found += queue_errors
         else:  # the files may be on the captured machine
             warnings += (f"{error} ({error.hint})" for error in queue_errors)
-    for fault in found[1:]:
+    for fault in map(loaded.locate, found[1:]):
         first, *others = fault.lines
         print_lines([f"error: {first}", *others, *([f" hint: {fault.hint}"] if fault.hint else [])], err=True)
     if found:
-        raise found[0]
+        raise loaded.locate(found[0])
     print_lines((*lines, *_describe_sources(loaded, is_local=is_local)))
     for warning in warnings:
         print_line(f"warning: {warning}", err=True)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from agent.commands.output import print_line
-from agent.config.load import load
+from agent.config.load import LoadedConfig, load
 from agent.config.schema import Config
 from agent.daemon.observe.confined_units import avoid_local_units
 from agent.errors import BadInputError
@@ -44,6 +44,7 @@ def open_offline_node(
 
     root: a capture or a support bundle; None for this machine.
     """
+    loaded = LoadedConfig(Config())  # only the user's own files have lines to name
     if config_path is None and sample:
         config = _load_values(_SAMPLE_CONFIG, flags, "the sample machine")
     elif config_path is None and root is not None and is_support_archive(root):
@@ -51,10 +52,12 @@ def open_offline_node(
         others = "" if state_path is not None else ", but not its pods"
         print_line(f"note: using the configuration in {root}{others}", err=True)
     else:
-        config = load_with_kubelet_defaults(config_path, flags).config
+        loaded = load_with_kubelet_defaults(config_path, flags)
+        config = loaded.config
     with open_sample_machine() if sample else open_sysroot(root or Path(config.node.root)) as directory:
         machine = policy_machine(read_topology(directory))
-        managers = start(machine, manager_config(machine, config))
+        with loaded.locating_errors():
+            managers = start(machine, manager_config(machine, config))
         if root is None and not sample:
             managers = avoid_local_units(managers, config)
         state = EMPTY_STATE if state_path is None else read_state(state_path)

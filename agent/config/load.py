@@ -9,7 +9,7 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import NoneType, UnionType
@@ -24,6 +24,8 @@ from agent.config.kubelet.merged import read_kubelet_config
 from agent.config.kubelet.start import find_kubelet
 from agent.config.schema import Config, CrossSectionError, Section
 from agent.config.yaml_file import ConfigError, read_yaml_lines
+from agent.errors import AgentError
+from agent.model.safe_text import visible
 
 __all__ = ["ConfigError", "LoadedConfig", "load", "resolve_dotted_key"]
 DEFAULT_PATH = Path("/etc/pinfold/config.yaml")
@@ -64,6 +66,23 @@ class LoadedConfig:
                 return self.origins[key]
             key = key.rpartition(".")[0]
         return "default"
+
+    def locate(self, error: AgentError) -> AgentError:
+        """Begin an error's message with the origin of the first of its `config_keys` that is set, and return the error."""
+        for key in error.config_keys:
+            if (origin := self.find_key_origin(key)) != "default":
+                error.args = (f"{visible(origin)}: {key}: {str(error).removeprefix(key).lstrip(': ')}",)
+                break
+        return error
+
+    @contextmanager
+    def locating_errors(self) -> Iterator[None]:
+        """Apply `locate` to an error of the block."""
+        try:
+            yield
+        except AgentError as error:
+            self.locate(error)
+            raise
 
 
 def load(

@@ -58,9 +58,15 @@ class ConfigWatch:
         flags: Mapping[str, Any],
         apply_defaults: Callable[[Config], Config] = lambda config: config,
     ) -> None:
-        self.rules = ConfiguredRules(loaded.config, self._load_for_reload, apply_defaults, self._list_remarks)
         self._path, self._flags, self._apply_defaults = path, flags, apply_defaults
         self._applied = self._offered = loaded  # a reload can still reject what it has read
+        self.rules = ConfiguredRules(
+            loaded.config,
+            self._load_for_reload,
+            apply_defaults,
+            self._list_remarks,
+            lambda: self._offered.locating_errors(),  # noqa: PLW0108 - a reload replaces _offered
+        )
         self._reading = _Reading(loaded)
         self._compared: tuple[object, object] = (None, None)  # the reading and the rules that `_problems` describes
         self._problems: tuple[str, ...] = ()

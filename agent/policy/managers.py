@@ -18,7 +18,7 @@ from agent.policy.cpumanager import static as cpu_static
 from agent.policy.cpumanager.options import CPUOptionError, StaticOptions
 from agent.policy.cpumanager.static import CPUManager, CPUReservationError
 from agent.policy.feature_gates import FeatureGateError, FeatureGates
-from agent.policy.go_text import print_map, quote
+from agent.policy.go_text import print_bytes, print_map, quote
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.static import MemoryManager
 from agent.policy.topologymanager.options import (
@@ -111,7 +111,7 @@ def start(machine: Machine, config: ManagerConfig) -> Managers:
     try:
         gates = FeatureGates.of(config.feature_gates, kubelet_version=config.kubelet_version)
     except FeatureGateError as error:
-        raise StartError("gates", str(error), hint=error.hint) from error
+        raise StartError("gates", str(error), hint=error.hint).for_keys("featureGates") from error
     topology = _start_topology_manager(machine, config)
     cpu = _start_cpu_manager(machine, config, gates)
     memory = _start_memory_manager(machine, config)
@@ -132,7 +132,8 @@ def _start_topology_manager(machine: Machine, config: ManagerConfig) -> Topology
             machine.distances,
         )
     except TopologyOptionError as error:
-        raise StartError("topology_manager_new", str(error), hint=error.hint) from error
+        keys = ("topologyManagerPolicyOptions", "topologyManagerPolicy")
+        raise StartError("topology_manager_new", str(error), hint=error.hint).for_keys(*keys) from error
 
 
 def _start_cpu_manager(machine: Machine, config: ManagerConfig, gates: FeatureGates) -> CPUManager | None:
@@ -144,7 +145,7 @@ def _start_cpu_manager(machine: Machine, config: ManagerConfig, gates: FeatureGa
                 stage,
                 f"new none policy error: None policy: received unsupported options={given}",
                 hint="remove cpuManagerPolicyOptions or set cpuManagerPolicy: static",
-            )
+            ).for_keys("cpuManagerPolicyOptions")
         return None
     if config.cpu_policy != "static":
         raise StartError(
@@ -156,15 +157,16 @@ def _start_cpu_manager(machine: Machine, config: ManagerConfig, gates: FeatureGa
         raise StartError(
             stage,
             "[cpumanager] the static policy requires systemreserved.cpu + kubereserved.cpu to be greater than zero",
-            hint="set reservedSystemCPUs, or cpu in systemReserved or kubeReserved",
-        )
+            hint=cpu_static.suggest_reservation(machine.topology),
+        ).for_keys("cpuManagerPolicy")
     try:
         options = StaticOptions.parse(config.cpu_options, gates)
         options = replace(options, spread_by_topology=is_version_at_least(config.kubelet_version, 38))
         _check_align_by_socket(machine, config, options)
         return cpu_static.reserve(machine.topology, options, config.reserved_cpus, count, config.isolated_cpus)
     except (CPUOptionError, CPUReservationError) as error:
-        raise StartError(stage, f"new static policy error: {error}", hint=error.hint) from error
+        message = f"new static policy error: {error}"
+        raise StartError(stage, message, hint=error.hint).for_keys(*error.config_keys) from error
 
 
 def _check_align_by_socket(machine: Machine, config: ManagerConfig, options: StaticOptions) -> None:
@@ -205,7 +207,7 @@ def _start_memory_manager(machine: Machine, config: ManagerConfig) -> MemoryMana
                 stage,
                 'policy "BestEffort" is not available for platform "linux"',
                 hint="set memoryManagerPolicy to None or Static",
-            )
+            ).for_keys("memoryManagerPolicy")
         case "Static":
             pass
         case other:
@@ -220,7 +222,16 @@ def _start_memory_manager(machine: Machine, config: ManagerConfig) -> MemoryMana
     try:
         return memory_static.reserve(machine, config.reserved_memory, node_reserved)
     except memory_static.MemoryReservationError as error:
-        raise StartError(stage, str(error), hint=error.hint) from error
+        hint = f"{error.hint}; for example, set {_suggest_reserved_memory(machine, node_reserved)}"
+        raise StartError(stage, str(error), hint=hint).for_keys("reservedMemory", "memoryManagerPolicy") from error
+
+
+def _suggest_reserved_memory(machine: Machine, node_reserved: Mapping[str, int]) -> str:
+    amounts = {resource: print_bytes(amount) for resource, amount in node_reserved.items() if amount}
+    threshold = "" if "memory" in amounts else "`evictionHard: {memory.available: 100Mi}` and "
+    limits = ", ".join(f'{resource}: "{amount}"' for resource, amount in {"memory": "100Mi", **amounts}.items())
+    node = min((node for node, sizes in machine.numa_memory.items() if sizes.get("memory")), default=0)
+    return f"{threshold}`reservedMemory: [{{numaNode: {node}, limits: {{{limits}}}}}]`"
 
 
 def why_nothing_is_pinned(managers: Managers) -> str:

@@ -62,7 +62,11 @@ def compute_reserved_resources(machine: Machine, config: Config) -> dict[str, Qu
             sums[resource] = sums.get(resource, Fraction(0)) + Quantity.parse(text).number
     if config.reservedSystemCPUs:
         sums["cpu"] = Fraction(len(CPUSet.parse(config.reservedSystemCPUs)))
-    threshold = _eviction_threshold(machine, config)
+    try:
+        threshold = _eviction_threshold(machine, config)
+    except ConfigError as error:
+        error.for_keys("evictionHard")
+        raise
     sums["memory"] = sums.get("memory", Fraction(0)) + threshold
     return {resource: Quantity(amount) for resource, amount in sums.items()}
 
@@ -129,12 +133,12 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
         raise ConfigError(
             f"invalid configuration: topologyManagerScope (--topology-manager-scope) {quote(scope)} must be one of: "
             '"container", or "pod"'
-        )
+        ).for_keys("topologyManagerScope")
     explicit = CPUSet.parse(config.reservedSystemCPUs)
     reserved_memory: dict[int, Mapping[str, int]] = {}
     for entry in config.reservedMemory:
         if entry.numaNode in reserved_memory:
-            raise ConfigError(f"reservedMemory: NUMA node {entry.numaNode} is listed twice")
+            raise ConfigError(f"reservedMemory: NUMA node {entry.numaNode} is listed twice").for_keys("reservedMemory")
         reserved_memory[entry.numaNode] = {
             resource: Quantity.parse(text).value() for resource, text in entry.limits.items()
         }

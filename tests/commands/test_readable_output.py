@@ -12,6 +12,7 @@ import yaml
 
 from agent.cli import main
 from agent.commands.status import format_numa_table
+from agent.errors import AgentError
 from tests.accountant import clusters
 from tests.support.agents import pod_text, queued_pod_text, running
 from tests.support.ports import reserve_port
@@ -58,3 +59,56 @@ def test_every_view_states_a_verdict_once_and_in_cpus(tmp_path: Path, capsys: py
     for view in (*views, *events):
         assert re.findall("(?:resize rejected|admission rejected|Resize is infeasible):.*", view) == []
     assert status["refused"][0]["message"].startswith("admission rejected: pod default/big")
+
+
+@pytest.mark.parametrize(
+    ("others", "faulty"),
+    [
+        ("", "cpuManagerPolicy: static"),
+        ("", "memoryManagerPolicy: Static"),
+        ("evictionHard: {}", "memoryManagerPolicy: Static"),
+        ("systemReserved: {memory: 1G}", "memoryManagerPolicy: Static"),
+        ("memoryManagerPolicy: Static", "reservedMemory: [{numaNode: 7, limits: {memory: 1Gi}}]"),
+        ("cpuManagerPolicy: static", 'reservedSystemCPUs: "99"'),
+        ("cpuManagerPolicy: static", 'kubeReserved: {cpu: "64"}'),
+    ],
+)
+def test_reservation_error_has_its_line_and_a_setting_that_fixes_it(tmp_path, capsys, others, faulty) -> None:
+    config = tmp_path / "config.yaml"
+    config.write_text(f"{others}\n{faulty}\n")
+    status, output = run(capsys, "config", "check", "--sample", "--config", config)
+    assert status == 2
+    assert f"error: {config}:2: {faulty.partition(':')[0]}" in output
+    pasted = "\n".join(re.findall("`(.*?)`", output))
+    config.write_text(yaml.safe_dump(yaml.safe_load(config.read_text() + pasted)))
+    assert run(capsys, "config", "check", "--sample", "--config", config)[0] == 0
+
+
+@pytest.mark.parametrize(
+    "faulty",
+    [
+        'cpuManagerPolicyOptions: {full-cpus: "true"}',
+        "topologyManagerPolicyOptions: {prefer-closest-numa-nodes: maybe}",
+        "topologyManagerScope: node",
+        "evictionHard: {memory.available: 200%}",
+        "featureGates: {PodLevelResources: false, PodLevelResourceManagers: true}",
+    ],
+)
+def test_other_errors_of_the_managers_have_their_line(tmp_path, capsys, faulty) -> None:
+    config = tmp_path / "config.yaml"
+    config.write_text(f'cpuManagerPolicy: static\nreservedSystemCPUs: "0"\ntopologyManagerPolicy: restricted\n{faulty}')
+    (tmp_path / "pod.yaml").write_text(pod_text("db"))
+    for command in ("config", "check"), ("explain", tmp_path / "pod.yaml"):
+        assert f"error: {config}:4: " in run(capsys, *command, "--sample", "--config", config)[1]
+
+
+def test_reload_and_start_name_the_line(tmp_path: Path) -> None:
+    with running(tmp_path) as agent:
+        agent.config["reservedSystemCPUs"] = "99"
+        config = agent.write_config()
+        line = config.read_text().splitlines().index("reservedSystemCPUs: '99'") + 1
+        with pytest.raises(AgentError, match=f"{config}:{line}: "):
+            agent.control.call("reload", {})
+        agent.stop()
+        agent.start(wait=False)
+        agent.until_logged(f"pinfold: error: {config}:{line}: ")

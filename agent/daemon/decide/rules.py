@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -55,6 +55,7 @@ class ConfiguredRules:
     load_config: re-reads the configuration.
     apply_defaults: adds the defaults inherited from the kubelet; called again by `rediscover` in case they have changed.
     list_remarks: returns the warnings and notes about the configuration that `load_config` returned last.
+    locating_errors: `LoadedConfig.locating_errors` of that configuration.
     Raises AgentError if the configuration is invalid for this machine.
     """
 
@@ -64,21 +65,25 @@ class ConfiguredRules:
         load_config: Callable[[], Config],
         apply_defaults: Callable[[Config], Config] = lambda config: config,
         list_remarks: Callable[[], Sequence[str]] = tuple,
+        locating_errors: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
+        self._locating_errors = locating_errors
         self._list_remarks = list_remarks
         self._applied_keys: Sequence[str] = ()
         self.loaded, self._config = config, apply_defaults(config)
         self._load = load_config
         self._apply_defaults = apply_defaults
         self._fingerprint = _read_machine_fingerprint(config)
-        self.rules = build_rules(read_machine(config), self._config)
+        with locating_errors():
+            self.rules = build_rules(read_machine(config), self._config)
 
     def reload(self) -> NodeRules:
         loaded = self._load()
         wanted = self._apply_defaults(loaded)
         config = _merge_reloadable_settings(self._config, wanted)
         fingerprint = _read_machine_fingerprint(config)
-        self.rules = build_rules(read_machine(config), config)
+        with self._locating_errors():
+            self.rules = build_rules(read_machine(config), config)
         self._applied_keys = find_differing_keys(self._config, config)
         self.loaded, self._config, self._fingerprint = loaded, config, fingerprint
         for section in RELOADABLE_KEYS:

@@ -31,6 +31,7 @@ class CPUOptionError(BadInputError):
     """An option in cpuManagerPolicyOptions is invalid."""
 
     hint = "check cpuManagerPolicyOptions in the configuration"
+    config_keys = ("cpuManagerPolicyOptions",)
 
 
 @dataclass(frozen=True, slots=True)

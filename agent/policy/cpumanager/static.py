@@ -29,6 +29,15 @@ class CPUReservationError(BadInputError):
     """The configured CPU reservation is invalid on this machine."""
 
     hint = "check reservedSystemCPUs, systemReserved and kubeReserved against `pinfold topology`"
+    config_keys = ("reservedSystemCPUs", "systemReserved.cpu", "kubeReserved.cpu")
+
+
+def suggest_reservation(topology: CPUTopology) -> str:
+    """Return a hint with a valid setting: the first core, or the first CPU of a machine with one core."""
+    first = min(topology.all)
+    core = CPUSet(topology.core_masks[topology.by_id[first].core])
+    setting = f'reservedSystemCPUs: "{first if core == topology.all else core}"'
+    return f"reserve some of the online CPUs, {topology.all}; for example, set `{setting}`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,14 +165,16 @@ def reserve(
         reserved |= take_cpus(topology, topology.all - reserved, count - len(reserved), pick)
     if len(reserved) != count:
         raise CPUReservationError(
-            f"[cpumanager] unable to reserve the required amount of CPUs (size of {reserved} did not equal {count})"
+            f"[cpumanager] unable to reserve the required amount of CPUs (size of {reserved} did not equal {count})",
+            hint=suggest_reservation(topology),
         )
     physical = 0
     for cpu in reserved:
         info = topology.by_id.get(cpu)
         if info is None:
             raise CPUReservationError(
-                f"[cpumanager] unable to build the reserved physical CPUs from the reserved set: unknown CPU ID: {cpu}"
+                f"[cpumanager] unable to build the reserved physical CPUs from the reserved set: unknown CPU ID: {cpu}",
+                hint=suggest_reservation(topology),
             )
         physical |= topology.core_masks[info.core]
     manager = CPUManager(topology, options, reserved, CPUSet(physical), isolated)

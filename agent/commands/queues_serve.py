@@ -32,6 +32,7 @@ from agent.serve.loop import SWITCH_SECONDS, ServingLoop
 from agent.setup.descriptors import accountant_connection_limits, reserve_descriptors
 from agent.setup.ignored import find_ignored_settings
 from agent.setup.ineffective import find_ineffective_settings
+from agent.setup.servers import QUEUE_LISTENERS, check_distinct_ports
 from agent.setup.sources import build_connection_settings, read_pod_namespace, resolve_apiserver_connection
 
 _log = logging.getLogger("pinfold")
@@ -63,6 +64,7 @@ def command(config: Path | None, flags: tuple[str, ...], verbose: bool) -> int:
 
 def serve(config: Config) -> None:
     """Run the queue accountant until the process receives SIGTERM or SIGINT."""
+    check_distinct_ports(config, QUEUE_LISTENERS)
     section = config.queues
     cluster = None
     if section.apiserver:

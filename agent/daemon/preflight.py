@@ -29,7 +29,7 @@ from agent.serve.loop import ServingLoop
 from agent.serve.sockets import SocketFile
 from agent.setup.ineffective import find_ineffective_settings
 from agent.setup.managers import find_ignored_policy_options
-from agent.setup.servers import build_http_tls, configured_sockets
+from agent.setup.servers import QUEUE_LISTENERS, build_http_tls, check_distinct_ports, configured_sockets
 from agent.setup.sources import build_pod_sources as pod_sources
 from agent.setup.sources import resolve_accountant_connection, resolve_apiserver_connection
 
@@ -228,6 +228,7 @@ def _check_queues(config: Config) -> None:
         )
 
         configured_total_capacity(config.queues)
+        check_distinct_ports(config, ("http", "metrics", *QUEUE_LISTENERS))
 
 
 def _check_distinct_sockets(config: Config) -> None:

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import combinations
+from operator import attrgetter
 from pathlib import Path
 
+from agent.config.load import ConfigError
 from agent.config.schema import ClientGroup, Config, HTTPSection, PodResourcesSection, QueuesAPISection
 from agent.serve.podresources import Endpoint, RateLimit
 from agent.serve.sockets import SocketAccess
 from agent.serve.tls import ServerTLS
+
+QUEUE_LISTENERS = ("queues.api", "queues.webhook", "queues.grpc")
 
 
 def configured_sockets(config: Config) -> list[SocketAccess]:
@@ -69,3 +75,15 @@ def _build_endpoint(name: str, section: PodResourcesSection | ClientGroup) -> En
     access = SocketAccess(Path(section.socket), int(section.mode, 8), section.group or None)
     limit = RateLimit(section.qps, section.burst) if section.qps else None
     return Endpoint(access, name, limit)
+
+
+def check_distinct_ports(config: Config, sections: Sequence[str]) -> None:
+    """Raise ConfigError if the listeners of two of these sections, such as "queues.api", need the same port."""
+    for first, second in combinations(sections, 2):
+        one, other = attrgetter(first, second)(config)
+        addresses = {one.address, other.address}
+        covers_ipv4 = "0.0.0.0" in addresses and ":" not in "".join(addresses)
+        if one.port and one.port == other.port and (len(addresses) == 1 or "::" in addresses or covers_ipv4):
+            keys = (f"{second}.port", f"{first}.port")
+            message = f"both {keys[1]} and {keys[0]} are {one.port}"
+            raise ConfigError(message, hint="give each listener its own port").for_keys(*keys)

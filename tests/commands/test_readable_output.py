@@ -14,7 +14,7 @@ from agent.cli import main
 from agent.commands.status import format_numa_table
 from agent.errors import AgentError
 from tests.accountant import clusters
-from tests.support.agents import pod_text, queued_pod_text, running
+from tests.support.agents import TWO_SOCKETS, Agent, pod_text, queued_pod_text, running
 from tests.support.ports import reserve_port
 
 
@@ -112,3 +112,21 @@ def test_reload_and_start_name_the_line(tmp_path: Path) -> None:
         agent.stop()
         agent.start(wait=False)
         agent.until_logged(f"pinfold: error: {config}:{line}: ")
+
+
+@pytest.mark.parametrize(
+    ("settings", "queues", "collides"),
+    [
+        ({"http": {"port": 9558}}, {}, True),
+        ({"metrics": {"port": 9558, "address": "0.0.0.0"}}, {}, True),
+        ({}, {"grpc": {"port": 9558}}, True),
+        ({"http": {"port": 9558, "address": "::1"}}, {}, False),
+        ({"http": {"port": 9558}}, {"enabled": False}, False),
+    ],
+)
+def test_two_listeners_cannot_share_a_port(tmp_path, capsys, settings, queues, collides) -> None:
+    (objects := tmp_path / "queues.yaml").write_text(yaml.safe_dump(clusters.queue("team")))
+    queues = {"enabled": True, "objects": [str(objects)], **queues}
+    config = Agent(tmp_path, {"node": {"root": str(TWO_SOCKETS)}, "queues": queues, **settings}).write_config()
+    status, output = run(capsys, "config", "check", "--config", config)
+    assert (status, "are 9558" in output) == (2 if collides else 0, collides)

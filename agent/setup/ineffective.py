@@ -6,7 +6,9 @@ Unlike those of `agent.setup.ignored`, they cause only a warning, because each c
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
+from contextlib import suppress
 from ipaddress import ip_address
 
 from agent.config.load import LoadedConfig
@@ -14,6 +16,7 @@ from agent.config.misplaced import find_misplaced_files
 from agent.config.schema import Config, Section
 from agent.model.quantity import Quantity, QuantityError
 from agent.model.safe_text import visible
+from agent.policy.topologymanager.options import SCORE_WEIGHTS, TopologyOptionError, parse_score_weights
 
 _MIN_PLAUSIBLE_BYTES = 1 << 20
 _MAX_PLAUSIBLE_CPUS = 99  # for a reservation; a larger number is probably in millicores
@@ -26,7 +29,12 @@ _CREATED_PATHS = ("socket", "directory", "stateDirectory")
 def find_ineffective_settings(loaded: LoadedConfig) -> tuple[str, ...]:
     """Return one sentence for each doubtful setting or file. Values from the kubelet config are not checked."""
     config = loaded.config
-    faults = (*_find_unmet_requirements(config), *_find_implausible_amounts(config), *_find_bad_addresses(config))
+    faults = (
+        *_find_unmet_requirements(config),
+        *_find_unknown_weights(config),
+        *_find_implausible_amounts(config),
+        *_find_bad_addresses(config),
+    )
     return (*map(visible, find_misplaced_files(loaded)), *_format_faults(loaded, faults))
 
 
@@ -119,6 +127,14 @@ def _find_unmet_requirements(config: Config) -> Iterator[tuple[str, str]]:
         if "queueLabel" not in queues.model_fields_set:
             key, other = other, key
         yield key, f"differs from {other}; set both to the label that names a pod's queue"
+
+
+def _find_unknown_weights(config: Config) -> Iterator[tuple[str, str]]:
+    with suppress(TopologyOptionError):  # another warning says that the option is ignored
+        for name, _ in parse_score_weights(config.topologyManagerPolicyOptions.get(SCORE_WEIGHTS, "")):
+            if not re.fullmatch("cpu|memory|hugepages-[0-9]+[KMG]i", name):
+                why = f"has a weight for {name}, which has no effect; use cpu, memory or a name such as hugepages-2Mi"
+                yield f"topologyManagerPolicyOptions.{SCORE_WEIGHTS}", why
 
 
 def _lacks_port(section: Section, *names: str) -> bool:

@@ -130,3 +130,9 @@ def test_two_listeners_cannot_share_a_port(tmp_path, capsys, settings, queues, c
     config = Agent(tmp_path, {"node": {"root": str(TWO_SOCKETS)}, "queues": queues, **settings}).write_config()
     status, output = run(capsys, "config", "check", "--config", config)
     assert (status, "are 9558" in output) == (2 if collides else 0, collides)
+
+
+def test_mistyped_score_weight_is_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    weights = "topologyManagerPolicyOptions.numa-score-weights=cpus=3,memory=1,hugepages-2M=2,hugepages-1Gi=2"
+    status, output = run(capsys, "config", "check", "--sample", "--set", weights)
+    assert (status, re.findall(r"a weight for (\S+),", output)) == (0, ["cpus", "hugepages-2M"])

@@ -187,7 +187,7 @@ class QueueQueries:
         warning = str(verdict.why_unready) or None
 
         def format_lines(width: int | None) -> Iterator[str]:
-            yield from resize_lines(verdict.answer)
+            yield from resize_lines(verdict.answer, old, new)
             if warning is not None:
                 yield f"warning: {warning}"
 

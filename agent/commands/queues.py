@@ -614,14 +614,13 @@ def check_resize(
         scheduler_name, objects.settings.get("validateQuota") is not False, strict, other_schedulers=checks_others
     )
     preemptible = False if old.namespaced_name in snapshot.protected else None
-    answer = decide_resize(
-        old, resized(old, _parse_resize_requests(sizes)), snapshot.directory, resize, charges, preemptible=preemptible
-    )
+    new = resized(old, _parse_resize_requests(sizes))
+    answer = decide_resize(old, new, snapshot.directory, resize, charges, preemptible=preemptible)
     print_snapshot_warnings(snapshot)
     unknown = find_unknown_input(compare(KnownObjects.none(), objects).known, part.queue_label, scheduler_name)
     if why := unknown.affecting(old, answer):
         answer = replace(answer, allowed=False, message=f"pod {old.namespaced_name}: cannot be checked: {why}")
-    context.print_shard_result(Part(), lambda: encode_resize(answer), lambda: resize_lines(answer))
+    context.print_shard_result(Part(), lambda: encode_resize(answer), lambda: resize_lines(answer, old, new))
     return ParsedQueueInput(objects, snapshot, options).compute_exit_status(0 if answer.allowed else 1)
 
 

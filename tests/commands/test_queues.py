@@ -332,3 +332,19 @@ def test_deeply_nested_object_of_another_kind_is_skipped(tmp_path: Path) -> None
     other = '{"apiVersion": "a.b/v1", "kind": "X", "metadata": {"name": "a"}, "spec":' + '{"a":' * 400 + "1" + "}" * 401
     (tmp_path / "a.json").write_text(json.dumps(queue_object("a")) + other)
     assert run("status", str(tmp_path / "a.json")).return_value == 0
+
+
+def test_resize_check_shows_that_a_signed_amount_is_the_new_size() -> None:
+    assert "the pod's requests: cpu 3 -> 2" in check_only_pod(clusters.queue("team"), "+2").output
+
+
+@pytest.mark.parametrize(
+    ("sizes", "is_valid"),
+    [("c.cpu=20", False), ("cpu=2", False), ("c.memory=9Gi", False), ("c.cpu=8", True), ("c.cpu=20 cpu=20", True)],
+)
+def test_resize_check_rejects_containers_that_exceed_their_pod(sizes: str, is_valid: bool) -> None:
+    whole = {"requests": {"cpu": "8", "memory": "8Gi"}, "limits": {"cpu": "8", "memory": "8Gi"}}
+    pod = {"apiVersion": "v1", "kind": "Pod", **clusters.pod("p", "3", resources=whole)}
+    text = yaml.safe_dump_all([clusters.queue("team"), clusters.pod_group("pg", "team"), clusters.node("n1"), pod])
+    error = run("check-resize", "-", "--pod=prod/p", *(f"--set={size}" for size in sizes.split()), text=text).exception
+    assert error is None if is_valid else "pod prod/p would be invalid" in str(error)

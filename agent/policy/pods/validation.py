@@ -77,7 +77,7 @@ def _find_pod_violations(pod: Pod, pod_level_resources: bool) -> Iterator[Violat
     yield from _validate_amounts("spec.overhead", pod.overhead, _container_resource_name_error)
     if pod_level_resources and pod.resources is not None:
         yield from _validate_requirements("spec.resources", pod.resources, _pod_resource_name_error)
-        yield from _validate_containers_within_pod(pod, pod.resources)
+        yield from validate_containers_within_pod(pod, pod.resources)
 
 
 def _validate_requirements(
@@ -139,7 +139,7 @@ def _pod_resource_name_error(name: str) -> str:
     return "" if is_pod_level_resource(name) else "must be a standard resource for pods"
 
 
-def _validate_containers_within_pod(pod: Pod, pod_resources: ResourceRequirements) -> Iterator[Violation]:
+def validate_containers_within_pod(pod: Pod, pod_resources: ResourceRequirements) -> Iterator[Violation]:
     """Check that the containers' total requests, individual limits and total hugepages limits fit the pod-level resources."""
     for name, total in aggregate((each.kind, each.resources.requests) for each in pod.containers).items():
         if name in pod_resources.requests and total > pod_resources.requests[name]:

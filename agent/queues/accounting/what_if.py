@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING
 from agent.errors import AgentError, BadInputError
 from agent.formats.parsing.fields import Field, FieldError
 from agent.formats.workloads.pods import decode_pod
-from agent.model.pod import Pod
+from agent.model.pod import Pod, ResourceRequirements
 from agent.model.quantity import Quantity
 from agent.model.queue import MAX_AMOUNT, RESOURCES, ResourceQuantities
+from agent.policy.pods.validation import validate_containers_within_pod
 from agent.queues.rules.options import QueueOptions
 from agent.queues.scheduler.jobs import Job
 
@@ -88,7 +89,7 @@ def resized(pod: Pod, sizes: Mapping[str, str]) -> Pod:
 
     sizes: the new requests, keyed by "CONTAINER.cpu" or "CONTAINER.memory". A key without CONTAINER sets a pod-level request.
 
-    Raises AgentError for an unknown container or resource, or an invalid amount.
+    Raises AgentError for an unknown container or resource, an invalid amount, or containers that exceed the pod.
     """
     for target, amount in sizes.items():
         container, _, resource = target.rpartition(".")
@@ -97,6 +98,14 @@ def resized(pod: Pod, sizes: Mapping[str, str]) -> Pod:
         if (quantity := Quantity.parse(amount)).number < 0:
             raise QuestionError(f"{target}: {amount} is negative", hint="give the new request, not the difference")
         pod = _with_resource_request(pod, container, resource, quantity)
+    if pod.resources is not None:
+        # Limits are taken to follow the new requests, so only the requests are compared.
+        whole = ResourceRequirements({**pod.resources.limits, **pod.resources.requests})
+        for violation in validate_containers_within_pod(pod, whole):
+            raise QuestionError(
+                f"pod {pod.namespaced_name} would be invalid: {violation}",
+                hint="set a pod-level request that covers the containers, as in cpu=AMOUNT or memory=AMOUNT",
+            )
     return pod
 
 

@@ -12,6 +12,7 @@ from typing import ParamSpec
 
 from agent.display.table import Cell, FittedTable, TableLayout, Tone, fit_table
 from agent.model.plurals import format_count, replace_cores_with_cpus
+from agent.model.pod import CPU, MEMORY, Pod
 from agent.model.queue import (
     RESOURCES,
     ZERO,
@@ -21,6 +22,7 @@ from agent.model.queue import (
     ResourceQuantities,
     UncheckedConstraint,
 )
+from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.queues.accounting.view import AccountantView
 from agent.queues.output.amounts import find_bar_scale, format_rounded
 from agent.queues.rules.capacity import BoundViolation
@@ -252,9 +254,14 @@ def _draw_allocation_bar(share: QueueShare, resource_index: int, total: Resource
 
 
 @_in_cpus
-def resize_lines(answer: ResizeAnswer) -> Iterator[str]:
-    """Yield the result of a resize check, and every limit and quota that was compared."""
+def resize_lines(answer: ResizeAnswer, old: Pod | None = None, new: Pod | None = None) -> Iterator[str]:
+    """Yield the result of a resize check, the pod's old and new requests, and every limit and quota that was compared."""
     yield ("admitted: " if answer.allowed else "") + answer.message
+    if old is not None and new is not None:
+        before = pod_requests(old, SizingOptions())
+        after = pod_requests(new, SizingOptions())
+        sizes = (f"{name} {before.get(name, 0)} -> {after[name]}" for name in (CPU, MEMORY) if name in after)
+        yield f"  the pod's requests: {', '.join(sizes) or 'none'}"
     if answer.delta:
         yield "  growth: " + ", ".join(f"{name} {amount}" for name, amount in sorted(answer.delta.items()))
     if answer.group is not None:

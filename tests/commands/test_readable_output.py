@@ -136,3 +136,15 @@ def test_mistyped_score_weight_is_a_warning(capsys: pytest.CaptureFixture[str]) 
     weights = "topologyManagerPolicyOptions.numa-score-weights=cpus=3,memory=1,hugepages-2M=2,hugepages-1Gi=2"
     status, output = run(capsys, "config", "check", "--sample", "--set", weights)
     assert (status, re.findall(r"a weight for (\S+),", output)) == (0, ["cpus", "hugepages-2M"])
+
+
+@pytest.mark.parametrize(("resources", "is_problem"), [(("cpu", "memory"), False), (("cpu",), True)])
+def test_queue_page_has_problems_only_if_the_agent_does(tmp_path, resources, is_problem) -> None:
+    bounds = {name: {"quota": 500, "limit": -1} for name in resources}  # 500 causes a note about the unit
+    objects = tmp_path / "queues.yaml"
+    objects.write_text(yaml.safe_dump({**clusters.queue("team"), "spec": {"resources": bounds}}))
+    port = reserve_port()
+    with running(tmp_path, queues={"enabled": True, "objects": [str(objects)], "api": {"port": port}}) as agent:
+        agent.until(lambda status: bool(status["problems"]) == is_problem)
+        with urlopen(f"http://127.0.0.1:{port}/") as response:
+            assert ("<h2>Problems" in response.read().decode()) == is_problem

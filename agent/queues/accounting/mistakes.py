@@ -5,7 +5,7 @@ Each message names the file, the field and the remedy.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from agent.errors import AgentError, BadInputError
@@ -45,12 +45,17 @@ def find_mistakes(objects: QueueObjects, *, is_partial: bool = False) -> Mistake
             subject = _locate(objects, "Queue", problem.queue)
             errors.append(BadInputError(f"{subject}: {field}: {problem.message}", hint=problem.hint))
     warnings = [*objects.unknown_keys, *objects.warnings]
-    has_gpu_bounds = any(max(queue.deserved.gpu, queue.limit.gpu) > 0 for queue in objects.queues)
+    has_gpu_bounds = bounds_gpus(objects.queues)
     for queue in tree.queues.values():
         warnings += _check_limits(queue, tree, _locate(objects, "Queue", queue.name), has_gpu_bounds=has_gpu_bounds)
     if not is_partial:
         warnings += _check_pod_groups(objects, tree)
     return Mistakes(tuple(errors), tuple(warnings))
+
+
+def bounds_gpus(queues: Iterable[Queue]) -> bool:
+    """Return whether any queue has a quota or a limit of some GPUs."""
+    return any(max(queue.deserved.gpu, queue.limit.gpu) > 0 for queue in queues)
 
 
 def _locate(objects: QueueObjects, kind: str, name: str) -> str:

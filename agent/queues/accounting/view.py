@@ -16,6 +16,7 @@ from agent.model.pod import Pod
 from agent.model.queue import PodGroup, PriorityClass, QueueShare, QueueShares, ResourceQuantities, Topology
 from agent.queues.accounting.accountant import Accountant
 from agent.queues.accounting.ledger import Ledger, with_reserved
+from agent.queues.accounting.mistakes import bounds_gpus
 from agent.queues.accounting.sources import Stamp
 from agent.queues.rules.capacity import BoundViolation, violations_of
 from agent.queues.rules.charge import ChargeOptions, PodCharge, QueueAmounts, QueueTotals, Totals
@@ -154,7 +155,7 @@ class AccountantView:
                 *map(str, (*taken.objects.unknown_keys, *taken.objects.warnings)),
                 *taken.objects.others,
                 *describe_uncounted_gpus(taken.objects, taken.pods_with_unknown_claims, taken.gpu_nodes),
-                *tree_remarks(self.tree),
+                *tree_remarks(self.tree, has_gpus=self.total.gpu > 0 or bounds_gpus(self.tree.queues.values())),
                 *self.part.remarks(taken.options.profile),
                 *self.part.find_past_usage_problems(taken.options),
             ),

@@ -174,7 +174,9 @@ def _render_summary(view: AccountantView, activity: Activity) -> str:
 
 
 def _render_problems(view: AccountantView) -> str:
-    lines = [line for line in remark_lines(view) if not _NO_QUEUE.fullmatch(line)]
+    warnings = (*view.capture.objects.unknown_keys, *view.capture.objects.warnings)
+    harmless = {f"note: {warning}" for warning in warnings if not warning.is_problem}
+    lines = [line for line in remark_lines(view) if line not in harmless and not _NO_QUEUE.fullmatch(line)]
     if not lines:
         return ""
     more = len(lines) - _MAX_LISTED

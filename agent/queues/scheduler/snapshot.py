@@ -16,6 +16,7 @@ from agent.model.queue import (
     ZERO,
     QueueShare,
     QueueShares,
+    ResourceName,
     ResourceQuantities,
 )
 from agent.policy.pods.kai import resource_gpus
@@ -189,10 +190,10 @@ def describe_uncounted_gpus(objects: QueueObjects, unknown: int, gpu_nodes: Cont
         )
 
 
-def tree_remarks(tree: QueueTree) -> Iterator[str]:
+def tree_remarks(tree: QueueTree, *, has_gpus: bool = True) -> Iterator[str]:
     """Yield notes about unset limits, and about quotas that exceed the parent's limit."""
     for queue in tree.queues.values():
-        if queue.unset_limits:
+        if any(has_gpus or resource is not ResourceName.GPU for resource in queue.unset_limits):
             names = ", ".join(sorted(queue.unset_limits))
             yield f"queue {queue.name}: the limit for {names} is not set, which counts as 0: set it to -1 for no limit"
         parent = tree.queues.get(queue.parent)

@@ -184,7 +184,10 @@ def decode_settings(level: Level, main: Level | None = None) -> EmbeddedPod:
 
 def has_resources(level: Level) -> bool:
     """Return whether a level has the `resources` of a container, as opposed to those of a volume or a queue."""
-    resources = level.get("resources")
+    return _has_requirements(level.get("resources"))
+
+
+def _has_requirements(resources: Level) -> bool:
     return any({"cpu", "memory"} & resources.get(listed).value.keys() for listed in ("requests", "limits"))
 
 
@@ -231,10 +234,24 @@ def find_incomplete_template(level: Level) -> UnknownPods | None:
 
 
 def find_other_pods(level: Level) -> UnknownPods | None:
-    """Return why the pods of a level that names an image to run, or has a manifest as text, are unknown."""
+    """Return why the pods of a level that names an image to run, or has a manifest as text, are unknown.
+
+    So are those with resources in another form, such as a CephCluster's `resources.osd`, or `brokerResources`.
+    """
     if isinstance(level.value.get("image"), str) and _RUNNING_MARKS & level.value.keys():
         why = "has neither a pod template nor resources, so the controller chooses them"
         return UnknownPods(level.path, why, requests_resources=has_amounts(level.value))
     if isinstance(text := level.value.get("manifest"), str) and "containers" in text:
         return UnknownPods(level.get("manifest").path, "is text", "pass that manifest separately", "resources" in text)
+    for child in level.list_children():
+        holder = level if level.name == "resources" else child
+        is_flat = (
+            holder.name == "resources"
+            and not {level.name, child.name} & {"requests", "limits"}
+            and isinstance(child.value.get("cpu"), str | int | float)
+        )
+        if is_flat or (child.name != "resources" and "resource" in holder.name.lower() and _has_requirements(child)):
+            return UnknownPods(
+                holder.path, "only the controller knows the pods that get these resources", requests_resources=True
+            )
     return None

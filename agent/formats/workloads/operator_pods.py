@@ -8,9 +8,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from fractions import Fraction
+from math import ceil
 from typing import Any, TypeAlias
 
-from agent.formats.parsing.fields import FieldError
+from agent.formats.parsing.fields import Field, FieldError
 from agent.formats.workloads.embedded_pods import (
     EmbeddedPod,
     Level,
@@ -24,11 +26,14 @@ from agent.formats.workloads.embedded_pods import (
     has_resources,
     may_create_pods,
 )
+from agent.formats.workloads.resource_lists import decode_resources
 from agent.formats.workloads.workload_kinds import KSERVE, RAY, TRAINER, decode_count, is_trainer_job
+from agent.model.quantity import Quantity
 
 Found: TypeAlias = EmbeddedPod | UnknownPods
 Workloads: TypeAlias = Mapping[tuple[str, str], Level]  # by kind and name
 
+_FLINK_MAIN = "flink-main-container"
 _SPARK = "sparkoperator.k8s.io"
 _SPARK_MEMORY = re.compile(r"([0-9]{1,12})(?:([kmgt])i?b?)?")
 _SPARK_UNITS_KIB = {"k": 1, "m": 1 << 10, "g": 1 << 20, "t": 1 << 30}
@@ -58,6 +63,10 @@ def _search_object(root: Level, earlier: Workloads) -> list[Found]:
         if root.group == _SPARK and root.kind.endswith("SparkApplication"):
             spec = root.get("spec") if root.kind == "SparkApplication" else root.get("spec").get("template")
             return [_build_spark_pod(spec, role) for role in ("driver", "executor")]
+        if (root.group, root.kind) == ("flink.apache.org", "FlinkDeployment"):
+            roles = [root.get("spec").get(name) for name in ("jobManager", "taskManager")]
+            if pods := [_build_flink_pod(root.get("spec"), role) for role in roles if role.value]:
+                return pods
     except FieldError as error:
         return [UnknownPods(error.path, error.why, requests_resources=has_amounts(root.value))]
     if (root.group, root.kind) == (KSERVE, "InferenceService"):
@@ -236,6 +245,56 @@ def _count_executors(spec: Level) -> tuple[int, str]:
     if counts[0] is None and re.fullmatch(r"[0-9]{1,9}", configured):
         counts.append((int(configured), f"{spec.path}.sparkConf[spark.executor.instances]"))
     return max(filter(None, counts), default=(1, ""))
+
+
+def _build_flink_pod(spec: Level, role: Level) -> Found:
+    """Return the pod of a job manager or a task manager. An unset limit is the request times a factor, by default 1."""
+    source = role.get("resources" if has_resources(role) else "resource")  # the older field has a JVM's units
+    if not source.value:
+        return UnknownPods(
+            role.path,
+            "has no resources, so Flink's configuration sets them",
+            requests_resources=has_amounts(role.value),
+        )
+    limits = dict(source.get("limits").value)
+    requests = {**limits, **source.get("requests").value}
+    if source.name == "resource":
+        requests = {"cpu": source.value.get("cpu") or 1, "memory": source.value.get("memory")}
+        if size := re.fullmatch(r"([0-9.]+) ?([KMGT])B?", str(requests["memory"]).upper()):
+            requests["memory"] = f"{size[1]}{size[2]}i"
+    for name, request in decode_resources(Field(requests, source.path)).items():
+        factor = _read_flink_number(spec, f"kubernetes.{role.name.lower()}.{name}.limit-factor")
+        limits.setdefault(name, str(Quantity.of(request.number * factor, request.format)))
+    pod_spec: dict[str, Any] = {}
+    metadata: dict[str, dict[str, Any]] = {"labels": {}, "annotations": {}}
+    containers: dict[str, Mapping[str, Any]] = {_FLINK_MAIN: {}}
+    for template in spec.get("podTemplate"), role.get("podTemplate"):
+        pod_spec |= template.get("spec").value
+        for key, entries in metadata.items():
+            entries.update(template.get("metadata").get(key).value)
+        for container in template.get("spec").get_all("containers"):
+            name = str(container.value.get("name"))
+            containers[name] = {**containers.get(name, {}), **container.value}
+    containers[_FLINK_MAIN] = {"name": _FLINK_MAIN, "resources": {"requests": requests, "limits": limits}}
+    pod_spec["containers"] = list(containers.values())
+    replicas = decode_count(role, "replicas")
+    if replicas is None and role.name == "taskManager" and (tasks := decode_count(spec.get("job"), "parallelism")):
+        slots = _read_flink_number(spec, "taskmanager.numberOfTaskSlots")
+        replicas = ceil(tasks[0] / slots), f"{tasks[1]} divided by the task slots"
+    template = (role if role.get("podTemplate").value else spec).get("podTemplate")
+    origins = {key: template.get(key).path for key in ("metadata", "spec")}
+    origins["spec.containers[0].resources"] = source.path
+    note = "Flink sets a missing limit to the request times its limit-factor, by default 1"
+    return EmbeddedPod(role, {"metadata": metadata, "spec": pod_spec}, origins, (note,), replicas)
+
+
+def _read_flink_number(spec: Level, key: str) -> Fraction:
+    """Return a setting of Flink, whose key may be dotted or nested. Its default and its minimum are 1."""
+    level = spec.get("flinkConfiguration")
+    while key not in level.value and "." in key:
+        section, _, key = key.partition(".")
+        level = level.get(section)
+    return max(decode_resources(Field({key: level.value.get(key) or 1}, level.path))[key].number, Fraction(1))
 
 
 def _build_kserve_pods(root: Level) -> Iterator[Found]:

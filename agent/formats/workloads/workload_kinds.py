@@ -24,7 +24,9 @@ _TRAINING_RUNTIMES = ("TrainingRuntime", "ClusterTrainingRuntime")
 Count: TypeAlias = tuple[int, str]  # a number, and the field that states it
 
 _MAX_COUNT = 2**31 - 1
-_OTHER_COUNTS = ("count", "instances", "minReplicas", "slices")  # in a level without `replicas`
+# in a level without `replicas`
+_OTHER_COUNTS = ("count", "instances", "minReplicas", "slices", "members", "numberOfInstances", "replicaCount")
+_AMBIGUOUS_COUNTS = ("size", "clusterSize", "nodes", "servers")  # these count only the level's own pod
 _TEMPLATE_NAMES = ("template", "templatespec", "podspec")
 _KNATIVE_MINIMUMS = tuple(
     f"autoscaling.knative.dev/{name}" for name in ("min-scale", "minScale", "initial-scale", "initialScale")
@@ -100,7 +102,9 @@ def _list_factors(level: Level, child: Level | None) -> list[Count]:
     elif level.value.get("replicas") is not None and not isinstance(level.value["replicas"], dict | list):
         counts = [decode_count(level, "replicas")]
     else:
-        names = [name for name in _OTHER_COUNTS if type(level.value.get(name)) is int]
+        is_own = child is None or child.name.lower().endswith(_TEMPLATE_NAMES)
+        known = _OTHER_COUNTS + (_AMBIGUOUS_COUNTS if is_own else ())
+        names = [name for name in known if type(level.value.get(name)) is int]
         counts = [decode_count(level, name) for name in names[:1]]
     return [count for count in counts if count is not None]
 

@@ -267,3 +267,47 @@ def test_value_of_a_wrong_type_gives_a_result_or_an_error_that_names_the_file():
         else:
             errors = found.errors
         assert all(str(error).startswith("all.yaml:") and "\x1b" not in str(error) for error in errors)
+
+
+FLINK_REQUESTS = {"resources": {"requests": {"cpu": 4, "memory": "4Gi"}}}
+
+
+@pytest.mark.parametrize(
+    ("role", "settings", "cpu_limit", "replicas"),
+    [
+        (FLINK_REQUESTS, {}, "4", 5),
+        ({"resource": {"cpu": 4.0, "memory": "4096m"}}, {"taskmanager.numberOfTaskSlots": "2"}, "4", 3),
+        ({**FLINK_REQUESTS, "replicas": 2}, {"kubernetes.taskmanager.cpu.limit-factor": "1.5"}, "6", 2),
+        (FLINK_REQUESTS, {"kubernetes": {"taskmanager": {"cpu.limit-factor": 2}}}, "8", 5),
+    ],
+)
+def test_flink_derives_limits_and_task_managers(role, settings, cpu_limit, replicas):
+    patch = {"spec": {"containers": [{"name": "log"}, {"name": "flink-main-container"}]}}
+    spec = {"taskManager": role, "flinkConfiguration": settings, "job": {"parallelism": 5}, "podTemplate": patch}
+    (template,) = read(custom("flink.apache.org", "FlinkDeployment", **spec)).templates
+    main, log = template.desired.pod.containers
+    assert {name: str(amount) for name, amount in main.resources.limits.items()} == {"cpu": cpu_limit, "memory": "4Gi"}
+    assert (log.name, template.replicas) == ("log", replicas)
+
+
+@pytest.mark.parametrize("name", ["members", "size", "numberOfInstances", "servers"])
+def test_operators_have_other_names_for_replicas(name):
+    (template,) = read(custom("example.com", "Database", racks=[{name: 3, "resources": RESOURCES}])).templates
+    assert template.replicas == 3
+
+
+@pytest.mark.parametrize(
+    ("spec", "is_unchecked"),
+    [
+        ({"resources": {"osd": RESOURCES}}, True),
+        ({"brokerResources": RESOURCES}, True),
+        ({"node": {"resourceRequirements": RESOURCES}}, True),
+        ({"resources": {"cpu": 4}}, True),
+        ({"resources": RESOURCES, "agentResources": RESOURCES}, False),
+        ({"resources": {"cpu": {"quota": 4}}}, False),
+        ({"limits": {"resources": {"cpu": 1000}}}, False),
+        ({"minResources": {"cpu": 4}}, False),
+    ],
+)
+def test_resources_of_unknown_pods_are_reported(spec, is_unchecked):
+    assert read(custom("example.com", "Storage", **spec)).has_unchecked_requests == is_unchecked

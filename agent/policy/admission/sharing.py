@@ -231,7 +231,9 @@ def _qos_class_reasons(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str
             pod, SharingReason(cause, message, "remove spec.resources", (SuggestedChange("spec.resources", ""),))
         )
     own = {
-        each.name: _unequal_request_and_limit_reason(cause, head + "{name} {facts}", holder)
+        each.name: _unequal_request_and_limit_reason(
+            cause, head + "{name} {facts}", holder, is_auxiliary=_is_auxiliary(each, pod)
+        )
         for each, holder in _iter_container_resources(pod)
         if not container_equivalent_guaranteed(each)
     }
@@ -312,11 +314,12 @@ def _fractional_cpu_reason(resources_field: _SpecResourcesField) -> SharingReaso
 
 
 def _unequal_request_and_limit_reason(
-    cause: SharedPoolCause, message_template: str, resources_field: _SpecResourcesField
+    cause: SharedPoolCause, message_template: str, resources_field: _SpecResourcesField, *, is_auxiliary: bool = False
 ) -> SharingReason:
     """Explain that a container runs in a shared pool because requests and limits differ.
 
     message_template: the template of the explanation, with the placeholders `{name}` and `{facts}`.
+    is_auxiliary: whether the container is meant to share CPUs, so that it needs no whole number of them.
     """
     name, path, resources = resources_field.name, resources_field.path, resources_field.resources
     facts, steps, changes = list[str](), list[str](), list[SuggestedChange]()
@@ -325,13 +328,17 @@ def _unequal_request_and_limit_reason(
         facts.append(f"has no {' or '.join(unlimited)} limit")
     for resource in (CPU, MEMORY):
         request, limit = resources.requests.get(resource, ZERO), resources.limits.get(resource, ZERO)
-        if limit and request == limit:
+        needs_whole = resource == CPU and not is_auxiliary
+        if limit and request == limit and (limit.is_whole or not needs_whole):
             continue
-        if limit:
+        if limit and request != limit:
             facts.append(f"requests {request} {resource} with a limit of {limit}")
         amount = max(limit, request, resources_field.least.get(resource, ZERO))
+        if needs_whole:
+            amount = Quantity.of(amount.value())
         value = str(amount) if amount else None
-        steps.append(f"{resource} request and limit to {value or 'the same amount'}")
+        unknown = "the same whole number" if needs_whole else "the same amount"
+        steps.append(f"{resource} request and limit to {value or unknown}")
         changes += [SuggestedChange(f"{path}.{listed}[{resource}]", value) for listed in ("requests", "limits")]
     advice = f"set its {' and its '.join(steps)}"
     if changes[2:] and not any(each.value for each in changes):

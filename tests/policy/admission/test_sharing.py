@@ -247,3 +247,14 @@ def test_deprecated_why_not_pinned_function_advises_recreating_unpinned_pod() ->
     pod = named("a", guaranteed("2"))
     assert "recreate the pod" in why_not_pinned(STATIC, fresh(STATIC), PodRecord(pod))
     assert why_not_pinned(STATIC, admitted(STATIC, pod), PodRecord(pod)) == ""
+
+
+@pytest.mark.parametrize("limits", [{"memory": "1Gi"}, {"cpu": "500m"}, {"cpu": "1500m", "memory": "1Gi"}])
+def test_advice_for_a_fractional_burstable_container_pins_it_in_one_step(limits: Json) -> None:
+    config = {"cpuManagerPolicy": "static", "reservedSystemCPUs": "0"}
+    spec = {"containers": [{"name": "main", "resources": {"requests": {"cpu": "500m"}, "limits": dict(limits)}}]}
+    managers, pod, _ = admit_on_empty_node(config, spec)
+    for change in find_sharing_reasons(pod, managers)["main"].changes:
+        edit_pod(change, spec)
+    managers, pod, verdict = admit_on_empty_node(config, spec)
+    assert isolation_by_container(managers, pod, verdict.grants) == {"main": Isolation.CONTAINER}

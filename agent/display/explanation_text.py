@@ -122,6 +122,17 @@ def _render_shared_pool_reasons(reasons_by_container: Mapping[str, SharingReason
         yield f"  no exclusive CPUs for {', '.join(names)}: {message}"
         if advice:
             yield f"    {advice}"
+        if pinnable := [name for name in names if reasons_by_container[name].pod_resources]:
+            yield from _render_pod_resources(", ".join(pinnable), reasons_by_container[pinnable[0]])
+
+
+def _render_pod_resources(names: str, reason: SharingReason) -> Iterator[str]:
+    amounts = ", ".join(f'{name}: "{amount}"' for name, amount in (reason.pod_resources or {}).items())
+    step = reason.pod_resources_step and f"{reason.pod_resources_step}, and "
+    yield f"    or, to pin {names} without changing a container, {step}create the pod with this spec.resources:"
+    yield "      resources:"
+    yield f"        requests: {{{amounts}}}"
+    yield f"        limits: {{{amounts}}}"
 
 
 def _format_amount(resource: str, amount: int) -> str:

@@ -148,3 +148,39 @@ def test_queue_page_has_problems_only_if_the_agent_does(tmp_path, resources, is_
         agent.until(lambda status: bool(status["problems"]) == is_problem)
         with urlopen(f"http://127.0.0.1:{port}/") as response:
             assert ("<h2>Problems" in response.read().decode()) == is_problem
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        ["topologyManagerScope=container"],
+        ["topologyManagerScope=pod", "cpuManagerPolicyOptions.full-pcpus-only=true"],
+        [
+            "topologyManagerScope=pod",
+            "memoryManagerPolicy=Static",
+            "reservedMemory=[{numaNode: 0, limits: {memory: 100Mi}}]",
+        ],
+        ["featureGates.PodLevelResourceManagers=false"],
+    ],
+)
+@pytest.mark.parametrize(
+    ("listed", "sidecar"),
+    [
+        ("containers", {}),
+        ("containers", {"resources": {"requests": {"cpu": "100m"}, "limits": {"cpu": "6", "memory": "1G"}}}),
+        ("initContainers", {"restartPolicy": "Always", "resources": {"requests": {"cpu": "1", "memory": "0"}}}),
+        ("initContainers", {}),
+    ],
+)
+def test_suggested_pod_level_resources_pin_the_main_container(tmp_path, capsys, settings, listed, sidecar) -> None:
+    pod = yaml.safe_load(pod_text("db", "4", memory="1Gi"))
+    pod["spec"].setdefault(listed, []).append({"name": "log", "image": "log", **sidecar})
+    (manifest := tmp_path / "pod.yaml").write_text(yaml.safe_dump(pod))
+    command = ["explain", "--sample", manifest, *(f"--set={setting}" for setting in settings)]
+    advice = run(capsys, *command)[1]
+    pod["spec"] |= yaml.safe_load(re.search(r"spec.resources:\n((.*\n){3})", advice)[1])
+    manifest.write_text(yaml.safe_dump(pod))
+    command += [f"--set=featureGates.{gate}=true" for gate in re.findall(r"featureGates: {(\w+): true}", advice)]
+    status, output = run(capsys, *command)
+    assert status == 0
+    assert re.search(r"main  CPUs \S+ \(exclusive", output), output

@@ -10,7 +10,7 @@ Most containers are meant to run in a shared pool, so a fix is suggested only wh
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from agent.model.isolation import Isolation
@@ -40,6 +40,7 @@ from agent.policy.topologymanager.options import TopologyScope
 
 # The most permissive feature gates. If they give a container no exclusive CPUs, neither will any node.
 _PERMISSIVE_GATES = FeatureGates(pod_level_resource_managers=True)
+_SIDECAR_SIZE = {CPU: Quantity.parse("100m"), MEMORY: Quantity.parse("256Mi")}  # assumed if a container states none
 _RECREATE = "recreate the pod"
 _KINDS = {ContainerKind.INIT: "init container", ContainerKind.SIDECAR: "sidecar", ContainerKind.APP: "container"}
 
@@ -76,6 +77,9 @@ class SharingReason:
     changes: tuple[SuggestedChange, ...] = ()
     # Nothing in the pod's spec asks for exclusive CPUs. The advice is then an option, not a fix.
     is_optional: bool = False
+    # Another fix: the requests and limits of a `spec.resources` that pins this container, and what else that takes.
+    pod_resources: ResourceList | None = field(default=None, kw_only=True, hash=False)
+    pod_resources_step: str = field(default="", kw_only=True)
 
     def __str__(self) -> str:
         return f"{self.message}; {self.advice}" if self.advice and not self.is_optional else self.message
@@ -162,7 +166,8 @@ def _reasons_for_new_pod(pod: Pod, managers: Managers | None) -> dict[str, Shari
             pod, _disabled_gates_reason("PodLevelResources", "PodLevelResourceManagers")
         )
     if (qos := pod_qos(pod, pod_level_resources=gates.pod_level_resources)) is not QOSClass.GUARANTEED:
-        return _qos_class_reasons(pod, qos, gates)
+        reasons = _qos_class_reasons(pod, qos, gates)
+        return reasons if managers is None or pod_level else _offer_pod_level_resources(pod, reasons, managers)
     if not pod_level:
         return dict(_container_level_reasons(pod))
     if not gates.pod_level_resource_managers:
@@ -238,6 +243,35 @@ def _qos_class_reasons(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str
         if not container_equivalent_guaranteed(each)
     }
     return {each.name: own.get(each.name) or next(iter(own.values())) for each in pod.containers}
+
+
+def _offer_pod_level_resources(
+    pod: Pod, reasons: dict[str, SharingReason], managers: Managers
+) -> dict[str, SharingReason]:
+    """Add `pod_resources` for the app containers that only other containers keep from being pinned."""
+    pinnable = []
+    sizes = []
+    for container in pod.containers:
+        if (
+            container.kind is ContainerKind.APP
+            and container_equivalent_guaranteed(container)
+            and exclusive_cpus(container)
+        ):
+            pinnable.append(container.name)
+        stated = maximum(container.resources.requests, container.resources.limits)
+        sizes.append((container.kind, {name: stated.get(name) or guess for name, guess in _SIDECAR_SIZE.items()}))
+    if not pinnable or managers.cpu is None or all(map(container_equivalent_guaranteed, pod.containers)):
+        return reasons
+    total = aggregate(sizes)
+    cpus = total[CPU].value()
+    if managers.cpu.options.full_pcpus_only and managers.effective_scope is TopologyScope.POD:
+        cpus += -cpus % managers.cpu.topology.cpus_per_core
+    amounts = {CPU: Quantity.of(cpus), MEMORY: total[MEMORY]}
+    step = ""
+    if not managers.gates.pod_level_resource_managers:
+        required = () if managers.gates.pod_level_resources else ("PodLevelResources",)
+        step = _disabled_gates_reason(*required, "PodLevelResourceManagers").advice
+    return reasons | {name: replace(reasons[name], pod_resources=amounts, pod_resources_step=step) for name in pinnable}
 
 
 def _container_level_reasons(pod: Pod) -> Iterator[tuple[str, SharingReason]]:

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from tests.e2e.claims import claim, with_claim
 from tests.e2e.cluster import NODE
 from tests.e2e.node import POLLING
 from tests.e2e.prometheus import operator_crds, prometheus, scrape_config
@@ -64,6 +65,12 @@ def test_accountant_enforces_limits_and_keeps_its_certificate_across_upgrades(cl
         labels = {"job": "pinfold-queues", "node": NODE}
         wait_for_value(lambda: query("sum by (job, node) (up)"), [(labels, 2)], **POLLING)
         wait_for_value(lambda: query("sum(pinfold_queue_answers)"), [({}, 1)], **POLLING)
+
+        gpus = claim("gpus", 2)
+        gpus["spec"]["devices"]["requests"][0]["exactly"]["deviceClassName"] = "gpu.example.com"
+        cluster.apply(gpus, with_claim(member("pending", "job", "100m", node=""), resourceClaimName="gpus"))
+        wait_for_value(lambda: query('max(pinfold_queue_requested{resource="gpu"})'), [({}, 2)], **POLLING)
+        cluster.kubectl("delete", "pod/pending", "resourceclaim/gpus")
 
 
 @pytest.mark.exhaustive("ipv6")

@@ -596,7 +596,7 @@ class Daemon:
         isolcpus = filter(None, [isolcpus_warning(self._state_manager.managers)])
         host += self._outputs.reclaim.problems() if self._outputs.reclaim is not None else ()
         host += tuple(self._outputs.sandboxes.problems()) if self._outputs.sandboxes is not None else ()
-        host += tuple(self._follow_waiting_pods().list_rejected_pin_edits())
+        host += tuple(self._follow_waiting_pods().list_rejected_edits())
         host += tuple(self._memory.problems(self._state_manager.snapshot))
         servers = self._outputs.server_problems()
         return (*self._observer.problems(), *self._enforcement.problems(), *host, *gate, *servers, *isolcpus)

@@ -19,7 +19,7 @@ from agent.log import log_event
 from agent.model.derived import find_changed_slices
 from agent.model.eviction import Eviction
 from agent.model.queue import QUEUE_LABEL
-from agent.model.state import State
+from agent.model.state import PodPhase, State
 from agent.node.cgroups.kubepods import Instances
 from agent.node.machine.devices import locate_device
 from agent.node.state.mode import Mode
@@ -445,6 +445,7 @@ class InputCollector:
             DesiredPod(record.resize.desired or record.pod, record.source, record.fingerprint)
             for record in records
             if record.source == "manifests" and record.pod.namespaced_name in self._unlisted
+            if record.phase is not PodPhase.TERMINATING
         ]
 
     def _report_manifest_problems(self, listing: ManifestListing) -> None:

@@ -6,8 +6,6 @@ fingerprint that distinguishes a resize from other edits.
 
 from __future__ import annotations
 
-import hashlib
-import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
@@ -44,6 +42,7 @@ from agent.policy.admission.lint import LintFinding, LintSeverity
 from agent.policy.admission.metadata_lint import lint_manifest_metadata
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.pods.known_keys import Place
+from agent.policy.reconcile.fingerprints import hash_manifest
 from agent.policy.reconcile.observation import DesiredPod
 
 MAX_PODS = 1000  # per file; a node runs a few hundred at most
@@ -250,9 +249,11 @@ def decode_manifest_pod(
     defaulted = apply_defaults(pod, gates=gates)
     grace_seconds, invalid_grace = _decode_grace_period(manifest.value.get("spec"))
     ignored_keys = lint_manifest_metadata(manifest.value, manifest.places, queue_label)
+    unsized = _without_status_and_sizes(manifest.value)
     return DesiredPod(
         defaulted,
-        fingerprint=fingerprint(manifest.value),
+        fingerprint=hash_manifest(unsized),
+        manifest=unsized,
         line=manifest.lines.line,
         findings=(*unknown_fields(manifest.value), *invalid_grace, *map(escape_finding, ignored_keys)),
         grace_seconds=grace_seconds,
@@ -307,13 +308,17 @@ def _iter_resource_requirements(spec: Value) -> Iterator[tuple[str, Mapping[str,
 def fingerprint(manifest: Mapping[str, Value]) -> str:
     """Return the SHA-256 of a pod manifest, excluding its status and its resizable cpu and memory amounts.
 
-    Two manifests of a pod with the same fingerprint differ at most by a resize. Any other edit recreates the pod.
+    Two manifests of a pod with the same fingerprint differ at most by a resize.
     Key order, comments and formatting do not affect the result.
     """
+    return hash_manifest(_without_status_and_sizes(manifest))
+
+
+def _without_status_and_sizes(manifest: Mapping[str, Value]) -> Mapping[str, Value]:
     kept = {key: value for key, value in manifest.items() if key != "status"}
     if isinstance(spec := kept.get("spec"), Mapping):
         kept["spec"] = _spec_without_cpu_and_memory(spec)
-    return hashlib.sha256(json.dumps(kept, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
+    return kept
 
 
 def _spec_without_cpu_and_memory(spec: Mapping[str, Value]) -> Mapping[str, Value]:

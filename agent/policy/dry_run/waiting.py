@@ -133,12 +133,12 @@ class WaitingPods:
         victims += [state.pods[victim.uid].pod.namespaced_name for victim in preview.victims]
         return LocalWait(victims, "; ".join(filter(None, (rejection.message, rejection.hint))))
 
-    def list_rejected_pin_edits(self) -> list[str]:
-        """Describe each pin that does not follow its manifest, and will not without a change."""
+    def list_rejected_edits(self) -> list[str]:
+        """Describe each pod that does not follow its manifest, and will not without a change."""
         reasons = {
             name: rejection.message + (f" ({rejection.hint})" if rejection.hint else "")
             for name, rejection in self.seen.rejected.items()
-            if is_host_workload(rejection.pod.uid) and rejection.pod.uid in self.state.pods
+            if rejection.pod.uid in self.state.pods
             if rejection.reason == INVALID_PREFERENCE or (rejection.claims_room and rejection.reason != AWAITING_QUEUE)
         }
         for uid, record in self.state.pods.items():

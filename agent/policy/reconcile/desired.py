@@ -12,7 +12,9 @@ from agent.policy.pods.partitions import is_partitioned
 from agent.policy.pods.qos import has_qos_cgroup
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.devices import may_have_devices
+from agent.policy.reconcile.fingerprints import changes_in_place
 from agent.policy.reconcile.observation import DesiredPod
+from agent.policy.resize.state import same_sizes
 
 MISSING_SECONDS = 20.0
 MISSING_ANSWERS = 3
@@ -116,10 +118,14 @@ def goes_on(record: PodRecord, wanted: DesiredPod | None) -> bool:
     # a host service's slice may never become empty, so a replacement pod would wait forever
     if is_host_workload(record.pod.uid):
         return record.pod.namespaced_name == wanted.pod.namespaced_name
-    if record.phase is PodPhase.TERMINATING:
+    if not record.fingerprint:  # the pod was imported, or saved by a version without fingerprints
+        return record.phase is not PodPhase.TERMINATING
+    # A restored manifest cancels the termination. One with other sizes does not, because a resize to them may be infeasible.
+    if record.phase is PodPhase.TERMINATING and not any(
+        same_sizes(pod, wanted.pod) for pod in (record.pod, record.resize.desired or record.pod)
+    ):
         return False
-    # the fingerprint is "" if the pod was imported, or saved by a version without fingerprints
-    return record.fingerprint in ("", wanted.fingerprint)
+    return changes_in_place(record, wanted)
 
 
 class MissingPods:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from typing import Any
 
 from agent.model.eviction import DEFAULT_GRACE_SECONDS, Eviction, StopEffect
 from agent.model.occupancy import BoundPod
@@ -136,6 +137,8 @@ class DesiredPod:
     claims: tuple[ClaimReference, ...] = ()  # on a Kubernetes node: its resource claims (DRA)
     is_finishing: bool = False  # on a Kubernetes node: its app containers have exited permanently
     grace_seconds: int = DEFAULT_GRACE_SECONDS  # of a manifest: its terminationGracePeriodSeconds
+    # the decoded manifest without its status, cpu and memory
+    manifest: Mapping[str, Any] | None = field(default=None, compare=False, repr=False, kw_only=True)
     bound: BoundPod = field(init=False, compare=False, repr=False)  # the pod's entry in occupancy reports
 
     def __post_init__(self) -> None:

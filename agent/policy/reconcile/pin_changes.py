@@ -1,4 +1,4 @@
-"""Changes the CPU preferences or the queue of an admitted `pinfold pin` pod, together with its size.
+"""Changes the queue of an admitted manifest pod, or the CPU preferences of a `pinfold pin` pod, together with its size.
 
 It also gives exclusive CPUs to a pin in the shared pool that has never started.
 
@@ -26,7 +26,7 @@ from agent.policy.reconcile.steps import (
     reject_for_queue,
     resize_takes_reclaimed_room,
     start_resize,
-    update_host_workload_record,
+    update_manifest_metadata,
 )
 from agent.policy.resize.decide import ResizeResult, check_resize
 from agent.policy.resize.pinned import PinnedResizeRefusal, check_pin_resize
@@ -63,7 +63,7 @@ def _change_pin(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> 
     if not is_moved:
         record, desired = follow_preferences(record, desired)
     pod = desired.pod
-    record_manifest_resize(run, update_host_workload_record(run, record, desired), pod)
+    record_manifest_resize(run, update_manifest_metadata(run, record, desired), pod)
     record = run.state.pods[uid]
     if not is_moved and record.resize.desired is None:
         return None

@@ -15,6 +15,7 @@ from agent.policy.pods.cpu_preferences import (
     with_granted,
     with_requests_of,
 )
+from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.preferences import count_exclusive_cpus
 from agent.policy.reconcile.observation import DesiredPod
 
@@ -47,7 +48,9 @@ def _with_pool_annotations_of(pod: Pod, other: Pod) -> Pod:
 
 
 def needs_new_cpus(managers: Managers, grants: Grants, record: PodRecord, desired: Pod) -> bool:
-    """Return whether the CPUs for a pin's new manifest are chosen as for a new pod."""
+    """Return whether the CPUs for a pin's new manifest are chosen as for a new pod. Other pods keep their CPUs."""
+    if not is_host_workload(record.pod.uid):
+        return False
     return has_new_preferences(record.pod, desired, grants) or leaves_shared_pool(managers, grants, record, desired)
 
 

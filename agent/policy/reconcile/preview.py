@@ -100,7 +100,7 @@ def preview_resize(
     """Simulate an in-place resize of a running pod to the resources of `pod`."""
     uid = record.pod.uid
     desired = replace(record.pod, containers=pod.containers, resources=pod.resources)
-    if is_host_workload(uid):  # only a pin changes its queue and CPU preferences in place
+    if not admitted_by_kubelet(record.source):
         desired = replace(desired, labels=pod.labels, annotations=pod.annotations)
     if admitted_by_kubelet(record.source):
         # the kubelet's resource managers are disabled when pinfold runs

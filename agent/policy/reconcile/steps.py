@@ -27,7 +27,7 @@ from agent.policy.marks import awaits_replacement, has_wrong_size, to_affinities
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
 from agent.policy.node_fit import NodeCapacity, PodAmounts, describe_resize_reservations
 from agent.policy.pods.charge import pod_with_resources_in_use
-from agent.policy.pods.cpu_preferences import grant_preferences
+from agent.policy.pods.cpu_preferences import change_record, grant_preferences
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile import resize_events
@@ -260,20 +260,25 @@ def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
                 run.put(record)
             elif not _is_pod_confirmed_gone(run, uid):
                 continue
-        if each is not None and goes_on(record, each):
-            if is_host_workload(uid) and (
-                needs_new_cpus(run.managers, run.state.grants, record, each.pod) or run.changes_queue(record, each.pod)
-            ):
-                run.changed_pins.append(each)
-                continue
-            record, each = _update_preferences(run, record, each)
-            record = _update_kubelet_pod_record(run, record, each)
-            if admitted_by_kubelet(each.source):
-                _record_kubelet_resize(run, record, each)
-            else:
-                record_manifest_resize(run, update_host_workload_record(run, record, each), each.pod)
-        else:
+        if each is None or not goes_on(record, each):
             _terminate_pod(run, record, is_listed_by_source=each is not None)
+        elif admitted_by_kubelet(each.source):
+            record, each = _update_preferences(run, record, each)
+            _record_kubelet_resize(run, _update_kubelet_pod_record(run, record, each), each)
+        else:
+            _follow_manifest(run, record, each)
+
+
+def _follow_manifest(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> None:
+    if record.phase is PodPhase.TERMINATING and not is_host_workload(record.pod.uid):
+        record = replace(record, phase=PodPhase.RUNNING)  # the manifest is restored
+        run.put(record)
+        run.resized = True  # a terminating pod is not retried
+    if needs_new_cpus(run.managers, run.state.grants, record, desired.pod) or run.changes_queue(record, desired.pod):
+        run.changed_pins.append(desired)
+        return
+    record, desired = _update_preferences(run, record, desired)
+    record_manifest_resize(run, update_manifest_metadata(run, record, desired), desired.pod)
 
 
 def _is_pod_source_unavailable(run: Reconciliation, record: PodRecord) -> bool:
@@ -301,8 +306,6 @@ def _update_preferences(run: Reconciliation, record: PodRecord, desired: Desired
 
 def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> PodRecord:
     """Update the source, name and phase in the record of a kubelet-managed pod, and return the record."""
-    if not admitted_by_kubelet(desired.source):
-        return record
     after = replace(record, source=desired.source)
     here = record.pod
     if here.namespaced_name != desired.pod.namespaced_name:  # the UID identifies the pod; the kubelet's name wins
@@ -323,13 +326,25 @@ def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, desired: 
     return after
 
 
-def update_host_workload_record(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> PodRecord:
-    """Update the record of a host service that was pinned with `pinfold pin`.
+def update_manifest_metadata(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> PodRecord:
+    """Copy a manifest's labels and annotations to the pod's record, and return the record."""
 
-    If the record was terminating, it becomes running again, because the service has been pinned again.
-    """
-    if not is_host_workload(record.pod.uid):
+    def with_metadata(pod: Pod) -> Pod:
+        return replace(pod, labels=desired.pod.labels, annotations=desired.pod.annotations)
+
+    after = change_record(record, with_metadata)
+    if is_host_workload(record.pod.uid):
+        after = _with_pin_status(run, after, desired)
+    elif record.fingerprint:  # without one, the rest of the manifest may differ too
+        after = replace(after, fingerprint=desired.fingerprint)
+    if after == record:
         return record
+    run.put(after)
+    return after
+
+
+def _with_pin_status(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> PodRecord:
+    """Return the record of a `pinfold pin` pod. One that was terminating has been pinned again."""
     phase = PodPhase.RUNNING if record.phase is PodPhase.TERMINATING else record.phase
     # A resize keeps the pod's status, so a pod that gives up its memory limit needs its manifest's QoS class beforehand.
     status = record.pod.status
@@ -337,16 +352,7 @@ def update_host_workload_record(run: Reconciliation, record: PodRecord, desired:
         has_exclusive_cpus = bool(run.state.grants.cpu.held_by(record.pod.uid))
         if has_exclusive_cpus or pod_qos(record.pod, pod_level_resources=False) is QOSClass.GUARANTEED:
             status = replace(status, qos_class=desired.pod.status.qos_class)
-
-    def with_metadata(pod: Pod) -> Pod:
-        return replace(pod, labels=desired.pod.labels, annotations=desired.pod.annotations)
-
-    resize = replace(record.resize, desired=record.resize.desired and with_metadata(record.resize.desired))
-    pod = replace(with_metadata(record.pod), status=status)
-    after = replace(record, pod=pod, phase=phase, fingerprint=desired.fingerprint, resize=resize)
-    if after != record:
-        run.put(after)
-    return after
+    return replace(record, pod=replace(record.pod, status=status), phase=phase, fingerprint=desired.fingerprint)
 
 
 def _release_init_container_resources(run: Reconciliation, pod: Pod, container: str) -> None:

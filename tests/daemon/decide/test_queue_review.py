@@ -38,7 +38,7 @@ def test_rejected_pod_resize_and_edit_wait_for_a_valid_queue(start):
     host.edit(VANISHED, OTHER)
     host.put("new", "taem", 1)
     for _ in range(2):
-        assert (host.sizes(), host.reasons()) == ({"db": 3, "moved": 2}, {"new": "OverQueue"})
+        assert (host.sizes(), host.reasons()) == ({"db": 3, "moved": 2}, {"new": "OverQueue", "moved": "OverQueue"})
         assert host.state.pods["db"].resize.state is ResizeState.INFEASIBLE
         assert host.state.pods["moved"].pod.labels == {"kai.scheduler/queue": "other"}
         host.restart()

@@ -1,0 +1,114 @@
+"""An edit of a running manifest pod does what it says."""
+
+import itertools
+import random
+
+import pytest
+
+from agent.formats.workloads.manifests import decode_manifests
+from tests.daemon.queued_host import QueuedHost, queue
+
+PREFERENCES = "pinfold.dev/cpu-preferences"
+SPELLINGS = (None, {}, {"tier": "gold"}, {"tier": None}, {"tier": "", "team": None, "app": "db"})
+
+
+@pytest.fixture
+def host(tmp_path):
+    host = QueuedHost(tmp_path, queue("small", limit=2), queue("large", limit=4), reclaim=False)
+    host.start()
+    yield host
+    host.kill()
+
+
+def admission(host):
+    return host.state.pods["db"].admitted_seconds, host.state.grants
+
+
+def is_terminating(host):
+    return host.state.pods["db"].phase == "terminating"
+
+
+@pytest.mark.parametrize("field", ["labels", "annotations"])
+def test_metadata_changes_in_place_and_the_stored_fingerprint_stays_that_of_the_file(host, field):
+    host.put("db", "", 2, runs=True)
+    before = admission(host)
+    for entries in itertools.chain(*itertools.combinations(SPELLINGS, 2)):
+        host.put("db", "", 2, metadata={field: entries})
+        record = host.state.pods["db"]
+        assert (admission(host), is_terminating(host), host.reasons()) == (before, False, {})
+        assert set(getattr(record.pod, field)) == set(entries or ())
+        (manifest,) = decode_manifests((host.folder / "manifests/db.json").read_bytes(), "").pods
+        assert record.fingerprint == manifest.fingerprint  # an earlier release compares only these
+
+
+def test_label_that_is_edited_while_the_agent_is_down_keeps_the_pod_and_its_preferences(host):
+    annotations = {"annotations": {PREFERENCES: "whole-cores"}}
+    host.put("db", "", 2, metadata=annotations)
+    before = admission(host)
+    host.write("db", "large", 2, metadata=annotations)
+    host.restart()
+    assert admission(host) == before
+    assert host.call("status")["pods"][0]["cpuPreferences"]
+
+
+def test_new_queue_is_checked_and_the_move_follows_when_it_has_room(host):
+    host.put("other", "small", 1)
+    host.put("db", "large", 2, runs=True)
+    cpus = host.granted()["db"]
+    host.put("db", "small", 2)
+    assert list(host.state.pods["db"].pod.labels.values()) == ["large"]
+    (problem,) = host.call("status")["problems"]
+    assert problem.startswith("pod default/db keeps running unchanged")
+    host.delete("other")
+    assert list(host.state.pods["db"].pod.labels.values()) == ["small"]
+    assert (host.granted()["db"], host.call("status")["problems"]) == (cpus, [])
+    host.put("other", "small", 1)
+    assert host.reasons() == {"other": "OverQueue"}
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [None, {"hostname": "x"}, {"metadata": {"annotations": {PREFERENCES: "whole-cores"}}}],
+    ids=["removed", "spec", "preferences"],
+)
+def test_restoring_the_manifest_cancels_the_termination(host, edit):
+    host.put("db", "large", 2, runs=True)
+    before = admission(host)
+    if edit is None:
+        host.delete("db")
+    else:
+        host.put("db", "large", 2, **edit)
+    assert is_terminating(host)
+    host.restart()
+    host.put("db", "large", 2)
+    assert (admission(host), is_terminating(host), host.reasons()) == (before, False, {})
+    host.put("db", "large", 3)
+    assert host.sizes() == {"db": 3}
+
+
+def test_pod_that_is_deleted_and_created_with_another_size_is_recreated(host):
+    host.put("db", "large", 2, runs=True)
+    host.delete("db")
+    host.put("db", "large", "500m")
+    assert is_terminating(host)
+    host.workloads.running.clear()
+    host.run()
+    assert host.sizes() == {"db": 0.5}
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_after_any_edits_a_running_pod_follows_its_manifest_or_status_says_why(host, seed):
+    rng = random.Random(seed)
+    host.put("db", "large", 1, runs=True)
+    admitted_seconds = admission(host)[0]
+    for _ in range(25):
+        name, cpu = rng.choice(["", "small", "large"]), rng.randint(1, 3)
+        spec = rng.choice([{}, {}, {}, {"hostname": "x"}])
+        rng.choice([host.restart, host.run, host.run, lambda: host.delete("db")])()
+        host.put("db", name, cpu, metadata={"annotations": rng.choice(SPELLINGS)}, **spec)
+        status = host.call("status")
+        actual = "".join(host.state.pods["db"].pod.labels.values()), host.sizes()["db"]
+        follows = actual == (name, cpu) and not spec and not is_terminating(host)
+        assert follows != bool(status["problems"] or status["refused"] or status["pods"][0]["resizeMessage"])
+        assert actual != ("small", 3)
+        assert admission(host)[0] == admitted_seconds

@@ -40,6 +40,7 @@ from agent.formats.stored.kubelet_files.show import (
 )
 from agent.formats.stored.state import NewerStateError
 from agent.node.state.direct_access import read_state, read_state_file
+from agent.node.state.recovery import RecoveryNote
 from agent.node.state.store import NAME, StateStore
 from agent.policy.repair.apply import plan_repair, with_all_steps
 from agent.serve.control_client import AgentNotRunningError, ControlClient
@@ -104,6 +105,7 @@ def verify(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
     """
     found = [(path, _read_checkpoint(path, manager)) for path in _expand_directories(paths)]
     notes = [note for path in paths if path.is_dir() for note in _check_checkpoint_consistency(path)]
+    notes += filter(None, (RecoveryNote(path).check() for path in paths))
     if output == "json":
         files = [{"file": str(path), **each.as_json(), "state": None} for path, each in found]
         print_document(json.dumps({"files": files, "notes": notes}, indent=2))

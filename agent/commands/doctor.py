@@ -25,13 +25,11 @@ from agent.daemon.preflight import check_nri_support, check_queue_input, is_star
 from agent.display.table import Tone, toned
 from agent.display.terminal_text import labelled
 from agent.errors import AgentError
-from agent.formats.results.status import select_problems
 from agent.formats.served.node_resource_topology import SparseNUMAIdsError, check_numa_layout
 from agent.kube.client import StatusError
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
 from agent.model.podresources import DeviceNodes
-from agent.model.problems import ProblemKind
 from agent.model.state import EMPTY_STATE
 from agent.node import doctor as doctor_checks
 from agent.node.cgroups import realtime
@@ -82,8 +80,8 @@ _TONES = {Severity.OK: Tone.GOOD, Severity.WARNING: Tone.WARNING, Severity.FAILU
 def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
     """Check whether pinfold can run on this node, and diagnose problems.
 
-    The command changes nothing and does not need a running agent. If an agent is running, the command also reports containers
-    whose allocation the kernel does not enforce. The exit status is 1 if a check fails; warnings do not affect it.
+    The command changes nothing and does not need a running agent. If an agent is running, the command also lists its problems
+    and those of its pods. The exit status is 1 if a check fails or the agent is not ready; warnings do not affect it.
 
     \b
     Examples:
@@ -119,7 +117,8 @@ def run_checks(config: Config, ignored_settings: Sequence[str] = ()) -> Iterator
     yield from (CheckResult("config", Severity.WARNING, each) for each in ignored_settings)
     root, kubelet = Path(config.node.root), discover_kubelet(config)
     yield from doctor_checks.check_kernel_version(root)
-    yield from _check_machine_topology(config, root, kubelet)
+    machine_findings = list(_check_machine_topology(config, root, kubelet))
+    yield from machine_findings
     section = config.enforcement
     if section.backend_traits.enforces_allocations:
         yield from doctor_checks.check_cgroup_hierarchy(
@@ -145,9 +144,10 @@ def run_checks(config: Config, ignored_settings: Sequence[str] = ()) -> Iterator
     yield from doctor_checks.check_unit_enabled(root)
     queue_findings = list(_check_queue_objects(config))
     yield from queue_findings
-    yield from _check_running_agent(config, [*ignored_settings, *map(_format_as_problem, queue_findings)])
-    if section.backend_traits.enforces_allocations:
-        yield from _check_host_units(config)
+    unit_findings = list(_check_host_units(config)) if section.backend_traits.enforces_allocations else []
+    reported = [*ignored_settings, *map(_format_as_problem, (*queue_findings, *unit_findings))]
+    yield from _check_running_agent(config, [*reported, *(finding.text for finding in machine_findings)])
+    yield from unit_findings
     state = Path(config.state.directory)
     yield from doctor_checks.check_system_clock(root, time.time(), [state / NAME])
     yield from doctor_checks.check_writable_directories(
@@ -343,7 +343,7 @@ def _format_as_problem(finding: CheckResult) -> str:
 def _check_running_agent(config: Config, reported: Sequence[str]) -> Iterator[CheckResult]:
     """Check that the running agent enforces its allocations, and that no host process can run on exclusive CPUs.
 
-    reported: the problems of the configuration that are already listed.
+    reported: the problems that other checks list.
     """
     section = config.enforcement
     try:
@@ -355,16 +355,9 @@ def _check_running_agent(config: Config, reported: Sequence[str]) -> Iterator[Ch
         elif not section.backend_traits.enforces_allocations:
             yield CheckResult("containers", Severity.WARNING, "enforcement.backend is none: no container is pinned")
         return
-    for problem in select_problems(status, ProblemKind.CONFIGURATION):
-        if problem not in reported:
-            yield CheckResult("config", Severity.WARNING, problem)
-    for problem in select_problems(status, ProblemKind.QUEUES):
-        if problem not in reported:
-            yield CheckResult("queues", Severity.WARNING, problem)
+    yield from doctor_checks.check_agent_problems(status, reported)
     yield from doctor_checks.check_container_enforcement(status)
-    yield from doctor_checks.check_pod_devices(status)
-    undelivered = select_problems(status, ProblemKind.REPORTS)
-    yield from (CheckResult("reports", Severity.WARNING, each) for each in undelivered)
+    yield from doctor_checks.check_pods(status)
     online, shared, reserved = (CPUSet.parse(status["cpus"][name]) for name in ("online", "shared", "reserved"))
     if section.backend_traits.enforces_allocations and (non_exclusive := shared | reserved):
         plain = parse_parent_cgroup_path(section.parent)

@@ -7,21 +7,32 @@ import logging
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import click
 import grpc
+from google.protobuf.json_format import MessageToDict
 
 from agent.client import connect, get_occupancy, watch_occupancy
+from agent.client.channel import TIMEOUT_SECONDS
 from agent.commands.agent_discovery import find_node_socket
 from agent.commands.options import add_namespace_option
 from agent.commands.output import add_output_option, print_document, print_line, print_result, terminal_width
-from agent.commands.pods import add_filename_option, read_pod_names, resolve_pod_name, warn_of_unused_name
+from agent.commands.pods import (
+    add_filename_option,
+    format_problems,
+    read_pod_names,
+    resolve_pod_name,
+    warn_of_unused_name,
+)
 from agent.display.occupancy_text import format_occupancy, format_report_pods
 from agent.errors import AgentError
+from agent.formats.results.problems import decode_problems
+from agent.model.problems import Problem, select_for_pods
 from agent.process.own_pod import SEE_AGENT_LOG, hint_for_deployment
+from agent.proto.node_v1_pb2 import StatusRequest
 
 
 class NodeServiceError(AgentError):
@@ -35,6 +46,7 @@ class _PodFilter:
     names: Sequence[str]
     namespace: str | None
     queue: str | None
+    problems: Sequence[Problem] = ()  # of the node
 
     def __bool__(self) -> bool:
         return bool(self.names) or self.namespace is not None or self.queue is not None
@@ -49,8 +61,11 @@ class _PodFilter:
 
     def apply(self, report: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the report with only the matching pods. Raises NoSuchPodError if a named pod is not in it."""
-        known = {f"{pod['namespace']}/{pod['name']}" for pod in (*report["pods"].values(), *report.get("pending", ()))}
-        wanted = {resolve_pod_name(name, self.namespace, known, "in the node's report") for name in self.names}
+        known = _list_pod_names(report)
+        wanted = {
+            resolve_pod_name(name, self.namespace, known, "in the node's report", problems=self.problems)
+            for name in self.names
+        }
 
         def matches(pod: Mapping[str, Any]) -> bool:
             if self.queue not in (None, pod["queue"]):
@@ -61,6 +76,10 @@ class _PodFilter:
 
         pending = {"pending": list(filter(matches, report["pending"]))} if "pending" in report else {}
         return {**report, "pods": {uid: pod for uid, pod in report["pods"].items() if matches(pod)}, **pending}
+
+
+def _list_pod_names(report: Mapping[str, Any]) -> set[str]:
+    return {f"{pod['namespace']}/{pod['name']}" for pod in (*report["pods"].values(), *report.get("pending", ()))}
 
 
 @click.command()
@@ -105,8 +124,14 @@ def command(
         try:
             report = get_occupancy(node)  # unlike a watch, this call fails if the agent is not running
             selected.warn_of_unused_names(report)
+            if selected:
+                status = node.stub.Status(StatusRequest(), timeout=TIMEOUT_SECONDS)
+                selected = replace(selected, problems=decode_problems(MessageToDict(status.state.node)))
             if not watch:
-                _print_report(selected.apply(report), output, is_filtered=bool(selected))
+                part = selected.apply(report)
+                _print_report(part, output, is_filtered=bool(selected))
+                for line in format_problems(select_for_pods(selected.problems, _list_pod_names(part))):
+                    print_line(line, err=output in ("json", "yaml"))
                 return
             with _print_client_warnings():
                 shown = None

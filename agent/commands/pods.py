@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 
 from agent.commands.output import print_line
+from agent.display.table import Tone, toned
 from agent.errors import BadInputError
 from agent.file_sizes import FileTooLargeError, check_file_size
 from agent.formats.workloads.pod_names import KINDS, full_names, similar_pod
+from agent.model.plurals import replace_cores_with_cpus
+from agent.model.problems import explain_missing_pod
 
 MAX_FILE_BYTES = 16 << 20  # enough for the output of `kubectl get pods -o json` for a large node
 SUFFIXES = (".yaml", ".yml", ".json")
@@ -25,15 +28,29 @@ class NoSuchPodError(BadInputError):
     hint = "run `pinfold status -o name` to list the pods on this node"
 
 
-def resolve_pod_name(name: str, namespace: str | None, known_names: set[str], where: str = "on this node") -> str:
+def resolve_pod_name(
+    name: str,
+    namespace: str | None,
+    known_names: set[str],
+    where: str = "on this node",
+    *,
+    problems: Sequence[str] = (),
+) -> str:
     """Return the known "NAMESPACE/NAME" that a pod argument means. Raises NoSuchPodError."""
     candidates = full_names(name, namespace)
     for each in candidates:
         if each in known_names:
             return each
     raise NoSuchPodError(
-        f"pod {candidates[-1]} not found {where}", hint=similar_pod(candidates[-1], known_names) or None
+        f"pod {candidates[-1]} not found {where}{explain_missing_pod(problems, candidates)}",
+        hint=similar_pod(candidates[-1], known_names) or None,
     )
+
+
+def format_problems(problems: Iterable[str]) -> Iterator[str]:
+    """Yield a line for each problem."""
+    for problem in problems:
+        yield toned("problem", Tone.WARNING) + f"  {replace_cores_with_cpus(problem)}"
 
 
 def warn_of_unused_name(field: str, name: str, pods: Iterable[Mapping[str, Any]]) -> None:

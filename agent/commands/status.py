@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,13 @@ import click
 
 from agent.commands.options import add_namespace_option, add_socket_option
 from agent.commands.output import add_output_option, print_line, print_result, terminal_width
-from agent.commands.pods import add_filename_option, read_pod_names, resolve_pod_name, warn_of_unused_name
+from agent.commands.pods import (
+    add_filename_option,
+    format_problems,
+    read_pod_names,
+    resolve_pod_name,
+    warn_of_unused_name,
+)
 from agent.display.interference import (
     MEASURES,
     attach_measurements_to_pods,
@@ -30,13 +37,14 @@ from agent.display.table import (
     table_lines,
     toned,
 )
+from agent.formats.results.problems import decode_problems
 from agent.formats.stored.evictions import describe_pending_starts
 from agent.formats.workloads.resource_claims import describe_claimed_devices
 from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet, union
 from agent.model.isolation import Isolation
 from agent.model.plurals import format_count, format_cpus, replace_cores_with_cpus
-from agent.model.problems import ProblemKind
+from agent.model.problems import UNKNOWN_POD, select_for_pods
 from agent.model.verdicts import format_cause
 from agent.policy.differences import SHORTAGE_REASONS
 from agent.serve.control_client import ControlClient
@@ -119,11 +127,29 @@ def command(
             elif namespace and not names:
                 warn_of_unused_name("namespace", namespace, (*status["pods"], *status["refused"]))
             whole = not (names or namespace or exclusive or refused)
-            print_result(output, chosen, _format_status_lines(chosen, output, include_node_summary=whole))
+            lines = _format_status_lines(chosen, output, include_node_summary=whole)
+            if not whole and output != "name":
+                selected = _list_pod_names(chosen)
+                if not names and (refused or not exclusive):
+                    selected |= _list_unread_pods(status, namespace)
+                lines = chain(lines, format_problems(select_for_pods(decode_problems(status), selected)))
+            print_result(output, chosen, lines)
             shown = current
         if not watch:
             return 0 if status["ready"] else 1
         time.sleep(WATCH_SECONDS)
+
+
+def _list_pod_names(status: Mapping[str, Any]) -> set[str]:
+    return set(map(_format_namespaced_name, (*status["pods"], *status["refused"])))
+
+
+def _list_unread_pods(status: Mapping[str, Any], namespace: str | None) -> set[str]:
+    """Return the pods that only a problem names, as when their manifest is invalid."""
+    names = {UNKNOWN_POD}
+    for problem in decode_problems(status):
+        names.update(pod for pod in problem.pods if namespace is None or pod.startswith(f"{namespace}/"))
+    return names - _list_pod_names(status)
 
 
 def _strip_interference_percentages(status: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -146,7 +172,7 @@ def filter_status(
     admitted, rejected = list(status["pods"]), list(status["refused"])
     if names:
         known = {_format_namespaced_name(pod) for pod in (*admitted, *rejected)}
-        wanted = {resolve_pod_name(name, namespace, known) for name in names}
+        wanted = {resolve_pod_name(name, namespace, known, problems=decode_problems(status)) for name in names}
         admitted, rejected = (
             [pod for pod in pods if _format_namespaced_name(pod) in wanted] for pods in (admitted, rejected)
         )
@@ -202,8 +228,7 @@ def format_node_status(
         yield toned("not applied", Tone.BAD) + f": the kernel does not enforce the allocation of {containers}"
     if isolation := status.get("hostIsolation"):
         yield _format_host_isolation(isolation)
-    for problem in status["problems"]:
-        yield toned("problem", Tone.WARNING) + f"  {replace_cores_with_cpus(problem)}"
+    yield from format_problems(status["problems"])
     yield ""
     yield from format_numa_table(status["numa"], wide=wide, width=width)
     listed = set(map(_format_namespaced_name, status["pods"]))
@@ -225,10 +250,6 @@ def _format_status_lines(status: Mapping[str, Any], output: str, *, include_node
         yield from format_node_status(status, time.time(), wide=wide, width=width)
     elif status["pods"] or status["refused"]:
         yield from format_pod_table(status, time.time(), wide=wide, width=width, all_reasons=True)
-        names = set(map(_format_namespaced_name, status["pods"]))
-        for problem, details in zip(status["problems"], status.get("problemDetails", ()), strict=False):
-            if details["kind"] == ProblemKind.MEMORY and names.intersection(details["pods"]):
-                yield toned("problem", Tone.WARNING) + f"  {problem}"
     else:
         yield "no matching pods"
 
@@ -379,7 +400,7 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
         yield f"{_format_namespaced_name(pod)} " + toned("rejected", Tone.BAD) + f": {pod['reason']}: {message}"
         if pod["hint"]:
             yield f"  hint: {replace_cores_with_cpus(pod['hint'])}"
-    listed = set(map(_format_namespaced_name, (*status["pods"], *status["refused"])))
+    listed = _list_pod_names(status)
     evictions = [each for each in status.get("evictions", ()) if listed & {each["pod"], each["reclaimer"]}]
     for index, each in enumerate(evictions):
         if index < len(evictions) - _MAX_EVICTIONS and not each.get("units"):

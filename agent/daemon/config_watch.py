@@ -84,7 +84,7 @@ class ConfigWatch:
                 self._applied = self._offered
             before = self._problems
             messages = (self._describe_difference(), *find_ignored_settings(self._reading.loaded))
-            self._problems = tuple(Problem(each, ProblemKind.CONFIGURATION) for each in messages if each)
+            self._problems = tuple(filter(None, messages))
             for problem in self._problems:
                 if problem not in before:
                     log_event(_log, logging.WARNING, "configuration", problem=problem)
@@ -118,11 +118,16 @@ class ConfigWatch:
             advice = hint_for_deployment(
                 on_host="correct the files, and verify them with `pinfold config check`", in_pod=_IN_POD
             )
-            return visible(f"{DIFFERS}: they are invalid: {error} ({advice})")
+            return Problem(
+                visible(f"{DIFFERS}: they are invalid: {error}"),
+                ProblemKind.CONFIGURATION,
+                files=self._reading.loaded.files,
+                remedy=advice,
+            )
         wanted = self._reading.loaded
         inherited = set(KUBELET_KEYS) - wanted.own - self._applied.own
         keys = find_differing_keys(self.rules.running_config(), self._apply_defaults(wanted.config))
-        return _format_difference([key for key in keys if key not in inherited])
+        return _format_difference([key for key in keys if key not in inherited], wanted.files)
 
 
 def _stamp_files(path: Path | None) -> tuple[object, ...] | None:
@@ -134,7 +139,7 @@ def _stamp_files(path: Path | None) -> tuple[object, ...] | None:
     return files, *((each.st_ino, each.st_size, each.st_mtime_ns, each.st_ctime_ns) for each in stats)
 
 
-def _format_difference(keys: Sequence[str]) -> str:
+def _format_difference(keys: Sequence[str], files: Sequence[Path]) -> str:
     if not keys:
         return ""
     names = ", ".join(keys[:_MAX_KEYS]) + (f" and {len(keys) - _MAX_KEYS} more" if len(keys) > _MAX_KEYS else "")
@@ -143,4 +148,5 @@ def _format_difference(keys: Sequence[str]) -> str:
         if all(map(is_reloadable, keys))
         else "restart the agent, for example with `systemctl restart pinfold`"
     )
-    return f"{DIFFERS}: {names} ({hint_for_deployment(on_host=on_host, in_pod=_IN_POD)})"
+    remedy = hint_for_deployment(on_host=on_host, in_pod=_IN_POD)
+    return Problem(f"{DIFFERS}: {names}", ProblemKind.CONFIGURATION, files=files, remedy=remedy)

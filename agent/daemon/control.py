@@ -29,6 +29,7 @@ from agent.log import log_event
 from agent.model.cpuset import CPUSet
 from agent.model.eviction import Eviction
 from agent.model.pod import ContainerKind, Pod
+from agent.model.problems import explain_missing_pod
 from agent.model.queue import QUEUE_LABEL
 from agent.model.state import PodRecord, ResizeState, State
 from agent.model.verdicts import format_cause
@@ -291,7 +292,7 @@ class ControlMethods:
         rejected = self.state_manager.rejected
         if self.get_waiting is not None and not rejected.keys().isdisjoint(full_names(name)):
             rejected = self.get_waiting().advised
-        pod = find_admitted_pod(self.state_manager.state, rejected, name).pod
+        pod = find_admitted_pod(self.state_manager.state, rejected, name, self.problems()).pod
         for eviction in self.get_evictions():
             if eviction.uid == pod.uid and eviction.is_in_progress(self.state_manager.state):
                 raise UnknownPodError(f"pod {eviction}", hint="run the command again when the pod is admitted")
@@ -335,7 +336,9 @@ class ControlMethods:
             self.enforcement.exec_cgroups.remove(ContainerCgroup(request.uid, request.container))
 
 
-def find_admitted_pod(state: State, rejected: Mapping[str, Refused], name: str) -> PodRecord:
+def find_admitted_pod(
+    state: State, rejected: Mapping[str, Refused], name: str, problems: Sequence[str] = ()
+) -> PodRecord:
     """Return the admitted pod with this [NAMESPACE/]NAME. Raises UnknownPodError."""
     here = {record.pod.namespaced_name: record for record in state.pods.values()}
     for full in full_names(name):
@@ -345,7 +348,10 @@ def find_admitted_pod(state: State, rejected: Mapping[str, Refused], name: str) 
             why = f"{rejected[full].reason}: {format_cause(rejected[full].message)}"
             raise UnknownPodError(f"pod {full} was rejected: {why}", hint=rejected[full].hint)
     full = full_names(name)[-1]
-    raise UnknownPodError(f"pod {full} not found on this node", hint=similar_pod(full, (*here, *rejected)) or None)
+    causes = explain_missing_pod(problems, full_names(name))
+    raise UnknownPodError(
+        f"pod {full} not found on this node{causes}", hint=similar_pod(full, (*here, *rejected)) or None
+    )
 
 
 def _parse_bool_param(method: str, params: Mapping[str, Any], name: str, *, default: bool | None = None) -> bool:

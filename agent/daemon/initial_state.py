@@ -22,6 +22,7 @@ from agent.daemon.decide.state import NodeRules, StateManager
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.log import log_event
 from agent.model.state import Epoch, State
+from agent.node.state import file_names
 from agent.node.state.store import LoadedState, NewerStateFileError, StateOrigin, StateStore
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.adoption import EffectiveCpuset, Running
@@ -57,7 +58,25 @@ def load_saved_state(
         log_event(_log, logging.ERROR, "state file set aside", file=aside.path, kept_as=aside.kept_as, why=aside.why)
     if loaded.state is not None and loaded.origin is StateOrigin.CURRENT:
         return StateManager(store, rules, loaded.state, record_write_duration, stored=True, calls=calls)
-    return StateManager(store, rules, _build_fallback_state(loaded, store.path), record_write_duration, calls=calls)
+    manager = StateManager(store, rules, _build_fallback_state(loaded, store.path), record_write_duration, calls=calls)
+    # On a Kubernetes node, a handover and the cleanup delete the state on purpose, and leave the reports' epoch.
+    has_run_before = rules.options.manifests is not None and store.files.exists(
+        manager.directory / file_names.REPORT_EPOCH
+    )
+    if loaded.origin is not StateOrigin.FRESH or has_run_before:
+        manager.recovery.unsaved = _describe_recovery(loaded, store.path, datetime.now(UTC))
+    return manager
+
+
+def _describe_recovery(loaded: LoadedState, path: Path, now: datetime) -> str:
+    damage = "was missing"
+    if loaded.set_aside:
+        copies = " and ".join(aside.kept_as.name for aside in loaded.set_aside)
+        damage = f"was damaged ({loaded.set_aside[0].why}; kept as {copies})"
+    origin = "the cgroups of the running containers; other pods were admitted again, possibly on other CPUs"
+    if loaded.state is not None:
+        origin = f"{file_names.PREVIOUS_STATE}, which lacks the last change"
+    return f"on {now:%Y-%m-%d at %H:%M} UTC, the checkpoint {path} {damage}, and the state was recovered from {origin}"
 
 
 def _build_fallback_state(loaded: LoadedState, path: Path) -> State:

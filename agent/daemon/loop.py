@@ -45,6 +45,7 @@ from agent.errors import AgentError
 from agent.formats.served.podresources import Answers
 from agent.kube.sources.manifests import ManifestListing
 from agent.model.eviction import Eviction, StopEffect
+from agent.model.problems import Problem, ProblemKind
 from agent.node.cgroups.errors import CgroupError
 from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
@@ -196,6 +197,7 @@ class Daemon:
             inputs.queues,
         )
         self._warnings: tuple[str, ...] = ()
+        self._recovery_problem = ""
         self._failed_steps: set[str] = set()
         self._recovered = False  # whether the containers that ran before the agent started have been adopted
         self._mispinned = 0  # cgroups that differed from the state after the last enforcement
@@ -570,7 +572,7 @@ class Daemon:
             error = self._calls.run("sockets", self._outputs.recreate_sockets)
         except TimeoutError:
             return  # old clients are slow to disconnect; the call continues
-        self._problems.warn("sockets", error, "a socket cannot be made again")
+        self._problems.warn("sockets", error, "a socket cannot be made again", ProblemKind.OTHER)
 
     def _check_storage(self) -> None:
         """Check that the state directory is writable, and schedule a rewrite of missing files.
@@ -578,9 +580,10 @@ class Daemon:
         An idle agent never writes its state, so a storage problem would otherwise go unnoticed until a write fails.
         """
         directory = self._state_manager.directory
+        recovery = self._state_manager.recovery
         try:
-            problem, is_lost = self._calls.run(
-                "storage", lambda: (detect_storage_problem(directory), needs_saving(directory / NAME))
+            problem, is_lost, self._recovery_problem = self._calls.run(
+                "storage", lambda: (detect_storage_problem(directory), needs_saving(directory / NAME), recovery.check())
             )
             if is_lost:
                 self._state_manager.mark_unsaved()
@@ -590,13 +593,18 @@ class Daemon:
 
     def _problem_messages(self) -> tuple[str, ...]:
         """Return the problems that do not affect readiness, one sentence each."""
-        gate = (self._gate.problem,) if self._gate is not None and self._gate.problem else ()
-        host = self._outputs.host.problems() if self._outputs.host is not None else ()
-        host += self._units.problems(self._state_manager.snapshot) if self._units is not None else ()
-        isolcpus = filter(None, [isolcpus_warning(self._state_manager.managers)])
-        host += self._outputs.reclaim.problems() if self._outputs.reclaim is not None else ()
-        host += tuple(self._outputs.sandboxes.problems()) if self._outputs.sandboxes is not None else ()
-        host += tuple(self._follow_waiting_pods().list_rejected_edits())
-        host += tuple(self._memory.problems(self._state_manager.snapshot))
-        servers = self._outputs.server_problems()
-        return (*self._observer.problems(), *self._enforcement.problems(), *host, *gate, *servers, *isolcpus)
+        snapshot = self._state_manager.snapshot
+        outputs = self._outputs
+        problems = [self._recovery_problem, *sorted(self._problems.warnings.values())]
+        for part in (self._observer, self._enforcement, outputs.host, outputs.reclaim, outputs.sandboxes):
+            if part is not None:
+                problems += part.problems()
+        if self._units is not None:
+            problems += self._units.problems(snapshot)
+        problems += self._follow_waiting_pods().list_rejected_edits()
+        problems += self._memory.problems(snapshot)
+        if self._gate is not None:
+            problems.append(self._gate.problem)
+        problems += outputs.server_problems()
+        problems.append(isolcpus_warning(self._state_manager.managers))
+        return tuple(self._observer.add_manifest_files(Problem.of(problem)) for problem in problems if problem)

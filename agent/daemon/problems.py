@@ -5,11 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Sized
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Protocol
 
 from agent.errors import AgentError
 from agent.log import log_event
 from agent.model.plurals import format_count
+from agent.model.problems import Problem, ProblemKind
 from agent.model.safe_text import visible
 from agent.model.state import State
 from agent.node.service_manager import ServiceManager
@@ -25,6 +27,9 @@ class StateSource(Protocol):
 
     @property
     def state(self) -> State: ...
+
+    @property
+    def directory(self) -> Path: ...
 
     @property
     def rejected(self) -> Sized: ...
@@ -50,6 +55,7 @@ class ProblemReporter:
         self._status = ""
         self._started = False
         self._logged: dict[str, str] = {}  # the last logged error of each readiness check
+        self.warnings: dict[str, Problem] = {}  # see `warn`
 
     def report(self, check_name: str, error: AgentError, text: str | None = None, *, kind: str = "") -> None:
         """Mark the readiness check `check_name` as failing, and log the error once.
@@ -58,7 +64,7 @@ class ProblemReporter:
         kind: errors of the same kind are logged only once, even if their message changes.
         """
         shown = text or str(error)
-        reason = f"{shown} ({error.hint})" if error.hint else shown
+        reason = Problem(shown, remedy=error.hint)
         self._health_checks.set(check_name, HealthCheckResult(False, reason))
         if self._logged.get(check_name) != (kind or reason):
             log_event(_log, logging.ERROR, f"{check_name} failed", error=shown, hint=error.hint)
@@ -72,12 +78,17 @@ class ProblemReporter:
             log_event(_log, logging.INFO, f"{check_name} recovered")
             self.update_status()
 
-    def warn(self, key: str, problem: str, log_message: str) -> None:
-        """Log a warning once for a problem, without affecting readiness.
+    def warn(self, key: str, cause: str, effect: str, kind: ProblemKind = ProblemKind.STATE) -> None:
+        """List and log the problem of a file that cannot be written, until `cause` is empty. The agent stays ready."""
+        self.warnings.pop(key, None)
+        if cause:
+            files = [self._state_manager.directory] if kind is ProblemKind.STATE else []
+            remedy = "check the free space and the permissions of that directory"
+            self.warnings[key] = Problem(f"{effect}: {cause}", kind, files=files, remedy=remedy)
+        self.log_once(key, cause, effect)
 
-        key: identifies the problem, so that a repeated warning is not logged again.
-        problem: the description; empty once the problem is resolved.
-        """
+    def log_once(self, key: str, problem: str, log_message: str) -> None:
+        """Log a warning, unless it is empty or equals the last one with this key."""
         if problem and self._logged.get(key) != problem:
             log_event(_log, logging.WARNING, log_message, problem=problem)
         self._logged[key] = problem

@@ -49,10 +49,13 @@ class QueueAccess:
     has_accountant: bool = True  # without one, the reports list no waiting pods, and so keep their schema 1
     review: QueueReview | None = None
     get_object_problems: Callable[[], Sequence[str]] = tuple  # the mistakes in `queues.objects`
+    object_files: Sequence[str] = ()
 
     def problems(self) -> list[Problem]:
         """Return the problems of the queue objects, and of the pods in queues."""
-        of_objects = [Problem(visible(text), ProblemKind.QUEUES) for text in self.get_object_problems()]
+        of_objects = [
+            Problem(visible(text), ProblemKind.QUEUES, files=self.object_files) for text in self.get_object_problems()
+        ]
         of_pods = self.review.problems if self.review is not None else ()
         return [*_truncate(of_objects), *_truncate(of_pods)]
 
@@ -114,7 +117,15 @@ def build_queue_access(
             return review.apply_to(read_unchanged())
 
         for_reclaim = read_unchanged if config.queues.reclaim else lambda: None
-        return QueueAccess(label, read, read, for_reclaim, review=review, get_object_problems=embedded.object_problems)
+        return QueueAccess(
+            label,
+            read,
+            read,
+            for_reclaim,
+            review=review,
+            get_object_problems=embedded.object_problems,
+            object_files=config.queues.objects,
+        )
     if config.reports.accountant is None:
         return QueueAccess(label, has_accountant=False)
     from agent.kube.accountant_client import AccountantClient

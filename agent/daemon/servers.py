@@ -79,6 +79,7 @@ class AgentServers:
         self._has_startup_taint = has_startup_taint
         self._counters = counters
         self._health_checks = health_checks
+        self._get_certificate_error: Callable[[], str] = lambda: ""
         self.resources = PodResourcesServer(loop, podresources_endpoints(config))
         self.devices = _build_upstream_client(config, loop, get_snapshot, inbox.notify, get_kubelet)
         self.views = NodeSnapshots()
@@ -92,7 +93,7 @@ class AgentServers:
 
     def problems(self) -> tuple[str, ...]:
         """Return the servers' problems that do not affect readiness, one sentence each."""
-        return self._tokens.problems()
+        return tuple(filter(None, (*self._tokens.problems(), self._get_certificate_error())))
 
     def start(self, daemon: Daemon, http_sockets: HTTPSockets, stack: ExitStack) -> None:
         """Run the first reconcile iteration, then start all servers.
@@ -150,6 +151,7 @@ class AgentServers:
         tls = build_http_tls(config)
         if tls is not None:
             health_checks.register_probe("http-certificate", lambda: HealthCheckResult(True, tls.reload_error))
+            self._get_certificate_error = lambda: tls.reload_error
         http = HTTPServer(
             self._loop,
             config.http.address,

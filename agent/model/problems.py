@@ -1,16 +1,23 @@
-"""The problems of a node that commands select from its status."""
+"""The problems of a node. The agent keeps one list, and each view shows all of it, or all that concerns the selected pods."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 from enum import StrEnum
 from typing import Self
 
+from agent.model.safe_text import visible
+
+UNKNOWN_POD = "?/?"  # in `Problem.pods`: a pod whose name cannot be read
+
 
 class ProblemKind(StrEnum):
-    """What a problem is about. The values are part of `status -o json`."""
+    """What a problem is about. The values are part of `status -o json`, and labels of `pinfold_problems`."""
 
+    NOT_READY = "notReady"  # a readiness check fails
     CONFIGURATION = "configuration"  # a setting is ignored, or the files differ from the running configuration
+    STATE = "state"  # the checkpoint was damaged or lost, or a file in the state directory cannot be written
+    MANIFESTS = "manifests"  # a pod's definition is invalid or ignored, or the pod does not follow it
     REPORTS = "reports"  # reports are not delivered
     CPU_TOKENS = "cpuTokens"  # the device plugin does not advertise them
     CPU_CONFLICT = "cpuConflict"  # a host unit shares exclusive CPUs
@@ -21,20 +28,70 @@ class ProblemKind(StrEnum):
 
 
 class Problem(str):
-    """The message of a problem, with the fields by which commands select it. A plain string has the kind OTHER.
+    """The whole message of a problem, with its facts as fields.
 
     pods: the "namespace/name" of each pod that is affected.
+    files: the paths of the files to correct or inspect.
+    remedy: what to do. It is appended to a message that does not contain it.
     """
 
-    __slots__ = ("kind", "pods")
+    __slots__ = ("files", "kind", "pods", "remedy")
     kind: ProblemKind
     pods: tuple[str, ...]
+    files: tuple[str, ...]
+    remedy: str
 
-    def __new__(cls, message: str, kind: ProblemKind = ProblemKind.OTHER, pods: Iterable[str] = ()) -> Self:
-        problem = super().__new__(cls, message)
-        problem.kind, problem.pods = kind, tuple(pods)
+    def __new__(
+        cls,
+        message: str,
+        kind: ProblemKind = ProblemKind.OTHER,
+        pods: Iterable[str] = (),
+        *,
+        files: Iterable[object] = (),
+        remedy: str = "",
+    ) -> Self:
+        problem = super().__new__(cls, message if remedy in message else f"{message} ({remedy})")
+        problem.kind = kind
+        problem.pods = tuple(dict.fromkeys(pods))
+        problem.files = tuple(visible(str(file)) for file in files)
+        problem.remedy = remedy
         return problem
 
+    @classmethod
+    def of(cls, message: str) -> Problem:
+        """Return a problem as it is, and a plain string as one of the kind OTHER."""
+        return message if isinstance(message, Problem) else cls(message)
+
+    def concerns(self, pods: Collection[str]) -> bool:
+        """Return whether one of these pods is affected. An agent that is not ready affects all."""
+        return self.kind is ProblemKind.NOT_READY or any(pod in pods for pod in self.pods)
+
     def with_hint(self, hint: str) -> Problem:
-        """Return the same problem, with a hint after its message."""
-        return Problem(f"{self} ({hint})", self.kind, self.pods)
+        """Return the same problem with this remedy."""
+        return Problem(self, self.kind, self.pods, files=self.files, remedy=hint)
+
+    def with_pods(self, pods: Iterable[str]) -> Problem:
+        """Return the same problem with further pods."""
+        return Problem(self, self.kind, (*self.pods, *pods), files=self.files, remedy=self.remedy)
+
+
+def advise(
+    finding: str,
+    remedy: str,
+    kind: ProblemKind = ProblemKind.OTHER,
+    pods: Iterable[str] = (),
+    files: Iterable[object] = (),
+) -> Problem:
+    """Return a problem whose message is "finding; remedy"."""
+    return Problem(f"{finding}; {remedy}", kind, pods, files=files, remedy=remedy)
+
+
+def select_for_pods(problems: Iterable[str], pods: Collection[str]) -> list[Problem]:
+    """Return the problems that concern one of these pods."""
+    return [problem for problem in map(Problem.of, problems) if problem.concerns(pods)]
+
+
+def explain_missing_pod(problems: Sequence[str], names: Collection[str]) -> str:
+    """Return what to append to "pod not found". `names` are the meanings of the user's argument."""
+    causes = select_for_pods(problems, [*names, UNKNOWN_POD])
+    return "".join(f"; problem: {problem}" for problem in causes)

@@ -19,7 +19,7 @@ from typing import Any
 from agent.display.table import POD_MARKS
 from agent.errors import AgentError
 from agent.file_types import exists
-from agent.formats.results.status import select_problems
+from agent.formats.results.problems import decode_problems
 from agent.model.cpuset import CPUSet, union
 from agent.model.machine import CPUTopology
 from agent.model.plurals import format_count, format_cpus
@@ -62,6 +62,13 @@ _OLDEST, _GOOD = (4, 18), (5, 4)  # the oldest tested kernel (v1), and the first
 # a state file is at most a few MiB, and is written next to the old one
 MIN_FREE_BYTES, GOOD_FREE_BYTES = 8 << 20, 64 << 20
 _LISTED_PODS, _LISTED_UNITS = 5, 8
+_POD_FINDINGS = {**POD_MARKS, "resizeMessage": "not resized", "message": "rejected"}  # by key of the status
+_CHECK_NAMES = {  # in `doctor -o json`; any other kind is listed as "agent"
+    ProblemKind.CONFIGURATION: "config",
+    ProblemKind.QUEUES: "queues",
+    ProblemKind.REPORTS: "reports",
+    ProblemKind.CPU_TOKENS: "devices",
+}
 _UNIT = "pinfold.service"
 _UNIT_DIRECTORIES = tuple(f"{prefix}/systemd/system" for prefix in ("etc", "usr/local/lib", "usr/lib", "lib"))
 _EARLIEST_SECONDS = 1_735_689_600  # 2025-01-01: an earlier time means that the clock was never set
@@ -249,15 +256,24 @@ def check_container_enforcement(status: Mapping[str, Any]) -> Iterator[CheckResu
     yield from found or [CheckResult("containers", Severity.OK, text)]
 
 
-def check_pod_devices(status: Mapping[str, Any]) -> Iterator[CheckResult]:
-    """Check that no pod's devices are misaligned or unknown, and that the device plugin is registered if it is enabled.
+def check_agent_problems(status: Mapping[str, Any], reported: Sequence[str] = ()) -> Iterator[CheckResult]:
+    """List the readiness and every problem of the running agent, except those that other checks have `reported`."""
+    if not status["ready"]:
+        yield CheckResult("agent", Severity.FAILURE, "the agent is not ready", "fix the problems below")
+    for problem in decode_problems(status):
+        if problem not in reported:
+            hint = "" if problem.remedy in problem else problem.remedy
+            yield CheckResult(_CHECK_NAMES.get(problem.kind, "agent"), Severity.WARNING, str(problem), hint)
 
-    status: the status of the running agent.
-    """
-    yield from (
-        CheckResult("devices", Severity.WARNING, each) for each in select_problems(status, ProblemKind.CPU_TOKENS)
-    )
+
+def check_pods(status: Mapping[str, Any]) -> Iterator[CheckResult]:
+    """List the pods of the running agent that are marked or rejected, or whose resize is not applied."""
     yield from _list_marked_pods(status, "misaligned", "devices", Severity.WARNING, "devices")
+    for mark in POD_MARKS:
+        if mark not in ("misaligned", "notApplied", "unverified"):  # see `check_container_enforcement`
+            yield from _list_marked_pods(status, mark, "pods", Severity.WARNING, "troubleshooting")
+    yield from _list_marked_pods(status, "resizeMessage", "pods", Severity.WARNING, "resize")
+    yield from _list_marked_pods({"pods": status["refused"]}, "message", "pods", Severity.WARNING, "explain")
 
 
 def _list_marked_pods(
@@ -265,9 +281,9 @@ def _list_marked_pods(
 ) -> list[CheckResult]:
     """Return one result for each of the first pods that have this mark. The last result points to a page of the manual."""
     pods = [pod for pod in status["pods"] if pod.get(mark)]
-    texts = [f"{pod['namespace']}/{pod['name']} {POD_MARKS[mark]}: {pod[mark]}" for pod in pods[:_LISTED_PODS]]
+    texts = [f"{pod['namespace']}/{pod['name']} {_POD_FINDINGS[mark]}: {pod[mark]}" for pod in pods[:_LISTED_PODS]]
     if (more := len(pods) - _LISTED_PODS) > 0:
-        texts.append(f"{format_count(more, 'more pod is', 'more pods are')} {POD_MARKS[mark]}")
+        texts.append(f"{format_count(more, 'more pod is', 'more pods are')} {_POD_FINDINGS[mark]}")
     hint = f"run `pinfold status`, and see `pinfold docs {page}`"
     return [
         CheckResult(check, level, text, hint if number == len(texts) else "") for number, text in enumerate(texts, 1)

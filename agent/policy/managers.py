@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from agent.errors import BadInputError
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
+from agent.model.problems import advise
 from agent.model.state import PolicyInForce
 from agent.model.versions import ResizeRule, is_version_at_least
 from agent.policy.cpumanager import static as cpu_static
@@ -249,16 +250,18 @@ def isolcpus_warning(managers: Managers) -> str:
     if cpu is not None and cpu.isolated:
         if not (both := cpu.reserved & isolated):
             return ""
-        return (
+        return advise(
             f"reserved CPUs {both} are isolated (isolcpus=) and node.isolatedCPUs is set to exclusive, "
-            "so neither shared nor exclusive containers use them; reserve CPUs that are not isolated"
+            "so neither shared nor exclusive containers use them",
+            "reserve CPUs that are not isolated",
         )
     if cpu is not None:
         isolated &= cpu.managed
     if not isolated:
         return ""
     policy = "" if cpu is not None else "cpuManagerPolicy: static with "
-    return (
+    return advise(
         f"CPUs {isolated} are isolated (isolcpus=) but used as ordinary CPUs, so a container's threads may all run on "
-        f"one CPU; set {policy}node.isolatedCPUs: exclusive"
+        "one CPU",
+        f"set {policy}node.isolatedCPUs: exclusive",
     )

@@ -238,6 +238,7 @@ class NodeState(_message.Message):
     REFUSED_FIELD_NUMBER: _builtins.int
     DRIFT_FIELD_NUMBER: _builtins.int
     NOT_ENFORCED_FIELD_NUMBER: _builtins.int
+    PROBLEM_DETAILS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The node name."""
     boot_id: _builtins.str
@@ -276,6 +277,10 @@ class NodeState(_message.Message):
     def drift(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The latest repairs of cgroups that other programs changed, newest last."""
 
+    @_builtins.property
+    def problem_details(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProblemDetails]:
+        """One element for each of `problems`."""
+
     def __init__(
         self,
         *,
@@ -293,14 +298,51 @@ class NodeState(_message.Message):
         refused: _abc.Iterable[Global___Refusal] | None = ...,
         drift: _abc.Iterable[_builtins.str] | None = ...,
         not_enforced: _builtins.str = ...,
+        problem_details: _abc.Iterable[Global___ProblemDetails] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_version", b"agent_version", "boot_id", b"boot_id", "drift", b"drift", "name", b"name", "not_enforced", b"not_enforced", "numa", b"numa", "online_cpus", b"online_cpus", "paused", b"paused", "policy", b"policy", "problems", b"problems", "ready", b"ready", "refused", b"refused", "reserved_cpus", b"reserved_cpus", "shared_cpus", b"shared_cpus"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_version", b"agent_version", "boot_id", b"boot_id", "drift", b"drift", "name", b"name", "not_enforced", b"not_enforced", "numa", b"numa", "online_cpus", b"online_cpus", "paused", b"paused", "policy", b"policy", "problem_details", b"problem_details", "problems", b"problems", "ready", b"ready", "refused", b"refused", "reserved_cpus", b"reserved_cpus", "shared_cpus", b"shared_cpus"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeState: _TypeAlias = NodeState  # noqa: Y015
+
+@_typing.final
+class ProblemDetails(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    PODS_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    REMEDY_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """What the problem is about, as in the metric `pinfold_problems`."""
+    remedy: _builtins.str
+    """What to do."""
+    @_builtins.property
+    def pods(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The "namespace/name" of each affected pod, or "?/?" for a name that cannot be read."""
+
+    @_builtins.property
+    def files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The files to correct or inspect."""
+
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        pods: _abc.Iterable[_builtins.str] | None = ...,
+        files: _abc.Iterable[_builtins.str] | None = ...,
+        remedy: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "kind", b"kind", "pods", b"pods", "remedy", b"remedy"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProblemDetails: _TypeAlias = ProblemDetails  # noqa: Y015
 
 @_typing.final
 class Policy(_message.Message):

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from agent.model.problems import Problem, ProblemKind
 from agent.process.worker import failing_workers
 
 
@@ -72,7 +73,14 @@ class HealthChecks:
 
     def problems(self) -> tuple[str, ...]:
         """Return the failing checks, each formatted as "check: reason"."""
-        return tuple(f"{name}: {check.reason}" for name, check in self.readiness_results().items() if not check.ok)
+        failed = []
+        for name, check in self.readiness_results().items():
+            if not check.ok:
+                cause = Problem.of(check.reason)
+                failed.append(
+                    Problem(f"{name}: {cause}", ProblemKind.NOT_READY, files=cause.files, remedy=cause.remedy)
+                )
+        return tuple(failed)
 
     def is_ready(self) -> bool:
         """Return whether every check passes."""

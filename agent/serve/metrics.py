@@ -140,9 +140,7 @@ def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
         marked,
     )
     yield build_gauge_family("pinfold_refused_pods", "Pods that are currently rejected.", [({}, snapshot.rejected)])
-    kinds = Counter(
-        problem.kind if isinstance(problem, Problem) else ProblemKind.OTHER for problem in snapshot.problems
-    )
+    kinds = Counter(Problem.of(problem).kind for problem in snapshot.problems)
     yield build_gauge_family(
         "pinfold_problems",
         "Problems that `pinfold status` lists, by kind.",

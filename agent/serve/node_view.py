@@ -16,7 +16,7 @@ from agent.formats.stored.evictions import encode_eviction
 from agent.model.eviction import Eviction, StopEffect
 from agent.model.occupancy import BoundPod, Occupancy, PendingPod
 from agent.model.pod import Pod
-from agent.model.problems import Problem, ProblemKind
+from agent.model.problems import select_for_pods
 from agent.model.queue import QUEUE_LABEL
 from agent.model.state import Epoch, State
 from agent.policy.cgroups.intents import Demands
@@ -26,6 +26,7 @@ from agent.policy.managers import Managers
 from agent.policy.memorymanager.shortage import Pool
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import OccupancyMaker
+from agent.policy.pods.cpu_limits import describe_lowered_limits
 from agent.policy.reconcile.devices import alignment_notes
 from agent.policy.reconcile.observation import Refused
 from agent.policy.reconcile.preview import LocalWait, QueuePreview
@@ -88,16 +89,11 @@ class NodeView(AgentRuntimeStatus):
         notes = self.verification.enforcement_notes(pod, paused=self.paused, released=self.released)
         misaligned = alignment_notes(self.misaligned, pod)
         name = pod.namespaced_name
-        ignored_keys = [
-            problem
-            for problem in self.problems
-            if isinstance(problem, Problem) and problem.kind is ProblemKind.POD_METADATA and name in problem.pods
-        ]
-        notes += tuple(
-            str(problem)
-            for problem in self.problems
-            if isinstance(problem, Problem) and problem.kind is ProblemKind.MEMORY and name in problem.pods
-        )
+        warnings = [problem for problem in select_for_pods(self.problems, [name]) if problem not in notes]
+        if pod.uid in self.cpu_demands:
+            exclusive = self.state.grants.cpu.entries[pod.uid]
+            if lowered := describe_lowered_limits(self.state.pods[pod.uid].pod, exclusive, self.cpu_demands[pod.uid]):
+                notes += (f"CPU quotas are lowered, to share the pod's limit: {lowered}",)
         stops = self.stop_effects.get(pod.uid, StopEffect()).describe()
         found = explain(
             self.managers,
@@ -110,7 +106,7 @@ class NodeView(AgentRuntimeStatus):
             queues=self.preview_queues(self),
         )
         return with_queue_history(
-            with_warnings(found, ignored_keys),
+            with_warnings(found, warnings),
             self.rejected.get(name),
             [each for each in self.evictions if name in (each.pod, each.reclaimer)],
         )

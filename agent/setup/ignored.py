@@ -15,6 +15,7 @@ from pathlib import Path
 
 from agent.config.load import LoadedConfig
 from agent.config.schema import Config
+from agent.model.problems import Problem, ProblemKind, advise
 from agent.model.quantity import Quantity, QuantityError
 from agent.model.safe_text import visible
 from agent.model.versions import CPU_OPTIONS, find_newer_policy_options
@@ -67,16 +68,24 @@ def find_ignored_settings(loaded: LoadedConfig) -> tuple[str, ...]:
     blank = "a section without a value is off; write {} to turn it on, or null to keep it off"
     faults = [(key, blank) for key in loaded.blank_sections]
     faults += ((key, why) for key, why in _check_maps(loaded.config) if why and key not in loaded.inherited)
-    texts = [*map(_describe_unread_file, loaded.unread_files)]
-    texts += (f"{loaded.find_key_origin(key)}: {key}: {why}" for key, why in faults)
-    return tuple(visible(f"a setting is ignored: {text}") for text in texts)
+    problems = list(map(_describe_unread_file, loaded.unread_files))
+    for key, why in faults:
+        origin = loaded.find_key_origin(key)
+        text = visible(f"a setting is ignored: {origin}: {key}: {why}")
+        files = [origin.rpartition(":")[0]] if ":" in origin else []
+        problems.append(Problem(text, ProblemKind.CONFIGURATION, files=files, remedy=visible(why)))
+    return tuple(problems)
 
 
-def _describe_unread_file(path: Path) -> str:
-    if path.parent.name != "config.d":
-        return f"{path}: this file is not read; move its settings to {path.with_suffix('.yaml').name}"
-    name = f"{path.stem.removesuffix('.yaml').removesuffix('.yml')}.yaml"
-    return f"{path}: only *.yaml files are read; rename it to {name}, or remove it"
+def _describe_unread_file(path: Path) -> Problem:
+    why = "this file is not read"
+    remedy = f"move its settings to {path.with_suffix('.yaml').name}"
+    if path.parent.name == "config.d":
+        why = "only *.yaml files are read"
+        remedy = f"rename it to {path.stem.removesuffix('.yaml').removesuffix('.yml')}.yaml, or remove it"
+    return advise(
+        visible(f"a setting is ignored: {path}: {why}"), visible(remedy), ProblemKind.CONFIGURATION, files=[path]
+    )
 
 
 def _check_maps(config: Config) -> Iterator[tuple[str, str]]:

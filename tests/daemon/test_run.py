@@ -257,7 +257,7 @@ def test_manifest_edit_other_than_resize_replaces_the_pod(tmp_path: Path) -> Non
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))
         (old,) = agent.until(lambda status: len(status["pods"]) == 1)["pods"]
-        agent.manifest("db", pod_text("db", "2", label="two"))
+        agent.manifest("db", pod_text("db", "2").replace("example", "two"))
         (new,) = agent.until(lambda status: [p["uid"] for p in status["pods"]] not in ([], [old["uid"]]))["pods"]
         assert new["name"] == "db"
         assert agent.cpus() == {"db": "1,17"}

@@ -93,9 +93,16 @@ class QueueReview:
         if not listing.problems:
             self._is_record_lost = False
         save_error = self._save()
-        of_file = [Problem(text, ProblemKind.QUEUES) for text in (self._describe_damage(), save_error) if text]
+        of_file = [
+            Problem(text, ProblemKind.QUEUES, files=[self._file.path])
+            for text in (self._describe_damage(), save_error)
+            if text
+        ]
         problems = [*of_file, *problems]
-        self.problems = tuple(Problem(visible(problem), problem.kind, problem.pods) for problem in problems)
+        self.problems = tuple(
+            Problem(visible(problem), problem.kind, problem.pods, files=problem.files, remedy=visible(problem.remedy))
+            for problem in problems
+        )
 
     def _describe_damage(self) -> str:
         """Return the problem of an unusable file, or "". It lasts until that file is deleted, also across restarts."""

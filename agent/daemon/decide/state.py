@@ -18,6 +18,7 @@ from agent.model.state import PodProblem, PolicyInForce, State
 from agent.node.state import file_names
 from agent.node.state.files import FileOps
 from agent.node.state.mode import Mode, ModeFile
+from agent.node.state.recovery import RecoveryNote
 from agent.node.state.store import NewerStateFileError, StateStore, StateWriteError
 from agent.policy.host_isolation import IsolationTarget
 from agent.policy.managers import Managers
@@ -156,6 +157,7 @@ class StateManager:
         self._record_write_duration = record_write_duration
         self.calls = calls
         self.frozen = frozen
+        self.recovery = RecoveryNote(self.directory, store.files)
         self.snapshot = Snapshot(state, rules, self._mode_file.mode)
         self.saved_mode: Mode | None = self.mode  # None if the content of the mode file is uncertain
         self.rejected: Mapping[str, Refused] = {}

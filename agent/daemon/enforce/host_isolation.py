@@ -23,6 +23,7 @@ from agent.daemon.decide.state import Snapshot
 from agent.errors import AgentError
 from agent.log import log_event
 from agent.model.cpuset import CPUSet
+from agent.model.problems import Problem
 from agent.node.host.irqbalance import IrqbalanceBusyError
 from agent.node.host.isolator import (
     IRQBALANCE,
@@ -304,7 +305,7 @@ class HostIsolation:
 
 def _describe_problems(report: _IsolationPassResult) -> Iterator[str]:
     for part, found in report.result.parts.items():
-        yield from (f"host isolation: {each} ({each.hint})" for each in found.warnings)
+        yield from (Problem(f"host isolation: {each}", remedy=each.hint) for each in found.warnings)
         # `ConfinedUnits` reports the conflicts, which also exist without host isolation.
         if failed := [
             (subject, error)
@@ -315,13 +316,13 @@ def _describe_problems(report: _IsolationPassResult) -> Iterator[str]:
             where = "" if subject == part else f"{subject}: "
             more = f", and {len(failed) - 1} more" if len(failed) > 1 else ""
             state = "isolated" if part in report.goal.parts else "restored"
-            yield f"host isolation: {part} are not {state}: {where}{error}{more} ({error.hint})"
+            yield Problem(f"host isolation: {part} are not {state}: {where}{error}{more}", remedy=error.hint)
     for other in (report.result.record_error, report.ban_error):
         if other is not None and not isinstance(other, IrqbalanceBusyError):
-            yield f"host isolation: {other} ({other.hint})"
+            yield Problem(f"host isolation: {other}", remedy=other.hint)
     if report.is_contested:
         hint = "stop that program (such as irqbalance without a socket), or set enforcement.hostIsolation.interrupts: false"
-        yield f"host isolation: another program keeps moving IRQs onto exclusive CPUs ({hint})"
+        yield Problem("host isolation: another program keeps moving IRQs onto exclusive CPUs", remedy=hint)
 
 
 def _encode_changed_settings(result: IsolationResult) -> list[dict[str, str]]:

@@ -23,6 +23,7 @@ from agent.daemon.enforce.service_holds import ServiceHolds
 from agent.log import log_event
 from agent.model.eviction import Eviction, EvictionPhase, StopEffect
 from agent.model.pod import Pod
+from agent.model.problems import Problem, ProblemKind
 from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.stopping import WorkloadStopper
 from agent.node.state.evictions import EvictionsFile, EvictionsFileError
@@ -74,7 +75,7 @@ class HostReclaim:
         try:
             self.evictions = self._file.load()
         except EvictionsFileError as error:
-            self._load_errors = (f"{error} ({error.hint})",)
+            self._load_errors = (Problem(str(error), ProblemKind.STATE, files=[self._file.path], remedy=error.hint),)
             log_event(_log, logging.ERROR, "evictions not loaded", error=error, hint=error.hint)
         self._saved: tuple[Eviction, ...] | None = self.evictions  # None if the file's content is uncertain
         victims = [eviction.uid for eviction in self.evictions]
@@ -245,7 +246,11 @@ class HostReclaim:
             why = "its allocation is not applied yet"
         except CgroupError as error:
             why = str(error)
-        errors.append(f"cannot start evicted pod {eviction.pod}: {why} (see the other problems)")
+        errors.append(
+            Problem(
+                f"cannot start evicted pod {eviction.pod}: {why}", pods=[eviction.pod], remedy="see the other problems"
+            )
+        )
         return False
 
     def _stop_victims(
@@ -258,7 +263,9 @@ class HostReclaim:
                 elif eviction.phase is EvictionPhase.WAITING and eviction.uid in held:
                     self._keep_stopped(index, held, errors, is_check_due=is_check_due)
             except CgroupError as error:
-                errors.append(f"cannot stop evicted pod {eviction.pod}: {error} ({error.hint})")
+                errors.append(
+                    Problem(f"cannot stop evicted pod {eviction.pod}: {error}", pods=[eviction.pod], remedy=error.hint)
+                )
 
     def _stop_victim(self, index: int, now: float, errors: list[str]) -> None:
         eviction = self.evictions[index]
@@ -271,7 +278,13 @@ class HostReclaim:
                 self._stopper.kill(pod)
             if now >= grace_end + _OVERDUE_SECONDS and self._stopper.has_processes(pod):
                 hint = "find the unit with `systemctl list-jobs`, and end it with `systemctl kill --signal=KILL`"
-                errors.append(f"evicted pod {eviction.pod} has not stopped, so no reclaim can proceed ({hint})")
+                errors.append(
+                    Problem(
+                        f"evicted pod {eviction.pod} has not stopped, so no reclaim can proceed",
+                        pods=[eviction.pod],
+                        remedy=hint,
+                    )
+                )
             return
         plan = self._stopper.plan_stop(pod, self._list_pins())
         if harm := self._check_stop(eviction, plan):  # the units have changed since the decision
@@ -298,7 +311,13 @@ class HostReclaim:
         if has_processes and eviction.service in plan.requests:
             self._holds.report_breach(pod.uid, eviction.service)
         if plan.requests and (harm := self._check_stop(eviction, plan)):
-            errors.append(f"evicted pod {eviction.pod} runs, and cannot be stopped: {harm} (stop or unpin it yourself)")
+            errors.append(
+                Problem(
+                    f"evicted pod {eviction.pod} runs, and cannot be stopped: {harm}",
+                    pods=[eviction.pod],
+                    remedy="stop or unpin it yourself",
+                )
+            )
         elif (plan.requests or has_processes) and self._stop(index, pod, plan, errors):
             hint = "wait for its admission, or unpin it"
             log_event(_log, logging.WARNING, "evicted workload stopped again", pod=eviction.pod, hint=hint)
@@ -340,7 +359,10 @@ class HostReclaim:
             plan = self._stopper.plan_start(returned, {uid: name for uid, name in services.items() if name})
             self._stopper.start(plan)
         except CgroupError as error:
-            errors += [f"cannot start evicted pod {eviction.pod}: {error} ({error.hint})" for eviction in returned]
+            errors += [
+                Problem(f"cannot start evicted pod {eviction.pod}: {error}", pods=[eviction.pod], remedy=error.hint)
+                for eviction in returned
+            ]
             return
         self.evictions = hand_over(self.evictions, returned, plan)
         log_event(

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from agent.config.schema import EnforcementSection
 from agent.daemon.decide.target import EnforcementTarget
 from agent.log import log_event
+from agent.model.problems import advise
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.sandboxes import compute_released_spec_settings, compute_spec_settings, is_sandboxed_handler
@@ -142,7 +143,7 @@ class SandboxUpdater:
         if not isinstance(error, CgroupError):
             self.worker.record_crash(error, 0.0)
             return
-        problem = f"a sandbox is not updated: {error}; check the runtime's log"
+        problem = advise(f"a sandbox is not updated: {error}", "check the runtime's log")
         if problem != self._problem:
             self._problem = problem
             log_event(_log, logging.WARNING, "a sandbox is not updated", error=error)

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from agent.file_types import is_symlink
+from agent.model.problems import Problem
 from agent.node.state.files import FileOps
 from agent.node.state.holds import hold_path, list_holds, set_holds
 from agent.process.bounded_calls import BoundedCalls
@@ -41,13 +42,19 @@ class ServiceHolds:
 
     def report_breach(self, uid: str, service: str) -> None:
         """List a problem, until the end of the hold, for a service that has run in spite of it."""
-        self._breaches[uid] = (
-            f"{service} has run although it is evicted (check that `systemctl cat {shlex.quote(service)}` names "
-            f"{hold_path(self._directory, uid)}, and that systemd sees this path, also at boot)"
+        self._breaches[uid] = _describe(
+            uid,
+            f"{service} has run although it is evicted",
+            f"check that `systemctl cat {shlex.quote(service)}` names "
+            f"{hold_path(self._directory, uid)}, and that systemd sees this path, also at boot",
         )
 
     def problems(self) -> list[str]:
         """Return a message for each hold that had no eviction at the agent's start, or that has not worked."""
         hint = "start its service and the units that depend on it yourself, and then restart the agent"
-        lost = [f"the record of the eviction of {uid} is lost ({hint})" for uid in self._lost]
+        lost = [_describe(uid, f"the record of the eviction of {uid} is lost", hint) for uid in self._lost]
         return [*lost, *self._breaches.values()]
+
+
+def _describe(uid: str, message: str, remedy: str) -> Problem:
+    return Problem(message, pods=[f"default/{uid.removeprefix('pin.')}"], remedy=remedy)

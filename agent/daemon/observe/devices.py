@@ -11,7 +11,7 @@ from agent.daemon.decide.state import StateManager
 from agent.log import log_event
 from agent.model.plurals import format_count
 from agent.model.podresources import CPU_TOKENS, NO_DEVICES, NodeDevices, PassedDevices
-from agent.model.problems import Problem, ProblemKind
+from agent.model.problems import ProblemKind, advise
 from agent.model.state import PodProblem, State
 from agent.policy.reconcile.devices import (
     DEVICES_ELSEWHERE,
@@ -137,9 +137,9 @@ class DeviceWatch:
             return ()
         problem = (
             f"{format_count(len(names), 'pod has', 'pods have')} {CPU_TOKENS}, such as {names[0]}, but devicePlugin is not set: "
-            "its containers can restart only while an agent runs; recreate it without that request"
+            "its containers can restart only while an agent runs"
         )
-        return (Problem(problem, ProblemKind.CPU_TOKENS),)
+        return (advise(problem, "recreate it without that request", ProblemKind.CPU_TOKENS, names),)
 
     def report_misaligned(self, emit_event: Callable[[PodEvent], None]) -> None:
         """Log each pod whose devices are newly misaligned with its CPUs, and emit Events for alignment changes.

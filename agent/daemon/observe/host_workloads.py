@@ -21,6 +21,7 @@ from agent.model.cpuset import format_list
 from agent.model.derived import without_key
 from agent.model.plurals import replace_cores_with_cpus
 from agent.model.pod import MEMORY, Pod
+from agent.model.problems import advise
 from agent.model.state import PodPhase, PodRecord, ResizeState, State, nodes_of
 from agent.model.verdicts import format_cause
 from agent.node.cgroups.errors import CgroupError, CgroupTimeoutError
@@ -113,21 +114,28 @@ class PinWatch:
                     continue
                 if state := slices.read_missing_unit_state(service):
                     what = "is masked" if state == "masked" else "does not exist"
-                    missing[uid] = (
-                        f"pod {pods[uid].namespaced_name} pins {service}, which {what}; "
-                        f"restore the unit, or run `pinfold unpin {shlex.quote(service)}`"
+                    missing[uid] = advise(
+                        f"pod {pods[uid].namespaced_name} pins {service}, which {what}",
+                        f"restore the unit, or run `pinfold unpin {shlex.quote(service)}`",
+                        pods=[pods[uid].namespaced_name],
                     )
                     if not is_running and not slices.is_service_active(service):
                         idle[uid] = self._idle_since.get(uid, now)
         self._orphans = tuple(
-            f"{service} has the drop-in of `pinfold pin`, but no pod, and may still have the pod's limits; "
-            f"run `pinfold unpin {shlex.quote(service)}`, or pin it again"
+            advise(
+                f"{service} has the drop-in of `pinfold pin`, but no pod, and may still have the pod's limits",
+                f"run `pinfold unpin {shlex.quote(service)}`, or pin it again",
+                files=[slices.unit_directory / drop_in_path(service)],
+            )
             for service in (list_pinned_services(slices.unit_directory) if listing.readable else ())
             if service not in services.values()
         )
         self._outdated = tuple(
-            f"{service} could start while it is evicted, or not start afterwards, because its drop-in is outdated; "
-            f"run `pinfold pin {shlex.quote(service)}` while it is admitted"
+            advise(
+                f"{service} could start while it is evicted, or not start afterwards, because its drop-in is outdated",
+                f"run `pinfold pin {shlex.quote(service)}` while it is admitted",
+                pods=[pods[uid].namespaced_name],
+            )
             for uid, service in services.items()
             if self._state_directory is not None and may_be_evicted(pods[uid])
             if lacks_hold(slices.unit_directory / drop_in_path(service), hold_path(self._state_directory, uid))

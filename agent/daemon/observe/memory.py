@@ -97,12 +97,10 @@ class MemoryWatch:
         state = snapshot.state
         for pool, shortage in self._shortages.items():
             if names := _list_names(state, shortage.uids):
-                yield Problem(
-                    describe_shortage(pool, shortage.missing_bytes, _format_pods(names)), ProblemKind.MEMORY, names
-                )
+                yield describe_shortage(pool, shortage.missing_bytes, _format_pods(names)).with_pods(names)
         for uid in self._kills.killed_seconds:
             if (reading := self._kills.readings[uid]).is_below_limit:
-                yield Problem(reading.describe_oom_kills(), ProblemKind.MEMORY, [reading.pod.namespaced_name])
+                yield reading.describe_oom_kills()
         if snapshot.mode is Mode.RELEASED or len(state.grants.memory.machine) < 2:
             return
         overflows = snapshot.enforcement_target.overflows
@@ -112,6 +110,7 @@ class MemoryWatch:
                     f"{_format_pods(names)} may use the memory of all NUMA nodes while {cause}",
                     ProblemKind.MEMORY,
                     names,
+                    remedy="free memory on the allocated nodes, or see `pinfold checkpoint repair --plan`",
                 )
 
 

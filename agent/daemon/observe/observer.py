@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from agent.daemon.decide.state import StateManager
@@ -18,6 +18,7 @@ from agent.kube.sources.source import PodSourceRunner, SourceView
 from agent.log import log_event
 from agent.model.derived import find_changed_slices
 from agent.model.eviction import Eviction
+from agent.model.problems import Problem
 from agent.model.queue import QUEUE_LABEL
 from agent.model.state import PodPhase, State
 from agent.node.cgroups.kubepods import Instances
@@ -29,10 +30,11 @@ from agent.policy.grants import holds
 from agent.policy.marks import awaits_replacement
 from agent.policy.memorymanager.hugepages import FreeHugepages, asks_for_hugepages
 from agent.policy.pod_sources import source_traits
+from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.beside_kubelet import is_static_pod
 from agent.policy.reconcile.completeness import UnconfirmedPods
 from agent.policy.reconcile.desired import MissingPods, ending
-from agent.policy.reconcile.edits import keep_running
+from agent.policy.reconcile.edits import describe_termination, keep_running
 from agent.policy.reconcile.observation import DesiredPod, Observation, ReconciliationScope
 from agent.policy.reconcile.queue_gate import QueueGate
 from agent.policy.reconcile.steady import UnchangedPodTracker
@@ -255,6 +257,8 @@ class InputCollector:
         self._queues: QueueGate | None = None  # those of the last iteration, if a pod may have waited for them
         self._listing = ManifestListing()
         self._rejected_edits: tuple[str, ...] = ()  # rejected manifest edits; their pods keep running unchanged
+        self._terminations: tuple[Problem, ...] = ()
+        self._kept_unlisted: Sequence[str] = ()  # the pods that any invalid manifest may define
         self._manifests_read: float | None = None
         self._logged = ""  # the manifest problems that were last logged
         # names of restored pods that no source has listed since the agent started
@@ -338,13 +342,16 @@ class InputCollector:
         self._report_manifest_problems(listing)
         self.pins.update(listing)
         wanted = [*listed.wanted, *pods]
-        wanted += self._pods_of_unreadable_manifests(listing, wanted)
+        kept = self._pods_of_unreadable_manifests(listing, wanted)
+        self._kept_unlisted = [desired.pod.namespaced_name for desired in kept]
+        wanted += kept
         unreachable = listed.unreachable if listing.readable else listed.unreachable | {"manifests"}
         scope = self._steady.select_pods_to_reconcile(manager.managers, manager.state, wanted)
         if victims := [each.uid for each in evictions if each.is_in_progress(manager.state)]:
             scope = ReconciliationScope.for_all_pods(manager.managers, manager.state, wanted)
         in_scope = replace(manager.state, pods={uid: manager.state.pods[uid] for uid in scope.uids})
         self._terminating = ending(manager.state, scope.wanted, unreachable, uids=scope.uids).union(victims)
+        self._terminations = tuple(self._describe_terminations(self._terminating.difference(victims)))
         fresh = [str(uuid.uuid4()) for each in scope.wanted if not each.pod.uid]
         now = self._unix_clock()
         is_kubelet_silent = any(not source_traits(name).is_watch for name in listed.unreachable)
@@ -379,8 +386,31 @@ class InputCollector:
         """Return one message for each problem with a manifest or with an object from another pod source, or with devices."""
         listing = self._listing
         # if the directory is unreadable, its failing health check has these messages
-        manifests = (*listing.problems, *listing.notes, *self._rejected_edits) if listing.readable else ()
+        manifests: list[str] = []
+        if listing.readable:
+            manifests += (Problem.of(problem).with_pods(self._kept_unlisted) for problem in listing.problems)
+            manifests += (*listing.notes, *self._rejected_edits, *self._terminations)
         return (*manifests, *self._sources.problems(), *self._devices.problems(), *self.pins.problems())
+
+    def add_manifest_files(self, problem: Problem) -> Problem:
+        """Return the problem with the manifests of its pods, unless it has files of its own."""
+        paths = self._listing.files
+        files = problem.files or dict.fromkeys(paths[pod] for pod in problem.pods if pod in paths)
+        return Problem(problem, problem.kind, problem.pods, files=files, remedy=problem.remedy)
+
+    def _describe_terminations(self, uids: Iterable[str]) -> Iterator[Problem]:
+        """Name the processes of `pinfold exec` for which these pods wait. Raises CgroupError."""
+        cgroups = self._enforcement.exec_cgroups
+        for uid in sorted(uids):
+            record = self._state_manager.state.pods.get(uid)
+            if cgroups is None or record is None or record.source != "manifests" or is_host_workload(uid):
+                continue
+            pids: list[int] = []
+            for container in self._enforcement.running_exec_containers(uid):
+                pids += cgroups.list_pids(ContainerCgroup(uid, container))
+            name = record.pod.namespaced_name
+            if pids:
+                yield describe_termination(name, pids, is_recreated=name in self._listing.files)
 
     def health(self) -> Mapping[str, SourceHealth]:
         """Return the health of each pod source by name."""

@@ -139,7 +139,7 @@ class EventRecorder:
         parent_cpuset_error: the error to report if a parent cgroup's cpuset lacks some of the machine's CPUs.
         warnings: messages about cgroup settings that other programs may revert. They do not affect readiness.
         """
-        self._problems.warn("units", "; ".join(warnings), "may not stay in force")
+        self._problems.log_once("units", "; ".join(warnings), "may not stay in force")
         self._counters.observe("pinfold_isolation_gap_seconds", result.gap_seconds)
         # transient faults (a container has just started, or memory is migrating) are errors only if they persist
         transient = {

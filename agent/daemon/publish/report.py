@@ -126,7 +126,9 @@ class DeliveryStatus:
         error = self._failure or self._obstacle
         if error is None:
             return ""
-        return Problem(f"reports are not delivered to reports.{self.name}: {error} ({error.hint})", ProblemKind.REPORTS)
+        return Problem(
+            f"reports are not delivered to reports.{self.name}: {error}", ProblemKind.REPORTS, remedy=error.hint
+        )
 
     def record_delivery(self) -> None:
         """Record a successful delivery."""

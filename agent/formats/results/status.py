@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from agent.formats.results.allocations import block_objects, encode_core_types, encode_idle_cpus, encode_preferences
 from agent.formats.results.interference import encode_measurement
+from agent.formats.results.problems import decode_problems, encode_problem
 from agent.formats.workloads.resource_claims import encode_claimed_devices
 from agent.model.cpuset import CPUSet, NodeMask, node_ids, union
 from agent.model.derived import without_key
 from agent.model.isolation import Isolation
 from agent.model.pod import MEMORY
 from agent.model.podresources import NO_DEVICES, NodeDevices
-from agent.model.problems import Problem, ProblemKind
+from agent.model.problems import ProblemKind
 from agent.model.state import Blocks, MemoryBlock, PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.explain import asked_amounts
 from agent.policy.admission.placements import find_allocated_limit_excess, placements, with_shared_pool
@@ -41,12 +41,6 @@ from agent.policy.repair.plan import RepairPlan, RepairRule
 from agent.policy.resize.state import conditions
 from agent.policy.room import describe_blocking_pods, effective_reservations, waiting_target
 
-_EARLIER_PROBLEMS = (  # the messages of 0.3.0; do not update them
-    ("a setting is ignored|the configuration files differ", ProblemKind.CONFIGURATION),
-    ("reports are not delivered to", ProblemKind.REPORTS),
-    ("CPU conflict: ", ProblemKind.CPU_CONFLICT),
-    (r".*pinfold\.dev/exclusive-cpus", ProblemKind.CPU_TOKENS),
-)
 _NO_PROBLEMS: Mapping[str, PodProblem] = {}
 _UNVERIFIED = NodeVerification()
 _UNMEASURED = NodeInterference()
@@ -107,7 +101,7 @@ def encode_status(
         "paused": paused,
         "released": released,
         "problems": list(map(str, problems)),
-        "problemDetails": list(map(_encode_problem, problems)),
+        "problemDetails": list(map(encode_problem, problems)),
         "notEnforced": verification.not_enforced_reason(paused=paused, released=released),
         "enforcement": {str(outcome): counts[outcome] for outcome in EnforcementStatus},
         "policy": {
@@ -350,24 +344,9 @@ def render_steps(steps: Sequence[Mapping[str, Any]], *, applied: bool = False) -
         yield "nothing to repair"
 
 
-def _encode_problem(message: str) -> dict[str, Any]:
-    problem = message if isinstance(message, Problem) else Problem(message)
-    return {"kind": str(problem.kind), "pods": list(problem.pods)}
-
-
-def _decode_earlier_problem(message: str) -> Problem:
-    """Recover the fields of a problem from an agent before 0.4.0, which runs until it is restarted after an upgrade."""
-    kind = next((kind for pattern, kind in _EARLIER_PROBLEMS if re.match(pattern, message)), ProblemKind.OTHER)
-    return Problem(message, kind, re.findall(r" pod (\S+)", message) if kind is ProblemKind.CPU_CONFLICT else ())
-
-
 def select_problems(status: Mapping[str, Any], kind: ProblemKind, pod: str = "") -> list[str]:
     """Return the messages of a status's problems of one kind.
 
     pod: the "namespace/name" of a pod that the problems must affect.
     """
-    if "problemDetails" not in status:
-        earlier = map(_decode_earlier_problem, status["problems"])
-        return [str(each) for each in earlier if each.kind is kind and (not pod or pod in each.pods)]
-    described = zip(status["problems"], status["problemDetails"], strict=False)
-    return [message for message, each in described if each["kind"] == kind and (not pod or pod in each["pods"])]
+    return [str(problem) for problem in decode_problems(status) if problem.kind is kind and pod in ("", *problem.pods)]

@@ -39,6 +39,7 @@ def node_message(status: Mapping[str, Any], name: str, boot_id: str, version: st
         ready=status["ready"],
         paused=status["paused"],
         problems=status["problems"],
+        problem_details=status["problemDetails"],
         policy=v1.Policy(
             cpu_manager_policy=policy["cpuManagerPolicy"],
             memory_manager_policy=policy["memoryManagerPolicy"],

@@ -288,7 +288,7 @@ class Redaction:
         lists = {"pods": pods, "refused": rejected, "numa": numa, "problems": problems, "drift": drift}
         if "problemDetails" in status:
             lists["problemDetails"] = [
-                {**each, "pods": [REDACTED] * len(each["pods"])} for each in status["problemDetails"]
+                {"kind": each["kind"], "pods": [REDACTED] * len(each["pods"])} for each in status["problemDetails"]
             ]
         if "evictions" in status:
             lists["evictions"] = [self._redact_eviction(each) for each in status["evictions"]]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import chain
 
 from agent.model.plurals import format_count
 from agent.model.problems import Problem, ProblemKind
@@ -22,10 +23,11 @@ def describe_ignored_keys(findings_by_pod: Mapping[str, Sequence[LintFinding]]) 
     for finding, pods in list(pods_by_finding.items())[:MAX_PROBLEMS]:
         others = f" and {format_count(len(pods) - 1, 'other pod')}" if len(pods) > 1 else ""
         text = f"pod {pods[0]}{others}: {finding.path}: {finding.message} ({finding.advice})"
-        problems.append(Problem(visible(text), ProblemKind.POD_METADATA, pods))
+        problems.append(Problem(visible(text), ProblemKind.POD_METADATA, pods, remedy=visible(finding.advice)))
     if (omitted := len(pods_by_finding) - MAX_PROBLEMS) > 0:
-        text = (
-            f"{format_count(omitted, 'more key')} of pods without an effect (check them with `pinfold explain --lint`)"
+        text = f"{format_count(omitted, 'more key')} of pods without an effect"
+        rest = chain(*list(pods_by_finding.values())[MAX_PROBLEMS:])
+        problems.append(
+            Problem(text, ProblemKind.POD_METADATA, rest, remedy="check them with `pinfold explain --lint`")
         )
-        problems.append(Problem(text, ProblemKind.POD_METADATA))
     return problems

@@ -35,6 +35,7 @@ from agent.model.pod import (
     is_hugepages,
     is_pod_level_resource,
 )
+from agent.model.problems import UNKNOWN_POD
 from agent.model.quantity import Quantity
 from agent.model.queue import QUEUE_LABEL
 from agent.model.safe_text import visible
@@ -56,6 +57,7 @@ class ManifestError(BadInputError):
     """An invalid document or pod in a manifest file. `source` and `line` give its location."""
 
     hint = "correct that document; the other pods in the file are not affected"
+    pod = UNKNOWN_POD  # "namespace/name"
 
     def __init__(self, source: str, line: int, why: str, *, hint: str | None = None) -> None:
         super().__init__(f"{visible(source)}:{line}: {why}", hint=hint)
@@ -114,6 +116,8 @@ def decode_manifests(
             if len(pods) == MAX_PODS:
                 raise ManifestError(source, each.line, f"pod {name} exceeds the limit of {MAX_PODS} pods per file")
         except ManifestError as error:
+            if "/" in (name := describe(found.value)):
+                error.pod = name
             problems.append(error)
         else:
             names[name] = each.line

@@ -19,6 +19,7 @@ from agent.formats.workloads.pods import describe
 from agent.kube.access import AccessError
 from agent.kube.objects import uid_of
 from agent.kube.sources.source import SourceView
+from agent.model.problems import Problem, ProblemKind
 from agent.model.queue import QUEUE_LABEL
 from agent.policy.admission.lint import LintFinding, LintSeverity
 from agent.policy.admission.metadata_lint import lint_metadata
@@ -309,4 +310,5 @@ def _decode_pod_entry(obj: object, previous: _PodEntry | None, node: str) -> _Po
         return _PodEntry(without_details(found) if found.terminal and not found.running else found)
     except AgentError as error:
         kept = previous.pod if previous is not None else None
-        return _PodEntry(kept, f"{error}; " + ("the pod's last valid version is used" if kept else "it is ignored"))
+        effect = "the pod's last valid version is used" if kept else "it is ignored"
+        return _PodEntry(kept, Problem(f"{error}; {effect}", ProblemKind.MANIFESTS, [describe(obj)]))

@@ -17,7 +17,7 @@ from pathlib import Path
 from agent.file_sizes import FileTooLargeError, check_file_size
 from agent.formats.parsing.documents import MAX_BYTES
 from agent.formats.workloads.manifests import decode_manifests
-from agent.model.problems import Problem, ProblemKind
+from agent.model.problems import UNKNOWN_POD, Problem, ProblemKind, advise
 from agent.model.queue import QUEUE_LABEL
 from agent.policy.admission.lint import LintSeverity
 from agent.policy.admission.metadata_lint import METADATA_RULES
@@ -42,6 +42,7 @@ class ManifestListing:
     problems: tuple[str, ...] = ()  # "FILE[:LINE]: message", one per error
     notes: tuple[str, ...] = ()  # warnings about fields and files that have no effect; the pods still run
     readable: bool = True  # False if the directory cannot be listed; `pods` then has the last known pods
+    files: Mapping[str, str] = field(default_factory=dict, compare=False)  # each pod's path, by "namespace/name"
 
 
 @dataclass(slots=True)
@@ -50,7 +51,7 @@ class _CachedManifestFile:
 
     signature: _Signature  # the signature of the content that is in effect
     pods: tuple[DesiredPod, ...] = ()
-    problems: tuple[str, ...] = ()
+    problems: tuple[Problem, ...] = ()
     seen: _Signature = _UNREADABLE  # the signature of the content that was read last
 
 
@@ -90,11 +91,18 @@ class ManifestDirectory:
             return self._last
         self._files = {name: self._read(name, signature) for name, signature in found.items()}
         files = self._files.values()
-        problems = [text for file in files for text in file.problems]
+        problems: list[Problem] = []
+        paths: dict[str, str] = {}
+        for name, file in self._files.items():
+            pods = [desired.pod.namespaced_name for desired in file.pods]
+            problems += (problem.with_pods(pods) for problem in file.problems)
+            for pod in pods:
+                paths.setdefault(pod, _display_path(self.path / name))
         self._last = ManifestListing(
             tuple(self.locate_device(pod) for file in files for pod in file.pods),
             (*problems, *self._skipped, *self._duplicate_pod_errors()),
             (*self._ignored_field_warnings(), *self._ignored),
+            files=paths,
         )
         self._near = [
             pod for pod in self._last.pods if (wanted := valid_preferences(pod.pod)).device and wanted.numa_node is None
@@ -121,7 +129,9 @@ class ManifestDirectory:
         if len(files) > MAX_FILES:  # prefer known files, so that an extra file cannot terminate the pods of another
             files.sort(key=lambda each: each.name not in self._files)
             passed_over.append(
-                f"{_display_path(self.path)}: more than {MAX_FILES} files; {len(files) - MAX_FILES} ignored"
+                _describe_file(
+                    self.path, f"more than {MAX_FILES} files; {len(files) - MAX_FILES} ignored", "remove some"
+                )
             )
         for each in sorted(files[:MAX_FILES], key=lambda each: each.name):
             try:
@@ -132,7 +142,7 @@ class ManifestDirectory:
             if stat.S_ISREG(facts.st_mode):
                 found[each.name] = (facts.st_ino, facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns)
             else:  # a FIFO or a device would block the loop
-                passed_over.append(f"{_display_path(self.path / each.name)}: is not a regular file")
+                passed_over.append(_describe_file(self.path / each.name, "is not a regular file", "remove it"))
         self._skipped = tuple(passed_over)
         return found
 
@@ -149,7 +159,9 @@ class ManifestDirectory:
                 signature = (facts.st_ino, facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns)
                 if each.is_dir():
                     if any(inside.name.lower().endswith(SUFFIXES) for inside in path.iterdir()):
-                        yield f"{_display_path(path)}: subdirectories are ignored; move the files to the manifest directory"
+                        yield _describe_file(
+                            path, "subdirectories are ignored", "move the files to the manifest directory"
+                        )
                     continue
                 if not each.is_file() or facts.st_size > MAX_BYTES:
                     continue
@@ -159,7 +171,7 @@ class ManifestDirectory:
                 continue
             self._others[each.name] = (signature, holds_pods)
             if holds_pods:
-                yield f"{_display_path(path)}: contains a pod but is ignored; rename it to end in .yaml"
+                yield _describe_file(path, "contains a pod but is ignored", "rename it to end in .yaml")
 
     def _read(self, name: str, signature: _Signature) -> _CachedManifestFile:
         before = self._files.get(name)
@@ -172,14 +184,21 @@ class ManifestDirectory:
                 data = stream.read(MAX_BYTES + 1)
         except OSError as error:
             kept = before.pods if before is not None else ()
-            advice = "; split it into several files" if isinstance(error, FileTooLargeError) else ""
-            return _CachedManifestFile(_UNREADABLE, kept, (f"{_display_path(path)}: {error.strerror}{advice}",))
-        found = decode_manifests(data, _display_path(path), gates=self.gates, queue_label=self.queue_label)
-        problems = tuple(f"{problem} ({problem.hint})" for problem in found.problems)
+            remedy = "split it into several files" if isinstance(error, FileTooLargeError) else "make it readable"
+            return _CachedManifestFile(_UNREADABLE, kept, (_describe_file(path, str(error.strerror), remedy),))
+        shown = _display_path(path)
+        found = decode_manifests(data, shown, gates=self.gates, queue_label=self.queue_label)
+        errors = found.problems if found.pods or found.problems else found.passed_over
+        problems = tuple(
+            Problem(str(error), ProblemKind.MANIFESTS, [error.pod], files=[shown], remedy=error.hint)
+            for error in errors
+        )
         if not found.pods and not problems:
-            passed_over = "; ".join(f"{each} ({each.hint})" for each in found.passed_over)
+            remedy = "remove the file to terminate its pods"
             problems = (
-                passed_over or f"{_display_path(path)}: contains no pod (remove the file to terminate its pods)",
+                Problem(
+                    f"{shown}: contains no pod", ProblemKind.MANIFESTS, [UNKNOWN_POD], files=[shown], remedy=remedy
+                ),
             )
         if before is None:
             return _CachedManifestFile(signature, found.pods, problems, signature)
@@ -197,10 +216,9 @@ class ManifestDirectory:
                 for each in pod.findings:
                     where = f"{_display_path(self.path / name)}: pod {pod.pod.namespaced_name}"
                     text = f"{where}: {each.path}: {each.message} ({each.advice})"
-                    if each.rule not in METADATA_RULES:
-                        yield text
-                    elif each.severity is LintSeverity.WARNING:
-                        yield Problem(text, ProblemKind.POD_METADATA, [pod.pod.namespaced_name])
+                    kind = ProblemKind.POD_METADATA if each.rule in METADATA_RULES else ProblemKind.MANIFESTS
+                    if kind is ProblemKind.MANIFESTS or each.severity is LintSeverity.WARNING:
+                        yield Problem(text, kind, [pod.pod.namespaced_name], remedy=each.advice)
 
     def _duplicate_pod_errors(self) -> Iterable[str]:
         first: dict[str, str] = {}
@@ -209,7 +227,19 @@ class ManifestDirectory:
                 other = first.setdefault(each.pod.namespaced_name, name)
                 if other != name:
                     where = f"{_display_path(self.path / name)}:{each.line}: pod {each.pod.namespaced_name} is also defined in"
-                    yield f"{where} {_display_path(Path(other))} (rename one pod, or remove one file)"
+                    yield Problem(
+                        f"{where} {_display_path(Path(other))}",
+                        ProblemKind.MANIFESTS,
+                        [each.pod.namespaced_name],
+                        files=[_display_path(self.path / name), _display_path(self.path / other)],
+                        remedy="rename one pod, or remove one file",
+                    )
+
+
+def _describe_file(path: Path, text: str, remedy: str) -> Problem:
+    """Return the problem of a file or directory whose pods are not read."""
+    shown = _display_path(path)
+    return advise(f"{shown}: {text}", remedy, ProblemKind.MANIFESTS, [UNKNOWN_POD], [shown])
 
 
 def _find_removed_pods(old_pods: Iterable[DesiredPod], new_pods: Iterable[DesiredPod]) -> dict[str, DesiredPod]:

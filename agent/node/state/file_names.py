@@ -2,6 +2,7 @@
 
 STATE = "pinfold_state"
 PREVIOUS_STATE = f"{STATE}.previous"
+RECOVERY = f"{STATE}.recovery"
 MODE = "mode"
 HOST_ISOLATION = "host_isolation"
 LATE_STARTS = "late_starts"

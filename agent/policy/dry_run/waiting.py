@@ -136,7 +136,7 @@ class WaitingPods:
     def list_rejected_edits(self) -> list[str]:
         """Describe each pod that does not follow its manifest, and will not without a change."""
         reasons = {
-            name: rejection.message + (f" ({rejection.hint})" if rejection.hint else "")
+            name: (rejection.message, rejection.hint)
             for name, rejection in self.seen.rejected.items()
             if rejection.pod.uid in self.state.pods
             if rejection.reason == INVALID_PREFERENCE or (rejection.claims_room and rejection.reason != AWAITING_QUEUE)
@@ -144,8 +144,8 @@ class WaitingPods:
         for uid, record in self.state.pods.items():
             if record.resize.state is ResizeState.INFEASIBLE and is_host_workload(uid):
                 advice = "correct the manifest, or run `pinfold pin` with another size"
-                reasons.setdefault(record.pod.namespaced_name, f"{record.resize.message} ({advice})")
-        return [describe_rejected_edit(name, reason) for name, reason in reasons.items()]
+                reasons.setdefault(record.pod.namespaced_name, (record.resize.message, advice))
+        return [describe_rejected_edit(name, *reason) for name, reason in reasons.items()]
 
     def _start_run(self, *, advises: bool) -> Reconciliation:
         return Reconciliation(

@@ -12,6 +12,7 @@ from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import NodeMask, bits
 from agent.model.plurals import format_numa_nodes
 from agent.model.pod import MEMORY, ContainerKind
+from agent.model.problems import Problem, ProblemKind, advise
 from agent.model.state import PodPhase, State
 from agent.policy.memorymanager.tables import blocks_by_owner, bytes_by_group, find_memory_groups
 
@@ -121,15 +122,17 @@ def update_shortages(
     return shortages
 
 
-def describe_shortage(pool: Pool, missing_bytes: int, pods: str) -> str:
+def describe_shortage(pool: Pool, missing_bytes: int, pods: str) -> Problem:
     """Describe a shortage and its remedy."""
     nodes, resource = pool
     lack = (
         f"{format_numa_nodes(nodes)} cannot provide {format_bytes(missing_bytes)} of the {resource} allocated to {pods}"
     )
     if resource != MEMORY:
-        return f"{lack}: too few free hugepages; stop the other programs that use them, or add hugepages there"
-    return (
-        f"{lack}, which risks an OOM kill below the limit; "
-        "limit or move the processes without pinned memory, or cover them with reservedMemory"
+        remedy = "stop the other programs that use them, or add hugepages there"
+        return advise(f"{lack}: too few free hugepages", remedy, ProblemKind.MEMORY)
+    return advise(
+        f"{lack}, which risks an OOM kill below the limit",
+        "limit or move the processes without pinned memory, or cover them with reservedMemory",
+        ProblemKind.MEMORY,
     )

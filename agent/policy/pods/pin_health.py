@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from agent.model.cpuset import NodeMask
 from agent.model.plurals import format_count, format_numa_nodes
 from agent.model.pod import MEMORY, Pod
+from agent.model.problems import Problem, ProblemKind, advise
 from agent.model.quantity import Quantity
 from agent.policy.pods.host_workloads import systemd_service_for_pod
 
@@ -31,14 +32,16 @@ class PinReading:
         """The value of `--memory`."""
         return self.pod.containers[0].resources.limits.get(MEMORY)
 
-    def describe_oom_kills(self) -> str:
+    def describe_oom_kills(self) -> Problem:
         """Describe the OOM kills and their remedy."""
         kills = f"pod {self.pod.namespaced_name} has had {format_count(self.oom_kills, 'OOM kill')}"
         if self.is_below_limit and (self.nodes or self.memory_limit):
             where = format_numa_nodes(self.nodes) if self.nodes else "the host or a parent cgroup"
-            return (
-                f"{kills}, most recently below its limit, so {where} probably ran out of memory; "
-                "limit or move the other processes there, which `journalctl -k` lists"
+            return advise(
+                f"{kills}, most recently below its limit, so {where} probably ran out of memory",
+                "limit or move the other processes there, which `journalctl -k` lists",
+                ProblemKind.MEMORY,
+                [self.pod.namespaced_name],
             )
         service, limit = systemd_service_for_pod(self.pod), self.memory_limit
         name = shlex.quote(service) if service else f"--container {self.pod.name}"
@@ -47,14 +50,15 @@ class PinReading:
             if limit is None
             else f"its memory limit is {limit}; to raise it, run `pinfold pin {name} --memory SIZE`"
         )
-        return f"{kills}; {remedy}"
+        return advise(kills, remedy, ProblemKind.MEMORY, [self.pod.namespaced_name])
 
     def describe_failure(self) -> str:
         """Describe the failed unit and the next steps."""
         service = systemd_service_for_pod(self.pod)
-        return (
-            f"pod {self.pod.namespaced_name} pins {service}, which has failed ({self.failure}); "
-            f"see `journalctl -u {shlex.quote(service)}`, fix the cause and restart it"
+        return advise(
+            f"pod {self.pod.namespaced_name} pins {service}, which has failed ({self.failure})",
+            f"see `journalctl -u {shlex.quote(service)}`, fix the cause and restart it",
+            pods=[self.pod.namespaced_name],
         )
 
 

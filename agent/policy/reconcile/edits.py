@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+from agent.model.problems import Problem, ProblemKind
 from agent.model.state import PodPhase, PodRecord, State
 from agent.model.verdicts import format_cause
 from agent.policy.admission.lint import LintSeverity
@@ -16,6 +17,8 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, paused
 from agent.policy.reconcile.desired import goes_on
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.reconcile.queue_gate import QueueGate
+
+_MAX_PIDS = 20  # in one message
 
 
 def keep_running(
@@ -65,7 +68,7 @@ def keep_running(
             kept.append(each)
             continue
         kept.append(_revert_to_running_pod(each, record))
-        rejected.append(describe_rejected_edit(name, result.message + (f" ({result.hint})" if result.hint else "")))
+        rejected.append(describe_rejected_edit(name, result.message, result.hint))
     return kept, tuple(rejected)
 
 
@@ -80,6 +83,17 @@ def _revert_to_running_pod(edited_pod: DesiredPod, record: PodRecord) -> Desired
     return replace(edited_pod, pod=record.resize.desired or record.pod, fingerprint=record.fingerprint)
 
 
-def describe_rejected_edit(pod_name: str, reason: str) -> str:
+def describe_rejected_edit(pod_name: str, reason: str, hint: str = "") -> Problem:
     """Return the problem of a running pod that does not follow its manifest."""
-    return f"pod {pod_name} keeps running unchanged because its edited manifest was rejected: {format_cause(reason)}"
+    message = f"pod {pod_name} keeps running unchanged because its edited manifest was rejected: {format_cause(reason)}"
+    return Problem(message, ProblemKind.MANIFESTS, [pod_name], remedy=hint or "correct or restore the manifest")
+
+
+def describe_termination(pod_name: str, pids: Sequence[int], *, is_recreated: bool) -> Problem:
+    """Return the problem of a manifest pod that stays terminating, because nothing stops its processes."""
+    cause = "its edited manifest recreates it" if is_recreated else "its manifest was removed"
+    command = f"kill {' '.join(map(str, pids[:_MAX_PIDS]))}"
+    more = f" ({len(pids) - _MAX_PIDS} more are not listed)" if pids[_MAX_PIDS:] else ""
+    message = f"pod {pod_name} waits for its processes to exit, because {cause}"
+    remedy = f"stop them with `{command}`{more}, or restore the manifest to keep the pod"
+    return Problem(message, ProblemKind.MANIFESTS, [pod_name], remedy=remedy)

@@ -134,8 +134,9 @@ def describe_running_pods(pods: Sequence[Pod], verdict: QueueVerdict, source: st
     source: where the queues are defined.
     """
     names = [pod.namespaced_name for pod in pods]
+    advice = _advise(verdict)
     if verdict.is_unchecked:
-        message = f"running unchecked: {verdict.message} ({_advise(verdict)}; the queues are those of {source})"
+        message = f"running unchecked: {verdict.message} ({advice}; the queues are those of {source})"
     elif verdict.allowed is False:
         advice = "no pod is evicted for this: delete pods of the queue, or raise its limit or quota"
         message = f"running beyond a queue's limit or quota: {verdict.message.removeprefix('admission rejected: ')} ({advice})"
@@ -147,7 +148,7 @@ def describe_running_pods(pods: Sequence[Pod], verdict: QueueVerdict, source: st
     if others:
         more = f" and {len(others) - _MAX_NAMED} more" if len(others) > _MAX_NAMED else ""
         message += f"; this also concerns {', '.join(others[:_MAX_NAMED])}{more}"
-    yield Problem(message, ProblemKind.QUEUES, names)
+    yield Problem(message, ProblemKind.QUEUES, names, remedy=advice)
 
 
 def describe_waiting_pods(verdicts: Mapping[str, QueueVerdict], source: str) -> Iterator[Problem]:
@@ -155,7 +156,7 @@ def describe_waiting_pods(verdicts: Mapping[str, QueueVerdict], source: str) -> 
     for name, verdict in verdicts.items():
         if verdict.is_unchecked:
             message = f"waiting unchecked: {verdict.message} ({_advise(verdict)}; the queues are those of {source})"
-            yield Problem(message, ProblemKind.QUEUES, [name])
+            yield Problem(message, ProblemKind.QUEUES, [name], remedy=_advise(verdict))
 
 
 def _advise(verdict: QueueVerdict) -> str:

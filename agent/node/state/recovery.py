@@ -1,0 +1,41 @@
+"""The note on a recovery from a damaged or lost checkpoint. It is a problem until an administrator deletes it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from agent.model.problems import Problem, ProblemKind
+from agent.model.safe_text import visible
+from agent.node.state import file_names
+from agent.node.state.files import FileOps, read_first_bytes, replace_file
+
+_MAX_BYTES = 4096
+
+
+@dataclass(slots=True)
+class RecoveryNote:
+    """One line of text in the state directory, so that the report outlasts restarts."""
+
+    directory: Path
+    files: FileOps = field(default_factory=FileOps)
+    unsaved: str = ""  # the disk that damaged the state may not take the note at once
+
+    def check(self) -> str:
+        """Save a new note if that is possible. Return the problem, or "" if there is no note."""
+        path = self.directory / file_names.RECOVERY
+        text = self.unsaved
+        if not text and not self.files.exists(path):
+            return ""
+        with suppress(OSError):
+            if self.unsaved:
+                replace_file(self.files, path, f"{text}\n".encode(errors="replace"))
+                self.unsaved = ""
+            text = read_first_bytes(self.files, path, _MAX_BYTES).decode(errors="replace").strip()
+        return Problem(
+            visible(text or "the checkpoint was recovered"),
+            ProblemKind.STATE,
+            files=[self.directory / file_names.STATE, path],
+            remedy=f"check the disk and the pods' CPUs; to dismiss this report, delete {path}",
+        )

@@ -27,7 +27,7 @@ from agent.accountant.service import AccountantService
 from agent.display.terminal_text import MIN_WIDTH
 from agent.errors import AgentError, BadInputError
 from agent.formats.parsing.fields import Field, FieldError
-from agent.formats.served.occupancy import encode_queue_answers
+from agent.formats.served.occupancy import encode_priority_classes, encode_queue_answers
 from agent.model.eviction import Eviction
 from agent.model.safe_text import visible
 from agent.model.spelling import find_similar
@@ -208,6 +208,8 @@ class QueueAPI:
             document |= {"epoch": str(report.stamp[0]), "generation": report.stamp[1]}
         if (seconds := int(self._service.heartbeat_seconds())) > 0:
             document["beatSeconds"] = seconds
+        if report.base is None and (classes := self._service.priority_classes):
+            document["priorityClasses"] = encode_priority_classes(classes)
         if verdicts:
             document["answers"] = encode_queue_answers(verdicts)
         return _json_response(document)

@@ -23,6 +23,7 @@ from agent.log import log_event
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
 from agent.model.versions import ResizeRule
+from agent.policy.pods.priority_classes import PriorityClasses
 from agent.process.bounded_calls import BoundedCalls
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
 from agent.queues.accounting.activity import Activity, capture_activity, find_activity
@@ -237,6 +238,11 @@ class AccountantService:
         if taken is Taken.APPLIED:
             self._save_node_report(report.node)
         return taken, verdicts
+
+    @property
+    def priority_classes(self) -> PriorityClasses:
+        """The classes of the queue objects. Never blocks."""
+        return self._accountant.directory.priority_classes
 
     def heartbeat_seconds(self) -> float:
         """Return the heartbeat interval that agents should use. Never blocks."""

@@ -438,7 +438,7 @@ class Daemon:
             self._recorder.record_state_repairs()
             self._recorder.record_decisions(before, decisions, time.perf_counter() - started)
             if self._queues.review is not None:
-                self._queues.review.update(seen.queues, listing)
+                self._queues.review.update(seen.queues, listing, reclaims=seen.reclaim is not None)
             self._devices.follow_pods(seen.wanted)
             self._devices.report_misaligned(self._outputs.announce)
             if self._outputs.evictions is not None:

@@ -18,6 +18,7 @@ from agent.model.queue import QUEUE_LABEL
 from agent.model.safe_text import visible
 from agent.model.state import State
 from agent.policy.node_fit import NodeCapacity
+from agent.policy.pods.priority_classes import PriorityClasses
 from agent.policy.reconcile.preview import QueuePreview
 from agent.policy.reconcile.queue_gate import (
     OVER_QUEUE,
@@ -137,11 +138,10 @@ def build_queue_access(
         return RemoteAnswers(label, client.rechecked)
 
     review = QueueReview(state_manager, config.reports.accountant.url, ask_again, is_read_only=is_read_only)
-    preview = _RemotePreview(label, config, reporter)
     return QueueAccess(
         label,
-        lambda: review.apply_to(RemoteAnswers(label, client.answers)),
-        lambda: review.apply_to(preview),
+        lambda: review.apply_to(RemoteAnswers(label, client.answers, client.priority_classes)),
+        lambda: review.apply_to(_RemotePreview(label, config, reporter, client.priority_classes)),
         is_remote=True,
         review=review,
     )
@@ -154,6 +154,7 @@ class _RemotePreview:
     label: str
     config: Config
     reporter: Reporter
+    priority_classes: PriorityClasses | None
 
     def check(self, state: State, pod: Pod, held: Pod | None = None) -> QueueVerdict:
         from agent.kube.access import AccessError
@@ -180,7 +181,7 @@ class _RemotePreview:
         answers = partial(complete_answers, report, fail_open=self.config.queues.failOpen)
         try:
             server = HTTPClient(resolve_accountant_connection(section))
-            return answers(post_report(server, encode_occupancy(report), {"dryRun": "true"})[2])[uid][1]
+            return answers(post_report(server, encode_occupancy(report), {"dryRun": "true"}).verdicts)[uid][1]
         except AccessError as error:
             return answers({}, str(error))[uid][1]
 

@@ -22,14 +22,21 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from http import HTTPStatus
+from typing import NamedTuple
 
 from agent.errors import AgentError
 from agent.formats.parsing.fields import FieldError
-from agent.formats.served.occupancy import decode_queue_answers, encode_changes, encode_occupancy
+from agent.formats.served.occupancy import (
+    decode_priority_classes,
+    decode_queue_answers,
+    encode_changes,
+    encode_occupancy,
+)
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.newest_report import ReportMailbox
 from agent.model.occupancy import Occupancy, PendingPod
+from agent.policy.pods.priority_classes import PriorityClasses
 from agent.policy.reconcile.queue_gate import QueueVerdict, question_of
 from agent.process.worker import Worker, backoff_seconds
 
@@ -50,6 +57,15 @@ _HINTS: dict[int, str] = {
 }
 _REJECTED_HINT = "see the accountant's log, and check that it is not older than this agent"
 _UNREACHABLE_HINT = "check that `pinfold queues serve` is running and reachable at reports.accountant.url"
+
+
+class Acknowledgement(NamedTuple):
+    """The accountant's response to a report."""
+
+    taken: object
+    beat_seconds: int  # the requested heartbeat interval
+    verdicts: Mapping[str, QueueVerdict]
+    priority_classes: PriorityClasses  # only for a full report
 
 
 class AccountantClient:
@@ -75,6 +91,7 @@ class AccountantClient:
         self._lock = threading.Lock()  # of the next two
         self._questions: Mapping[str, PendingPod] = {}  # those of the newest report, by UID
         self.answers: Mapping[str, tuple[PendingPod, QueueVerdict]] = {}  # see `RemoteAnswers`
+        self.priority_classes: PriorityClasses | None = None  # set before the answers of the same response
         self._rechecks: Mapping[str, PendingPod] = {}
         self.rechecked: Mapping[str, tuple[PendingPod, QueueVerdict]] = {}  # like `answers`, for `set_rechecks`
         self._next_recheck = 0.0  # on the monotonic clock
@@ -119,7 +136,9 @@ class AccountantClient:
             others = {uid: pod for uid, pod in report.pods.items() if uid not in asked}
             text = encode_occupancy(replace(report, pods=others, pending=pending))
             try:
-                verdicts = post_report(self._server, text, {"dryRun": "true"})[2]
+                response = post_report(self._server, text, {"dryRun": "true"})
+                self._set_priority_classes(response.priority_classes)
+                verdicts = response.verdicts
             except AccessError as error:
                 why_missing = str(error)
         answers = complete_answers(
@@ -199,26 +218,36 @@ class AccountantClient:
         base = self._acknowledged
         is_full = base is None or base.pending or report.pending  # the accountant's copy of those differs from ours
         try:
-            taken, seconds, verdicts = post_report(
+            response = post_report(
                 self._server, encode_occupancy(report) if is_full or base is None else encode_changes(base, report)
             )
         except StatusError as error:
             if error.status != HTTPStatus.BAD_REQUEST or not report.pending:
                 raise
             # an accountant before 0.4.0 accepts only schema 1
-            taken, seconds, verdicts = post_report(self._server, encode_occupancy(replace(report, pending={})))
-        self._requested_beat_seconds = min(seconds, _LONGEST_BEAT_SECONDS)
-        return None if taken == "gap" else verdicts
+            response = post_report(self._server, encode_occupancy(replace(report, pending={})))
+        self._requested_beat_seconds = min(response.beat_seconds, _LONGEST_BEAT_SECONDS)
+        if is_full:
+            self._set_priority_classes(response.priority_classes)
+        return None if response.taken == "gap" else response.verdicts
+
+    def _set_priority_classes(self, classes: PriorityClasses) -> None:
+        if classes != self.priority_classes:
+            self.priority_classes = classes
+            self._on_answers()
 
 
-def post_report(
-    server: HTTPClient, text: str, query: Mapping[str, str] | None = None
-) -> tuple[object, int, Mapping[str, QueueVerdict]]:
-    """Send an encoded report, and return `taken`, the requested heartbeat interval and the verdicts. Raises AccessError."""
+def post_report(server: HTTPClient, text: str, query: Mapping[str, str] | None = None) -> Acknowledgement:
+    """Send an encoded report. Raises AccessError."""
     body = server.send("POST", PATH, text.encode(), "application/json", query, limit=_MAX_ANSWER)
     try:
         response = json.loads(body)
-        return response["taken"], int(response.get("beatSeconds", 0)), decode_queue_answers(response.get("answers"))
+        return Acknowledgement(
+            response["taken"],
+            int(response.get("beatSeconds", 0)),
+            decode_queue_answers(response.get("answers")),
+            decode_priority_classes(response.get("priorityClasses")),
+        )
     except (ValueError, KeyError, TypeError, OverflowError, FieldError) as error:
         raise AccessError(f"{PATH}: invalid response from the accountant", hint=_HINTS[404]) from error
 

@@ -20,6 +20,7 @@ from agent.policy.reconcile.queueing.queue_review import (
     check_waiting_pods,
     describe_running_pods,
     describe_waiting_pods,
+    find_ignored_priorities,
     find_unknown_preemptibility,
     group_running_pods,
     update_rejections,
@@ -67,7 +68,7 @@ class QueueReview:
         """Return the queues in which the earlier rejections stand."""
         return StandingRejections(gate, self.rejected, self._is_record_lost)
 
-    def update(self, gate: QueueGate | None, listing: ManifestListing) -> None:
+    def update(self, gate: QueueGate | None, listing: ManifestListing, *, reclaims: bool = False) -> None:
         """Review the result of a reconciliation.
 
         gate: the queues that it has used; None if there is no manifest.
@@ -78,6 +79,7 @@ class QueueReview:
         waiting = {}
         groups: list[list[Pod]] = []
         if gate is not None:
+            problems += find_ignored_priorities((manifest.pod for manifest in listing.pods), gate, reclaims=reclaims)
             waiting = check_waiting_pods(gate, state, listing.pods, manager.rejected, rule)
             groups = group_running_pods(state, gate.label, rule)
         if self._ask_again is not None:

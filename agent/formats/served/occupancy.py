@@ -31,7 +31,9 @@ from agent.model.occupancy import (
 )
 from agent.model.pod import ResourceList
 from agent.model.quantity import Quantity, QuantityFormat
+from agent.model.queue import PriorityClass
 from agent.model.state import Shortfall
+from agent.policy.pods.priority_classes import PriorityClasses
 from agent.policy.reconcile.queue_gate import QueueVerdict
 
 SCHEMA = 1
@@ -114,6 +116,19 @@ def _encode_pending_pod(uid: str, pod: PendingPod) -> dict[str, Any]:
         "reason": pod.reason,
         "message": pod.message,
         "awaitsQueue": pod.awaits_queue,
+    }
+
+
+def encode_priority_classes(classes: PriorityClasses) -> dict[str, Any]:
+    """Encode the classes in an accountant's response to a full report."""
+    return {name: {"value": known.value, "globalDefault": known.global_default} for name, known in classes.items()}
+
+
+def decode_priority_classes(classes: object) -> PriorityClasses:
+    """Decode the output of `encode_priority_classes`; None stands for no classes. Raises FieldError."""
+    return {
+        name: PriorityClass(name, fields["value"].integer() or 0, bool(fields.get("globalDefault").boolean()))
+        for name, fields in Field(classes).entries()
     }
 
 

@@ -35,7 +35,7 @@ from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.preferences import with_whole_cores
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, reject_if_exclusive
 from agent.policy.reconcile.devices import devices_for_admission
-from agent.policy.reconcile.edits import describe_misspelled_fields
+from agent.policy.reconcile.edits import describe_misspelled_fields, with_priority
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.reconcile.preview import (
     QueuePreview,
@@ -44,7 +44,7 @@ from agent.policy.reconcile.preview import (
     is_in_place_resize,
     preview_resize,
 )
-from agent.policy.reconcile.queue_gate import OVER_QUEUE, ROOM_RESERVED, charged_pod, is_in_same_queue
+from agent.policy.reconcile.queue_gate import OVER_QUEUE, ROOM_RESERVED, QueueGate, charged_pod, is_in_same_queue
 from agent.policy.reconcile.tokens.device_choice import NO_INVENTORY, DeviceInventory, predict_admission
 from agent.policy.resize.state import same_sizes
 from agent.policy.topologymanager.options import TopologyScope
@@ -75,6 +75,10 @@ class NodeSnapshot:
     inventory: DeviceInventory = NO_INVENTORY
     unchecked_devices: tuple[str, ...] = ()
     queues: QueuePreview | None = None
+
+    @property
+    def queue_gate(self) -> QueueGate | None:
+        return None if self.queues is None else self.queues.gate
 
 
 class Template(Protocol):
@@ -135,7 +139,8 @@ def try_manifest(node: NodeSnapshot, desired: DesiredPod) -> DryRun:
             _assume_unlimited_devices(node, desired.pod) if node.capacity.has_kubelet else node, desired, here
         )
     notes = format_lint_findings(desired.findings)
-    gate = None if node.queues is None else node.queues.gate
+    gate = node.queue_gate
+    desired = with_priority(desired, here, gate)
     keeps_cpus = same_sizes(here.pod, desired.pod) and not changes_pin_preferences(node.state, here, desired.pod)
     if keeps_cpus and (gate is None or is_in_same_queue(here.pod, desired.pod, gate.label)):
         return _review_admitted_pod(node, here, notes)
@@ -194,6 +199,7 @@ def _try_new_pod(
 
     replaced_pod: the running pod that the new one replaces.
     """
+    desired = with_priority(desired, replaced_pod, node.queue_gate)
     managers, capacity, state, hugepages, pod = node.managers, node.capacity, node.state, node.hugepages, desired.pod
     notes: list[str] = []
     if replaced_pod is not None:

@@ -13,10 +13,11 @@ from agent.policy.admission.pod import admit_pod
 from agent.policy.grants import holds, remove
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity
+from agent.policy.pods.kai import PRIORITY_CLASS_LABEL
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, paused
 from agent.policy.reconcile.desired import goes_on
 from agent.policy.reconcile.observation import DesiredPod
-from agent.policy.reconcile.queue_gate import QueueGate
+from agent.policy.reconcile.queue_gate import QueueGate, resolve_priority
 
 _MAX_PIDS = 20  # in one message
 
@@ -42,6 +43,7 @@ def keep_running(
     for each in wanted:
         name = each.pod.namespaced_name
         record = running.get(name)
+        each = with_priority(each, record, queues)
         if (
             record is None
             or admitted_by_kubelet(each.source)
@@ -70,6 +72,16 @@ def keep_running(
         kept.append(_revert_to_running_pod(each, record))
         rejected.append(describe_rejected_edit(name, result.message, result.hint))
     return kept, tuple(rejected)
+
+
+def with_priority(desired: DesiredPod, record: PodRecord | None, queues: QueueGate | None) -> DesiredPod:
+    """Resolve a manifest's priority class. While that class is unknown, the running pod keeps its priority, and so its quota."""
+    pod = resolve_priority(desired.pod, queues)
+    if queues is not None and record is not None and pod.priority is None and record.pod.priority_class_name:
+        name = pod.labels.get(PRIORITY_CLASS_LABEL) or pod.priority_class_name
+        if name == record.pod.priority_class_name or (not name and queues.priority_classes is None):
+            pod = replace(pod, priority=record.pod.priority, priority_class_name=record.pod.priority_class_name)
+    return desired if pod is desired.pod else replace(desired, pod=pod)
 
 
 def describe_misspelled_fields(edited_pod: DesiredPod) -> str:

@@ -102,6 +102,7 @@ def preview_resize(
     desired = replace(record.pod, containers=pod.containers, resources=pod.resources)
     if not admitted_by_kubelet(record.source):
         desired = replace(desired, labels=pod.labels, annotations=pod.annotations)
+        desired = replace(desired, priority=pod.priority, priority_class_name=pod.priority_class_name)
     if admitted_by_kubelet(record.source):
         # the kubelet's resource managers are disabled when pinfold runs
         kubelet = replace(managers, cpu=None, memory=None)

@@ -18,7 +18,14 @@ from agent.model.state import PodRecord, ResizeState, State
 from agent.model.versions import ResizeRule
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.charge import combine_sizes, pod_with_effective_resources
-from agent.policy.pods.kai import gpu_request, labeled_preemptibility, pod_preemptibility
+from agent.policy.pods.kai import (
+    PREEMPTIBILITY_LABEL,
+    PRIORITY_CLASS_LABEL,
+    gpu_request,
+    labeled_preemptibility,
+    pod_preemptibility,
+)
+from agent.policy.pods.priority_classes import PriorityClasses, with_class_priority
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.deficits import RoomNeeded
 
@@ -89,6 +96,10 @@ class QueueGate(Protocol):
     def label(self) -> str:
         """The pod label that names a pod's queue."""
 
+    @property
+    def priority_classes(self) -> PriorityClasses | None:
+        """The accountant's classes; None until a separate one has answered."""
+
     def check(self, state: State, pod: Pod, held: Pod | None = None) -> QueueVerdict:
         """Decide whether a pod may have these requests in place of what `state` has under its UID.
 
@@ -148,12 +159,19 @@ def is_queued(pod: Pod, label: str) -> bool:
     return bool(pod.labels.get(label) or pod.annotations.get(POD_GROUP_ANNOTATION))
 
 
+def resolve_priority(pod: Pod, queues: QueueGate | None) -> Pod:
+    """Return a manifest pod of a queue with the priority of its class, and any other pod as it is."""
+    if queues is None or queues.priority_classes is None or not is_queued(pod, queues.label):
+        return pod
+    return with_class_priority(pod, queues.priority_classes)
+
+
 def is_in_same_queue(one: Pod, other: Pod, label: str) -> bool:
-    """Return whether two versions of a pod count against the same limits and quotas."""
+    """Return whether two versions of a pod ask for the same limits and quotas."""
 
     def describe_membership(pod: Pod) -> tuple[object, ...]:
         group = pod.annotations.get(POD_GROUP_ANNOTATION)
-        return pod.labels.get(label), group, pod_preemptibility(pod), labeled_preemptibility(pod) is True
+        return group, [pod.labels.get(key) for key in (label, PREEMPTIBILITY_LABEL, PRIORITY_CLASS_LABEL)]
 
     return describe_membership(one) == describe_membership(other)
 
@@ -175,6 +193,7 @@ class RemoteAnswers:
     label: str
     # by UID, in queue order: the question (`question_of`) and its answer
     answers: Mapping[str, tuple[PendingPod, QueueVerdict]] = field(default_factory=dict)
+    priority_classes: PriorityClasses | None = None
 
     def check(self, state: State, pod: Pod, held: Pod | None = None) -> QueueVerdict:
         """See `QueueGate.check`."""

@@ -327,10 +327,11 @@ def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, desired: 
 
 
 def update_manifest_metadata(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> PodRecord:
-    """Copy a manifest's labels and annotations to the pod's record, and return the record."""
+    """Copy a manifest's labels, annotations and priority to the pod's record, and return the record."""
 
     def with_metadata(pod: Pod) -> Pod:
-        return replace(pod, labels=desired.pod.labels, annotations=desired.pod.annotations)
+        pod = replace(pod, labels=desired.pod.labels, annotations=desired.pod.annotations)
+        return replace(pod, priority=desired.pod.priority, priority_class_name=desired.pod.priority_class_name)
 
     after = change_record(record, with_metadata)
     if is_host_workload(record.pod.uid):

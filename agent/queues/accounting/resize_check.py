@@ -16,6 +16,7 @@ from agent.model.queue import (
     Preemptibility,
     ResourceQuantities,
 )
+from agent.policy.pods.priority_classes import with_class_priority
 from agent.policy.pods.requests import resize_infeasible
 from agent.policy.reconcile.queue_gate import describe_claim
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
@@ -273,6 +274,7 @@ def review_manifest_resizes(
     for old, new in resizes:
         if (before := accountant.accounting.charge_of(uid_of(old))) is not None:
             totals.remove(before)
+        new = with_class_priority(new, basis.directory.priority_classes)
         claim = to_claim(describe_claim(new, old, basis.options.queue_label, needs_mark=basis.options.reclaim))
         answer, why = check_claim(basis, claim, manifest_growth(basis, old, new), is_new=False)
         if why and not basis.options.fail_open:

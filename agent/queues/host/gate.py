@@ -18,6 +18,7 @@ from agent.model.state import PodPhase, PodRecord, State
 from agent.model.versions import ResizeRule
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.kai import PREEMPTIBILITY_LABEL, PRIORITY_CLASS_LABEL
+from agent.policy.pods.priority_classes import PriorityClasses
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.queue_gate import QueueVerdict, charged_pod, describe_claim
 from agent.queues.accounting.accountant import Accountant
@@ -74,6 +75,11 @@ class HostQueues:
         if self.label != earlier.label or not _has_same_objects(self.basis, earlier.basis):
             return self
         return replace(self, _charges=PodMemory(earlier._charges), _verdicts=PodMemory(earlier._verdicts))
+
+    @property
+    def priority_classes(self) -> PriorityClasses:
+        """See `QueueGate.priority_classes`."""
+        return self.basis.directory.priority_classes
 
     @property
     def rules(self) -> str:

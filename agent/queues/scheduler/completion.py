@@ -22,6 +22,7 @@ from agent.formats.queues.workload_manifests import (
 from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, PriorityClass
 from agent.model.safe_text import visible
+from agent.policy.pods.priority_classes import BUILT_IN_CLASS, KAI_CLASSES
 from agent.queues.rules.options import Profile
 from agent.queues.rules.workloads import GroupKey
 from agent.queues.scheduler.jobs import Job, workload_of
@@ -37,9 +38,6 @@ from agent.queues.scheduler.shards import Part
 __all__ = ["DEFAULT_QUEUE", "completed", "find_job_without_pods"]
 
 _OTHER_SCHEDULER = "default-scheduler"  # the API server's default for a pod without schedulerName
-_KAI_CLASSES = {DEFAULT_CLASS: 50, "build-preemptible": 75, "build": 100, "inference": 125}
-# exists in every cluster, so an input that contains it has all PriorityClasses
-_BUILT_IN_CLASS = "system-cluster-critical"
 
 
 def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_18, now: float = 0.0) -> QueueObjects:
@@ -55,10 +53,8 @@ def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_1
         for pod in objects.pods
         if pod.priority_class_name and pod.priority is not None and pod.priority_class_name not in given
     }
-    exported = _BUILT_IN_CLASS in given
-    assumed = {
-        name: value for name, value in _KAI_CLASSES.items() if not (exported or name in given or name in carried)
-    }
+    exported = BUILT_IN_CLASS in given
+    assumed = {name: value for name, value in KAI_CLASSES.items() if not (exported or name in given or name in carried)}
     existing = {*given, *carried, *assumed}
     global_default = next((each.name for each in objects.priority_classes if each.global_default), "")
     defaults, no_defaults = _defaults_by_workload_kind(objects, part)

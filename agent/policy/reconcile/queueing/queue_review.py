@@ -17,6 +17,7 @@ from agent.model.versions import ResizeRule
 from agent.policy.admission.pod import INVALID_POD
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
+from agent.policy.pods.priority_classes import PriorityClasses, describe_ignored_priority
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.desired import goes_on
 from agent.policy.reconcile.observation import DesiredPod, Refused
@@ -29,6 +30,7 @@ from agent.policy.reconcile.queue_gate import (
     grows,
     is_in_same_queue,
     is_queued,
+    resolve_priority,
 )
 
 _MAX_NAMED = 5  # pods that one message names; `Problem.pods` has all
@@ -47,6 +49,11 @@ class StandingRejections:
     def label(self) -> str:
         """See `QueueGate.label`."""
         return self.gate.label
+
+    @property
+    def priority_classes(self) -> PriorityClasses | None:
+        """See `QueueGate.priority_classes`."""
+        return self.gate.priority_classes
 
     def check(self, state: State, pod: Pod, held: Pod | None = None) -> QueueVerdict:
         """See `QueueGate.check`."""
@@ -69,7 +76,7 @@ def check_waiting_pods(
     for manifest in manifests:
         name = manifest.pod.namespaced_name
         record, rejection = records.get(name), rejected.get(name)
-        pod = manifest.pod if rejection is None else rejection.pod
+        pod = resolve_priority(manifest.pod, gate) if rejection is None else rejection.pod
         if not is_queued(pod, gate.label):
             continue
         if rejection is not None and rejection.reason == INVALID_POD:
@@ -172,3 +179,17 @@ def find_unknown_preemptibility(pods: Iterable[Pod]) -> Iterator[Problem]:
         if value is not None and value not in valid:
             text = f"the label {PREEMPTIBILITY_LABEL}: {value[:63]!r} is ignored; write {' or '.join(valid)}"
             yield Problem(f"pod {pod.namespaced_name}: {text}", ProblemKind.QUEUES, [pod.namespaced_name])
+
+
+def find_ignored_priorities(pods: Iterable[Pod], gate: QueueGate, *, reclaims: bool) -> Iterator[Problem]:
+    """Yield a problem for each manifest pod of a queue whose priority or class has no effect."""
+    if gate.priority_classes is None:
+        return
+    for pod in pods:
+        if is_queued(pod, gate.label) and (
+            why := describe_ignored_priority(pod, gate.priority_classes, reclaims=reclaims)
+        ):
+            text, remedy = why
+            yield Problem(
+                f"pod {pod.namespaced_name}: {text}", ProblemKind.QUEUES, [pod.namespaced_name], remedy=remedy
+            )

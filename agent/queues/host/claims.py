@@ -82,7 +82,7 @@ def _granted(pod: ReportedPod, claim: ReportedPod) -> ReportedPod:
 def to_verdict(
     basis: CheckBasis, pod: PendingPod | ReportedPod, answer: ResizeAnswer, why_unchecked: str
 ) -> QueueVerdict:
-    """Convert the result of `check_claim`. A pod that could not be checked follows `queues.failOpen`.
+    """Convert the result of `check_claim`. A pod that could not be checked, or lacks its PodGroup, follows `queues.failOpen`.
 
     A queue that may have lost a bound applies as it is written, but its verdict is marked as unchecked, so that it ends no
     earlier rejection. The hint of an allowed pod says why it should be in another queue.
@@ -96,7 +96,7 @@ def to_verdict(
         return replace(verdict, hint=advise_on_unknown_queue(queue, tree))
     doubt = _describe_doubt(basis, pod, answer, queue)
     if answer.allowed and doubt:
-        return QueueVerdict.unchecked(name, queue, doubt, fail_open=True)
+        return QueueVerdict.unchecked(name, queue, doubt, fail_open=bool(queue) or basis.options.fail_open)
     if answer.allowed:
         return QueueVerdict(
             True, queue, answer.message, describe_wrong_queue(queue, tree) if queue in tree.queues else ""

@@ -112,3 +112,13 @@ def test_after_any_edits_a_running_pod_follows_its_manifest_or_status_says_why(h
         assert follows != bool(status["problems"] or status["refused"] or status["pods"][0]["resizeMessage"])
         assert actual != ("small", 3)
         assert admission(host)[0] == admitted_seconds
+
+
+@pytest.mark.parametrize("fail_open", [True, False])
+def test_missing_pod_group_follows_fail_open(tmp_path, fail_open):
+    host = QueuedHost(tmp_path, queue("small", limit=2), reclaim=False, fail_open=fail_open)
+    host.start()
+    host.put("db", "", 3, metadata={"annotations": {"pod-group-name": "missing"}})
+    assert ("db" in host.sizes()) == fail_open
+    assert "PodGroup missing does not exist" in host.call("status")["problems"][0]
+    host.kill()

@@ -1,11 +1,12 @@
 """Finds labels and annotations that have no effect: a key that resembles one of pinfold's, or is in the wrong place.
 
-No finding is an error, because Kubernetes accepts any key. The input is the undecoded object, so that the pod sources can check
+No finding is an error, because the pod runs without the key. The input is the undecoded object, so that the pod sources can check
 a pod before they drop the keys that the agent does not read.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -13,7 +14,7 @@ from typing import Any
 
 from agent.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS, LOAD_BALANCING, PREFER_ISOLATED
 from agent.model.podresources import CPU_TOKENS
-from agent.model.queue import QUEUE_LABEL
+from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
 from agent.model.spelling import is_similar
 from agent.policy.admission.lint import LintFinding, LintSeverity, lint_preemptibility
 from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
@@ -33,6 +34,10 @@ UNKNOWN_KEY, MISPLACED_KEY, INVALID_VALUE = "unknown-key", "misplaced-key", "inv
 METADATA_RULES = frozenset({UNKNOWN_KEY, MISPLACED_KEY, INVALID_VALUE})
 MAX_KEYS = 200  # per map; further keys are not checked
 _MAX_QUOTED = 80
+_QUALIFIED_NAME = re.compile(
+    r"([a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?/)?[a-z0-9]([-\w.]{0,61}[a-z0-9])?", re.ASCII | re.IGNORECASE
+)
+_SYNTAX_ADVICE = "write `KEY: VALUE` with a space after the colon, and quote a value that is empty or contains a comma"
 _VALUES = {
     UNPLACED: ("share", "wait"),
     TOLERATE_MISSING: ("true", "false"),
@@ -142,15 +147,31 @@ class _KeyChecker:
     def check_pod_metadata(self) -> Iterator[LintFinding]:
         for place in (Place.LABEL, Place.ANNOTATION):
             for key, value in _list_entries(self._maps[place]):
-                if key in WRITTEN_KEYS or (place is Place.ANNOTATION and key.startswith(_REJECTED_PREFIXES)):
-                    continue
-                meant = find_meant_key(key, self._queue_label)
-                if meant is None:
-                    yield from self._check_unknown_key(place, key)
-                elif (meant.key, meant.place) == (key, place):
-                    yield from self._check_value(_index(place, key), key, value)
-                else:
-                    yield from self._report(place, key, value, meant)
+                path = _index(place, key)
+                if value is None:
+                    yield _warn(INVALID_VALUE, path, "the key has no value", _SYNTAX_ADVICE)
+                elif findings := list(self._check_entry(place, key, value)):
+                    yield from findings
+                elif not _QUALIFIED_NAME.fullmatch(key):
+                    yield _warn(UNKNOWN_KEY, path, "this is not a valid Kubernetes key", _SYNTAX_ADVICE)
+            if len(self._maps[place]) > MAX_KEYS:
+                message = f"only the first {MAX_KEYS} keys were checked for mistakes"
+                yield LintFinding(UNKNOWN_KEY, LintSeverity.NOTE, place, message, "check the others yourself")
+
+    def _check_entry(self, place: Place, key: str, value: object) -> Iterator[LintFinding]:
+        if key in WRITTEN_KEYS or (place is Place.ANNOTATION and key.startswith(_REJECTED_PREFIXES)):
+            return
+        meant = find_meant_key(key, self._queue_label)
+        if meant is None:
+            yield from self._check_unknown_key(place, key)
+        elif (meant.key, meant.place) != (key, place):
+            yield from self._report(place, key, value, meant)
+        elif value == "" and key in (self._queue_label, POD_GROUP_ANNOTATION):
+            yield _warn(
+                INVALID_VALUE, _index(place, key), "an empty value names no queue", "set a name, or remove the key"
+            )
+        else:
+            yield from self._check_value(_index(place, key), key, value)
 
     def check_workload_metadata(self, metadata_path: str, metadata: Mapping[str, Any]) -> Iterator[LintFinding]:
         scheduler = self.spec.get(SCHEDULER_NAME_FIELD)

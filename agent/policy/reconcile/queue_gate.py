@@ -44,6 +44,9 @@ class QueueVerdict:
     message: str = ""
     hint: str = ""
     is_unchecked: bool = False  # the pod could not be checked, and `allowed` follows `queues.failOpen`
+    # Only an accountant inside the agent sets these two, for a pod that is not admitted.
+    is_preemptible: bool = field(default=False, compare=False)
+    exceeds_quota: bool = field(default=False, compare=False)  # whether or not it also exceeds a limit
 
     @classmethod
     def unchecked(cls, pod_name: str, queue: str, why: str, *, fail_open: bool) -> QueueVerdict:

@@ -808,6 +808,8 @@ def try_admit(run: Reconciliation, desired: DesiredPod, lines: WaitingLines | No
     elif is_checked and verdict.admitted and (held := _find_reservation(run, record, verdict, lines)) is not None:
         _record_rejection(run, previous_rejection, held, DecisionKind.WAITING)
     elif verdict.admitted:
+        if lines is not None and is_checked:
+            lines.record_admission(run.state, record)
         _commit_admission(run, record, verdict)
         run.note_unchecked(pod, queue)
     elif admitted_by_kubelet(desired.source):

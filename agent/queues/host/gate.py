@@ -28,7 +28,7 @@ from agent.queues.host.branches import Candidate
 from agent.queues.host.claims import capacity_without, to_verdict, totals_without
 from agent.queues.host.memory import PodMemory
 from agent.queues.host.reclaim_rules import HostReclaimRules
-from agent.queues.rules.capacity import job_over_capacity
+from agent.queues.rules.capacity import job_over_capacity, non_preemptible_over_quota
 from agent.queues.rules.charge import PodCharge, Totals, quantities_of
 from agent.queues.rules.fair_share import with_fair_shares
 from agent.queues.rules.options import QueueOptions
@@ -96,7 +96,17 @@ class HostQueues:
         if held is not None or pod.uid in state.pods:
             return self._check(state, pod, held)
         usage = self._describe_usage(state, self._charge(pod).queue)
-        return self._verdicts.get(pod, usage, partial(self._check, state, pod, None))
+        return self._verdicts.get(pod, usage, partial(self._check_waiting_pod, state, pod))
+
+    def _check_waiting_pod(self, state: State, pod: Pod) -> QueueVerdict:
+        verdict = self._check(state, pod, None)
+        charge = self._charge(pod)
+        if verdict.allowed or charge.preemptible:
+            return replace(verdict, is_preemptible=charge.preemptible)
+        shares = _select_shares(self._totals_with(state), charge.queue)
+        requested = charge.requested.quantities()
+        quota = non_preemptible_over_quota(shares, charge.queue, requested, preemptible=False, options=self.options)
+        return replace(verdict, exceeds_quota=not quota.schedulable)
 
     def _describe_usage(self, state: State, queue: str) -> Hashable:
         """Return all that a check of a new pod reads about the other pods of its queue and the ancestors."""
@@ -133,9 +143,10 @@ class HostQueues:
         return replace(verdict, message=f"{verdict.message}; the quota applies because {self._explain_mark(pod)}")
 
     def _exceeds_gpu_limit(self, totals: Totals, charge: PodCharge) -> bool:
-        path = [queue.name for queue in totals.tree.path(charge.queue) if queue.has_resources]
         gpus = ResourceQuantities(gpu=charge.requested.quantities().gpu)
-        found = job_over_capacity(totals.shares(path), charge.queue, gpus, preemptible=True, options=self.options)
+        found = job_over_capacity(
+            _select_shares(totals, charge.queue), charge.queue, gpus, preemptible=True, options=self.options
+        )
         return bool(found.message)
 
     def order(self, node: NodeCapacity, state: State, waiting: Sequence[Pod]) -> Iterator[Pod]:
@@ -240,6 +251,10 @@ class HostQueues:
             return priority_of(group.priority_class, self.basis.directory)
         named = pod.labels.get(PRIORITY_CLASS_LABEL) or pod.priority_class_name
         return priority_of(named, self.basis.directory) if pod.priority is None else pod.priority
+
+
+def _select_shares(totals: Totals, queue: str) -> QueueShares:
+    return totals.shares([ancestor.name for ancestor in totals.tree.path(queue) if ancestor.has_resources])
 
 
 def _has_same_objects(one: CheckBasis, other: CheckBasis) -> bool:

@@ -17,6 +17,7 @@ from agent.model.state import PodPhase
 from agent.queues.host.gate import HostQueues
 from tests.daemon.queued_host import LABEL, PREEMPTIBILITY, QueuedHost, queue
 from tests.node.machine.sysfs_tree import regular, write_tree
+from tests.support.agents import TWO_SOCKETS
 
 MARKED = "preemptible"
 TEAMS = queue("prod", 4, priority=200), queue("research", 3)
@@ -452,3 +453,22 @@ def test_edit_that_a_pin_cannot_follow_is_a_problem(start, in_queue, cpus, cause
     )
     host.put("pin.db", "prod", 2)
     assert host.call("status")["problems"] == []
+
+
+@pytest.mark.parametrize("limit", [-1, 12])
+def test_pod_that_waits_for_its_quota_holds_back_no_preemptible_pod(tmp_path, limit):
+    host = QueuedHost(tmp_path, queue("a", 10, limit), queue("b", 21), captured=TWO_SOCKETS)
+    host.start()
+    host.put("running", "a", 6)
+    host.put("other", "b", 18)
+    host.put("first", "a", 9)
+    host.put("fixed", "a", 2)
+    host.put("batch", "a", 5, "preemptible")
+    assert host.reasons() == {"first": "OverQueue", "fixed": "RoomReserved"}
+    host.delete("running")  # now the first pod waits for batch, and keeps its room
+    host.put("late", "a", 5, "preemptible")
+    host.put("small", "a", 1, "preemptible")
+    assert set(host.sizes()) == {"other", "batch", "small"}
+    host.delete("batch")
+    assert "first" in host.sizes()
+    host.kill()

@@ -3,12 +3,12 @@
 The first pod waits for its predecessors: the pods of its queue that ran when it began to hold back others. A later pod starts
 only if the first one can still start, by a reclaim if necessary, once they have ended. That covers the queue's limits and quotas,
 and the node's room. A pod that could not start even then holds nothing back, and the next pod takes its place.
-A pod that requests nothing is never held back.
+A pod that requests nothing is never held back. A pod that waits for its quota holds back no preemptible pod, which takes
+none of that quota; such a pod becomes one of its predecessors.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Collection, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
@@ -81,10 +81,11 @@ class WaitingLines:
         self._queues = queues
         self._waiting = waiting
         self._unsorted: list[Refused] = []  # not in `_lines` yet; most passes need no line
-        self._lines: dict[str, deque[Refused]] = {}
+        self._lines: dict[str, list[Refused]] = {}
         self._names: dict[Hashable, str] = {}
-        self._holds: dict[str, tuple[State, Hold]] = {}  # by queue, for the last state
-        self._emptied: dict[str, _EmptiedQueue] = {}  # likewise
+        # by queue and whether the later pod is preemptible, for the last state
+        self._holds: dict[tuple[str, bool], tuple[State, Hold]] = {}
+        self._emptied: dict[str, _EmptiedQueue] = {}  # by queue, for the last state
         self.predecessors: dict[str, frozenset[Admission] | None] = {}  # by name: new values for `Refused`
 
     def add(self, rejection: Refused) -> None:
@@ -97,15 +98,32 @@ class WaitingLines:
         if not (self._unsorted or self._lines) or not (queue := self._find_queue(state, pod)):
             return None
         for rejection in self._unsorted:
-            self._lines.setdefault(self._find_queue(state, rejection.pod), deque()).append(rejection)
+            self._lines.setdefault(self._find_queue(state, rejection.pod), []).append(rejection)
         self._unsorted.clear()
-        if (known := self._holds.get(queue)) is not None and known[0] is state:
-            return known[1]
-        line = self._lines.get(queue)
-        if not line or (hold := self._find_first(state, queue, line)) is None:
+        if not (line := self._lines.get(queue)):
             return None
-        self._holds[queue] = state, hold
-        return hold
+        is_preemptible = self._queues.check(state, pod).is_preemptible
+        if (known := self._holds.get((queue, is_preemptible))) is not None and known[0] is state:
+            return known[1]
+        for first in tuple(line):
+            if is_preemptible and self._queues.check(state, first.pod).exceeds_quota:
+                continue
+            if (hold := self._build_hold(state, queue, first)) is not None:
+                self._holds[queue, is_preemptible] = state, hold
+                return hold
+            line.remove(first)
+        return None
+
+    def record_admission(self, before: State, record: PodRecord) -> None:
+        """Make a preemptible pod a predecessor of the pods that it has passed because they wait for their quota."""
+        line = self._lines.get(self._find_queue(before, record.pod), ())
+        if not line or not self._queues.check(before, record.pod).is_preemptible:
+            return
+        for first in line:
+            name = first.pod.namespaced_name
+            earlier = self.predecessors.get(name, first.predecessors)
+            if earlier is not None and self._queues.check(before, first.pod).exceeds_quota:
+                self.predecessors[name] = earlier | {(record.pod.uid, record.admitted_seconds)}
 
     def find_violated_hold(self, state: State, pod: Pod, admitted: State | None = None) -> Hold | None:
         """Return the hold that keeps this pod waiting, if there is one.
@@ -150,29 +168,26 @@ class WaitingLines:
             hold.too_large.append((pod, requests))
         return is_too_large
 
-    def _find_first(self, state: State, queue: str, line: deque[Refused]) -> Hold | None:
-        """Drop the pods from the front of the line that could not start without the queue's running pods either."""
+    def _build_hold(self, state: State, queue: str, first: Refused) -> Hold | None:
+        """Return the room that a waiting pod keeps; None if it could not start without the queue's running pods either."""
         trial = self._trial
+        name = first.pod.namespaced_name
         _, own, emptied, finder = self._empty_queue(state, queue)
-        while line:
-            first = line[0]
-            victims: Collection[str] | None = None
-            if trial.fits(emptied, first.pod):
-                victims = ()
-            elif finder is not None:
-                victims = [victim.uid for victim in finder.find(first.pod).victims] or None
-            if victims is None:
-                self.predecessors[line.popleft().pod.namespaced_name] = None
-                continue
-            predecessors = own if first.predecessors is None else first.predecessors & own
-            self.predecessors[first.pod.namespaced_name] = predecessors
-            line[0] = replace(first, predecessors=predecessors)
-            ending = frozenset((*victims, *(uid for uid, _ in predecessors)))
-            overtakers = tuple(state.pods[uid].pod for uid, _ in sorted(own - predecessors))
-            rules = finder.rules if finder is not None and victims else None
-            awaited = self._name_awaited(state, first.pod, predecessors)
-            return Hold(first.pod, queue, ending, trial.release(state, ending), awaited, overtakers, rules)
-        return None
+        victims: Collection[str] | None = None
+        if trial.fits(emptied, first.pod):
+            victims = ()
+        elif finder is not None:
+            victims = [victim.uid for victim in finder.find(first.pod).victims] or None
+        if victims is None:
+            self.predecessors[name] = None
+            return None
+        earlier = self.predecessors.get(name, first.predecessors)
+        predecessors = self.predecessors[name] = own if earlier is None else earlier & own
+        ending = frozenset((*victims, *(uid for uid, _ in predecessors)))
+        overtakers = tuple(state.pods[uid].pod for uid, _ in sorted(own - predecessors))
+        rules = finder.rules if finder is not None and victims else None
+        awaited = self._name_awaited(state, first.pod, predecessors)
+        return Hold(first.pod, queue, ending, trial.release(state, ending), awaited, overtakers, rules)
 
     def _empty_queue(self, state: State, queue: str) -> _EmptiedQueue:
         known = self._emptied.get(queue)

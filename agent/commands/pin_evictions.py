@@ -29,9 +29,8 @@ def describe_eviction(bus: SystemdBus, pod: Pod, others: Sequence[Pod]) -> list[
         graph = read_unit_graph(bus)
         graph.read_requirements(map(loadable_unit, pins))
         names = {unit: other.namespaced_name for unit, other in pins.items()}
-        effect = plan_stop(
-            graph, Workload(pod.namespaced_name, service, is_assumed_running=True), names, [AGENT_UNIT]
-        ).effect
+        plan = plan_stop(graph, Workload(pod.namespaced_name, service, is_assumed_running=True), names, [AGENT_UNIT])
+        effect = plan.effect
         dependents = graph.find_dependents([loadable_unit(service)]) - {loadable_unit(service), *effect.units}
     except SystemdError as error:
         return [f"Warning: the units that depend on {service} are unknown: {error}"]
@@ -46,6 +45,9 @@ def describe_eviction(bus: SystemdBus, pod: Pod, others: Sequence[Pod]) -> list[
     lines = [f"An eviction also stops {', '.join(effect.units)}, until the service returns"] if effect.units else []
     if dependents:
         lines.append(f"These units depend on it too, and stop with it if they run: {', '.join(sorted(dependents))}")
+    if plan.clients:
+        clients = ", ".join(client.name for client in plan.clients)
+        lines.append(f"These services want it, and are started at its return if they fail without it: {clients}")
     if reached:
         lines.append(f"It is evicted only while these pins are preemptible too: {', '.join(reached)}")
     return lines

@@ -74,6 +74,7 @@ class Eviction:
     service: str = ""  # the systemd service to start when the victim is admitted again
     units: tuple[SavedUnit, ...] = ()  # all units to start then; 0.4.0 knows only `service`
     idle_units: tuple[str, ...] = ()  # the inactive units that these want, which stay inactive
+    clients: tuple[SavedUnit, ...] = ()  # the running services that want them; started only if they have failed
     phase: EvictionPhase = EvictionPhase.STOPPING
 
     @property

@@ -19,6 +19,17 @@ KillMode=mixed
 ExecStart=/bin/sh -c 'grep Cpus_allowed_list /proc/self/status >> {LOG}; exec sleep 1000'
 ExecStop=/bin/sh -c 'echo stopping >> {LOG}; until [ -e {GO} ]; do sleep 1; done'
 """
+# It fails when the indexer stops, until it reaches its start limit.
+CLIENT = f"""\
+[Unit]
+Wants=indexer.service
+After=indexer.service
+StartLimitIntervalSec=600
+StartLimitBurst=2
+[Service]
+Restart=on-failure
+ExecStart=/bin/sh -c 'while [ ! -e {GO} ] || systemctl -q is-active indexer; do sleep 2; done; exit 1'
+"""
 # another user's process that ignores SIGTERM; the agent has no CAP_KILL
 STUBBORN = ("setpriv", "--reuid=nobody", "sh", "-c", "trap '' TERM; touch /run/teams/stubborn; exec sleep 1001")
 
@@ -43,18 +54,23 @@ def teams() -> Any:
     LOG.parent.chmod(0o777)
     Path("/etc/systemd/system/indexer.service").write_text(INDEXER)
     Path("/etc/systemd/system/shop.service").write_text("[Service]\nExecStart=/bin/sleep 1000\n")
+    Path("/etc/systemd/system/client.service").write_text(CLIENT)
     sh("systemctl", "restart", "pinfold", seconds=300)
     until(lambda: not admitted(), "no pods")
     first, second = guide_blocks("services")[0].splitlines()
     seen: dict[str, Any] = {"first": run_block(first), "before": describe("indexer")}
+    sh("systemctl", "start", "client")
     run_block(f"(until grep -q stopping {LOG}; do sleep 1; done; sleep 3; touch {GO}) > /dev/null 2>&1 &")
     seen |= {"second": run_block(second), "shop": describe("shop"), "evicted": describe("indexer"), "status": status()}
     seen["over"] = sh("pinfold", "pin", "shop", "--cpu", "13")
+    until(lambda: properties("client", "ActiveState")["ActiveState"] == "failed", "the client's failure")
     sh("systemctl", "kill", "--signal=KILL", "pinfold")
     seen["started"] = sh("systemctl", "start", "indexer")
     sh("systemctl", "stop", "shop")
     Path("/etc/pinfold/manifests/pin-shop.yaml").unlink()
     until(lambda: LOG.read_text().count("Cpus_allowed_list") == 2, "the service's return")
+    until(lambda: properties("client", "ActiveState")["ActiveState"] == "active", "the client's return")
+    sh("systemctl", "stop", "client")
     return seen | {"after": describe("indexer"), "log": LOG.read_text()}
 
 

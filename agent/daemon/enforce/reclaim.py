@@ -390,7 +390,7 @@ class HostReclaim:
 def _with_plan(eviction: Eviction, pod: Pod, plan: StopPlan, *, is_first: bool) -> Eviction:
     """Return the eviction with the units of a stop. Only the first plan shows the units as they were before."""
     if is_first or (plan.stopped and not eviction.saved_units):
-        eviction = eviction.with_units((*plan.stopped, *plan.exposed), plan.idle)
+        eviction = replace(eviction, clients=plan.clients).with_units((*plan.stopped, *plan.exposed), plan.idle)
     elif plan.stopped:
         eviction = eviction.with_units(plan.stopped)
     service = systemd_service_for_pod(pod)

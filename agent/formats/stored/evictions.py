@@ -9,6 +9,9 @@ from typing import Any
 from agent.formats.parsing.fields import Field
 from agent.model.eviction import CANCEL_REASON, Eviction, EvictionPhase, SavedUnit
 
+# The file keeps schema 1 for a rollback: it lists each client among `idleUnits`, behind a prefix that no unit name can have.
+_CLIENT_PREFIXES = {False: "client", True: "enabled client"}
+
 
 def encode_eviction(eviction: Eviction) -> dict[str, Any]:
     """Encode an eviction."""
@@ -28,12 +31,22 @@ def encode_eviction(eviction: Eviction) -> dict[str, Any]:
         "service": eviction.service,
         "units": list(map(_encode_unit, eviction.saved_units)),
         "idleUnits": list(eviction.idle_units),
+        "clients": [client.name for client in eviction.clients],
         "phase": str(eviction.phase),
     }
 
 
+def encode_stored_eviction(eviction: Eviction) -> dict[str, Any]:
+    """Encode an eviction for the file."""
+    encoded = encode_eviction(eviction)
+    del encoded["clients"]
+    encoded["idleUnits"] += [f"{_CLIENT_PREFIXES[client.was_enabled]} {client.name}" for client in eviction.clients]
+    return encoded
+
+
 def decode_eviction(field: Field) -> Eviction:
-    """Decode the output of `encode_eviction`. Raises FieldError, or ValueError for an unknown phase."""
+    """Decode the output of `encode_stored_eviction`. Raises FieldError, or ValueError for an unknown phase."""
+    entries = [entry.text().rpartition(" ") for entry in field.get("idleUnits").elements()]
     return Eviction(
         pod=field["pod"].text(),
         queue=field["queue"].text(),
@@ -49,7 +62,8 @@ def decode_eviction(field: Field) -> Eviction:
         signalled_seconds=_decode_seconds(field["signalledSeconds"]),
         service=field["service"].text(),
         units=tuple(map(_decode_unit, field.get("units").elements())),
-        idle_units=tuple(name.text() for name in field.get("idleUnits").elements()),
+        idle_units=tuple(name for prefix, _, name in entries if not prefix),
+        clients=tuple(SavedUnit(name, prefix == _CLIENT_PREFIXES[True]) for prefix, _, name in entries if prefix),
         phase=EvictionPhase(field["phase"].text()),
     )
 
@@ -65,6 +79,8 @@ def describe_pending_starts(eviction: Mapping[str, Any]) -> Iterator[str]:
         yield f"to cancel that, run `systemctl {command} {shlex.quote(first['name'])}`" + (
             "; likewise, disable any other enabled unit, or use `mask --runtime`" if pending[1:] else ""
         )
+    if pending and (clients := eviction.get("clients")):
+        yield f"started then if they have failed: {', '.join(clients)}"
     if cancelled := [unit["name"] for unit in units if unit["cancelled"]]:
         yield f"not started, because {CANCEL_REASON}: {', '.join(cancelled)}"
 

@@ -303,6 +303,7 @@ class Redaction:
             "message": eviction["message"].partition(UNITS_PREFIX)[0],
             "service": eviction["service"] and REDACTED,
             "units": [{**unit, "name": REDACTED} for unit in eviction.get("units", ())],
+            "clients": [REDACTED] * len(eviction.get("clients", ())),
             "idleUnits": [REDACTED] * len(eviction.get("idleUnits", ())),
         }
         return {**eviction, **names, **units, "uid": self.uid(eviction["uid"])}

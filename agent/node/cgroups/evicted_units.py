@@ -95,6 +95,7 @@ def _read_unit(bus: SystemdBus, jobs: Mapping[str, str], name: str) -> Unit:
         is_loaded=is_loaded,
         is_running=is_running(state, job),
         is_starting=state != "active",
+        has_failed=state == "failed",
         has_hit_limit=state == "failed" and _has_hit_limit(bus, name),
         has_finished=values.get("SubState") in ("exited", "elapsed"),
         is_enabled=is_loaded and _is_enabled(bus, name, values),

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from agent.errors import AgentError
 from agent.formats.parsing.fields import Field, FieldError
-from agent.formats.stored.evictions import decode_eviction, encode_eviction
+from agent.formats.stored.evictions import decode_eviction, encode_stored_eviction
 from agent.model.eviction import Eviction
 from agent.node.state import file_names
 from agent.node.state.files import FileOps, read_first_bytes, replace_file, sync_directory
@@ -60,6 +60,6 @@ class EvictionsFile:
 
     def save(self, evictions: Sequence[Eviction]) -> None:
         """Replace the file durably. Raises OSError."""
-        content = {"schema": _SCHEMA, "evictions": list(map(encode_eviction, evictions))}
+        content = {"schema": _SCHEMA, "evictions": list(map(encode_stored_eviction, evictions))}
         replace_file(self._files, self.path, json.dumps(content).encode())
         sync_directory(self._files, self.path.parent)

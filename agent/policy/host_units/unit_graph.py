@@ -32,6 +32,7 @@ class Unit:
     is_loaded: bool = True  # False if it is masked, removed or invalid
     is_running: bool = False  # active or about to start, and not about to stop
     is_starting: bool = False  # as a oneshot job is, until it has finished
+    has_failed: bool = False
     has_hit_limit: bool = False  # a socket or path that has failed because its unit did not start
     has_finished: bool = False  # active, but its command has exited or its timer has elapsed
     is_enabled: bool = False
@@ -118,6 +119,7 @@ class StopPlan:
     exposed: tuple[SavedUnit, ...] = ()  # the units that keep running, but would not start at a boot
     limited: tuple[SavedUnit, ...] = ()  # the triggers that have failed at a limit
     idle: tuple[str, ...] = ()  # the inactive units that a start of the others would pull in
+    clients: tuple[SavedUnit, ...] = ()  # see `Eviction`
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +163,8 @@ def plan_stop(graph: UnitGraph, workload: Workload, pins: Mapping[str, str], own
         return tuple(SavedUnit(unit.name, unit.is_enabled) for unit in units if _can_return(unit))
 
     exposed = [name for name in reached - stopped if not graph[name].is_starting]
-    idle = {name for unit in reached for name in graph[unit].wants if _is_idle(graph, name, graph[unit])}
+    clients = _find_clients(graph, stopped) - reached
+    idle = {name for unit in reached | clients for name in graph[unit].wants if _is_idle(graph, name, graph[unit])}
     return StopPlan(
         effect=StopEffect(
             tuple(sorted(stopped.difference(roots))), find_pins(reached | blocked | untriggered), obstacle
@@ -172,7 +175,18 @@ def plan_stop(graph: UnitGraph, workload: Workload, pins: Mapping[str, str], own
         exposed=save(exposed),
         limited=save({name for unit in blocked for name in graph[unit].triggered_by if graph[name].has_hit_limit}),
         idle=tuple(sorted(idle)),
+        clients=save(clients),
     )
+
+
+def _find_clients(graph: UnitGraph, stopped: Collection[str]) -> set[str]:
+    """Return the running services that want a stopped unit, also indirectly. They are not stopped, but may fail."""
+
+    def get_running_wanters(name: str) -> Iterable[str]:
+        wanters = (graph[wanter] for wanter in filter(_is_ordinary, graph[name].wanted_by))
+        return (unit.name for unit in wanters if unit.is_running and not _is_system(unit))
+
+    return {name for name in _find_closure(stopped, get_running_wanters) if name.endswith(".service")}
 
 
 def _follow_stop(graph: UnitGraph, roots: Sequence[str], running: Sequence[str]) -> tuple[list[str], set[str]]:
@@ -272,6 +286,8 @@ def plan_start(graph: UnitGraph, evictions: Sequence[Eviction], held: Mapping[st
     held: the service of each other victim that may not run yet, by the victim's UID.
     """
     saved_units = [saved for eviction in evictions for saved in eviction.saved_units]
+    failed = [client for eviction in evictions for client in eviction.clients if graph[client.name].has_failed]
+    saved_units += failed
     idle = {name for eviction in evictions for name in eviction.idle_units}
     names = list(dict.fromkeys(saved.name for saved in saved_units))
     required = graph.read_requirements(names)
@@ -290,6 +306,8 @@ def plan_start(graph: UnitGraph, evictions: Sequence[Eviction], held: Mapping[st
         blocked = _find_blocked(graph, service, names)
         excluded |= blocked
         deferred |= {name: uid for name in names if name in blocked and name not in cancelled}
+        # A client that wants this victim too is started now, and may fail again.
+        deferred |= {client.name: uid for client in failed if graph[client.name].wants & blocked}
 
     starts = [name for name in names if name not in excluded]
     # A running unit needs no start, which would pull in all that it wants.
@@ -307,11 +325,13 @@ def hand_over(evictions: Sequence[Eviction], returned: Collection[Eviction], pla
     for eviction in evictions:
         after = eviction
         if eviction in returned:
-            after = replace(eviction, service="", units=(), idle_units=())
+            after = replace(eviction, service="", units=(), idle_units=(), clients=())
         elif eviction.phase is not EvictionPhase.FINISHED:
             for source in returned:
                 if units := [saved for saved in source.saved_units if waits_for.get(saved.name) == eviction.uid]:
                     after = after.with_units(units, source.idle_units)
+                clients = (client for client in source.clients if waits_for.get(client.name) == eviction.uid)
+                after = replace(after, clients=tuple(dict.fromkeys((*after.clients, *clients))))
         result.append(after)
     return tuple(result)
 

@@ -7,7 +7,9 @@ from dataclasses import replace
 import pytest
 
 from agent.model.eviction import Eviction, SavedUnit
-from agent.policy.host_units.unit_graph import Unit, UnitGraph, Workload, plan_start, plan_stop
+from agent.node.state.evictions import EvictionsFile
+from agent.node.state.files import FileOps
+from agent.policy.host_units.unit_graph import Unit, UnitGraph, Workload, hand_over, plan_start, plan_stop
 
 DB = "db.service"
 NEEDS_DB = {"needs": frozenset({DB})}
@@ -119,3 +121,33 @@ def test_return_does_not_stop_a_conflicting_unit_unless_the_eviction_has_started
     names = (DB, "api.service")
     plan = plan_start(graph, [replace(EVICTION, units=tuple(map(SavedUnit, names)))], {})
     assert (plan.cancelled, plan.starts) == (((names, ())) if is_cancelled else ((), names))
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_started"),
+    [
+        ({"is_running": True}, {"has_failed": True}, True),
+        ({"is_running": True, "is_enabled": True}, {"has_failed": True, "is_enabled": True}, True),
+        ({"is_running": True, "is_enabled": True}, {"has_failed": True}, False),
+        ({"is_running": True}, {"has_failed": True, "is_loaded": False}, False),
+        ({"is_running": True}, {}, False),
+        ({"has_failed": True}, {"has_failed": True}, False),
+    ],
+    ids=["failed", "enabled", "disabled", "masked", "stopped", "failed before"],
+)
+def test_client_is_started_only_if_it_has_failed_during_the_eviction(before, after, is_started, tmp_path):
+    client = Unit(name="client.service", wants=frozenset({DB}))
+    plan = stop(running(DB, wanted_by=frozenset({client.name})), replace(client, **before))
+    file = EvictionsFile(tmp_path, FileOps())
+    file.save([replace(EVICTION, units=plan.stopped, clients=plan.clients)])
+    starts = plan_start(build_graph(replace(client, **after)), file.load(), {}).starts
+    assert starts == (DB, *[client.name] * is_started)
+
+
+def test_client_of_two_victims_is_started_at_each_return():
+    client = Unit(name="client.service", wants=frozenset({DB, "cache.service"}), has_failed=True)
+    first = replace(EVICTION, units=(SavedUnit(DB),), clients=(SavedUnit(client.name),))
+    second = replace(EVICTION, uid="cache", units=(SavedUnit("cache.service"),))
+    plan = plan_start(build_graph(client), [first], {"cache": "cache.service"})
+    assert (plan.starts, plan.suppressed) == ((DB, client.name), ("cache.service",))
+    assert [eviction.clients for eviction in hand_over([first, second], [first], plan)] == [(), first.clients]

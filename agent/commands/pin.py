@@ -260,7 +260,7 @@ def pin_workload(
     text = _build_pod_manifest(pod, service, limits, labels, earlier if preferences is None else str(preferences))
     affinities = {int(pid): CPUSet.parse(cpus) for pid, cpus in answer.get("affinities", {}).items()}
     knowledge = AgentKnowledge(affinities, pins_memory)
-    _check_settings(clients, service, unit, path, text, knowledge)
+    warnings = _check_settings(clients, service, unit, path, text, knowledge)
     # Pins without a unit make room, but only once the manifest is written.
     holders = (
         {uid: each for uid, each in _fetch_admitted_pods(clients).items() if uid in abandoned} if abandoned else {}
@@ -337,7 +337,12 @@ def pin_workload(
         )
     for own in decode_manifests(text.encode(), str(path)).pods:
         displaced += describe_eviction(clients.systemd, own.pod, _read_other_pins(path))
-    return [*_format_pin_result(service or f"container {name}", service, unit, status), *displaced, *conflicts]
+    return [
+        *_format_pin_result(service or f"container {name}", service, unit, status),
+        *displaced,
+        *conflicts,
+        *warnings,
+    ]
 
 
 def _check_required_resources(limits: Mapping[str, Quantity], *, pins_memory: bool) -> None:
@@ -351,18 +356,22 @@ def _check_required_resources(limits: Mapping[str, Quantity], *, pins_memory: bo
 
 def _check_settings(
     clients: HostClients, service: str, slice_name: str, path: Path, manifest: str, knowledge: AgentKnowledge
-) -> None:
-    """Raise ServiceError if the workload could not use the allocation that its new manifest requests."""
+) -> list[str]:
+    """Raise ServiceError if the workload could not use the allocation that its new manifest requests. Return warnings."""
+    warnings = []
     own = [each.pod for each in decode_manifests(manifest.encode(), str(path)).pods]
     others = _read_other_pins(path)
     size = Size.of(own)
     with clients.systemd.reuse_connection():
         services.check_limits(clients.systemd, service, slice_name, size, Size.of([*own, *others]))
         if service:
-            check_own_cpus(clients.systemd, service, slice_name, clients.cgroups, clients.affinities, knowledge)
+            warnings = check_own_cpus(
+                clients.systemd, service, slice_name, clients.cgroups, clients.affinities, knowledge
+            )
             if size.memory_bytes:
                 services.check_memory_usage(clients.systemd, service, slice_name, size.memory_bytes, clients.cgroups)
             services.check_realtime_policy(clients.systemd, service, clients.forbids_realtime)
+    return warnings
 
 
 def _check_numa_nodes(clients: HostClients, service: str, slice_name: str, manifest: str, limit_bytes: int) -> None:

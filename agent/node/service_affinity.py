@@ -16,6 +16,7 @@ from agent.node.host.processes import AffinityReader
 from agent.node.services import ServiceError, list_cgroup_tree, list_service_cgroups
 from agent.policy.host_units.own_affinity import CgroupProcesses
 from agent.policy.host_units.start_commands import (
+    MAX_SCRIPT_CHARACTERS,
     AffinityCommand,
     StartHost,
     find_affinity_commands,
@@ -24,7 +25,6 @@ from agent.policy.host_units.start_commands import (
 from agent.policy.pods.host_workloads import loadable_unit
 
 _BEFORE_START = ("ExecCondition", "ExecStartPre")
-_MAX_SCRIPT_BYTES = 1 << 18
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,16 +38,18 @@ class AgentKnowledge:
 
 def check_own_cpus(
     bus: SystemdBus, service: str, target_slice: str, mount: Path, reader: AffinityReader, agent: AgentKnowledge
-) -> None:
+) -> list[str]:
     """Raise ServiceError if the service chooses its own CPUs. Its commands and scripts are searched, and its processes read.
 
     The processes can clear only a command that a script may skip, and only if no cpuset restricts them: a cpuset replaces an
     affinity that has none of its CPUs, and before Linux 6.2 every change of a cpuset resets the affinity. Host isolation
     then gives such a service a cpuset with exactly its own CPUs, in which its processes look like any others.
+
+    Returns a warning if the search has given up at a limit.
     """
     groups = list_service_cgroups(bus, service)
     if any(group.parent.name == target_slice for group in groups):
-        return  # it has started there, and `pinfold status` checks its affinity
+        return []  # it has started there, and `pinfold status` checks its affinity
     running = reader.read_cgroups(
         str(path.relative_to(mount)) for group in groups for path in list_cgroup_tree(mount / group)
     )
@@ -58,7 +60,8 @@ def check_own_cpus(
         own |= processes.own
     effect = f": its process {min(own)} may use only {format_cpus(own[min(own)])}" if own else ""
     has_evidence = _shows_own_affinities(running, reader, host.cpus)
-    for setting, command in _find_commands(bus, loadable_unit(service), host):
+    skipped: set[str] = set()
+    for setting, command in _find_commands(bus, loadable_unit(service), host, skipped):
         is_preparation = setting in _BEFORE_START
         if command.needs_only_memory and not agent.pins_memory and (is_preparation or (running and command.script)):
             continue  # the slice allows all memory
@@ -75,6 +78,12 @@ def check_own_cpus(
             hint="remove taskset or numactl from its start script, or disable the program's own affinity setting, and "
             "restart it; if the program only chooses among the CPUs that it is given, stop it before you pin it",
         )
+    if not skipped:
+        return []
+    return [
+        f"Warning: the search for taskset and numactl stopped at its limit in {max(skipped) or 'the command line'}; "
+        f"check that {service} does not set its own CPUs"
+    ]
 
 
 def _shows_own_affinities(running: Mapping[str, CgroupProcesses], reader: AffinityReader, all_cpus: CPUSet) -> bool:
@@ -88,7 +97,9 @@ def _shows_own_affinities(running: Mapping[str, CgroupProcesses], reader: Affini
     return bool(running)
 
 
-def _find_commands(bus: SystemdBus, unit: str, host: StartHost) -> Iterator[tuple[str, AffinityCommand]]:
+def _find_commands(
+    bus: SystemdBus, unit: str, host: StartHost, skipped: set[str]
+) -> Iterator[tuple[str, AffinityCommand]]:
     """Yield each command that may keep the service from starting or from using its CPUs, with the setting that runs it."""
     environment = _read_environment(bus, unit)
     for setting in ("ExecStart", "ExecStartPost", *_BEFORE_START):
@@ -96,7 +107,7 @@ def _find_commands(bus: SystemdBus, unit: str, host: StartHost) -> Iterator[tupl
             is_preparation = setting in _BEFORE_START
             if is_preparation and any(details[:1]):
                 continue  # the prefix "-" ignores its failure
-            for command in find_affinity_commands([program, *arguments[1:]], environment, host):
+            for command in find_affinity_commands([program, *arguments[1:]], environment, host, skipped):
                 if not (is_preparation and command.targets_other_process):
                     yield setting, command
 
@@ -131,8 +142,8 @@ def _read_text(path: str) -> str | None:
     """Return the beginning of a regular file, or None. Files of size 0 are not opened, because those in /proc can block."""
     with suppress(OSError, ValueError):
         if Path(path).is_file() and Path(path).stat().st_size:
-            with Path(path).open("rb") as file:
-                return file.read(_MAX_SCRIPT_BYTES).decode(errors="replace")
+            with Path(path).open(encoding="utf-8", errors="replace", newline="") as file:
+                return file.read(MAX_SCRIPT_CHARACTERS)
     return None
 
 

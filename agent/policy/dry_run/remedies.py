@@ -24,6 +24,7 @@ _MAX_NEIGHBORS = 12
 _MAX_REPEATED_RESIZES = 48  # in the trials without the neighbors of one pod
 _MAX_ADVISED_PODS = 8
 LAST_RESORT = "request another size, such as the previous one"
+_GAVE_UP = f"{LAST_RESORT}; the search for other remedies stopped at its limit"
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,9 +69,10 @@ class RemedyFinder:
         if self._is_paused:
             return Remedies(PAUSED_HINT)
         if uid not in self.waiting[:_MAX_ADVISED_PODS]:
-            return Remedies(LAST_RESORT)
+            return Remedies(_GAVE_UP)
         ways = ["recreate the pod with the new size"] if self._fits_if_recreated(uid) else []
-        in_the_way = [other for other in self._list_neighbors(uid) if _is_resized(self._delete(other.pod.uid), uid)]
+        neighbors, is_complete = self._list_neighbors(uid)
+        in_the_way = [other for other in neighbors if _is_resized(self._delete(other.pod.uid), uid)]
         if in_the_way:
             ways.append(self._advise_on_neighbors(in_the_way))
         for policy in LESS_STRICT.get(self._managers.topology.name, ()):
@@ -78,7 +80,8 @@ class RemedyFinder:
             if _is_resized(self._retry(looser), uid):
                 ways.append(f"use topologyManagerPolicy: {policy}")
                 break
-        return Remedies(", or ".join(ways) or LAST_RESORT, tuple(other.pod.namespaced_name for other in in_the_way))
+        fallback = LAST_RESORT if is_complete else _GAVE_UP
+        return Remedies(", or ".join(ways) or fallback, tuple(other.pod.namespaced_name for other in in_the_way))
 
     def _advise_on_neighbors(self, in_the_way: list[PodRecord]) -> str:
         """Name the least disruptive change of one neighbor."""
@@ -91,8 +94,11 @@ class RemedyFinder:
         pod = in_the_way[0].pod
         return f"{'unpin' if is_host_workload(pod.uid) else 'delete'} {pod.namespaced_name}"
 
-    def _list_neighbors(self, uid: str) -> list[PodRecord]:
-        """Return the largest pods, preferably on the pod's NUMA nodes. The smallest with the lowest priority comes first."""
+    def _list_neighbors(self, uid: str) -> tuple[list[PodRecord], bool]:
+        """Return the largest pods, preferably on the pod's NUMA nodes, and whether those are all.
+
+        The smallest with the lowest priority comes first.
+        """
         grants = self._state.grants
         own_nodes = numa_nodes_of_pod(self._managers, grants, uid)
 
@@ -111,7 +117,7 @@ class RemedyFinder:
                 neighbors.append(record)
         count = min(_MAX_NEIGHBORS, max(1, _MAX_REPEATED_RESIZES // len(self.waiting)))
         largest = sorted(neighbors, key=size)[-count:]
-        return sorted(largest, key=lambda record: record.pod.priority or 0)
+        return sorted(largest, key=lambda record: record.pod.priority or 0), len(neighbors) <= count
 
     def _fits_if_recreated(self, uid: str) -> bool:
         record = self._state.pods[uid]

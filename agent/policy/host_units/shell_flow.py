@@ -27,7 +27,7 @@ from agent.policy.host_units.shell_words import (
 _ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)(\+?)=(.*)", re.DOTALL)
 _DEFAULT_ASSIGNMENT = re.compile(r'"?\$\{(\w+):?=.*\}"?')
 _AFFINITY_PROGRAM = re.compile("taskset|numactl")
-_MAX_ARGUMENTS = 500  # of one command; wrappers and their options come first
+MAX_ARGUMENTS = 500  # of one command; wrappers and their options come first
 _DECLARATIONS = ("export", "local", "readonly", "declare")
 _SUCCEEDS = frozenset({":", "true", "cd", "mkdir", "rm", "umask", "ulimit", "echo", "sleep", ".", "source"})
 # the tokens after a command whose failure does not end the script
@@ -194,7 +194,7 @@ class ScriptReader:
                 self._assign(name, expand_word(f"${{{name}:-}}{value}" if appends else value, self._scope()), runs)
             elif arguments == [":"] and (default := _DEFAULT_ASSIGNMENT.fullmatch(word)):
                 self._assign(default[1], expand_word(word, self._scope()), runs)
-            elif len(arguments) < _MAX_ARGUMENTS:
+            elif len(arguments) < MAX_ARGUMENTS:
                 arguments += expand_fields(word, self._scope())
         status = _evaluate(arguments)
         if self._operator == "&&":

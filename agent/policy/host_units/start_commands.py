@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 
 from agent.model.cpuset import CPUListError, CPUSet
-from agent.policy.host_units.shell_flow import ScriptReader, Truth
+from agent.policy.host_units.shell_flow import MAX_ARGUMENTS, ScriptReader, Truth
 from agent.policy.host_units.shell_words import MARKS, MAYBE, OWN_CPUS, UNKNOWN, UNSET
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"  # systemd.exec(5)
@@ -21,6 +21,7 @@ DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"  #
 _MAX_CHARACTERS = 1 << 19
 _MIN_TEXT_CHARACTERS = 256  # what a shorter text counts as
 _MAX_DEPTH = 20
+MAX_SCRIPT_CHARACTERS = 1 << 18  # `StartHost.read_file` may omit the rest
 _OWN_PID = "$$"
 _SHELLS = frozenset({"sh", "bash", "dash", "ash", "ksh", "zsh"})
 _TAKE_SHELL_TEXT = frozenset({"su", "runuser", "sg", "flock", "script"})  # with -c
@@ -81,11 +82,12 @@ def read_environment_file(text: str) -> dict[str, str]:
 
 
 def find_affinity_commands(
-    arguments: Sequence[str], environment: Mapping[str, str], host: StartHost
+    arguments: Sequence[str], environment: Mapping[str, str], host: StartHost, skipped: set[str] | None = None
 ) -> list[AffinityCommand]:
     """Return the commands that one command line of a unit may run, except those that name all CPUs or nodes.
 
     environment: the unit's variables, with its working directory as PWD.
+    skipped: receives the scripts in which the search has given up at a limit; "" stands for the command line.
     """
     variables = {"PATH": DEFAULT_PATH, "PWD": "/", **environment, **dict.fromkeys(("$", "!", "MAINPID"), _OWN_PID)}
 
@@ -96,13 +98,18 @@ def find_affinity_commands(
     for argument in arguments:
         value = _UNIT_VARIABLE.sub(expand, argument)
         expanded += value.split() if re.fullmatch(r"\$\w+", argument) else [value]
-    return list(dict.fromkeys(_Search(host).search_command(expanded, _Caller("", variables))))
+    return list(
+        dict.fromkeys(
+            _Search(host, set() if skipped is None else skipped).search_command(expanded, _Caller("", variables))
+        )
+    )
 
 
 class _Search:
     """The search through one command line, and the scripts that it runs."""
 
-    def __init__(self, host: StartHost) -> None:
+    def __init__(self, host: StartHost, skipped: set[str]) -> None:
+        self._skipped = skipped
         self._host = host
         self._read_file = lru_cache(maxsize=128)(host.read_file)
         self._characters_left = _MAX_CHARACTERS
@@ -136,6 +143,8 @@ class _Search:
                 caller.script, [caller.variables.get("0", UNKNOWN), *arguments], caller.variables, Truth.MAYBE
             )
             yield from self._search_text(body, inner)
+        else:
+            self._skipped.add(caller.script)
 
     def _search_programs(self, words: Sequence[str], caller: _Caller) -> Iterator[AffinityCommand]:
         """Search a command, in which any word may be the program that a wrapper runs."""
@@ -184,11 +193,18 @@ class _Search:
 
     def _search_text(self, text: str, caller: _Caller) -> Iterator[AffinityCommand]:
         is_recursive = self._open_texts.count(text) > 1  # a script may run itself once, with other arguments
-        if is_recursive or self._characters_left <= 0 or len(self._open_texts) >= _MAX_DEPTH:
+        if is_recursive:
             return
+        if self._characters_left <= 0 or len(self._open_texts) >= _MAX_DEPTH:
+            self._skipped.add(caller.script)
+            return
+        if len(text) >= MAX_SCRIPT_CHARACTERS:
+            self._skipped.add(caller.script)
         self._characters_left -= max(len(text), _MIN_TEXT_CHARACTERS)
         self._open_texts.append(text)
         for arguments, runs in ScriptReader(caller.variables, caller.runs).list_commands(text):
+            if len(arguments) >= MAX_ARGUMENTS:
+                self._skipped.add(caller.script)
             yield from self.search_command(arguments, replace(caller, runs=runs))
         self._open_texts.pop()
 

@@ -94,7 +94,7 @@ def test_each_remedy_ends_the_resize(seeds):
             remedies = RemedyFinder(model.managers, model.capacity, model.state, devices, is_paused=False).find(name)
             assert bool(remedies.hint) == lacks_its_size(model, name), (seed, name)
             deletions = [f"delete {other}" for other in remedies.pods_in_the_way]
-            for remedy in filter(None, remedies.hint.removeprefix(LAST_RESORT).split(", or ") + deletions):
+            for remedy in filter(None, remedies.hint.partition(LAST_RESORT)[0].split(", or ") + deletions):
                 trial = model.fork()
                 apply_remedy(trial, name, remedy)
                 assert not lacks_its_size(trial, name), (seed, name, remedy)

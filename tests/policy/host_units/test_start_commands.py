@@ -183,3 +183,20 @@ def test_the_work_is_bounded_for_long_scripts_and_commands():
 
     assert count_reads("/run\n" * 100) == 1
     assert count_reads("env " + " ".join(f"/{number}" for number in range(2000))) < 1000
+
+
+@pytest.mark.parametrize(
+    ("scripts", "expected"),
+    [
+        ({"/0": "/0 again; true"}, set()),
+        ({f"/{depth}": f"/{depth + 1}" for depth in range(30)}, {"/20"}),
+        ({"/0": "#" * (1 << 18)}, {"/0"}),
+        ({"/0": "env" + " -i" * 600}, {"/0"}),
+    ],
+    ids=["complete", "deep", "long", "arguments"],
+)
+def test_search_names_the_script_in_which_it_gave_up(scripts, expected):
+    files = {path: f"#!/bin/sh\n{text}\n" for path, text in scripts.items()}
+    skipped = set()
+    assert find_affinity_commands(["/0"], {}, StartHost(CPUSet(), CPUSet(), files.get), skipped) == []
+    assert skipped == expected

@@ -21,9 +21,8 @@ from agent.errors import AgentError
 from agent.formats.queues.queue_objects import QueueObjects
 from agent.log import log_event
 from agent.model.pod import Pod
-from agent.model.queue import ResourceQuantities
+from agent.model.queue import PriorityClass, ResourceQuantities
 from agent.model.versions import ResizeRule
-from agent.policy.pods.priority_classes import PriorityClasses
 from agent.process.bounded_calls import BoundedCalls
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
 from agent.queues.accounting.activity import Activity, capture_activity, find_activity
@@ -240,7 +239,7 @@ class AccountantService:
         return taken, verdicts
 
     @property
-    def priority_classes(self) -> PriorityClasses:
+    def priority_classes(self) -> Mapping[str, PriorityClass]:
         """The classes of the queue objects. Never blocks."""
         return self._accountant.directory.priority_classes
 

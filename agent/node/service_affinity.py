@@ -80,10 +80,8 @@ def check_own_cpus(
         )
     if not skipped:
         return []
-    return [
-        f"Warning: the search for taskset and numactl stopped at its limit in {max(skipped) or 'the command line'}; "
-        f"check that {service} does not set its own CPUs"
-    ]
+    gap = f"the search for taskset and numactl stopped at its limit in {max(skipped) or 'the command line'}"
+    return [f"Warning: {gap}; check that {service} does not set its own CPUs"]
 
 
 def _shows_own_affinities(running: Mapping[str, CgroupProcesses], reader: AffinityReader, all_cpus: CPUSet) -> bool:

@@ -258,7 +258,9 @@ def test_mistake_in_a_separate_accountants_file_ends_no_rejection_and_hides_no_p
 def test_priority_class_of_a_separate_accountant_holds_a_pod_to_its_quota(tmp_path) -> None:
     path = tmp_path / "queues.yaml"
     high = "{apiVersion: scheduling.k8s.io/v1, kind: PriorityClass, metadata: {name: high}, value: 1000}"
-    path.write_text((files("agent.examples") / "queues.yaml").read_text() + f"---\n{high}\n")
+    path.write_text(
+        (files("agent.examples") / "queues.yaml").read_text().replace("quota: 12000", "quota: 2000") + f"---\n{high}\n"
+    )
     with accountant(tmp_path, path), host(tmp_path, "one", fail_open=False) as agent:
         agent.manifest("db", queued_pod_text("db", "12", "prod", priorityClassName="high"))
         status = agent.until(lambda status: status["pods"] or "quota" in str(status["refused"]))

@@ -813,6 +813,12 @@ def test_a_command_that_sets_its_own_cpus_is_rejected(node, setting):
     assert (f"remove it from {setting}=" in raised.value.hint, node.files()) == (True, {})
 
 
+def test_pin_says_if_the_search_for_taskset_gave_up(node):
+    (script := node.folder / "start").write_text("#!/bin/sh\n" + "#" * 300_000 + "\ntaskset -c 2 db\n")
+    node.db["ExecStart"] = [("/bin/sh", ["/bin/sh", str(script)])]
+    assert f"stopped at its limit in {script}" in node.pin(cpu="1")[-1]
+
+
 def test_a_start_script_is_judged_by_its_processes_or_else_by_its_text(node):
     (script := node.folder / "start").write_text("#!/bin/sh\n[ -e /etc/fast ] && exec taskset -c 2 db\nexec db\n")
     node.db["ExecStart"] = [("/bin/sh", ["/bin/sh", str(script)])]

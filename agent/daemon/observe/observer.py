@@ -407,7 +407,9 @@ class InputCollector:
                 continue
             pids: list[int] = []
             for container in self._enforcement.running_exec_containers(uid):
-                pids += cgroups.list_pids(ContainerCgroup(uid, container))
+                pids += filter(
+                    None, cgroups.list_pids(ContainerCgroup(uid, container))
+                )  # 0 is in another PID namespace
             name = record.pod.namespaced_name
             if pids:
                 yield describe_termination(name, pids, is_recreated=name in self._listing.files)

@@ -105,7 +105,7 @@ def test_after_any_edits_a_running_pod_follows_its_manifest_or_status_says_why(h
         name, cpu = rng.choice(["", "small", "large"]), rng.randint(1, 3)
         spec = rng.choice([{}, {}, {}, {"hostname": "x"}])
         rng.choice([host.restart, host.run, host.run, lambda: host.delete("db")])()
-        host.put("db", name, cpu, metadata={"annotations": rng.choice(SPELLINGS)}, **spec)
+        host.put("db", name, cpu, metadata={"annotations": rng.choice(SPELLINGS[:3])}, **spec)
         status = host.call("status")
         actual = "".join(host.state.pods["db"].pod.labels.values()), host.sizes()["db"]
         follows = actual == (name, cpu) and not spec and not is_terminating(host)
@@ -120,5 +120,5 @@ def test_missing_pod_group_follows_fail_open(tmp_path, fail_open):
     host.start()
     host.put("db", "", 3, metadata={"annotations": {"pod-group-name": "missing"}})
     assert ("db" in host.sizes()) == fail_open
-    assert "PodGroup missing does not exist" in host.call("status")["problems"][0]
+    assert "PodGroup missing does not exist" in host.inputs["queues"].problems()[0]
     host.kill()

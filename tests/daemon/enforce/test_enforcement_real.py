@@ -87,6 +87,12 @@ def test_shared_process_affinity_follows_shared_pool_changes(agent: Agent) -> No
     assert affinity(exclusive) == own
     assert agent.cpus() == {"x": ",".join(map(str, own))}
 
+    agent.manifest("x", pod_text("x", "1").replace("example", "other"))
+    agent.until(lambda status: f"`kill {exclusive}`" in str(status["problems"]))
+    agent.manifest("x", pod_text("x", "1", label="new"))
+    status = agent.until(lambda status: not status["problems"])
+    assert ({pod["phase"] for pod in status["pods"]}, status["refused"], affinity(exclusive)) == ({"running"}, [], own)
+
     agent.remove("x")
     agent.until(lambda status: any(pod["phase"] == "terminating" for pod in status["pods"]))
     assert affinity(one) == everything - own, "a terminating pod keeps its CPUs while its process runs"

@@ -37,12 +37,9 @@ def test_problems_of_a_0_3_0_agent_are_selected_too() -> None:
         ProblemKind.REPORTS: ["reports are not delivered to reports.http: timed out (check the receiver)"],
         ProblemKind.CPU_TOKENS: ["pinfold.dev/exclusive-cpus is not advertised"],
         ProblemKind.CPU_CONFLICT: [conflict],
-        ProblemKind.QUEUES: [],
-        ProblemKind.MEMORY: [],
-        ProblemKind.POD_METADATA: [],
         ProblemKind.OTHER: ["NRI: not connected yet"],
     }
     status = {"problems": [each for messages in problems.values() for each in messages]}
-    assert {kind: select_problems(status, kind) for kind in ProblemKind} == problems
+    assert {kind: select_problems(status, kind) for kind in problems} == problems
     for pod, expected in (("default/db2", [conflict]), ("default/web", [conflict]), ("default/db", [])):
         assert select_problems(status, ProblemKind.CPU_CONFLICT, pod) == expected

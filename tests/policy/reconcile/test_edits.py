@@ -57,7 +57,9 @@ def test_misspelled_key_does_not_terminate_pod() -> None:
         MANAGERS, ROOM, state_with_running_pods(), [replace(edited_manifest(named("a", app())), findings=(finding,))]
     )
     assert [(each.pod, each.fingerprint) for each in wanted] == [(RUNNING, "old")]
-    assert problems[0].endswith("was rejected: spec.containers[0].resource: did you mean resources?")
+    assert problems[0].endswith(
+        "was rejected: spec.containers[0].resource: did you mean resources? (correct or restore the manifest)"
+    )
     noted = replace(edited_manifest(named("a", app())), findings=(replace(finding, severity=LintSeverity.NOTE),))
     assert keep_running(MANAGERS, ROOM, state_with_running_pods(), [noted]) == ([noted], ())
 

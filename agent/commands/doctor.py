@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -71,6 +71,7 @@ from agent.setup.managers import manager_config
 from agent.setup.resource_claims import check_claimable_devices
 from agent.setup.sources import probe_sources
 
+_Locate = Callable[[AgentError], AgentError]  # see `LoadedConfig.locate`
 _TONES = {Severity.OK: Tone.GOOD, Severity.WARNING: Tone.WARNING, Severity.FAILURE: Tone.BAD}
 
 
@@ -89,7 +90,9 @@ def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
       pinfold doctor --config ./config.yaml -o json
     """
     loaded = load(find_config(config), parse_config_overrides(flags))
-    findings = list(run_checks(loaded.config, (*find_ignored_settings(loaded), *find_ineffective_settings(loaded))))
+    findings = list(
+        run_checks(loaded.config, (*find_ignored_settings(loaded), *find_ineffective_settings(loaded)), loaded.locate)
+    )
     shown = [{"check": each.check, "level": str(each.level), "text": each.text, "hint": each.hint} for each in findings]
     print_result(output, {"ok": has_no_failures(findings), "findings": shown}, format_check_results(findings))
     return 0 if has_no_failures(findings) else 1
@@ -112,12 +115,14 @@ def format_check_results(findings: Sequence[CheckResult]) -> Iterator[str]:
     yield f"{format_count(failures, 'failure')}, {format_count(warnings, 'warning')}: {summary}"
 
 
-def run_checks(config: Config, ignored_settings: Sequence[str] = ()) -> Iterator[CheckResult]:
+def run_checks(
+    config: Config, ignored_settings: Sequence[str] = (), locate: _Locate = lambda error: error
+) -> Iterator[CheckResult]:
     """Run all checks, in the order in which their problems should be fixed."""
     yield from (CheckResult("config", Severity.WARNING, each) for each in ignored_settings)
     root, kubelet = Path(config.node.root), discover_kubelet(config)
     yield from doctor_checks.check_kernel_version(root)
-    machine_findings = list(_check_machine_topology(config, root, kubelet))
+    machine_findings = list(_check_machine_topology(config, root, kubelet, locate))
     yield from machine_findings
     section = config.enforcement
     if section.backend_traits.enforces_allocations:
@@ -289,14 +294,14 @@ def _check_systemd_units(section: EnforcementSection) -> Iterator[CheckResult]:
     yield from doctor_checks.check_systemd_integration(probe_systemd(section, hierarchy))
 
 
-def _check_machine_topology(config: Config, root: Path, kubelet: Kubelet) -> Iterator[CheckResult]:
+def _check_machine_topology(config: Config, root: Path, kubelet: Kubelet, locate: _Locate) -> Iterator[CheckResult]:
     """Check that the topology can be read, and that the configuration is valid for it."""
     try:
         topology = read_topology(root)
         machine = policy_machine(topology)
         managers = start(machine, manager_config(machine, config))
     except AgentError as error:
-        yield CheckResult("machine", Severity.FAILURE, str(error), error.hint)
+        yield CheckResult("machine", Severity.FAILURE, str(locate(error)), error.hint)
         return
     nodes = len(machine.numa_memory)
     yield CheckResult("machine", Severity.OK, f"{machine.topology.num_cpus} CPUs, {format_count(nodes, 'NUMA node')}")

@@ -25,6 +25,7 @@ from agent.model.machine import CPUTopology
 from agent.model.plurals import format_count, format_cpus
 from agent.model.problems import ProblemKind
 from agent.model.state import State
+from agent.model.verdicts import format_cause
 from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.runtime import CRIClient
 from agent.node.cgroups.units import SystemdDetection
@@ -281,7 +282,10 @@ def _list_marked_pods(
 ) -> list[CheckResult]:
     """Return one result for each of the first pods that have this mark. The last result points to a page of the manual."""
     pods = [pod for pod in status["pods"] if pod.get(mark)]
-    texts = [f"{pod['namespace']}/{pod['name']} {_POD_FINDINGS[mark]}: {pod[mark]}" for pod in pods[:_LISTED_PODS]]
+    texts = [
+        f"{pod['namespace']}/{pod['name']} {_POD_FINDINGS[mark]}: {format_cause(pod[mark])}"
+        for pod in pods[:_LISTED_PODS]
+    ]
     if (more := len(pods) - _LISTED_PODS) > 0:
         texts.append(f"{format_count(more, 'more pod is', 'more pods are')} {_POD_FINDINGS[mark]}")
     hint = f"run `pinfold status`, and see `pinfold docs {page}`"

@@ -187,3 +187,9 @@ def test_recovery_is_reported_across_restarts_until_it_is_dismissed(damage, suff
         assert (status["ready"], f"recovered from {origin}" in status["problems"][0]) == (True, True)
         Path(status["problemDetails"][0]["remedy"].rpartition("delete ")[2]).unlink()
         agent.until(lambda status: not status["problems"])
+
+
+def test_doctor_names_the_line_of_a_setting_that_the_machine_rejects(tmp_path, run):
+    node = {"root": str(TWO_SOCKETS), "kubeletRoot": str(tmp_path / "kubelet")}
+    path = Agent(tmp_path, {"node": node, "reservedSystemCPUs": "99"}).write_config()
+    assert re.search(rf"failure +machine +{path}:\d+: reservedSystemCPUs", run("doctor")[1])

@@ -319,6 +319,13 @@ def test_device_plugin_runs_only_in_its_pools_without_privileges_and_ignores_the
     assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
 
 
+def test_device_plugin_is_not_privileged_together_with_the_agent(rendered):
+    privileges = {"privileged": True, "allowPrivilegeEscalation": True}
+    objects = rendered({"devicePlugin": {"enabled": True}, "securityContext": privileges})
+    (container,) = objects["DaemonSet/pinfold-device-plugin"]["spec"]["template"]["spec"]["containers"]
+    assert [container["securityContext"][key] for key in privileges] == [False, False]
+
+
 SCHEDULER = {"scheduler": {"enabled": True}}
 
 

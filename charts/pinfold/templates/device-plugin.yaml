@@ -24,6 +24,8 @@ spec:
 {{- $pool := index . 1 }}
 {{- $context := deepCopy ($root.Values.securityContext | default dict) }}
 {{- $_ := set $context "capabilities" (dict "drop" (list "ALL")) }}
+{{- $_ := set $context "privileged" false }}
+{{- $_ := set $context "allowPrivilegeEscalation" false }}
 {{- $_ := unset $context "appArmorProfile" }}
     metadata:
       labels:

@@ -166,6 +166,11 @@ def _warn_of_pods_with_tokens(server: HTTPClient, node: str = "") -> None:
             f"recreate them without that request: {', '.join(names[:_LISTED_PODS])}{more}",
             err=True,
         )
+        print_line(
+            "hint: no controller replaces them. Once pinfold is uninstalled, remove the request from the manifests that "
+            "have it, and run `kubectl delete pod`; to keep the pods, install pinfold again with devicePlugin.enabled",
+            err=True,
+        )
 
 
 def _is_agent_installed(server: HTTPClient) -> bool:
@@ -222,6 +227,7 @@ def wait(namespace: str, timeout: float, delete_agents: bool, config: Path | Non
             print_line(f"released nodes: {sum(each['status'].get('numberReady', 0) for each in found)}")
             return 0
         if time.monotonic() >= deadline:
+            _warn_of_pods_with_tokens(server)  # the agents are gone nevertheless
             _require_pods_admitted(server, found)
             why = (
                 _describe_pending_nodes(server, namespace)

@@ -192,11 +192,17 @@ def test_wait_command_deletes_the_agents_only_for_helm_and_gives_the_schedulers_
     assert output.count("deleted: DaemonSet ns/pinfold\n") == deleted
 
 
-@pytest.mark.parametrize("words", [["node"], ["wait", "--namespace=ns"]])
-def test_cleanup_names_the_pods_that_need_the_device_plugin(cleanup, words):
+@pytest.mark.parametrize(
+    ("words", "unreleased"), [(["node"], 0), (["wait", "-n", "ns"], 0), (["wait", "-n", "ns", "--timeout=0"], 1)]
+)
+def test_cleanup_names_the_pods_that_need_the_device_plugin(cleanup, words, unreleased):
     spec = {"containers": [{"resources": {"limits": {"pinfold.dev/exclusive-cpus": "2"}}}]}
     pods = [make_object("plain"), {**make_object("trainer"), "spec": spec}]
-    done = [{**make_object("pinfold-cleanup"), "status": {"observedGeneration": 1}}]
-    status, output, _ = cleanup({DAEMONSETS: done if "wait" in words else [], PODS: pods}, *words)
-    assert status == 0
+    done = [
+        {**make_object("pinfold-cleanup"), "status": {"observedGeneration": 1, "desiredNumberScheduled": unreleased}}
+    ]
+    objects = {DAEMONSETS: done if "wait" in words else [], PODS: pods, "/api/v1/namespaces/ns/pods": []}
+    status, output, _ = cleanup(objects, *words)
+    assert status == unreleased
+    assert "kubectl delete pod" in output
     assert "recreate them without that request: ns/trainer\n" in output

@@ -21,6 +21,7 @@ _LABELS: Schema = {"type": "object", "additionalProperties": _TEXT}
 _POSITIVE: Schema = {"type": "integer", "minimum": 1}
 _PATH: Schema = {"type": "string", "pattern": "^(/.+)?$"}
 _QUANTITY: Schema = {"pattern": r"^\s*[+-]?[0-9]*(\.[0-9]*)?([eE][+-]?[0-9]+|[numkMGTPE]|[KMGTPE]i)?\s*$"}
+_EXTENDED_RESOURCE: Schema = {"type": "string", "pattern": "^[-a-z0-9.]+/[-A-Za-z0-9_.]+$"}
 _POOL_NAME = "^[a-z0-9]([-a-z0-9]{0,30}[a-z0-9])?$"
 # A node pool overrides only some keys of a section, so no key is required.
 _OMITTED = ("title", "description", "default", "required")
@@ -59,7 +60,7 @@ def values_schema(distributions: Iterable[str]) -> Schema:
         podAnnotations=_LABELS,
         securityContext=_OBJECT,
         migration=_object(enabled=_FLAG),
-        devicePlugin=_object(enabled=_FLAG),
+        devicePlugin=_object(enabled=_FLAG, ignoredResources={"type": "array", "items": _EXTENDED_RESOURCE}),
         scheduler=_object(
             enabled=_FLAG,
             replicas=_POSITIVE,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from http import HTTPStatus
 from pathlib import Path
 
@@ -30,16 +30,18 @@ from agent.policy.reconcile.tokens.token_requests import (
     NamespaceLabel,
     TokenRequest,
     classify_token_requests,
+    find_needless_tokens,
     predates_policy,
 )
 from agent.process.own_pod import hint_for_deployment, own_pod_name
-from agent.replay.snapshot import decode_snapshot
+from agent.replay.snapshot import AdmissionSnapshot, decode_snapshot
 from agent.serve.control_client import ControlClient
 from agent.setup.sources import resolve_apiserver_connection
 
 _REQUEST_SECONDS = 5.0
 _LABEL = f"{NAMESPACE_LABEL}=true"
 _BY_HAND = f"write the request for {CPU_TOKENS} in the pods; see `pinfold docs devices`"
+_IGNORED = "devicePlugin.ignoredResources"
 _SETUP = "the admission policy and the namespaces' labels"
 
 
@@ -51,6 +53,7 @@ class TokenSetup:
     policy: AdmissionPolicy | AgentError
     labels: Mapping[str, NamespaceLabel] | AgentError  # by namespace
     lacks_access: bool = False  # the agent is not meant to read the policy and the labels here
+    needless: Sequence[CheckResult] = field(default=(), kw_only=True)
 
     def select_pods(self, *requests: TokenRequest) -> list[Pod]:
         pods = () if isinstance(self.pods, AgentError) else self.pods
@@ -67,26 +70,41 @@ def read_token_setup(config: Config, local_resources: Collection[str]) -> TokenS
     """Ask the running agent for its pods, and the API server for the policy and the labels."""
     pods: Sequence[tuple[Pod, TokenRequest]] | AgentError
     try:
-        pods = _read_pods(config, local_resources)
+        node = _read_node(config)
+        pods = list(classify_token_requests(node.managers, node.state, local_resources))
     except AgentError as error:
         pods = error
+    needless = list(check_needless_tokens(config))
     is_in_pod = own_pod_name() is not None
     if config.sources.apiserver is None and not is_in_pod:
         unset = AgentError("sources.apiserver is not set")
-        return TokenSetup(pods, unset, unset, lacks_access=True)
+        return TokenSetup(pods, unset, unset, lacks_access=True, needless=needless)
     policy, labels = _read_cluster(config)
     # A kubelet's credentials allow neither request, and the chart grants them only with the plugin.
     may_be_forbidden = not is_in_pod or config.devicePlugin is None
     lacks_access = may_be_forbidden and _is_forbidden(labels) and (_is_forbidden(policy) or _is_read(policy))
-    return TokenSetup(pods, policy, labels, lacks_access)
+    return TokenSetup(pods, policy, labels, lacks_access, needless=needless)
 
 
-def _read_pods(config: Config, local_resources: Collection[str]) -> list[tuple[Pod, TokenRequest]]:
+def _read_node(config: Config) -> AdmissionSnapshot:
     answer = ControlClient(Path(config.control.socket)).call("snapshot", {})
     if answer["version"] != __version__:
         raise AgentError("the running agent is another version", hint="restart the agent")
-    node = decode_snapshot(answer["snapshot"])
-    return list(classify_token_requests(node.managers, node.state, local_resources))
+    return decode_snapshot(answer["snapshot"])
+
+
+def check_needless_tokens(config: Config) -> Iterator[CheckResult]:
+    """Name the extended resources for which pods have got tokens, although no device plugin provides them."""
+    try:
+        node = _read_node(config)
+    except AgentError:
+        return  # other checks report that
+    for resource, pods in sorted(find_needless_tokens(node.state, node.devices).items()):
+        yield _warn(
+            f"no device plugin provides {resource}, so {CPU_TOKENS} aligns nothing for its pods ({_name_pods(pods)}), "
+            "and a reboot can fail them",
+            f"add {resource} to the chart's {_IGNORED}, or remove a request that you wrote; then recreate the pods",
+        )
 
 
 def _read_cluster(config: Config) -> tuple[AdmissionPolicy | AgentError, Mapping[str, NamespaceLabel] | AgentError]:
@@ -129,6 +147,7 @@ def check_token_setup(setup: TokenSetup, *, has_plugin: bool) -> Iterator[CheckR
     if isinstance(setup.pods, AgentError):
         yield _warn(f"not checked: whether the pods request {CPU_TOKENS}: {setup.pods}", setup.pods.hint)
     yield from _check_pods(setup)
+    yield from setup.needless
 
 
 def describe_token_source(setup: TokenSetup) -> str:
@@ -233,7 +252,10 @@ def _explain_missing_request(setup: TokenSetup, pod: Pod) -> tuple[str, str]:
     if isinstance(policy, AgentError) or label is None or not policy.selects_by_label:
         hint = f"check that the policy {POLICY_NAME} is bound, and that the namespace has the label {_LABEL}"
         return "the cause is unknown", f"{hint}, then recreate the pods; or {_BY_HAND}"
-    inspect = f"check that the API server runs the admission plugin MutatingAdmissionPolicy, or {_BY_HAND}"
+    inspect = (
+        "check that the API server runs the admission plugin MutatingAdmissionPolicy and that the device is not in "
+        f"{_IGNORED}, or {_BY_HAND}"
+    )
     is_older = predates_policy(parse_rfc3339_time(pod.creation_timestamp), policy, label)
     if is_older is None:
         return (

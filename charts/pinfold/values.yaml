@@ -114,6 +114,8 @@ migration:
 # Read `pinfold docs devices` before you enable or disable it.
 devicePlugin:
   enabled: false
+  # Extended resources that do not count as devices, because no device plugin provides them. `pinfold doctor` names them.
+  ignoredResources: []
 
 # A second kube-scheduler that sends pods only to nodes that can pin them. Pods opt in with `schedulerName: pinfold`. It never
 # affects other pods. See `pinfold docs scheduling`.

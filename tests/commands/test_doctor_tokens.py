@@ -15,7 +15,7 @@ from agent.commands.doctor import command
 from agent.device_plugin.directory import PluginDirectory
 from agent.model.podresources import CPU_TOKENS
 from agent.policy.reconcile.tokens.token_requests import ADDED_ANNOTATION, NAMESPACE_LABEL, POLICY_NAME
-from tests.daemon.observe.test_devices import ALL, GPU, pod_with_device
+from tests.daemon.observe.test_devices import ALL, GPU, has_exclusive_cpus, pod_with_device
 from tests.daemon.publish.test_device_plugin import default_agent
 from tests.kube.servers import pod_list, served
 from tests.serve.kubelets import device, holding, serving
@@ -279,3 +279,18 @@ def test_added_requests_are_the_evidence_for_a_kubelets_credentials(node, doctor
     assert_lines(doctor(Cluster(faults={NAMESPACES: 500}), in_pod=False), "warning not checked: the namespaces' labels")
     assert_lines(doctor(Cluster(faults=forbidden)), "not checked: the admission policy", "not checked: the namespaces")
     assert_lines(doctor(Cluster(labels={"ml": LABEL})), "is missing on namespace default")
+
+
+def test_resource_without_a_plugin_is_named_if_it_alone_has_brought_a_pod_its_tokens(node, doctor):
+    run_pods(node)
+    for name, resource, held in (("seat", "example.com/seat", []), ("both", "example.com/key", [ALL[0]])):
+        pod = gpu_pod(name, tokens="2", annotations={ADDED_ANNOTATION: "true"})
+        for amounts in pod["spec"]["containers"][0]["resources"].values():
+            amounts |= {resource: "1", GPU: str(len(held))}
+        node.resources.pods.append(holding(name, *held))
+        node.pods[name] = pod
+        node.until(name, has_exclusive_cpus)
+    (line,) = doctor(Cluster())
+    assert line.startswith("warning no device plugin provides example.com/seat, ")
+    assert "(default/seat)" in line
+    assert "-> add example.com/seat to the chart's devicePlugin.ignoredResources" in line

@@ -22,6 +22,9 @@ spec:
       expression: >-
         (object.spec.?initContainers.orValue([]) + object.spec.containers).filter(c, c.?resources.?limits.orValue({}).exists(name,
           name.contains('/') && !name.contains('kubernetes.io/') && name != 'pinfold.dev/exclusive-cpus'
+            {{- with .Values.devicePlugin.ignoredResources }}
+            && !(name in {{ toJson . }})
+            {{- end }}
             && string(c.resources.limits[name]) != '0')).map(c, string(c.name))
     - name: lasting
       expression: object.spec.?initContainers.orValue([]).filter(c, c.?restartPolicy.orValue('') == 'Always') + object.spec.containers

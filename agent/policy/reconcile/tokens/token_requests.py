@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from agent.model.pod import ContainerKind, Pod
-from agent.model.podresources import CPU_TOKENS
+from agent.model.podresources import CPU_TOKENS, NodeDevices
 from agent.model.state import PodPhase, PodRecord, State
 from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.managers import Managers
@@ -111,6 +111,22 @@ def _classify(pod: Pod, needed: Mapping[str, int]) -> TokenRequest:
             requested[container.name] = amount.value()
     is_short = any(requested.get(name, 0) < count for name, count in needed.items())
     return TokenRequest.TOO_SMALL if is_short else TokenRequest.WRITTEN
+
+
+def find_needless_tokens(state: State, devices: NodeDevices) -> dict[str, list[Pod]]:
+    """Return the pods that have tokens although no device plugin provides their extended resources, by resource."""
+    if devices.allocatable is None:
+        return {}
+    pods: dict[str, list[Pod]] = {}
+    for uid, record in state.pods.items():
+        resources: set[str] = set()
+        for container in record.pod.containers:
+            resources.update(requested_device_resources(container))
+        has_devices = any(devices.pods.get(uid, {}).values()) or not resources.isdisjoint(devices.allocatable)
+        if CPU_TOKENS in resources and not has_devices:
+            for resource in resources - {CPU_TOKENS}:
+                pods.setdefault(resource, []).append(record.pod)
+    return pods
 
 
 def predates_policy(created_seconds: float | None, policy: AdmissionPolicy, label: NamespaceLabel) -> bool | None:

@@ -18,6 +18,7 @@ from agent.errors import AgentError
 from agent.serve.control import PATIENT_CALLER, Caller
 
 _POLL_SECONDS = 0.25
+_STALLED_SECONDS = 2.0
 
 
 class RequestCancelledError(AgentError):
@@ -64,6 +65,7 @@ class Inbox:
         self._queue: queue.SimpleQueue[ControlRequest | StartRequest | None] = queue.SimpleQueue()
         self._changed: set[ChangedInput] = set()
         self._wakeup = threading.Lock()  # held while a wakeup is queued, because duplicates would delay requests
+        self._busy_since = inf
         self.stopping = False
 
     def notify(self, changed: ChangedInput = ChangedInput.PODS) -> None:
@@ -103,13 +105,20 @@ class Inbox:
 
     def next_request(self, timeout_seconds: float) -> ControlRequest | StartRequest | None:
         """Wait for the next queued request and return it. Return None on timeout, or if the loop is woken without a request."""
+        self._busy_since = inf
         try:
             request = self._queue.get(timeout=timeout_seconds)
         except queue.Empty:
             return None
+        finally:
+            self._busy_since = time.monotonic()
         if request is None:
             self._wakeup.release()
         return request
+
+    def is_loop_stalled(self) -> bool:
+        """Return whether the reconcile loop has not looked at the inbox for much longer than an iteration takes."""
+        return time.monotonic() - self._busy_since > _STALLED_SECONDS
 
     @property
     def has_changes(self) -> bool:

@@ -200,6 +200,7 @@ class Daemon:
         self._recovery_problem = ""
         self._failed_steps: set[str] = set()
         self._recovered = False  # whether the containers that ran before the agent started have been adopted
+        self._follows_pods = False
         self._mispinned = 0  # cgroups that differed from the state after the last enforcement
         self._heartbeat = self._last_poll = self._last_resync = time.monotonic()
 
@@ -330,6 +331,7 @@ class Daemon:
         converged, listing = self._apply_pending_changes(), self._list_manifests()
         if listing is None or resync or not converged or not self._can_skip_iteration(listing):
             decisions = None if listing is None else self._decide_allocations(listing, config_applied=converged)
+            self._follows_pods = decisions is not None and not self._observer.unreachable
             with self._step("kubelet files"):
                 self._mirror.write()
             if resync:
@@ -545,6 +547,7 @@ class Daemon:
                 released=manager.mode is Mode.RELEASED,
                 devices=manager.devices,
                 misaligned=manager.misaligned,
+                follows_pods=self._follows_pods,
                 mispinned=self._mispinned,
                 late_starts=self._late.containers_by_pod(),
                 verification=self._verifier.verification,

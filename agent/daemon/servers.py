@@ -83,7 +83,7 @@ class AgentServers:
         self.resources = PodResourcesServer(loop, podresources_endpoints(config))
         self.devices = _build_upstream_client(config, loop, get_snapshot, inbox.notify, get_kubelet)
         self.views = NodeSnapshots()
-        self._tokens = TokenAdvertiser(config, loop, inbox.notify)
+        self._tokens = TokenAdvertiser(config, loop, inbox.notify, inbox.is_loop_stalled)
         self.views.add_listener(self._tokens.advertise)
         self._listening = SocketRecreator(())
 

@@ -3,7 +3,7 @@
     pinfold/              locked by the process that is responsible for the registration
     pinfold/agent.sock    the agent's list of tokens
     pinfold/ID.sock       the server of each plugin process; there are two during a rollout
-    pinfold/tokens        the agent's last list, as a ListAndWatchResponse
+    pinfold/tokens        the fallback for the agent's last list, as a ListAndWatchResponse
     pinfold-ID.sock       a hard link to the socket that is registered
     pinfold.sock          the socket of an agent up to 0.4.0
 

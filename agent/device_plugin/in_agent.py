@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from agent.device_plugin.directory import PluginDirectory
+from agent.device_plugin.fallback import build_fallback
 from agent.device_plugin.registration import RETRY_SECONDS, describe_failure, is_registered, log_problem, register
 from agent.device_plugin.server import TokenServer
 from agent.errors import AgentError
@@ -25,13 +26,20 @@ class AgentPlugin:
     """Serves the tokens on the serving loop, and is registered with the kubelet while no plugin process runs.
 
     on_change: called when `problem` or `has_process` has changed.
+    is_stalled: returns whether the thread that calls `publish` is blocked.
     """
 
-    def __init__(self, loop: ServingLoop, directory: PluginDirectory, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        loop: ServingLoop,
+        directory: PluginDirectory,
+        on_change: Callable[[], None],
+        is_stalled: Callable[[], bool] = lambda: False,
+    ) -> None:
         self._loop = loop
         self._directory = directory
         self._on_change = on_change
-        self._server = TokenServer(directory.agent_socket)
+        self._server = TokenServer(directory.agent_socket, is_stalled)
         self._tasks: list[asyncio.Task[None]] = []
         self.problem = _NO_LIST
 
@@ -51,15 +59,20 @@ class AgentPlugin:
         """Stop serving. Without a plugin process, the kubelet then marks all tokens as unhealthy."""
         self._loop.run(self._stop())
 
-    def publish(self, tokens: Sequence[CPUToken]) -> None:
-        """Replace the advertised tokens. Thread-safe."""
+    def publish(self, tokens: Sequence[CPUToken], kubelet_policy: str = "", *, is_outdated: bool = False) -> None:
+        """Replace the advertised tokens, with their fallback if they may be outdated. Thread-safe."""
         devices = api.ListAndWatchResponse(devices=map(_encode_token, tokens))
+        if is_outdated:
+            devices = build_fallback(devices, kubelet_policy)
+        self._server.kubelet_policy = kubelet_policy
         self._loop.call_soon(lambda: self._server.publish(devices))
 
     async def _start(self) -> None:
         self._tasks = [asyncio.create_task(self._stay_available()), asyncio.create_task(self._watch_processes())]
 
     async def _begin_stopping(self) -> bool:
+        if self._server.devices is not None:  # for the kubelet, or for a process of 0.5.0, which repeats the last list
+            self._server.publish(build_fallback(self._server.devices, self._server.kubelet_policy))
         self._server.begin_stopping()
         return self._server.is_needed
 

@@ -1,7 +1,4 @@
-"""The device plugin process. It stays registered with the kubelet, answers `Allocate`, and repeats the agent's last list.
-
-The kubelet counts the assigned tokens itself, so an old list is safe, and only its NUMA labels age.
-"""
+"""The device plugin process. It stays registered with the kubelet, answers `Allocate`, and passes on the agent's lists."""
 
 from __future__ import annotations
 

@@ -7,6 +7,7 @@ messages are plain bytes. An agent up to 0.4.0 has none of them, and ignores the
     Report          the process tells the agent why it is not registered, or nothing if it is
     Release         the caller has replaced this server, which ends its streams to the kubelet
     Accept          the caller is about to register this server; fails if it has no list, or is stopping
+    Probe           from 0.6.0: returns the kubelet's topology policy; fails while the agent's reconcile loop is stalled
 """
 
 from __future__ import annotations
@@ -38,10 +39,13 @@ class TokenServer:
     devices: the list; None until it is known.
     followers: the pod UID of each plugin process that receives the list; "" for one that is not in a pod.
     report: what the plugin process has last reported; None if none is connected.
+    kubelet_policy: the kubelet's topology policy; "" if it is unknown.
     """
 
-    def __init__(self, socket: Path) -> None:
+    def __init__(self, socket: Path, is_stalled: Callable[[], bool] = lambda: False) -> None:
         self.socket = socket
+        self.kubelet_policy = ""
+        self._is_stalled = is_stalled
         self.devices: api.ListAndWatchResponse | None = None
         self.followers: list[str] = []
         self.report: str | None = None
@@ -75,7 +79,7 @@ class TokenServer:
         path = self._file.prepare_bind_path()
         server = grpc.aio.server()
         rpc.add_DevicePluginServicer_to_server(self, server)  # type: ignore[arg-type] # the base class is not needed
-        methods = {"Report": self._report, "Release": self._release, "Accept": self._accept}
+        methods = {"Report": self._report, "Release": self._release, "Accept": self._accept, "Probe": self._probe}
         handlers = {name: grpc.unary_unary_rpc_method_handler(method) for name, method in methods.items()}
         server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(HANDOVER_SERVICE, handlers)])
         try:
@@ -195,6 +199,11 @@ class TokenServer:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this server cannot take over")
         self._has_accepted = True
         return b""
+
+    async def _probe(self, request: bytes, context: Context) -> bytes:
+        if self._is_stalled():
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "the reconcile loop is stalled")
+        return self.kubelet_policy.encode()
 
 
 def format_address(socket: Path) -> str:

@@ -49,6 +49,7 @@ class NodeView(AgentRuntimeStatus):
     drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
     missing_memory: Mapping[Pool, int] = field(default_factory=dict, kw_only=True)  # allocated bytes that are taken
     cpu_demands: Demands = field(default_factory=dict, kw_only=True)  # of the pods whose CPU limit is shared
+    follows_pods: bool = field(default=True, kw_only=True)  # False if `state` may have pods that have ended
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
     report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
     failed_checks: int = 0  # how many of the first `problems` are failed health checks

@@ -39,16 +39,25 @@ class TokenAdvertiser:
     the last list forever.
 
     on_change: called when `problems` has changed.
+    is_stalled: returns whether the reconcile loop is blocked.
     """
 
-    def __init__(self, config: Config, loop: ServingLoop, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        config: Config,
+        loop: ServingLoop,
+        on_change: Callable[[], None],
+        is_stalled: Callable[[], bool] = lambda: False,
+    ) -> None:
         self._config = config
         self._loop = loop
         self._on_change = on_change
+        self._is_stalled = is_stalled
         self._directory = PluginDirectory(Path((config.devicePlugin or DevicePluginSection()).directory))
         self._default_on_node = PluginDirectory(Path(config.node.root, DEFAULT_DIRECTORY.lstrip("/")))
         self._plugin: AgentPlugin | None = None
         self._tokens: tuple[CPUToken, ...] = ()
+        self._published: tuple[tuple[CPUToken, ...], str, bool] | None = None
 
     def problems(self) -> tuple[str, ...]:
         """Return why the kubelet does not get the current tokens, if it should."""
@@ -67,13 +76,16 @@ class TokenAdvertiser:
                 return
             from agent.device_plugin.in_agent import AgentPlugin
 
-            self._plugin = AgentPlugin(self._loop, directory, self._on_change)
+            self._plugin = AgentPlugin(self._loop, directory, self._on_change, self._is_stalled)
             self._plugin.start()
         is_pinning = view.pinning is not Pinning.OFF
         tokens = decide_tokens(view.managers, view.state, view.devices, self._tokens, is_pinning=is_pinning)
-        if tokens is not None and tokens != self._tokens:
-            self._tokens = tokens
-            self._plugin.publish(tokens)
+        self._tokens = tokens or self._tokens
+        policy = view.devices.kubelet_policy or view.managers.topology.name.value
+        is_outdated = tokens is None or not view.follows_pods
+        if self._tokens and self._published != (self._tokens, policy, is_outdated):
+            self._published = (self._tokens, policy, is_outdated)
+            self._plugin.publish(self._tokens, policy, is_outdated=is_outdated)
 
     def _choose_directory(self, view: NodeView) -> PluginDirectory | None:
         """Return where to serve the tokens; None if nothing needs them. At boot, a process can start after the agent."""

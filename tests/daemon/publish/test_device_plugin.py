@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import json
+import signal
 from collections import Counter
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -18,6 +19,7 @@ from agent.proto import deviceplugin_v1beta1_pb2 as api
 from tests.daemon.observe.test_devices import ALL, GPU, NODES, Node, cpus, has_exclusive_cpus, pod_with_device
 from tests.device_plugin.kubelet import DeviceManager
 from tests.device_plugin.node import Node as PluginNode
+from tests.device_plugin.node import plugin_node
 from tests.kube.servers import pod as listed
 from tests.kube.servers import served
 from tests.serve.kubelets import Kubelet, device, holding, serving
@@ -215,3 +217,39 @@ def test_plugin_registers_again_after_the_kubelet_has_hung(tmp_path):
         warning = doctor(node)[0]
         assert "topologyManagerScope: pod, so" in warning
         assert "-> set topologyManagerPolicy: best-effort and topologyManagerScope: container in the kubelet" in warning
+
+
+@pytest.mark.long
+def test_every_token_is_labeled_whenever_the_agent_cannot_follow_the_pods(tmp_path):
+    exact, fallback = {0: 15, 1: 12}, {0: 64, 1: 64}
+    with plugin_node(tmp_path) as plugin, plugin.kubelet.running():
+        process = plugin.start_process()
+        config = {
+            "devicePlugin": {"directory": str(plugin.directory.path)},
+            "topologyManagerPolicy": "single-numa-node",
+        }
+        with (
+            default_agent(tmp_path, {"topologyManagerPolicy": "single-numa-node"}, **config) as node,
+            serving(node.resources, node.path),
+        ):
+            admit_once_devices_are_known(node)
+            wait_for_value(plugin.kubelet.healthy, exact)
+
+            node.agent.process.send_signal(signal.SIGSTOP)
+            try:
+                wait_for_value(plugin.kubelet.healthy, fallback)
+            finally:
+                node.agent.process.send_signal(signal.SIGCONT)
+            wait_for_value(plugin.kubelet.healthy, exact)
+
+            node.agent.process.kill()
+            node.agent.process.wait()
+            wait_for_value(plugin.kubelet.healthy, fallback)
+
+            process.kill()  # so that the kubelet gets the next agent's first list, which has only the saved pods
+            wait_for_value(plugin.kubelet.healthy, {})
+            node.answer = lambda asked, to: to.json({}, 503)
+            node.agent.start()
+            assert wait_until(plugin.kubelet.healthy) == fallback
+            del node.answer
+            wait_for_value(plugin.kubelet.healthy, exact)

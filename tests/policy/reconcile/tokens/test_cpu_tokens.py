@@ -187,7 +187,7 @@ def test_nothing_is_advertised_until_the_devices_of_running_pods_are_known():
     assert decide_tokens(here.managers, state, replace(ASSIGNED, tokens={})) is not None  # it is older than the plugin
 
 
-def test_new_agent_keeps_the_last_list_while_it_has_cpus_for_a_pod_that_the_kubelet_does_not_report():
+def test_new_agent_has_no_list_while_it_has_cpus_for_a_pod_that_the_kubelet_does_not_report():
     """The pod ended before any agent saw it run. With fewer tokens, the kubelet would reject one successor after another."""
     here = Node()
     here.reconcile(ASSIGNED, POD)

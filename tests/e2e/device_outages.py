@@ -6,9 +6,8 @@ import json
 import random
 import re
 import sys
-import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -26,6 +25,7 @@ PLUGIN_DAEMONSET = "daemonset/pinfold-device-plugin-pool-numa"
 PLUGIN = ("--namespace=kube-system", "--selector=app.kubernetes.io/name=pinfold-device-plugin")
 VERBOSE_KUBELET = "logging: {verbosity: 2}\n"  # for `count_outages`
 JOBS = "/apis/batch/v1/namespaces/default/jobs"
+BATCH = {"restartPolicy": "Never", "automountServiceAccountToken": False, "hostNetwork": True}
 UNFINISHED_JOBS = 11  # for 8 GPUs, so that a rejected pod's GPU is taken at once
 
 
@@ -40,6 +40,9 @@ class JobQueue:
         self._submitted = 0
         self._started = 0
         self.outcomes = Counter[str]()
+
+    def wait_until_full(self) -> None:
+        wait_until(lambda: self._submitted >= UNFINISHED_JOBS, "the first Jobs", **POLLING)
 
     def wait_for_starts(self, count: int = 2) -> None:
         """Wait until the kubelet has admitted this many more pods."""
@@ -64,13 +67,13 @@ class JobQueue:
         spec = self._numa.pod("job", 3, {GPU: 1}, runs=True)["spec"]
         spec["containers"][0]["command"] = ["sleep", str(self._chance.randint(3, 9))]
         spec |= {"nodeName": "", "nodeSelector": {"kubernetes.io/hostname": self._numa.name}}
-        spec |= {"restartPolicy": "Never", "automountServiceAccountToken": False, "hostNetwork": True}
+        spec |= BATCH
         job = {"metadata": {"name": f"job-{self._submitted}"}, "spec": {"backoffLimit": 0, "template": {"spec": spec}}}
         self._request("POST", JOBS, job)
 
 
 @contextmanager
-def undisturbed_jobs(numa: NUMANode, outages: int | None = 0) -> Iterator[JobQueue]:
+def undisturbed_jobs(numa: NUMANode, outages: int | None = 0, *, is_node_full: bool = False) -> Iterator[JobQueue]:
     """Run the queue during the block. Every Job must succeed.
 
     outages: how often the kubelet must lose its tokens; None if that depends on a race.
@@ -79,7 +82,8 @@ def undisturbed_jobs(numa: NUMANode, outages: int | None = 0) -> Iterator[JobQue
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(queue.run, is_over)
         try:
-            queue.wait_for_starts()
+            queue.wait_until_full()
+            queue.wait_for_starts(0 if is_node_full else 2)
             yield queue
             queue.wait_for_starts()
         finally:
@@ -121,7 +125,7 @@ def wait_for_next_agent(numa: NUMANode, pid: int, seconds: float = POLLING["time
     numa.wait_for_agent()
 
 
-def roll_out(numa: NUMANode, daemonset: str = DAEMONSET) -> None:
+def roll_out(numa: NUMANode, daemonset: str) -> None:
     numa.cluster.kubectl("-n", "kube-system", "rollout", "restart", daemonset)
     wait_for_rollout(numa, daemonset)
 
@@ -144,18 +148,46 @@ def read_peak_mebibytes(numa: NUMANode) -> float:
     return int(re.search(r"VmHWM:\s*(\d+)", numa.node.run("cat", f"/proc/{pid}/status"))[1]) / 1024
 
 
-def kill_and_roll_out(numa: NUMANode, rounds: int) -> None:
-    """Kill the agent once and replace its pod twice in each round, at seeded moments. A new pod has no restart backoff."""
-    chance = random.Random(rounds)
-    with undisturbed_jobs(numa) as queue, watching_tokens(numa) as amounts:
-        for step in ["kill", "roll out", "roll out"] * rounds:
-            time.sleep(chance.random())
-            if step == "kill":
-                wait_for_next_agent(numa, signal_agent(numa, "KILL"))
+def fill_node(driver: Driver) -> list[int]:
+    """Give 28 of the 30 CPUs to two pinned pods without devices, so that all Jobs are pending. Return their PIDs."""
+    numa, sizes = driver.numa, {"batch-16": 16, "batch-12": 12}
+    wait_for_value(numa.free_cpus, [14, 16], **POLLING)
+    for name, cpus in sizes.items():
+        driver.submit(numa.pod(name, cpus, {}, runs=True), **BATCH)
+    driver.wait_until_started(*sizes)
+    wait_for_value(numa.free_tokens, [2, 0], **POLLING)
+    return [numa.cluster.pid(name) for name in sizes]
+
+
+def interrupt_agent(numa: NUMANode, steps: Sequence[str]) -> None:
+    """Take the agent away in each step: "kill", "roll out" or "freeze". A new pod has no restart backoff.
+
+    When the first outage begins, the pods that keep the Jobs pending end. In each, a pinned pod without devices starts and ends.
+    """
+    driver = Driver(numa)
+    batch_pids = fill_node(driver)
+    with undisturbed_jobs(numa, is_node_full=True) as queue, watching_tokens(numa) as amounts:
+        for number, step in enumerate(steps):
+            pid = numa.status()["agent"]["pid"]
+            if step == "roll out":
+                numa.cluster.kubectl("-n", "kube-system", "rollout", "restart", DAEMONSET)
+                numa.node.run("sh", "-c", f"while [ -e /proc/{pid} ]; do sleep 0.1; done")
             else:
-                roll_out(numa)
+                signal_agent(numa, "KILL" if step == "kill" else "STOP")
+            if number == 0:
+                numa.node.run("kill", "-KILL", *batch_pids)
+            brief = numa.pod(f"brief-{number}", 2, {}, runs=True)
+            brief["spec"]["containers"][0]["command"] = ["true"]
+            driver.submit(brief, **BATCH)
+            numa.cluster.wait("jsonpath={.status.phase}=Succeeded", f"pod/brief-{number}")
+            if step == "freeze":
+                queue.wait_for_starts(1)
+                numa.node.run("kill", "-CONT", pid)
+            else:
+                wait_for_next_agent(numa, pid)
             queue.wait_for_starts(1)
             assert find_misplaced_jobs(numa) == set()
+    driver.clear()
     assert amounts == {"128"}
 
 
@@ -183,8 +215,10 @@ def replace_plugin(numa: NUMANode) -> None:
 
 def freeze_agent(numa: NUMANode) -> None:
     """Stop the agent's process, until the kubelet replaces it after a minute of failed probes and the grace period."""
-    with undisturbed_jobs(numa) as queue:
+    batch_pids = fill_node(Driver(numa))
+    with undisturbed_jobs(numa, is_node_full=True) as queue:
         pid = signal_agent(numa, "STOP")
+        numa.node.run("kill", "-KILL", *batch_pids)
         queue.wait_for_starts(12)
         assert "T" in numa.node.run("ps", "-p", pid, "-o", "state=")
     wait_for_next_agent(numa, pid)

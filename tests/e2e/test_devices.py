@@ -210,7 +210,7 @@ class TestWithThePlugin:
         assert driver.one_at_a_time([Arrival("between", 12, {VF: 1}, [])]) == {"aligned": 1}
         with numa.agent_down():
             assert_survives_a_kubelet_restart()
-            assert numa.free_tokens() == [10, 16]
+            assert numa.free_tokens() == [60, 64]
         wait_for_value(numa.free_tokens, [10, 16], **POLLING)
         assert numa.agent_pods()["router"]["containers"][-1]["cpus"] == cpus
         driver.create(Arrival("next", 12, {VF: 1}, []))
@@ -235,9 +235,9 @@ class TestWithThePlugin:
             wait_until(lambda: added_tokens(numa, numa.pod("probe", 2, {GPU: 1})), "the policy", **POLLING)
         assert "(default/early): created before the label" in warnings()
 
-    @pytest.mark.parametrize(("is_forced", "outcome"), [(False, "aligned"), (True, "rejected")])
-    def test_kubelet_learns_of_freed_cpus_in_advance_unless_the_deletion_is_forced(
-        self, numa, driver, is_forced, outcome
+    @pytest.mark.parametrize("is_forced", [False, True])
+    def test_kubelet_learns_of_freed_cpus_in_advance_or_assumes_them_if_the_agent_is_frozen(
+        self, numa, driver, is_forced
     ):
         """Only the agent can tell the kubelet that a pod without tokens has left."""
         driver.wait_for_tokens()
@@ -256,14 +256,19 @@ class TestWithThePlugin:
         if is_forced:
             numa.node.run("kill", "-STOP", pid)
         try:
-            if not is_forced:
+            if is_forced:
+                wait_for_value(numa.free_tokens, [50, 64], **POLLING)
+            else:
                 numa.node.run("kill", "-KILL", numa.cluster.pid("without"))
             driver.delete("without", wait=False)
             driver.create(Arrival("next", 4, {VF: 1}, []))
             numa.cluster.wait("jsonpath={.status.startTime}", "pod/next")
         finally:
             numa.node.run("kill", "-CONT", pid)
-        wait_for_value(lambda: driver.outcome("next"), outcome, **POLLING)
+        if is_forced:  # the kubelet has chosen the device as it does without the plugin
+            assert driver.outcome("next") == "unplaced"
+            driver.delete("with")
+        wait_for_value(lambda: driver.outcome("next"), "aligned", **POLLING)
 
     def test_policy_adds_tokens_only_to_the_pinned_containers_of_pods_with_devices(self, numa):
         def sized(name, cpu, extra=None, **fields):
@@ -292,11 +297,14 @@ class TestWithThePlugin:
     def test_no_job_fails_while_the_agent_is_killed_or_replaced(self, numa, driver):
         """It is late, because an agent without cgroups keeps the pods that were deleted during its restart for 20 s."""
         driver.wait_for_tokens()
-        device_outages.kill_and_roll_out(numa, int(os.environ.get("PINFOLD_OUTAGE_ROUNDS", "1")))
+        device_outages.interrupt_agent(numa, ["roll out", "kill"])
+        if rounds := int(os.environ.get("PINFOLD_OUTAGE_ROUNDS", "0")):
+            for step in ["freeze"] + ["roll out", "kill"] * rounds:
+                device_outages.interrupt_agent(numa, [step])
         assert device_outages.read_peak_mebibytes(numa) <= 45
 
     @pytest.mark.exhaustive("device-outages")
-    def test_no_job_fails_while_the_plugin_is_replaced_or_the_agent_is_frozen(self, numa):
+    def test_no_job_fails_while_the_plugin_is_replaced_or_the_agent_is_frozen(self, cluster, numa):
         device_outages.replace_plugin(numa)
         device_outages.freeze_agent(numa)
 
@@ -346,13 +354,30 @@ class TestWithThePlugin:
         cluster.wait("jsonpath={.status.containerStatuses[0].restartCount}=1", "pod/late")
         cluster.wait("condition=Ready", "pod/late")
         assert numa.free_tokens() == [0, 0]
-        assert "default/late, default/new, default/shrunk" in cluster.helm("uninstall", "pinfold", check=False)
+        output = cluster.helm("uninstall", "pinfold", check=False)
+        assert "default/late, default/new, default/shrunk" in output
+        assert "kubectl delete pod" in output
         assert device_outages.list_plugin_pids(numa) == []
         assert numa.node.run("find", "/var/lib/kubelet/device-plugins", "-name", "pinfold*") == ""
 
     @pytest.mark.exhaustive("device-outages")
-    def test_pod_survives_a_reboot_without_an_agent_if_the_plugin_starts_before_the_kubelet(self, cluster, numa):
+    def test_resource_without_a_plugin_is_named_and_can_be_ignored(self, cluster, numa, driver):
         numa.install(plugin=True, topologyManagerPolicy=POLICY)
+        seat = "example.com/seat"
+        status = {"capacity": {seat: "4"}, "allocatable": {seat: "4"}}
+        cluster.kubectl("patch", "node", numa.name, "--subresource=status", "-p", json.dumps({"status": status}))
+        manifest = numa.pod("probe", 2, {seat: 1})
+        wait_until(lambda: added_tokens(numa, manifest), "the policy", **POLLING)
+        driver.create(Arrival("licensed", 2, {seat: 1}, []))
+        assert driver.outcome("licensed") == "aligned"
+        assert f"no device plugin provides {seat}" in numa.pinfold("doctor", check=False)
+
+        cluster.helm("upgrade", "pinfold", CHART, "--reuse-values", f"--set=devicePlugin.ignoredResources={{{seat}}}")
+        wait_for_value(lambda: added_tokens(numa, manifest), {}, **POLLING)
+        assert added_tokens(numa, numa.pod("probe", 2, {seat: 1, GPU: 1})) == {"main": "2"}
+
+    @pytest.mark.exhaustive("device-outages")
+    def test_pod_survives_a_reboot_without_an_agent_if_the_plugin_starts_before_the_kubelet(self, cluster, numa):
         cluster.start(numa.pod("survivor", 2, {TOKENS: 2}, runs=True))
         with numa.agent_down():
             device_outages.reboot_without_agent(numa)

@@ -113,6 +113,16 @@ class TestWithoutThePlugin:
         assert results[f"{GPU}, one at a time"] == static[f"{GPU}, one at a time"] == [{"aligned": 24}]
         assert {outcome for each in results.values() for outcome in each[0]} == {"aligned", "unplaced"}
 
+    @pytest.mark.parametrize("sizes", [(4, 15), (15, 4)], ids=str)
+    def test_gang_gets_the_numa_nodes_that_kai_has_predicted(self, numa, driver, sizes):
+        for cpus in sizes:
+            manifest = numa.pod(f"gang-{cpus}", cpus, {})
+            predicted = [{"zone": "node-0" if cpus == 4 else "node-1", "amount": {"cpu": str(cpus)}}]
+            manifest["metadata"]["annotations"] = {"kai.scheduler/numa-placement-predicted": json.dumps(predicted)}
+            driver.submit(manifest, schedulerName="kai-scheduler")
+            assert driver.outcome(f"gang-{cpus}") == "aligned"
+        assert numa.free_cpus() == [10, 1]
+
     def test_pod_that_waits_because_of_its_device_is_predicted_and_explained(self, numa, guide, driver):
         driver.create(Arrival("first", 12, {VF: 1}, []))
         assert driver.outcome("first") == "aligned"

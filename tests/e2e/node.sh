@@ -31,6 +31,15 @@ address6=fd00:200::$number services6=fd00:96::/112 pods6=fd00:244:$number::/64
 if ((number == 1)); then home=$dir; else home=$dir/$node; fi # the node's own files
 export CLUSTER_DIR=$dir KUBECONFIG=$dir/super-admin.conf KUBECACHEDIR=$dir/cache
 
+# runc freezes a container while it updates it. If runc is killed then, the container cannot exit.
+thaw_and_check_ended() { # pid
+    local own
+    while read -r own; do
+        [ ! -e "$own/freezer.state" ] || find "$own" -name freezer.state -exec sh -c 'echo THAWED | tee "$@"' sh {} +
+    done <"$home/cgroups"
+    [ ! -e "/proc/$1" ]
+}
+
 await() { # what, command...
     local what=$1 end=$((SECONDS + 180))
     shift
@@ -259,7 +268,7 @@ down)
     ((number > 1)) || for worker in "$dir"/node[2-9]; do [ ! -d "$worker" ] || "$self" "${worker##*/}" down; done
     if pid=$(first_process); then
         kill -KILL "$pid"
-        await "processes ended" test ! -e "/proc/$pid"
+        await "processes ended" thaw_and_check_ended "$pid"
     fi
     [ ! -e "$home/cgroups" ] || while read -r own; do
         [ ! -d "$own" ] || await "cgroups removed" find "$own" -depth -type d -delete >/dev/null

@@ -110,6 +110,7 @@ def test_after_any_edits_a_running_pod_follows_its_manifest_or_status_says_why(h
         actual = "".join(host.state.pods["db"].pod.labels.values()), host.sizes()["db"]
         follows = actual == (name, cpu) and not spec and not is_terminating(host)
         assert follows != bool(status["problems"] or status["refused"] or status["pods"][0]["resizeMessage"])
+        assert not is_terminating(host) or spec or cpu != actual[1]
         assert actual != ("small", 3)
         assert admission(host)[0] == admitted_seconds
 

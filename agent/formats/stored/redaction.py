@@ -44,6 +44,7 @@ _TOKEN = re.compile(r"[A-Za-z0-9](?:[-A-Za-z0-9._]*[A-Za-z0-9])?", re.ASCII)
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII)
 # systemd units other than slices, whose names consist of UIDs. Messages name any unit that depends on a pin.
 _UNIT = re.compile(r"[-\w:.@\\]+\.(service|socket|timer|path|mount|automount|swap|target|scope)\b", re.ASCII)
+_POD_GROUP = re.compile(r"(?<=PodGroup ).+?(?= does not exist| is not preemptible)")
 # Common words in messages that could also be a pod's name. They are redacted in fields, but not in messages.
 _COMMON_WORDS = frozenset(
     {"cpu", "memory", "pods", "pod", "numa", "node", "default", "request", "requests", "limits", "container"}
@@ -84,6 +85,7 @@ class Redaction:
     def text(self, text: str) -> str:
         """Return a message with all known names, and those of systemd units, replaced by their pseudonyms."""
         text = _UNIT.sub(lambda match: f"{self.name(match[0], 'unit')}.{match[1]}", text)
+        text = _POD_GROUP.sub(REDACTED, text)
         return _TOKEN.sub(lambda match: self._redact_token(match[0]), text)
 
     def _redact_token(self, token: str) -> str:

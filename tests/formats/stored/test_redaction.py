@@ -199,3 +199,7 @@ def test_redacted_record_keeps_isolated_cpu_annotation() -> None:
     pod = hidden["input"]["ops"][0]["pod"]
     name = pod["spec"]["containers"][0]["name"]
     assert pod["metadata"]["annotations"] == {f"{PREFER_ISOLATED}/container.{name}": "true"}
+
+
+def test_name_of_a_missing_pod_group_is_redacted():
+    assert "payroll" not in Redaction(b"key").text("PodGroup payroll does not exist, or has no spec.queue")

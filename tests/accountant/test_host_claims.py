@@ -265,3 +265,14 @@ def test_priority_class_of_a_separate_accountant_holds_a_pod_to_its_quota(tmp_pa
         agent.manifest("db", queued_pod_text("db", "12", "prod", priorityClassName="high"))
         status = agent.until(lambda status: status["pods"] or "quota" in str(status["refused"]))
         assert status["pods"] == []
+
+
+def test_move_that_the_node_rejects_is_not_asked_for_and_so_frees_nothing(tmp_path) -> None:
+    with accountant(tmp_path), host(tmp_path, "one", fail_open=False) as agent:
+        agent.manifest("db", queued_pod_text("db", "12", "prod"))
+        agent.until_pod("db")
+        agent.manifest("db", queued_pod_text("db", "2500m", "research"))
+        agent.until(lambda status: "keeps running unchanged" in str(status["problems"]))
+        agent.manifest("next", queued_pod_text("next", "1", "prod"))
+        agent.until_logged("exceeds limit")
+        assert agent.log().count("AwaitingQueue") == 2, "once for each new pod"

@@ -11,14 +11,16 @@ from __future__ import annotations
 from dataclasses import replace
 
 from agent.model.pod import Pod
+from agent.model.queue import Preemptibility
 from agent.model.state import PodRecord, ResizeState
 from agent.policy.grants import holds
 from agent.policy.marks import to_affinities, with_new_allocation
 from agent.policy.pods.charge import combine_sizes
+from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
 from agent.policy.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
 from agent.policy.reconcile.observation import DesiredPod, Refused
 from agent.policy.reconcile.preferences import follow_preferences, leaves_shared_pool, needs_new_cpus
-from agent.policy.reconcile.queue_gate import ROOM_RESERVED, charged_pod
+from agent.policy.reconcile.queue_gate import ROOM_RESERVED, charged_pod, is_in_same_queue
 from agent.policy.reconcile.steps import (
     Reconciliation,
     decide_in_place,
@@ -40,20 +42,31 @@ def change_pins(run: Reconciliation) -> None:
         record = run.state.pods[pod.uid]
         claim = pod
         held: Pod | None = charged_pod(record, run.managers.resize_rule)
-        if run.changes_queue(record, pod):  # the new queue takes the pod as a new one, and with what it still holds
+        if run.changes_queue(record, pod) and not _only_becomes_preemptible(run, record.pod, pod):
+            # The new queue takes the pod as a new one, and with what it still holds.
             claim, held = combine_sizes(held, pod, run.managers.resize_rule), None
         queue = run.ask_queue(claim, held)
-        if not queue.allowed:
-            reject_for_queue(run, claim, queue, has_room=True)
-            continue
         trial = replace(run, decisions=[])
-        if (rejection := _change_pin(trial, record, desired)) is not None:
+        rejection = _change_pin(trial, record, desired)
+        # A separate accountant frees the old queue's room when it answers, so it is asked only if the node agrees.
+        if queue.allowed is False or (queue.allowed is None and rejection is None):
+            if queue.allowed is False and not same_sizes(claim, pod):
+                queue = replace(queue, hint=f"the pod counts with its present size, so resize it first; {queue.hint}")
+            reject_for_queue(run, claim, queue, has_room=rejection is None)
+            continue
+        if rejection is not None:
             run.refused[pod.namespaced_name] = rejection
             continue
         run.state = trial.state
         run.resized = True
         run.decisions += trial.decisions
         run.note_unchecked(pod, queue)
+
+
+def _only_becomes_preemptible(run: Reconciliation, before: Pod, after: Pod) -> bool:
+    assert run.seen.queues is not None
+    relabeled = replace(before, labels={**before.labels, PREEMPTIBILITY_LABEL: Preemptibility.PREEMPTIBLE})
+    return is_in_same_queue(relabeled, after, run.seen.queues.label)
 
 
 def _change_pin(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> Refused | None:

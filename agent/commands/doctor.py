@@ -89,7 +89,7 @@ def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
       pinfold doctor
       pinfold doctor --config ./config.yaml -o json
     """
-    loaded = load(find_config(config), parse_config_overrides(flags))
+    loaded = load(find_config(config and config.absolute()), parse_config_overrides(flags))
     findings = list(
         run_checks(loaded.config, (*find_ignored_settings(loaded), *find_ineffective_settings(loaded)), loaded.locate)
     )

@@ -15,7 +15,7 @@ from agent.errors import BadInputError
 from agent.file_sizes import FileTooLargeError, check_file_size
 from agent.formats.workloads.pod_names import KINDS, full_names, similar_pod
 from agent.model.plurals import replace_cores_with_cpus
-from agent.model.problems import explain_missing_pod
+from agent.model.problems import Problem, explain_missing_pod
 
 MAX_FILE_BYTES = 16 << 20  # enough for the output of `kubectl get pods -o json` for a large node
 SUFFIXES = (".yaml", ".yml", ".json")
@@ -41,6 +41,8 @@ def resolve_pod_name(
     for each in candidates:
         if each in known_names:
             return each
+    known_names = known_names.union(*(Problem.of(problem).pods for problem in problems))
+    known_names.difference_update(candidates)
     raise NoSuchPodError(
         f"pod {candidates[-1]} not found {where}{explain_missing_pod(problems, candidates)}",
         hint=similar_pod(candidates[-1], known_names) or None,

@@ -37,7 +37,7 @@ from agent.display.table import (
     table_lines,
     toned,
 )
-from agent.formats.results.problems import decode_problems
+from agent.formats.results.problems import decode_problems, without_rejected_edits
 from agent.formats.stored.evictions import describe_pending_starts
 from agent.formats.workloads.resource_claims import describe_claimed_devices
 from agent.model.byte_sizes import format_bytes
@@ -331,7 +331,7 @@ def format_pod_table(
     all_reasons: show why each container in the shared pool has no exclusive CPUs. `wide` implies this.
     width: the columns that the table must fit in.
     """
-    status = attach_measurements_to_pods(status)
+    status = attach_measurements_to_pods(without_rejected_edits(status))
     nodes = {node["node"]: CPUSet.parse(node["cpus"]) for node in status["numa"]}
     rows: list[dict[str, str | Cell]] = [
         row for pod in status["pods"] for row in _build_pod_table_rows(pod, nodes, now)

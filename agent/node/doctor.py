@@ -19,7 +19,7 @@ from typing import Any
 from agent.display.table import POD_MARKS
 from agent.errors import AgentError
 from agent.file_types import exists
-from agent.formats.results.problems import decode_problems
+from agent.formats.results.problems import decode_problems, without_rejected_edits
 from agent.model.cpuset import CPUSet, union
 from agent.model.machine import CPUTopology
 from agent.model.plurals import format_count, format_cpus
@@ -274,7 +274,8 @@ def check_pods(status: Mapping[str, Any]) -> Iterator[CheckResult]:
         if mark not in ("misaligned", "notApplied", "unverified"):  # see `check_container_enforcement`
             yield from _list_marked_pods(status, mark, "pods", Severity.WARNING, "troubleshooting")
     yield from _list_marked_pods(status, "resizeMessage", "pods", Severity.WARNING, "resize")
-    yield from _list_marked_pods({"pods": status["refused"]}, "message", "pods", Severity.WARNING, "explain")
+    rejected = without_rejected_edits(status)["refused"]
+    yield from _list_marked_pods({"pods": rejected}, "message", "pods", Severity.WARNING, "explain")
 
 
 def _list_marked_pods(

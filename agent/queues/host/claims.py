@@ -96,7 +96,12 @@ def to_verdict(
         return replace(verdict, hint=advise_on_unknown_queue(queue, tree))
     doubt = _describe_doubt(basis, pod, answer, queue)
     if answer.allowed and doubt:
-        return QueueVerdict.unchecked(name, queue, doubt, fail_open=bool(queue) or basis.options.fail_open)
+        if queue:
+            return QueueVerdict.unchecked(name, queue, doubt, fail_open=True)
+        verdict = QueueVerdict.unchecked(name, queue, doubt, fail_open=basis.options.fail_open)
+        return replace(
+            verdict, hint="create the group in the pod's namespace, or correct the annotation pod-group-name"
+        )
     if answer.allowed:
         return QueueVerdict(
             True, queue, answer.message, describe_wrong_queue(queue, tree) if queue in tree.queues else ""

@@ -5,7 +5,9 @@ import random
 
 import pytest
 
+from agent.commands.status import format_node_status
 from agent.formats.workloads.manifests import decode_manifests
+from agent.node.doctor import check_agent_problems, check_pods
 from tests.daemon.queued_host import QueuedHost, queue
 
 PREFERENCES = "pinfold.dev/cpu-preferences"
@@ -123,3 +125,21 @@ def test_missing_pod_group_follows_fail_open(tmp_path, fail_open):
     assert ("db" in host.sizes()) == fail_open
     assert "PodGroup missing does not exist" in host.inputs["queues"].problems()[0]
     host.kill()
+
+
+def test_pod_beyond_a_lowered_limit_can_become_preemptible(host):
+    host.put("db", "large", 3, "non-preemptible")
+    host.set_queues(queue("large", limit=2))
+    host.put("db", "large", 3, "preemptible")
+    assert (host.reasons(), host.sizes()) == ({}, {"db": 3})
+    host.put("db", "large", 4, "preemptible")
+    assert host.sizes() == {"db": 3}
+
+
+def test_rejected_move_is_shown_once_and_advises_to_shrink_first(host):
+    host.put("db", "large", 3)
+    host.put("db", "small", 2)
+    status = host.call("status")
+    findings = [*check_agent_problems(status), *check_pods(status)]
+    for text in ("\n".join(format_node_status(status)), str(findings)):
+        assert (text.count("exceeds limit"), text.count("resize it first")) == (1, 1)

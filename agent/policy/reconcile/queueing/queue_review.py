@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from agent.model.pod import Pod
-from agent.model.problems import Problem, ProblemKind
+from agent.model.problems import Problem, ProblemKind, advise
 from agent.model.queue import Preemptibility
 from agent.model.state import PodPhase, State
 from agent.model.versions import ResizeRule
@@ -177,8 +177,13 @@ def find_unknown_preemptibility(pods: Iterable[Pod]) -> Iterator[Problem]:
     for pod in pods:
         value = pod.labels.get(PREEMPTIBILITY_LABEL)
         if value is not None and value not in valid:
-            text = f"the label {PREEMPTIBILITY_LABEL}: {value[:63]!r} is ignored; write {' or '.join(valid)}"
-            yield Problem(f"pod {pod.namespaced_name}: {text}", ProblemKind.QUEUES, [pod.namespaced_name])
+            text = f"the label {PREEMPTIBILITY_LABEL}: {value[:63]!r} is ignored"
+            yield advise(
+                f"pod {pod.namespaced_name}: {text}",
+                f"write {' or '.join(valid)}",
+                ProblemKind.QUEUES,
+                [pod.namespaced_name],
+            )
 
 
 def find_ignored_priorities(pods: Iterable[Pod], gate: QueueGate, *, reclaims: bool) -> Iterator[Problem]:

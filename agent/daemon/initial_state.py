@@ -64,11 +64,11 @@ def load_saved_state(
         manager.directory / file_names.REPORT_EPOCH
     )
     if loaded.origin is not StateOrigin.FRESH or has_run_before:
-        manager.recovery.unsaved = _describe_recovery(loaded, store.path, datetime.now(UTC))
+        manager.recovery.add(*_describe_recovery(loaded), datetime.now(UTC))
     return manager
 
 
-def _describe_recovery(loaded: LoadedState, path: Path, now: datetime) -> str:
+def _describe_recovery(loaded: LoadedState) -> tuple[str, str]:
     damage = "was missing"
     if loaded.set_aside:
         copies = " and ".join(aside.kept_as.name for aside in loaded.set_aside)
@@ -76,7 +76,7 @@ def _describe_recovery(loaded: LoadedState, path: Path, now: datetime) -> str:
     origin = "the cgroups of the running containers; other pods were admitted again, possibly on other CPUs"
     if loaded.state is not None:
         origin = f"{file_names.PREVIOUS_STATE}, which lacks the last change"
-    return f"on {now:%Y-%m-%d at %H:%M} UTC, the checkpoint {path} {damage}, and the state was recovered from {origin}"
+    return damage, origin
 
 
 def _build_fallback_state(loaded: LoadedState, path: Path) -> State:

@@ -51,7 +51,7 @@ from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.mode import Mode
-from agent.node.state.store import NAME, NewerStateFileError, StateWriteError, detect_storage_problem, needs_saving
+from agent.node.state.store import NewerStateFileError, StateWriteError, detect_storage_problem
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.dry_run.waiting import WaitingPods
@@ -582,11 +582,11 @@ class Daemon:
 
         An idle agent never writes its state, so a storage problem would otherwise go unnoticed until a write fails.
         """
-        directory = self._state_manager.directory
-        recovery = self._state_manager.recovery
+        manager = self._state_manager
+        directory = manager.directory
         try:
             problem, is_lost, self._recovery_problem = self._calls.run(
-                "storage", lambda: (detect_storage_problem(directory), needs_saving(directory / NAME), recovery.check())
+                "storage", lambda: (detect_storage_problem(directory), manager.is_file_lost(), manager.recovery.check())
             )
             if is_lost:
                 self._state_manager.mark_unsaved()

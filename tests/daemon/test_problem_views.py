@@ -13,6 +13,7 @@ import yaml
 from agent.cli import main
 from agent.model.problems import ProblemKind
 from agent.node.cgroups.hierarchy import detect_hierarchy
+from agent.node.state.direct_access import read_state
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, queued_pod_text, running
 from tests.support.ports import reserve_port
@@ -193,3 +194,20 @@ def test_doctor_names_the_line_of_a_setting_that_the_machine_rejects(tmp_path, r
     node = {"root": str(TWO_SOCKETS), "kubeletRoot": str(tmp_path / "kubelet")}
     path = Agent(tmp_path, {"node": node, "reservedSystemCPUs": "99"}).write_config()
     assert re.search(rf"failure +machine +{path}:\d+: reservedSystemCPUs", run("doctor")[1])
+
+
+def test_checkpoint_that_is_damaged_under_a_running_agent_is_rewritten_and_reported(tmp_path):
+    write(tmp_path / "manifests/db.yaml", pod_text("db", "2"))
+    with running(tmp_path) as agent:
+        write(agent.state / "pinfold_state", "garbage")
+        agent.control.call("look", {})
+        agent.control.call("look", {})
+        assert "recovered from the running agent" in agent.status()["problems"][0]
+        assert len(read_state(agent.state).pods) == 1
+        assert [path.read_text() for path in agent.state.glob("*.damaged-*")] == ["garbage"]
+
+
+def test_status_suggests_an_invalid_pod_of_another_namespace(tmp_path, run):
+    write(tmp_path / "manifests/a.yaml", pod_text("api", "2x").replace("name: api", "name: api\n  namespace: shop"))
+    with running(tmp_path):
+        assert "did you mean shop/api?" in run("status", "api")[1]

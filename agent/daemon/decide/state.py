@@ -7,6 +7,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from functools import cached_property, partial
 from pathlib import Path
 
@@ -19,7 +20,7 @@ from agent.node.state import file_names
 from agent.node.state.files import FileOps
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.recovery import RecoveryNote
-from agent.node.state.store import NewerStateFileError, StateStore, StateWriteError
+from agent.node.state.store import NewerStateFileError, StateStore, StateWriteError, needs_saving
 from agent.policy.host_isolation import IsolationTarget
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
@@ -350,6 +351,13 @@ class StateManager:
         """Return the automatic repair steps that were applied since the last call."""
         steps, self._repaired = self._repaired, ()
         return steps
+
+    def is_file_lost(self) -> bool:
+        """Return whether the state must be saved again, and note any damage. It may block, and so runs in another thread."""
+        now = datetime.now(UTC)
+        if why := self._store.find_damage(now):
+            self.recovery.add(f"was damaged ({why})", "the running agent, without a loss", now)
+        return bool(why) or needs_saving(self._store.path)
 
     def mark_unsaved(self) -> None:
         """Make the next iteration rewrite the state and mode files, which may have been removed."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from pathlib import Path
 
 from agent.model.problems import Problem, ProblemKind
@@ -21,6 +22,11 @@ class RecoveryNote:
     directory: Path
     files: FileOps = field(default_factory=FileOps)
     unsaved: str = ""  # the disk that damaged the state may not take the note at once
+
+    def add(self, damage: str, origin: str, now: datetime) -> None:
+        """Note what has happened to the checkpoint, such as "was missing", and where the state has come from instead."""
+        checkpoint = f"on {now:%Y-%m-%d at %H:%M} UTC, the checkpoint {self.directory / file_names.STATE}"
+        self.unsaved = f"{checkpoint} {damage}, and the state was recovered from {origin}"
 
     def check(self) -> str:
         """Save a new note if that is possible. Return the problem, or "" if there is no note."""

@@ -17,6 +17,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import stat
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -212,6 +213,7 @@ class StateStore:
         self._damaged: dict[Path, datetime] = {}  # corrupt files that could not be moved yet -> when they were found
         self._lock: int | None = None
         self._saving = False
+        self._valid_stamp: object = None  # of the state file, when it was last known to be valid
         check_directory(directory)
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -276,6 +278,7 @@ class StateStore:
                 aside.append(self._quarantine_damaged_file(path, error.strerror or "cannot be read", now))
             else:
                 self._loaded = True
+                self._valid_stamp = self._read_stamp()
                 return LoadedState(state, origin, tuple(aside))
         self._loaded = True
         return LoadedState(None, StateOrigin.LOST if aside else StateOrigin.FRESH, tuple(aside))
@@ -295,8 +298,32 @@ class StateStore:
         self._saving = True
         try:
             self._save(self._encoder.encode(state))
+            self._valid_stamp = self._read_stamp()
         finally:
             self._saving = False
+
+    def find_damage(self, now: datetime) -> str:
+        """Return why the state file is unusable, if another program has just changed it. The next save sets it aside."""
+        stamp = self._read_stamp()
+        if stamp in (None, self._valid_stamp) or self._read_only or self.path in self._damaged:
+            return ""
+        try:
+            with self.path.open("rb") as stream:
+                decode(stream.read(MAX_BYTES + 1))
+        except (DamagedStateError, UnreadableStateError) as error:
+            self._damaged[self.path] = now
+            return str(error)
+        except (OSError, NewerStateError):
+            return ""
+        self._valid_stamp = stamp
+        return ""
+
+    def _read_stamp(self) -> tuple[int, int, int] | None:
+        try:
+            facts = self.path.lstat()
+        except OSError:
+            return None
+        return (facts.st_ino, facts.st_size, facts.st_mtime_ns) if stat.S_ISREG(facts.st_mode) else None
 
     def _save(self, data: bytes) -> None:
         with translate_write_errors(self._directory, "open the state directory"):

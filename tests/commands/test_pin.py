@@ -7,7 +7,7 @@ import os
 import re
 import shutil
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from fnmatch import fnmatch
 from pathlib import PurePosixPath
@@ -160,7 +160,8 @@ class Node:
     def create_unit_cgroup(self, unit):
         self.hierarchy.create(ROOT / unit)
         if (saved := self.saved / f"{unit}.d/cpus").exists():
-            self.kernel.write(self.kernel.root / ROOT / unit / "cpuset.cpus", saved.read_text())
+            with suppress(OSError):  # systemd only logs a value that the kernel rejects
+                self.kernel.write(self.kernel.root / ROOT / unit / "cpuset.cpus", saved.read_text())
 
     def restart(self, pid=PID):
         self.stop()

@@ -22,7 +22,7 @@ from agent.model.machine import Machine
 from agent.model.pod import QOSClass
 from agent.model.state import State
 from agent.node.cgroups.enforcer import CgroupSnapshot, Enforcer
-from agent.node.cgroups.errors import CgroupError, CgroupGoneError
+from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CpusetLockedError
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.hugetlb import restore_hugetlb_limit
@@ -107,6 +107,7 @@ class Enforcement:
     demands: Demands = field(default_factory=dict)  # see `set_demands`
     _last: LastPass = field(default_factory=LastPass)
     _stale: set[str] = field(default_factory=set)  # UIDs of the pods that make an `apply` due, and that it visits
+    _locked: set[PodCgroup] = field(default_factory=set)  # they stay without a cpuset, as under a static kubelet
     _opened_for: Machine | None = None
     _intents: tuple[EnforcementTarget, Intents] | None = None
     _weight_problems: tuple[str, ...] = ()
@@ -203,7 +204,14 @@ class Enforcement:
             the shared pool is written to the others, unless they inherit it.
         """
         first = self._run_pass(target, only_changes=only_changes)
-        if self.inheritance is None or not self.inheritance.check_sources(self.located.seen.paths, first.faults):
+        paths = self.located.seen.paths
+        needs_second = self.inheritance is not None and self.inheritance.check_sources(paths, first.faults)
+        self._locked = {key for key in self._locked if key in paths}
+        for key, error in first.faults.items():
+            if isinstance(key, PodCgroup) and isinstance(error, CpusetLockedError):
+                self._locked.add(key)
+                needs_second = True
+        if not needs_second:
             return first
         self._last = replace(self._last, steady=None)
         second = self._run_pass(target, only_changes=False)
@@ -229,7 +237,7 @@ class Enforcement:
         if scope is None:
             read = _PassInput(self._build_reader(target).read_all(steady))
         elif (pool_change := last.find_pool_change(target)) is not None:
-            read = self._read_after_pool_change(target, last, scope, pool_change)
+            read = self._read_after_pool_change(target, last, scope | {key.pod for key in self._locked}, pool_change)
         else:
             busy = {key.pod for key in (*containers.values(), *running)} | stale
             idle = last.find_idle_pods(target, scope - busy)
@@ -368,7 +376,8 @@ class Enforcement:
         postponed = (
             {} if self.hierarchy is None else postpone_narrowing(target, intents, seen, self.hierarchy, self.root)
         )
-        intents = intents.with_overrides(postponed)
+        locked = [key for key in self._locked if key in seen.groups and not seen.groups[key].cpus]
+        intents = let_inherit(intents.with_overrides(postponed), locked, target.machine.topology.all)
         if self.inheritance is None:
             return intents, {}, postponed
         sources = self.inheritance.select(target, intents, seen, expects_writes=expects_writes)

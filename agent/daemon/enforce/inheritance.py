@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from functools import partial
 from pathlib import PurePosixPath
 
 from agent.daemon.decide.target import EnforcementTarget
@@ -46,9 +47,11 @@ class Inheritance:
         if self._hierarchy.partition_cpus():  # only a cgroup's own cpuset shows which CPUs a partition has taken
             return {}
         online = target.machine.topology.all
-        return find_inheriting_cgroups(
-            intents, seen.groups, seen.paths, online, self._unreliable, expects_writes=expects_writes
-        )
+        find = partial(find_inheriting_cgroups, intents, seen.groups, seen.paths, online, self._unreliable)
+        sources = find(expects_writes=expects_writes)
+        if any(seen.groups[key].cpus for key in sources) and self._hierarchy.children_block_parents():
+            return find(expects_writes=expects_writes, may_extend=False)
+        return sources
 
     def record(self, visited: Collection[CgroupKey], sources: Mapping[CgroupKey, CgroupKey]) -> None:
         """Record the result of `select` for the cgroups that were visited."""

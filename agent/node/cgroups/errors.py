@@ -61,6 +61,12 @@ class CgroupBusyError(CgroupError):
     """A cgroup operation failed because the cgroup is in use: it has tasks or child cgroups, or a child's cpuset is larger."""
 
 
+class CpusetLockedError(CgroupBusyError):
+    """A cgroup has neither CPUs nor memory nodes, and its children have both. Before Linux 5.17, it can then get neither."""
+
+    hint = "restart the processes in its child cgroups, or upgrade to Linux 5.17 or later"
+
+
 class EmptyCpusetError(CgroupError):
     """An operation failed because it would leave tasks in a cpuset that has no CPUs or no memory nodes."""
 
@@ -141,12 +147,12 @@ _MEANINGS: dict[tuple[int, CgroupAction | None, int], _Meaning] = {
         "not a subset of the parent cgroup's cpuset",
         None,
     ),
-    (1, CgroupAction.CPUS, errno.EBUSY): (
+    (0, CgroupAction.CPUS, errno.EBUSY): (
         CgroupBusyError,
         "a child cgroup has a larger cpuset",
         "shrink the child cgroups first",
     ),
-    (1, CgroupAction.MEMS, errno.EBUSY): (
+    (0, CgroupAction.MEMS, errno.EBUSY): (
         CgroupBusyError,
         "a child cgroup has a larger cpuset",
         "shrink the child cgroups first",

@@ -81,6 +81,9 @@ class Hierarchy(Protocol):
         On cgroup v1, only tasks in the caller's PID namespace are visible.
         """
 
+    def children_block_parents(self) -> bool:
+        """Return whether the kernel rejects a cpuset that lacks a part of a child's. May create a temporary cgroup."""
+
     def partition_cpus(self) -> CPUSet:
         """Return the CPUs that belong to cpuset partitions. Tasks outside the partitions cannot use these CPUs."""
 

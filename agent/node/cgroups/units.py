@@ -172,6 +172,7 @@ class UnitWriter:
     def _write_through_systemd(self, group: PurePosixPath, settings: Settings) -> None:
         """Set the unit's properties, and write directly whatever the cgroup still lacks."""
         unit = unit_of(group)
+        lost = Settings()
         if unit is not None and settings.mems is not None:
             # the write below reports the error, unless systemd only had to enable the controller
             with suppress(CgroupError):
@@ -187,13 +188,17 @@ class UnitWriter:
             lost = lacking(replace(seen, effective=seen.cpus), whole_percents(settings))
             if not left:
                 return
+            settings = left
+        try:
+            self._hierarchy.write(group, settings)
+        finally:
+            if lost and self._hierarchy.children_block_parents():  # systemd has stored what the kernel rejected
+                lost = replace(lost, cpus=None, mems=None, inherits=False)
             if lost and group not in self._not_persisted:
                 names = " ".join(name for name, _ in properties_of(lost))
                 self._not_persisted[group] = SystemdError(
-                    unit, f"systemd accepted {names}, but the cgroup has a different value"
+                    group.name, f"systemd accepted {names}, but the cgroup has a different value"
                 )
-            settings = left
-        self._hierarchy.write(group, settings)
 
     def _store(self, group: PurePosixPath, settings: Settings, save: Callable[[PurePosixPath, Settings], None]) -> None:
         self._fresh.add(group)

@@ -152,6 +152,9 @@ class CgroupV1:
     def has_own_tasks(self, group: PurePosixPath) -> bool:
         return bool(self._read("cpuset", group, "cgroup.procs"))
 
+    def children_block_parents(self) -> bool:
+        return True
+
     def partition_cpus(self) -> CPUSet:
         return CPUSet()
 

@@ -7,6 +7,9 @@ Controllers must be enabled in every ancestor, and only leaf cgroups can have pr
 
 Other programs may create cpuset partitions. A partition's CPUs are missing from the `.effective` file of every cgroup
 outside the partition, including its ancestors.
+
+Before Linux 5.17, a write of either set fails with EBUSY unless the cgroup then contains the configured CPUs and memory nodes of
+each child (validate_change in kernel/cgroup/cpuset.c). An empty set contains nothing. A child may still exceed its parent.
 """
 
 from __future__ import annotations
@@ -14,15 +17,17 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path, PurePosixPath
 
 from agent.model.cpuset import CPUSet, NodeMask, union
 from agent.node.cgroups.errors import (
     CgroupAction,
+    CgroupBusyError,
     CgroupError,
     CgroupGoneError,
     CgroupTimeoutError,
+    CpusetLockedError,
     NoControllerError,
     NotEffectiveError,
     PartitionError,
@@ -51,6 +56,10 @@ from agent.policy.cgroups.settings import (
 
 _MAX = "max"
 _NO_CPUS = CPUSet()
+_SETS = {"cpuset.cpus": CgroupAction.CPUS, "cpuset.mems": CgroupAction.MEMS}
+_ROOT = PurePosixPath()
+_PROBE = PurePosixPath("pinfold-probe")
+_MAX_NARROWED_LEVELS = 4  # each level multiplies the writes, and a workload can nest its own cgroups
 _FILE_LISTS = ("active_file", "inactive_file")  # in memory.stat
 _RECLAIM_MARGIN_BYTES = 4 << 20  # for cache that is in use, if the kernel cannot be asked to reclaim it first
 
@@ -71,6 +80,7 @@ class CgroupV2:
         # cached by the root's effective CPUs
         self._partitions: tuple[str, Mapping[PurePosixPath, CPUSet]] | None = None
         self._own: dict[str, PurePosixPath] = {}  # this process's cgroup, by the cpuset file that cannot be written
+        self._children_block: bool | None = None  # None until it is probed
 
     @property
     def controllers(self) -> frozenset[str]:
@@ -115,15 +125,24 @@ class CgroupV2:
             withheld=_NO_CPUS if cpus <= effective else (cpus - effective) & self.partition_cpus(),
         )
 
+    def children_block_parents(self) -> bool:
+        if self._children_block is None:  # vendors backport, so the kernel's version does not tell
+            self._children_block = False
+            with suppress(CgroupError), ExitStack() as cleanup:
+                cleanup.callback(self.remove, _PROBE)
+                self.create(_PROBE / "child")
+                for group, name in ((_PROBE / "child", "cpuset.cpus"), (_PROBE, "cpuset.mems")):
+                    self.store_set(group, name, self._read_set(_ROOT, f"{name}.effective"), levels=0)
+        return self._children_block
+
     def partition_cpus(self) -> CPUSet:
         return union(self._find_partitions().values())
 
     def _find_partitions(self) -> Mapping[PurePosixPath, CPUSet]:
         """Return the valid cpuset partitions. The result is cached until the root cgroup's effective CPUs change."""
-        top = PurePosixPath()
-        remaining = self._read(top, "cpuset.cpus.effective")
+        remaining = self._read(_ROOT, "cpuset.cpus.effective")
         if self._partitions is None or self._partitions[0] != remaining:
-            self._partitions = remaining, dict(self._find_descendant_partitions(top))
+            self._partitions = remaining, dict(self._find_descendant_partitions(_ROOT))
         return self._partitions[1]
 
     def _find_descendant_partitions(self, parent: PurePosixPath) -> Iterator[tuple[PurePosixPath, CPUSet]]:
@@ -194,11 +213,11 @@ class CgroupV2:
         writes: list[Callable[[], None]] = []
         if settings.mems is not None:
             mems = CPUSet(settings.mems)
-            writes.append(lambda: self._write_cpuset(group, "cpuset.mems", mems, CgroupAction.MEMS))
+            writes.append(lambda: self._write_cpuset(group, "cpuset.mems", mems))
         if settings.cpus is not None:
             cpus = settings.cpus
             write_cpus = self._extend_cpuset if settings.inherits else self._write_cpuset
-            writes.append(lambda: write_cpus(group, "cpuset.cpus", cpus, CgroupAction.CPUS))
+            writes.append(lambda: write_cpus(group, "cpuset.cpus", cpus))
         if settings.memory_bytes is not None and "memory" in self._controllers:
             limit = _MAX if settings.memory_bytes == NO_LIMIT else str(settings.memory_bytes)
             writes.append(lambda: self._write(group, "memory.max", limit, CgroupAction.MEMORY))
@@ -223,7 +242,7 @@ class CgroupV2:
                 self._enable_controllers(level)
 
     def inherit_parent_cpuset(self, group: PurePosixPath) -> None:
-        for name, action in (("cpuset.cpus", CgroupAction.CPUS), ("cpuset.mems", CgroupAction.MEMS)):
+        for name, action in _SETS.items():
             if self._read(group, name):
                 self._write(group, name, "\n", action)  # on v2, an empty set means "inherit from the parent"
 
@@ -313,18 +332,58 @@ class CgroupV2:
             )
         return translate_os_error(2, action, path, error, value)
 
-    def _extend_cpuset(self, group: PurePosixPath, file_name: str, cpuset: CPUSet, action: CgroupAction) -> None:
+    def _read_set(self, group: PurePosixPath, name: str) -> CPUSet:
+        with suppress(CgroupGoneError):
+            return parse_cpuset_cached(self._read_optional(group, name) or "")
+        return _NO_CPUS
+
+    def store_set(self, group: PurePosixPath, name: str, ids: CPUSet, levels: int = _MAX_NARROWED_LEVELS) -> None:
+        """Write the CPUs or memory nodes. Children that block the write are narrowed for its duration, down to `levels`."""
+        try:
+            self._write(group, name, str(ids), _SETS[name])
+            return
+        except CgroupBusyError:
+            self._children_block = True
+            if not levels:
+                raise
+        children = [group / child for child in self.children(group)]
+        (other,) = _SETS.keys() - {name}
+        if self._is_set_only_below(group, children, other):
+            if self._is_set_only_below(group, children, name):
+                raise CpusetLockedError(self._directory_path(group), "its children's cpusets block every write")
+            everything = self._read_set(_ROOT, f"{other}.effective")
+            if self._read_set(group.parent, name) and not self._read_set(group.parent, other):
+                with suppress(CgroupError):  # so that this cgroup does not block the kubelet's writes to kubepods
+                    self.store_set(group.parent, other, everything, levels=0)
+            self.store_set(group, other, everything, levels - 1)
+        with ExitStack() as restore:
+            for file_name, limit in ((other, self._read_set(group, other)), (name, ids)):
+                for child in children:
+                    configured = self._read_set(child, file_name)
+                    if limit and not configured <= limit:
+                        self._store_child_set(child, file_name, (configured & limit) or limit, levels - 1)
+                        restore.callback(self._store_child_set, child, file_name, configured, levels - 1)
+            self._write(group, name, str(ids), _SETS[name])
+
+    def _store_child_set(self, child: PurePosixPath, name: str, ids: CPUSet, levels: int) -> None:
+        with suppress(CgroupGoneError):
+            self.store_set(child, name, ids, levels)
+
+    def _is_set_only_below(self, group: PurePosixPath, children: list[PurePosixPath], name: str) -> bool:
+        return not self._read_set(group, name) and any(self._read_set(child, name) for child in children)
+
+    def _extend_cpuset(self, group: PurePosixPath, file_name: str, cpuset: CPUSet) -> None:
         """Make the cgroup follow its parent, which it already does if its cpuset is empty."""
         if self._own.get(file_name) == group:
             del self._own[file_name]
         if self._read(group, file_name):
-            self._write(group, file_name, str(cpuset), action)
+            self.store_set(group, file_name, cpuset)
 
-    def _write_cpuset(self, group: PurePosixPath, file_name: str, cpuset: CPUSet, action: CgroupAction) -> None:
+    def _write_cpuset(self, group: PurePosixPath, file_name: str, cpuset: CPUSet) -> None:
         if not cpuset:
             raise ValueError(f"{group}/{file_name}: cannot write an empty cpuset")
         try:
-            self._write(group, file_name, str(cpuset), action)
+            self.store_set(group, file_name, cpuset)
         except CgroupError as error:
             # With the mount option nsdelegate, a process cannot write the root cgroup of its own cgroup namespace
             # (cgroup-v2.rst, "Delegation"). This affects an agent in an unprivileged container. If that cgroup's cpuset
@@ -340,7 +399,7 @@ class CgroupV2:
             f"{self._directory_path(group)}/{file_name}",
             f"{str(cpuset)!r} was accepted, but the effective set is {str(effective)!r}",
         )
-        if action is CgroupAction.CPUS:
+        if file_name == "cpuset.cpus":
             if effective == cpuset - self.partition_cpus():
                 return
             for partition, cpus in reversed(list(self._find_partitions().items())):

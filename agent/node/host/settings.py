@@ -18,7 +18,9 @@ from agent.errors import AgentError
 from agent.file_types import exists, is_dir
 from agent.model.cpuset import CPUListError, CPUSet
 from agent.model.plurals import format_cpus
+from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.files import MAX_DEPTH, CgroupFiles, KernelCgroupFiles
+from agent.node.cgroups.v2 import CgroupV2
 from agent.node.machine.sysfs import parse_mask
 from agent.policy.host_isolation import (
     DEFAULT_IRQ,
@@ -239,8 +241,16 @@ class HostSettings:
         except OSError as error:
             if error.errno == errno.ENOSPC and is_irq:
                 raise NoFreeVectorError(f"no interrupt vector is free on {format_cpus(cpus)}") from error
-            if error.errno == errno.ENOSPC and not cpus:  # a cgroup with tasks cannot return to an empty cpuset
+            if error.errno in (errno.ENOSPC, errno.EBUSY) and not cpus:  # a cpuset in use cannot become empty again
                 self.write(setting, self._read_cpus_outside_partitions())
+            elif error.errno == errno.EBUSY and part is IsolationTarget.SERVICES:  # before Linux 5.17
+                try:
+                    CgroupV2(self.cgroup_mount, frozenset(), self._files).store_set(
+                        PurePosixPath(name), path.name, cpus
+                    )
+                except CgroupError as blocked:
+                    if blocked.errno not in _GONE:
+                        raise HostSettingError(str(blocked), hint=blocked.hint) from blocked
             elif is_irq and error.errno in (errno.EPERM, errno.EIO):  # older kernels return EIO
                 raise UnmovableIRQError(f"{path}: {error.strerror}") from error
             elif error.errno not in _GONE:

@@ -1,8 +1,8 @@
 """Decides which of the kubelet's cgroups inherit their CPUs, so that a change of the shared pool need not visit them.
 
 On cgroup v2, a cgroup's tasks run on the intersection of its cpuset and its parent's. A cgroup whose cpuset is empty or has all
-CPUs therefore follows its parent. A narrower cpuset is extended instead of cleared, because the kernel does not clear the
-cpuset of a cgroup with tasks.
+CPUs therefore follows its parent. A narrower cpuset is extended instead of cleared, because Linux before 7.0 does not clear
+the cpuset of a cgroup with tasks.
 """
 
 from __future__ import annotations
@@ -26,11 +26,13 @@ def find_inheriting_cgroups(
     unreliable: Collection[CgroupKey] = (),
     *,
     expects_writes: bool = True,
+    may_extend: bool = True,
 ) -> dict[CgroupKey, CgroupKey]:
     """Return the cgroups that can follow their parents, each with the ancestor whose cpuset then decides.
 
     unreliable: ancestors whose cpuset could not be written, or that systemd may revert. The containers below them get their own.
     expects_writes: whether the observed cgroups can be assumed to get their desired CPUs.
+    may_extend: False if an extended cpuset would block writes to the parent, so that only empty ones inherit.
     """
     parents = {key: parent for key in observed if (parent := _find_parent(key, paths))}
     inheriting = set()
@@ -40,6 +42,8 @@ def find_inheriting_cgroups(
         if cpus is None or cpus != wanted_above.settings.cpus or wanted.own or wanted_above.own:
             continue
         if isinstance(key, ContainerCgroup) and _has_ancestor_in(key, parents, unreliable):
+            continue
+        if observed[key].cpus and not may_extend:
             continue
         is_parent_known = parent in observed and parent not in unreliable
         if observed[key].follows_parent(online):

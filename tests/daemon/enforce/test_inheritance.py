@@ -22,8 +22,10 @@ from agent.policy.cgroups.names import ContainerCgroup, Driver, KubepodsCgroup
 from tests.daemon.enforce.test_scope import iterate
 from tests.daemon.scripted_node import Node
 from tests.node.cgroups.scripted_units import Subtree
+from tests.policy.nodes import machine, managers
 
 ALL, POOL = "0-7", "0,2-7"
+OLD_LINUX = (5, 10)
 BURSTABLE, BEST_EFFORT = QOSClass.BURSTABLE, QOSClass.BEST_EFFORT
 
 
@@ -66,7 +68,7 @@ class SystemdNode(Node):
         return [pod["name"] for pod in pods for entry in pod["containers"] if entry["enforcement"] != "applied"]
 
     @contextmanager
-    def running(self, *, inherits=True, has_systemd=True):
+    def running(self, *, inherits=True, has_systemd=True, **options):
         groups = KubeletCgroups(self.hierarchy)
         units = UnitWriter(self.hierarchy, self.systemd.bus, files=self.kernel) if has_systemd else None
         persist = units and units.persist_as_properties
@@ -78,7 +80,10 @@ class SystemdNode(Node):
             units=units,
             inheritance=Inheritance(self.hierarchy, groups, units) if inherits else None,
         )
-        with self.systemd.manager.listening(), self.agent(enforcement=self.enforcement, resync_seconds=3600.0):
+        with (
+            self.systemd.manager.listening(),
+            self.agent(enforcement=self.enforcement, resync_seconds=3600.0, **options),
+        ):
             self.look()
             self.look()
             yield self
@@ -193,6 +198,7 @@ def test_cpus_of_a_foreign_partition_do_not_make_shared_containers_unapplied(nod
 def test_container_that_starts_before_its_qos_cgroup_is_written_stays_off_exclusive_cpus(node):
     with node.running():
         pin_pod(node)
+        node.kernel.linux = (7, 3)  # can clear a cpuset
         node.kernel.write(node.kernel.root / node.web.parents[1] / "cpuset.cpus", "")  # as after a boot
         target = node.manager.snapshot.enforcement_target
     for _ in range(2):  # the second call, as after a resize, finds the cpusets of the first
@@ -207,6 +213,7 @@ def test_starting_container_stays_off_exclusive_cpus_if_its_pods_cgroup_cannot_b
     with node.running(has_systemd=False):
         pin_pod(node)
         target = node.manager.snapshot.enforcement_target
+    node.kernel.linux = (7, 3)  # can clear a cpuset
     node.kernel.write(node.kernel.root / web.parents[1] / "cpuset.cpus", "")  # as after a boot
     node.kernel.read_only = node.kernel.root / web.parent
     node.enforcement.pin_container(target, web.stem.removeprefix("crio-"), ContainerCgroup("web", "app"))
@@ -227,9 +234,58 @@ def test_agent_that_cannot_write_its_own_cgroup_comes_to_rest_after_a_release(no
     assert (node.enforcement.plan_writes(target), node.effective(node.web)) == ((), POOL)
 
 
+@pytest.mark.parametrize(
+    ("pod_cpus", "cpus", "mems"),
+    [("", "", ""), ("0-1", "1-2", "0"), ("", "1-2", "0")],
+    ids=["new pod", "left stuck by 0.5.0", "pinned by a static kubelet"],
+)
+def test_pod_with_pinned_memory_follows_every_change_on_an_old_kernel(node, pod_cpus, cpus, mems):
+    node.kernel.linux = OLD_LINUX
+    node.start_pod("db", app="2", side="0.2")
+    app, side = node.containers["db"]
+    node.cgroup(app.parent, cpus=pod_cpus)
+    node.kernel.write(node.kernel.root / app / "cpuset.cpus", cpus)
+    node.kernel.write(node.kernel.root / app / "cpuset.mems", mems)
+
+    def check(exclusive, shared):
+        iterate(node)
+        assert [len(CPUSet.parse(node.effective(group))) for group in (app, side)] == [exclusive, shared]
+        assert (node.list_unapplied(), node.daemon.call("status", {})["problems"]) == ([], [])
+        node.kernel.writes.clear()
+        node.look()
+        assert (node.kernel.writes, node.daemon._outputs.publisher.snapshots.read()[1].drift) == ([], ())
+
+    with node.running(managers=managers(machine({0: ALL}), memory_policy="Static")):
+        check(2, 6)
+        node.start_pod("second", app="2")
+        check(2, 4)
+        node.end_pod("second")
+        check(2, 6)
+        node.list_pod("db", app="5", side="0.2")
+        check(5, 3)
+        assert node.daemon.call("release", {"apply": True})["failed"] == {}
+        assert (node.effective(app), node.effective(side)) == (ALL, ALL)
+
+
+def test_inheritance_adds_no_writes_to_a_pool_change_on_an_old_kernel(node):
+    node.kernel.linux = OLD_LINUX
+    costs = []
+    for inherits in (False, True):  # the first run leaves a cpuset on every cgroup, as 0.4.0 does
+        with node.running(inherits=inherits):
+            calls, _ = pin_pod(node)
+            costs.append((calls, len(node.kernel.writes)))
+            node.end_pod("pinned")
+            node.look()
+        node.systemd.properties.clear()
+    assert costs[0] == costs[1]
+    assert node.kernel.children(node.kernel.root) == ["kubepods.slice"]
+
+
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 8))])
-def test_no_write_lets_a_shared_container_enter_exclusive_cpus(node, seed, monkeypatch):
+@pytest.mark.parametrize("linux", [OLD_LINUX, (6, 1)], ids=["5.10", "6.1"])
+def test_no_write_lets_a_shared_container_enter_exclusive_cpus(node, linux, seed, monkeypatch):
     """Pods come and go, runtimes set cpusets, and systemd fails. Afterwards, each container has exactly its CPUs."""
+    node.kernel.linux = linux
     draw, write, intrusions = random.Random(seed), node.kernel.write, []
 
     def list_expected():
@@ -259,6 +315,8 @@ def test_no_write_lets_a_shared_container_enter_exclusive_cpus(node, seed, monke
             group = node.start_pod(f"p{step}", qos, **sizes)
             if draw.random() < 0.3:
                 write(node.kernel.root / group / "cpuset.cpus", draw.choice(("0", "0-3", ALL)))
+            if step % 3 == 0:
+                write(node.kernel.root / group / "cpuset.mems", "0")
             with monkeypatch.context() as patch:
                 patch.setattr(node.kernel, "write", checked_write)
                 iterate(node)

@@ -1,4 +1,4 @@
-"""A simulated cgroup v2 file system in a temporary directory, which behaves as Linux 6.1 was observed to.
+"""A simulated cgroup v2 file system in a temporary directory, which behaves as Linux 5.10, 6.1 or 7.3 was observed to.
 
 It reproduces each errno, and the silent fallback of cpuset.cpus.effective. Real cgroup v2 is tested in a virtual machine.
 """
@@ -29,6 +29,7 @@ class ScriptedV2:
 
     online, possible: the CPUs.
     nodes: the memory nodes.
+    linux: the version whose cpuset rules apply. Before 5.17, children block their parent. Since 7.0, a set in use can be cleared.
     fail: a (file name, errno) pair that makes the next write to such a file fail.
     """
 
@@ -37,6 +38,7 @@ class ScriptedV2:
         self.online = CPUSet.parse(online)
         self._possible = CPUSet.parse(possible)
         self._nodes = CPUSet.parse(nodes)
+        self.linux = (6, 1)
         self.fail: dict[str, int] = {}
         self.read_only: Path | None = None  # the root of the writer's cgroup namespace, with nsdelegate
         self.alive: set[int] = set()
@@ -73,6 +75,7 @@ class ScriptedV2:
                 self._enable(path, value)
             case "cpuset.cpus" | "cpuset.mems":
                 self._check_set(path.name, value)
+                self._validate_change(path, CPUSet.parse(value))
                 self._put(path, value)
             case "cpu.max":
                 self._check_quota(value)
@@ -143,6 +146,18 @@ class ScriptedV2:
             raise _os_error(errno.ERANGE)
         if name == "cpuset.mems" and not wanted <= self._nodes:
             raise _os_error(errno.EINVAL)
+
+    def _validate_change(self, path: Path, wanted: CPUSet) -> None:
+        group = path.parent
+        if self.read(path) == str(wanted):
+            return
+        if self.linux < (5, 17):
+            for name in ("cpuset.cpus", "cpuset.mems"):
+                limit = wanted if name == path.name else CPUSet.parse(self.read(group / name))
+                if any(CPUSet.parse(self.read(file)) - limit for file in group.glob(f"*/{name}")):
+                    raise _os_error(errno.EBUSY)
+        if self.linux < (7, 0) and not wanted and any(self.read(file) for file in group.rglob("cgroup.procs")):
+            raise _os_error(errno.ENOSPC)
 
     def _check_quota(self, value: str) -> None:
         quota, period = value.split()

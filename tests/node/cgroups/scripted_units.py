@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -12,6 +13,8 @@ from agent.node.cgroups.systemd import TIMEOUT_SECONDS, SystemdBus
 from agent.node.cgroups.units import UnitWriter
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.cgroups.scripted_manager import Answer, RefusalError, ScriptedManager
+
+INFINITY = (1 << 64) - 1
 
 
 class Subtree:
@@ -58,10 +61,13 @@ class Subtree:
     def tell(self, group: PurePosixPath, said: dict[str, Any]) -> None:
         for name, file in (("AllowedCPUs", "cpuset.cpus"), ("AllowedMemoryNodes", "cpuset.mems")):
             if name in said and name not in self.lost:
-                self.kernel.write(self.kernel.root / group / file, str(CPUSet(int.from_bytes(said[name][1], "little"))))
+                ids = CPUSet(int.from_bytes(said[name][1], "little"))
+                with suppress(OSError):  # systemd only logs a value that the kernel rejects
+                    self.kernel.write(self.kernel.root / group / file, str(ids))
         known = self.properties.setdefault(group, {})
         known |= {name: value for name, (_, value) in said.items()}
-        quota = known["CPUQuotaPerSecUSec"] // 10 if "CPUQuotaPerSecUSec" in known else "max"
+        per_second = known.get("CPUQuotaPerSecUSec", INFINITY)
+        quota = "max" if per_second == INFINITY else per_second // 10
         files = {"cpu.weight": known.get("CPUWeight", 100), "cpu.max": f"{quota} 100000", "io.weight": "default 100"}
         files |= {"memory.max": known.get("MemoryMax", "max"), "memory.high": "max", "memory.oom.group": 0}
         for file, value in files.items():

@@ -37,6 +37,8 @@ from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.kubepods import locate_kubepods
 from agent.node.cgroups.runtime import CRIClient
 from agent.node.doctor import CheckResult, Severity
+from agent.node.host.processes import AffinityReader
+from agent.node.host.settings import HostSettings
 from agent.node.kubelet_dependents import is_kata_running
 from agent.node.machine.topology import read_topology
 from agent.node.other_managers import find_misdirected_exporters
@@ -136,6 +138,8 @@ def run_checks(
         yield from doctor_checks.check_container_runtime(
             section.runtimeEndpoint, kubelet.runtime_endpoint or kubelet.socket
         )
+        if not HostSettings(root, Path(section.cgroupRoot)).resets_affinity():
+            yield from doctor_checks.check_runtime_affinity(root, AffinityReader(root, Path(section.cgroupRoot)))
         yield from _check_nri(config)
         yield from _check_sandboxes(config, root)
         yield from _check_kubelet(config, kubelet)

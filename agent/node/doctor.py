@@ -10,6 +10,7 @@ import re
 import shutil
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
@@ -29,6 +30,7 @@ from agent.model.verdicts import format_cause
 from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.cgroups.runtime import CRIClient
 from agent.node.cgroups.units import SystemdDetection
+from agent.node.host.processes import AffinityReader
 from agent.node.host.units import UnitSettings
 from agent.node.kubelet_dependents import find_dependent_programs
 from agent.node.machine.activity import read_threads
@@ -194,6 +196,22 @@ def check_container_runtime(endpoint: str, detected_endpoint: str) -> Iterator[C
         yield CheckResult("runtime", Severity.FAILURE, str(error), error.hint)
     finally:
         client.close()
+
+
+def check_runtime_affinity(root: Path, affinities: AffinityReader) -> Iterator[CheckResult]:
+    """Check that the container runtime has no CPU affinity. Its containers keep that since Linux 6.2, unless runc resets it."""
+    isolated = CPUSet()
+    with suppress(AgentError):
+        isolated = CPUSet.parse(_read_text(root / "sys/devices/system/cpu/isolated"))
+    for process in list_processes(root / "proc"):
+        if (name := read_process_name(process)) in ("containerd", "crio"):
+            # In a pod, the path is relative to the pod's cgroup namespace.
+            cgroup = _read_text(process / "cgroup").rpartition("::")[2].lstrip("./")
+            cpus = affinities.read_thread(int(process.name))
+            if cpus and affinities.read_allowed_cpus(cgroup) - isolated - cpus:
+                text = f"{name} has the CPU affinity {cpus}, so its new containers may use only a part of their cpusets"
+                hint = "set CPUAffinity= in its unit to all CPUs, use AllowedCPUs= to confine it, and restart it and its pods"
+                yield CheckResult("runtime", Severity.WARNING, text, hint)
 
 
 def sees_node_processes(root: Path) -> bool:

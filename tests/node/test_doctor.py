@@ -11,7 +11,9 @@ import pytest
 from agent.model.cpuset import CPUSet
 from agent.node import doctor
 from agent.node.doctor import CheckResult, Severity
+from agent.node.host.processes import AffinityReader
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.node.host.scripted_host import ScriptedHost
 from tests.policy.cpu_machines import regular
 
 OK, WARNING, FAILURE = Severity.OK, Severity.WARNING, Severity.FAILURE
@@ -42,6 +44,21 @@ def levels(findings: Iterable[CheckResult]) -> list[Severity]:
 def test_checks_the_kernel_version(tmp_path: Path, version: str, level: Severity) -> None:
     write_file(tmp_path, "proc/sys/kernel/osrelease", f"{version}\n")
     assert levels(doctor.check_kernel_version(tmp_path)) == [level]
+
+
+@pytest.mark.parametrize(
+    ("affinity", "cpuset", "isolated", "expected"),
+    [("0-1", "", "", [WARNING]), ("0-7", "", "", []), ("0-7", "0-1", "", []), ("0-1", "", "2-7", [])],
+)
+def test_warns_about_the_runtimes_own_affinity(tmp_path, affinity, cpuset, isolated, expected):
+    host = ScriptedHost(tmp_path)
+    host.cgroup("system.slice", cpuset)
+    (pid,) = host.run("system.slice/containerd.service", affinity)
+    host.put(f"proc/{pid}/comm", "containerd")
+    host.put(f"proc/{pid}/cgroup", "0::/../../system.slice/containerd.service")
+    host.put("sys/devices/system/cpu/isolated", isolated)
+    reader = AffinityReader(tmp_path, host.cgroups, host, host.get_affinity)
+    assert levels(doctor.check_runtime_affinity(tmp_path, reader)) == expected
 
 
 def test_fails_without_the_cpuset_controller(tmp_path: Path) -> None:

@@ -143,7 +143,7 @@ class Daemon:
         self._devices = inputs.devices or DeviceWatch(state_manager)
         self._calls = calls = state_manager.calls or BoundedCalls(on_late_completion=inbox.notify)
         self._problems = problems = ProblemReporter(state_manager, health_checks, outputs.counters, outputs.service)
-        self._desired = DesiredSettings(state_manager, inputs.rules, problems)
+        self._desired = DesiredSettings(state_manager, inputs.rules, problems, enforcement.check_kubepods_cpuset)
         self._recorder = EventRecorder(
             state_manager, outputs.counters, problems, outputs.decision_log, outputs.announce, calls
         )

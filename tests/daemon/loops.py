@@ -29,6 +29,7 @@ def looping(
     views=None,
     units=None,
     queues=None,
+    rules=None,
     **outputs,
 ) -> Iterator[Daemon]:
     """Run a daemon whose periodic resync never fires."""
@@ -40,6 +41,7 @@ def looping(
         enforcement,
         LoopInputs(
             sources=PodSources(sources, health_checks),
+            rules=rules,
             gate=gate,
             meter=meter,
             units=units,

@@ -6,13 +6,14 @@ every iteration until they are in effect. While a change is pending, the agent i
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Protocol
 
 from agent.daemon.decide.state import NodeRules, StateManager
 from agent.daemon.problems import ProblemReporter
 from agent.errors import AgentError
+from agent.model.cpuset import CPUSet
 from agent.node.state.mode import Mode
 from agent.policy.avoidance import with_confined_cpus
 from agent.policy.host_units.confinement import Confinement
@@ -50,9 +51,18 @@ class DesiredSettings:
     """The configuration (`NodeRules`) and mode that the agent should apply. Used only by the reconcile loop.
 
     source: provides the `NodeRules`; None if they never change.
+    find_unusable_cpus: returns the online CPUs that pods cannot use. A topology that only adds CPUs waits until they can.
     """
 
-    def __init__(self, state_manager: StateManager, source: RulesSource | None, problems: ProblemReporter) -> None:
+    def __init__(
+        self,
+        state_manager: StateManager,
+        source: RulesSource | None,
+        problems: ProblemReporter,
+        find_unusable_cpus: Callable[[], CPUSet] = CPUSet,
+    ) -> None:
+        self._find_unusable_cpus = find_unusable_cpus
+        self._postponed_cpus = CPUSet()
         self._state_manager = state_manager
         self._source = source
         self._problems = problems
@@ -82,7 +92,8 @@ class DesiredSettings:
 
     def poll_machine(self) -> None:
         """Poll for hotplug changes, because kernel uevents are not delivered to every container."""
-        if self._source is not None and self._source.has_machine_changed():
+        are_usable = self._postponed_cpus and not self._postponed_cpus & self._find_unusable_cpus()
+        if are_usable or (self._source is not None and self._source.has_machine_changed()):
             self.invalidate_machine()
 
     def avoid(self, confinements: Iterable[Confinement]) -> None:
@@ -140,9 +151,14 @@ class DesiredSettings:
     def _rediscover_machine(self) -> None:
         assert self._source is not None
         try:
-            self._rules = self._source.rediscover()
+            rules = self._source.rediscover()
         except AgentError as error:
             self._problems.report("machine", error)
         else:
+            before = self._rules.managers.machine.topology.all
+            after = rules.managers.machine.topology.all
+            self._postponed_cpus = (after - before) & self._find_unusable_cpus() if before <= after else CPUSet()
+            if not self._postponed_cpus:
+                self._rules = rules
             self._machine_stale = False
             self._problems.clear("machine")

@@ -111,6 +111,7 @@ class Enforcement:
     _opened_for: Machine | None = None
     _intents: tuple[EnforcementTarget, Intents] | None = None
     _weight_problems: tuple[str, ...] = ()
+    _kubepods_problems: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if self.tasks is None and self.hierarchy is not None:
@@ -204,6 +205,8 @@ class Enforcement:
             the shared pool is written to the others, unless they inherit it.
         """
         first = self._run_pass(target, only_changes=only_changes)
+        if first.faults or self._kubepods_problems:
+            self.check_kubepods_cpuset()
         paths = self.located.seen.paths
         needs_second = self.inheritance is not None and self.inheritance.check_sources(paths, first.faults)
         self._locked = {key for key in self._locked if key in paths}
@@ -545,6 +548,17 @@ class Enforcement:
         """Return an error if a parent cgroup's cpuset lacks any of the given CPUs. Raises CgroupError."""
         return self.exec_cgroups.check_parent_cpuset(cpus) if self.exec_cgroups is not None else None
 
+    def check_kubepods_cpuset(self) -> CPUSet:
+        """Return the online CPUs that kubepods lacks on cgroup v2, and list them in `problems`."""
+        missing = CPUSet()
+        if self.hierarchy is not None and self.hierarchy.version == 2 and self.kubelet and self.kubelet.top:
+            with suppress(CgroupError):
+                if configured := self.hierarchy.observe(self.kubelet.top.path, Settings()).cpus:
+                    missing = self.hierarchy.read_effective_cpuset(PurePosixPath())[0] - configured
+        text = f"pods cannot use CPUs {missing}, which the kubepods cgroup lacks; restart the kubelet to add them"
+        self._kubepods_problems = (text,) if missing else ()
+        return missing
+
     def plan_writes(self, target: EnforcementTarget, uids: Collection[str] | None = None) -> tuple[Pin, ...]:
         """Dry-run `apply`, for these pods or for all, and return the planned cgroup writes. Raises CgroupError."""
         reader = self._build_reader(target)
@@ -557,7 +571,7 @@ class Enforcement:
         observing = (describe_observe_only_mode(self.observe_reason),) if self.observe_reason else ()
         conflict = (found,) if (found := self.conflicting_manager()) else ()
         units = self.units.list_warnings() if self.units is not None else ()
-        return (*observing, *conflict, *units, *self._weight_problems)
+        return (*observing, *conflict, *units, *self._weight_problems, *self._kubepods_problems)
 
     def set_kubelet_containers(self, containers: Instances) -> None:
         """Record which kubelet-managed containers are running. `containers` is keyed by container ID."""

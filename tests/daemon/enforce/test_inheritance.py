@@ -8,6 +8,7 @@ import random
 import time
 from contextlib import contextmanager
 from pathlib import PurePosixPath
+from types import SimpleNamespace
 
 import pytest
 
@@ -23,6 +24,7 @@ from tests.daemon.enforce.test_scope import iterate
 from tests.daemon.scripted_node import Node
 from tests.node.cgroups.scripted_units import Subtree
 from tests.policy.nodes import machine, managers
+from tests.support.state_managers import rules
 
 ALL, POOL = "0-7", "0,2-7"
 OLD_LINUX = (5, 10)
@@ -279,6 +281,22 @@ def test_inheritance_adds_no_writes_to_a_pool_change_on_an_old_kernel(node):
         node.systemd.properties.clear()
     assert costs[0] == costs[1]
     assert node.kernel.children(node.kernel.root) == ["kubepods.slice"]
+
+
+def test_new_cpus_are_not_used_until_the_kubelet_adds_them_to_its_cgroup(node):
+    larger = rules(managers(machine({0: ALL})))
+    events = []
+    source = SimpleNamespace(rediscover=lambda: larger, has_machine_changed=lambda: events and events.pop())
+    node.cgroup(node.top.path, cpus="0-3")
+    with node.running(managers=managers(machine({0: "0-3"})), source=source):
+        events.append("CPUs 4-7 are online")
+        node.look()
+        assert (str(node.manager.state.grants.cpu.default), node.list_unapplied()) == ("0-3", [])
+        (problem,) = node.daemon.call("status", {})["problems"]
+        assert "CPUs 4-7, which the kubepods cgroup lacks; restart the kubelet" in problem
+        node.cgroup(node.top.path, cpus=ALL)
+        node.look()
+        assert (node.effective(node.web), node.daemon.call("status", {})["problems"]) == (ALL, [])
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 8))])

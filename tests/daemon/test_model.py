@@ -323,7 +323,20 @@ class NodeModel(RuleBasedStateMachine):
             assert actual == (node.online if self.mode is Mode.RELEASED else expected & node.online)
             mems = node.groups.observe(node.groups.find()[ContainerCgroup(uid, "app", "1")]).mems
             pinned = 0 if self.mode is Mode.RELEASED else nodes_of(charged_blocks(node.state.grants.memory, uid))
+            if mems != pinned and self.is_overcommitted(pinned):
+                pinned = 0  # its pods may use all NUMA nodes
             assert set(node_ids(mems)) == {each for each in node_ids(pinned) or self.memory if self.memory[each]}
+
+    def is_overcommitted(self, nodes: int) -> bool:
+        """Return whether the pods on these NUMA nodes were granted more memory than a larger reservation has left."""
+        state = self.node.state
+        granted = 0
+        for uid, record in state.pods.items():
+            if nodes_of(charged_blocks(state.grants.memory, uid)) & nodes:
+                granted += requests(record.pod)["memory"]
+        return granted > sum(
+            self.memory[node] - self.reserved_bytes() * (node == self.pinned_on) for node in node_ids(nodes)
+        )
 
     def check_reservations(self) -> None:
         """A deferred resize reserves no more than its pod lacks, which includes what a repair has taken."""

@@ -298,7 +298,9 @@ def test_running_agent_admits_a_pod_with_a_misspelt_key_and_shows_the_warning(ru
         assert advice in agent.control.call("explain", {"manifest": text})["pods"][0]["text"]
         agent.manifest("web", text)
         status = agent.until_pod("web")
-        assert (status["ready"], status["problemDetails"]) == (True, [{"kind": "podMetadata", "pods": ["default/web"]}])
+        (details,) = status["problemDetails"]
+        assert (status["ready"], details["kind"], details["pods"]) == (True, "podMetadata", ["default/web"])
+        assert details["remedy"] == "use example.com/team in metadata.labels"
         assert advice in run("status", *socket(agent))[1]
         assert run("explain", *socket(agent), "web")[1].count(advice) == 1
     for mode in ("--lint", "--sample"):

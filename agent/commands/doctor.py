@@ -11,7 +11,12 @@ from pathlib import Path
 import click
 
 from agent.commands.agent_discovery import find_config
-from agent.commands.doctor_tokens import check_token_setup, describe_token_source, read_token_setup
+from agent.commands.doctor_tokens import (
+    check_needless_tokens,
+    check_token_setup,
+    describe_token_source,
+    read_token_setup,
+)
 from agent.commands.options import add_config_options, parse_config_overrides
 from agent.commands.output import add_output_option, print_result
 from agent.config.kubelet.locate import SETTINGS_HINT, Kubelet
@@ -146,6 +151,8 @@ def run_checks(
     for name, fault in probe_sources(config):
         yield _diagnose_pod_source(name, fault, kubelet)
     yield from _check_devices(config, kubelet)
+    if config.devicePlugin is not None:
+        yield from check_needless_tokens(config)
     yield from doctor_checks.check_conflicting_services(
         root, [pid] if (pid := lock_holder_pid(Path(config.state.directory))) else []
     )

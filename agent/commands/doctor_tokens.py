@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from http import HTTPStatus
 from pathlib import Path
 
@@ -53,7 +53,6 @@ class TokenSetup:
     policy: AdmissionPolicy | AgentError
     labels: Mapping[str, NamespaceLabel] | AgentError  # by namespace
     lacks_access: bool = False  # the agent is not meant to read the policy and the labels here
-    needless: Sequence[CheckResult] = field(default=(), kw_only=True)
 
     def select_pods(self, *requests: TokenRequest) -> list[Pod]:
         pods = () if isinstance(self.pods, AgentError) else self.pods
@@ -74,16 +73,15 @@ def read_token_setup(config: Config, local_resources: Collection[str]) -> TokenS
         pods = list(classify_token_requests(node.managers, node.state, local_resources))
     except AgentError as error:
         pods = error
-    needless = list(check_needless_tokens(config))
     is_in_pod = own_pod_name() is not None
     if config.sources.apiserver is None and not is_in_pod:
         unset = AgentError("sources.apiserver is not set")
-        return TokenSetup(pods, unset, unset, lacks_access=True, needless=needless)
+        return TokenSetup(pods, unset, unset, lacks_access=True)
     policy, labels = _read_cluster(config)
     # A kubelet's credentials allow neither request, and the chart grants them only with the plugin.
     may_be_forbidden = not is_in_pod or config.devicePlugin is None
     lacks_access = may_be_forbidden and _is_forbidden(labels) and (_is_forbidden(policy) or _is_read(policy))
-    return TokenSetup(pods, policy, labels, lacks_access, needless=needless)
+    return TokenSetup(pods, policy, labels, lacks_access)
 
 
 def _read_node(config: Config) -> AdmissionSnapshot:
@@ -147,7 +145,6 @@ def check_token_setup(setup: TokenSetup, *, has_plugin: bool) -> Iterator[CheckR
     if isinstance(setup.pods, AgentError):
         yield _warn(f"not checked: whether the pods request {CPU_TOKENS}: {setup.pods}", setup.pods.hint)
     yield from _check_pods(setup)
-    yield from setup.needless
 
 
 def describe_token_source(setup: TokenSetup) -> str:

@@ -290,7 +290,7 @@ def test_resource_without_a_plugin_is_named_if_it_alone_has_brought_a_pod_its_to
         node.resources.pods.append(holding(name, *held))
         node.pods[name] = pod
         node.until(name, has_exclusive_cpus)
-    (line,) = doctor(Cluster())
+    _, line = doctor(Cluster())
     assert line.startswith("warning no device plugin provides example.com/seat, ")
     assert "(default/seat)" in line
     assert "-> add example.com/seat to the chart's devicePlugin.ignoredResources" in line

@@ -58,7 +58,7 @@ def test_allocations_do_not_change_while_disk_is_full(tmp_path: Path, small_disk
         agent.remove("a")
         status = agent.until(lambda status: not status["ready"])
         assert [pod["name"] for pod in status["pods"]] == ["a"], "neither the grant nor the release happened"
-        (problem,) = status["problems"]
+        problem = status["problems"][0]  # the low space may follow as a second one
         assert str(small_disk / "state") in problem
         assert "No space left" in problem
         ballast.unlink()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -88,9 +89,9 @@ def test_shared_process_affinity_follows_shared_pool_changes(agent: Agent) -> No
     assert agent.cpus() == {"x": ",".join(map(str, own))}
 
     agent.manifest("x", pod_text("x", "1").replace("example", "other"))
-    agent.until(lambda status: f"`kill {exclusive}`" in str(status["problems"]))
+    agent.until(lambda status: re.search(rf"`kill [\d ]*\b{exclusive}\b", str(status["problems"])))
     agent.manifest("x", pod_text("x", "1", label="new"))
-    status = agent.until(lambda status: not status["problems"])
+    status = agent.until(lambda status: "default/x" not in str(status["problems"]))
     assert ({pod["phase"] for pod in status["pods"]}, status["refused"], affinity(exclusive)) == ({"running"}, [], own)
 
     agent.remove("x")

@@ -111,7 +111,7 @@ def test_rollout_succeeds_only_with_valid_helm_values(cluster, guide, neighbour,
     crashed = cluster.agent_pod()["metadata"]["name"]
     guide.run([recovery.replace("POD", crashed)])
     assert crashed in guide.output("get pods")
-    assert "4000" in guide.output("logs")
+    assert "unknown CPU ID: 4000" in guide.output("describe pod")
     cluster.wait_for_agent()
     assert policy(cluster) == "restricted"
     assert_never_moved(cluster, "db", db)

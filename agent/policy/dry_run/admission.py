@@ -34,6 +34,7 @@ from agent.policy.pods.foreign_annotations import describe_ignored_annotations
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.preferences import with_whole_cores
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, reject_if_exclusive
+from agent.policy.reconcile.desired import stays_in_queue
 from agent.policy.reconcile.devices import devices_for_admission
 from agent.policy.reconcile.edits import describe_misspelled_fields, with_priority
 from agent.policy.reconcile.observation import DesiredPod
@@ -44,7 +45,7 @@ from agent.policy.reconcile.preview import (
     is_in_place_resize,
     preview_resize,
 )
-from agent.policy.reconcile.queue_gate import OVER_QUEUE, ROOM_RESERVED, QueueGate, charged_pod, is_in_same_queue
+from agent.policy.reconcile.queue_gate import OVER_QUEUE, ROOM_RESERVED, QueueGate, charged_pod
 from agent.policy.reconcile.tokens.device_choice import NO_INVENTORY, DeviceInventory, predict_admission
 from agent.policy.resize.state import same_sizes
 from agent.policy.topologymanager.options import TopologyScope
@@ -142,15 +143,24 @@ def try_manifest(node: NodeSnapshot, desired: DesiredPod) -> DryRun:
     gate = node.queue_gate
     desired = with_priority(desired, here, gate)
     keeps_cpus = same_sizes(here.pod, desired.pod) and not changes_pin_preferences(node.state, here, desired.pod)
-    if keeps_cpus and (gate is None or is_in_same_queue(here.pod, desired.pod, gate.label)):
+    keeps_queue = gate is None or stays_in_queue(here, desired, gate.label)
+    if keeps_cpus and keeps_queue:
         return _review_admitted_pod(node, here, notes)
     managers = node.managers
     preview = preview_resize(
-        managers, node.capacity, node.state, here, desired.pod, is_paused=node.is_paused, queues=gate
+        managers,
+        node.capacity,
+        node.state,
+        here,
+        desired.pod,
+        is_paused=node.is_paused,
+        queues=gate,
+        fingerprint=desired.fingerprint,
     )
     accepted, record = preview.outcome is ResizeOutcome.ACCEPTED, preview.state.pods[here.pod.uid]
     pod, grants = record.resize.desired or record.pod, preview.state.grants
-    rule = "a pod with this name is running, so the edit is an in-place resize"
+    change = "moves it to its new queue" if keeps_cpus else "is an in-place resize"
+    rule = f"a pod with this name is running, so the edit {change}"
     verdict = AdmissionResult(True, grants, exclusive_requests(pod, managers.gates), rule=rule)
     derivation = _analyze_admission(managers, None, node.state, pod, verdict, None, None, PodAmounts())
     derivation = replace(
@@ -165,7 +175,7 @@ def try_manifest(node: NodeSnapshot, desired: DesiredPod) -> DryRun:
     verdict = replace(verdict, admitted=accepted, reason=preview.reason, message=preview.message, hint=derivation.hint)
     queue = QueueFinding()
     if gate is not None and not admitted_by_kubelet(here.source):
-        held = charged_pod(here, managers.resize_rule) if is_in_same_queue(here.pod, desired.pod, gate.label) else None
+        held = charged_pod(here, managers.resize_rule) if keeps_queue else None
         queue = QueueFinding(gate.check(node.state, replace(desired.pod, uid=here.pod.uid), held))
     notes += [*queue.notes(), *_collect_pod_warnings(managers, pod)]
     return DryRun(verdict, derivation, notes, queue, record, resize=preview.outcome)

@@ -14,6 +14,7 @@ from agent.policy.grants import holds, remove
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.kai import PRIORITY_CLASS_LABEL
+from agent.policy.pods.priority_classes import PriorityClasses
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, paused
 from agent.policy.reconcile.desired import goes_on
 from agent.policy.reconcile.observation import DesiredPod
@@ -77,11 +78,19 @@ def keep_running(
 def with_priority(desired: DesiredPod, record: PodRecord | None, queues: QueueGate | None) -> DesiredPod:
     """Resolve a manifest's priority class. While that class is unknown, the running pod keeps its priority, and so its quota."""
     pod = resolve_priority(desired.pod, queues)
-    if queues is not None and record is not None and pod.priority is None and record.pod.priority_class_name:
-        name = pod.labels.get(PRIORITY_CLASS_LABEL) or pod.priority_class_name
-        if name == record.pod.priority_class_name or (not name and queues.priority_classes is None):
-            pod = replace(pod, priority=record.pod.priority, priority_class_name=record.pod.priority_class_name)
+    if queues is not None and record is not None and _has_lost_class(record, desired, queues.priority_classes):
+        pod = replace(pod, priority=record.pod.priority, priority_class_name=record.pod.priority_class_name)
     return desired if pod is desired.pod else replace(desired, pod=pod)
+
+
+def _has_lost_class(record: PodRecord, desired: DesiredPod, classes: PriorityClasses | None) -> bool:
+    """Return whether a manifest still means the class of the running pod, but that class is not known."""
+    earlier = record.pod.priority_class_name
+    if not earlier or record.pod.priority is None or desired.pod.priority is not None or earlier in (classes or ()):
+        return False
+    if name := desired.pod.labels.get(PRIORITY_CLASS_LABEL) or desired.pod.priority_class_name:
+        return name == earlier
+    return classes is None or record.fingerprint == desired.fingerprint  # it was the global default
 
 
 def describe_misspelled_fields(edited_pod: DesiredPod) -> str:

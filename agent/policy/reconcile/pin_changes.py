@@ -42,7 +42,7 @@ def change_pins(run: Reconciliation) -> None:
         record = run.state.pods[pod.uid]
         claim = pod
         held: Pod | None = charged_pod(record, run.managers.resize_rule)
-        if run.changes_queue(record, pod) and not _only_becomes_preemptible(run, record.pod, pod):
+        if run.changes_queue(record, desired) and not _only_becomes_preemptible(run, record.pod, pod):
             # The new queue takes the pod as a new one, and with what it still holds.
             claim, held = combine_sizes(held, pod, run.managers.resize_rule), None
         queue = run.ask_queue(claim, held)

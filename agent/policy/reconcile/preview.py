@@ -96,8 +96,12 @@ def preview_resize(
     *,
     is_paused: bool = False,
     queues: QueueGate | None = None,
+    fingerprint: str = "",
 ) -> ResizePreview:
-    """Simulate an in-place resize of a running pod to the resources of `pod`."""
+    """Simulate an in-place resize of a running pod to the resources of `pod`.
+
+    fingerprint: that of the edited manifest. Only that of a pin counts, because its other fields also change in place.
+    """
     uid = record.pod.uid
     desired = replace(record.pod, containers=pod.containers, resources=pod.resources)
     if not admitted_by_kubelet(record.source):
@@ -111,7 +115,9 @@ def preview_resize(
         if verdict.state is not ResizeState.IN_PROGRESS:
             waiting = answered(edited(record, desired, 0.0), verdict)
             return _preview_pending_resize(replace(state, pods={**state.pods, uid: waiting}), waiting.resize)
-    wanted = [DesiredPod(desired, record.source, record.fingerprint)]
+    wanted = [
+        DesiredPod(desired, record.source, fingerprint if fingerprint and is_host_workload(uid) else record.fingerprint)
+    ]
     seen = Observation(
         wanted, paused=is_paused, scope=ReconciliationScope(managers, state, wanted, wanted, [uid]), queues=queues
     )

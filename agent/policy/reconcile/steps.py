@@ -46,7 +46,7 @@ from agent.policy.reconcile.claim_admission import (
     admit_without_claims,
     list_device_choices,
 )
-from agent.policy.reconcile.desired import goes_on, speakers, without_record
+from agent.policy.reconcile.desired import goes_on, speakers, stays_in_queue, without_record
 from agent.policy.reconcile.devices import (
     are_devices_known,
     asks_for_a_place,
@@ -65,7 +65,6 @@ from agent.policy.reconcile.queue_gate import (
     ROOM_RESERVED,
     QueueVerdict,
     charged_pod,
-    is_in_same_queue,
     is_queued,
 )
 from agent.policy.reconcile.queue_gate import OVER_QUEUE as OVER_QUEUE
@@ -214,10 +213,10 @@ class Reconciliation:
         """Decide whether a manifest pod's queues allow it; see `QueueGate.check`."""
         return QueueVerdict() if self.seen.queues is None else self.seen.queues.check(self.state, pod, held)
 
-    def changes_queue(self, record: PodRecord, pod: Pod) -> bool:
+    def changes_queue(self, record: PodRecord, desired: DesiredPod) -> bool:
         """Return whether a pod's new version has another queue or preemptibility than its record."""
         queues = self.seen.queues
-        return queues is not None and not is_in_same_queue(record.pod, pod, queues.label)
+        return queues is not None and not stays_in_queue(record, desired, queues.label)
 
     def note_unchecked(self, pod: Pod, verdict: QueueVerdict) -> None:
         """Warn if a pod or resize was allowed without a check of its queue."""
@@ -274,7 +273,7 @@ def _follow_manifest(run: Reconciliation, record: PodRecord, desired: DesiredPod
         record = replace(record, phase=PodPhase.RUNNING)  # the manifest is restored
         run.put(record)
         run.resized = True  # a terminating pod is not retried
-    if needs_new_cpus(run.managers, run.state.grants, record, desired.pod) or run.changes_queue(record, desired.pod):
+    if needs_new_cpus(run.managers, run.state.grants, record, desired.pod) or run.changes_queue(record, desired):
         run.changed_pins.append(desired)
         return
     record, desired = _update_preferences(run, record, desired)

@@ -65,3 +65,23 @@ def test_label_overrides_the_class_and_a_bare_priority_gets_a_warning(host):
     (problem,) = host.inputs["queues"].problems()
     assert problem.startswith("pod default/bare: spec.priority without a class")
     assert host.reasons() == {}
+
+
+@pytest.mark.parametrize("fields", [{"priorityClassName": "high"}, {}], ids=["named", "default"])
+def test_running_pod_keeps_its_priority_when_another_default_replaces_its_class(host, fields):
+    set_classes(host, PriorityClass("high", 1000, global_default=True))
+    host.put("db", "prod", 2, **fields)
+    set_classes(host, PriorityClass("low", 1, global_default=True))
+    assert count_non_preemptible(host) == 2
+
+
+def test_pin_that_is_edited_to_another_class_is_checked_against_the_quota(host):
+    set_classes(host, HIGH)
+    host.put("pin.db", "prod", 3, priorityClassName="train")
+    host.put("pin.db", "prod", 3, priorityClassName="high")
+    assert (host.sizes(), host.reasons(), count_non_preemptible(host)) == ({"pin.db": 3}, {"pin.db": "OverQueue"}, 0)
+    edited = (host.folder / "manifests/pin.db.json").read_text()
+    assert not host.call("explain", manifest=edited)["pods"][0]["json"]["admitted"]
+    host.queues = (queue("prod", 3),)
+    set_classes(host, HIGH)
+    assert (host.reasons(), count_non_preemptible(host)) == ({}, 3)

@@ -19,7 +19,7 @@ from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
 from agent.policy.pods.priority_classes import PriorityClasses, describe_ignored_priority
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
-from agent.policy.reconcile.desired import goes_on
+from agent.policy.reconcile.desired import goes_on, stays_in_queue
 from agent.policy.reconcile.observation import DesiredPod, Refused
 from agent.policy.reconcile.queue_gate import (
     ROOM_RESERVED,
@@ -28,7 +28,6 @@ from agent.policy.reconcile.queue_gate import (
     charged_pod,
     describe_claim,
     grows,
-    is_in_same_queue,
     is_queued,
     resolve_priority,
 )
@@ -87,7 +86,7 @@ def check_waiting_pods(
             verdicts[name] = QueueVerdict(False) if stands else replace(gate.check(state, pod), allowed=False)
         elif record is None:
             verdicts[name] = gate.check(state, pod)
-        elif not (goes_on(record, manifest) and is_in_same_queue(record.pod, pod, gate.label)):
+        elif not (goes_on(record, manifest) and stays_in_queue(record, replace(manifest, pod=pod), gate.label)):
             verdicts[name] = gate.check(state, replace(pod, uid=record.pod.uid))
         elif rejection is not None or record.resize.desired is not None:
             held = charged_pod(record, rule)

@@ -13,9 +13,8 @@ from agent.daemon.decide.state import StateManager
 from agent.formats.served.occupancy import encode_occupancy
 from agent.model.occupancy import PendingPod
 from agent.model.pod import Pod
-from agent.model.problems import Problem, ProblemKind
+from agent.model.problems import Problem, ProblemKind, limit_problems
 from agent.model.queue import QUEUE_LABEL
-from agent.model.safe_text import visible
 from agent.model.state import State
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.priority_classes import PriorityClasses
@@ -55,10 +54,11 @@ class QueueAccess:
     def problems(self) -> list[Problem]:
         """Return the problems of the queue objects, and of the pods in queues."""
         of_objects = [
-            Problem(visible(text), ProblemKind.QUEUES, files=self.object_files) for text in self.get_object_problems()
+            Problem(problem, ProblemKind.QUEUES, files=self.object_files, remedy=problem.remedy).escaped()
+            for problem in map(Problem.of, self.get_object_problems())
         ]
         of_pods = self.review.problems if self.review is not None else ()
-        return [*_truncate(of_objects), *_truncate(of_pods)]
+        return [*limit_problems(of_objects, _MAX_PROBLEMS, "queues"), *limit_problems(of_pods, _MAX_PROBLEMS, "queues")]
 
     def select_pending(self, waiting: Mapping[str, PendingPod]) -> Mapping[str, PendingPod]:
         """Return what the node's report says about the waiting pods of queues: nothing, unless there is an accountant.
@@ -81,15 +81,6 @@ class QueueAccess:
         if gate is None or view.waiting is None:
             return None if gate is None else QueuePreview(gate)
         return QueuePreview(gate, partial(view.waiting.preview, self.read(), self.read_for_reclaim()))
-
-
-def _truncate(problems: Sequence[Problem]) -> Sequence[Problem]:
-    omitted = problems[_MAX_PROBLEMS:]
-    if not omitted:
-        return problems
-    pods = [pod for problem in omitted for pod in problem.pods]
-    rest = Problem(f"{len(omitted)} more problems with queues are not shown", ProblemKind.QUEUES, pods)
-    return [*problems[:_MAX_PROBLEMS], rest]
 
 
 def build_queue_access(

@@ -144,7 +144,8 @@ def run(
         )
         reclaim = HostReclaim(state_manager, enforcement, counters) if enforces else None
         queues = _start_queue_server(config, loop, get_snapshot, serving.views, reclaim, inbox, stack)
-        announce = start_event_writer(config, stack)
+        events = start_event_writer(config, stack)
+        announce = events.enqueue if events is not None else lambda event: None
         evictions = None
         if enforces and config.enforcement.eviction is not None:
             from agent.daemon.enforce.unplaced_pods import start_evictions
@@ -197,6 +198,7 @@ def run(
                 *taint.problems(),
                 *serving.problems(),
                 *reporter.problems(),
+                *(events.problems() if events is not None else ()),
                 *files.problems(),
                 *queue_access.problems(),
             ),

@@ -22,6 +22,7 @@ from agent.daemon.observe.devices import any_pod_awaits_devices, list_awaited_re
 from agent.daemon.publish.report import build_node_identity
 from agent.daemon.publish.tokens import TokenAdvertiser
 from agent.model.machine import Machine
+from agent.model.problems import Problem
 from agent.model.topology import Topology
 from agent.node.machine.topology import read_topology
 from agent.policy.reconcile.devices import requested_tokens
@@ -93,7 +94,10 @@ class AgentServers:
 
     def problems(self) -> tuple[str, ...]:
         """Return the servers' problems that do not affect readiness, one sentence each."""
-        return tuple(filter(None, (*self._tokens.problems(), self._get_certificate_error())))
+        problems = self._tokens.problems()
+        if error := self._get_certificate_error():
+            problems += (Problem(error, remedy="replace the files; the previous certificate stays in use"),)
+        return problems
 
     def start(self, daemon: Daemon, http_sockets: HTTPSockets, stack: ExitStack) -> None:
         """Run the first reconcile iteration, then start all servers.

@@ -11,6 +11,7 @@ from agent.device_plugin.fallback import build_fallback
 from agent.device_plugin.registration import RETRY_SECONDS, describe_failure, is_registered, log_problem, register
 from agent.device_plugin.server import TokenServer
 from agent.errors import AgentError
+from agent.model.problems import Problem, advise
 from agent.model.token_resource import CPU_TOKENS
 from agent.policy.reconcile.tokens.cpu_tokens import CPUToken
 from agent.process.own_weight import share_cpu_weight
@@ -19,7 +20,10 @@ from agent.serve.loop import ServingLoop
 
 _LOCK_POLL_SECONDS = 0.01  # the lock of a process that has died is free only slightly after its connection has closed
 _SILENCE_SECONDS = 5.0
-_NO_LIST = f"{CPU_TOKENS} is not up to date: the kubelet's device assignments are not known yet"
+_NO_LIST = Problem(
+    f"{CPU_TOKENS} is not up to date: the kubelet's device assignments are not known yet",
+    remedy="if this lasts, check the kubelet and its PodResources socket",
+)
 
 
 class AgentPlugin:
@@ -41,7 +45,7 @@ class AgentPlugin:
         self._on_change = on_change
         self._server = TokenServer(directory.agent_socket, is_stalled)
         self._tasks: list[asyncio.Task[None]] = []
-        self.problem = _NO_LIST
+        self.problem: str = _NO_LIST
 
     @property
     def has_process(self) -> bool:
@@ -113,10 +117,8 @@ class AgentPlugin:
                     return
             is_late = time.monotonic() - began > _SILENCE_SECONDS
             if is_late:
-                self._set_problem(
-                    f"{CPU_TOKENS} is not up to date: the process that has locked {self._directory.subdirectory} "
-                    "does not read the agent's tokens; restart `pinfold device-plugin`"
-                )
+                cause = f"the process that has locked {self._directory.subdirectory} does not read the agent's tokens"
+                self._set_problem(advise(f"{CPU_TOKENS} is not up to date: {cause}", "restart `pinfold device-plugin`"))
             await server.wait_for_change(RETRY_SECONDS if is_late else _LOCK_POLL_SECONDS)
 
     async def _watch_processes(self) -> None:

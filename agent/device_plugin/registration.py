@@ -15,6 +15,7 @@ from agent.device_plugin.directory import PluginDirectory, is_listening
 from agent.device_plugin.server import TokenServer, format_address, open_channel
 from agent.errors import AgentError
 from agent.log import log_event
+from agent.model.problems import Problem
 from agent.model.token_resource import CPU_TOKENS
 from agent.proto import deviceplugin_v1beta1_pb2 as api
 from agent.proto import deviceplugin_v1beta1_pb2_grpc as rpc
@@ -67,8 +68,10 @@ async def switch(directory: PluginDirectory, socket: Path, end_old_streams: Call
 
 def describe_failure(error: Exception) -> str:
     """Return the problem that `pinfold status` shows for a failed registration."""
-    reason = f"{error} ({error.hint})" if isinstance(error, AgentError) and error.hint else str(error)
-    return f"{CPU_TOKENS} is not advertised, so the kubelet rejects new pods that request it: {reason}"
+    remedy = error.hint if isinstance(error, AgentError) else "check the kubelet's log"
+    return Problem(
+        f"{CPU_TOKENS} is not advertised, so the kubelet rejects new pods that request it: {error}", remedy=remedy
+    )
 
 
 def log_problem(problem: str) -> None:

@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 
 from agent.errors import AgentError
 from agent.kube.client import HTTPClient, StatusError
+from agent.model.problems import Problem, ProblemKind
 from agent.policy.reconcile.events import PodEvent
 from agent.process.worker import Worker, backoff_seconds
 
@@ -23,6 +24,7 @@ COMPONENT = "pinfold"
 MAX_WAITING = 200
 MAX_MESSAGE = 1024  # the API server's limit
 INTERVAL_SECONDS = 0.2
+PROBLEM_SECONDS = 600.0
 _MAX_ANSWER = 64 << 10
 
 
@@ -47,12 +49,20 @@ class EventWriter:
         self._rng = random.Random()
         self._waiting: deque[tuple[PodEvent, float]] = deque(maxlen=MAX_WAITING)
         self._queued = threading.Event()
+        self._failure: tuple[AgentError, float] | None = None  # of the last write, with its monotonic time
         self.worker = Worker("events", self._run, self._interrupt_worker)
 
     def enqueue(self, event: PodEvent) -> None:
         """Queue an Event without blocking."""
         self._waiting.append((event, time.time()))
         self._queued.set()
+
+    def problems(self) -> tuple[Problem, ...]:
+        """Return why the last Event was not written. That expires, because the next Event may be days away."""
+        failure = self._failure
+        if failure is None or time.monotonic() - failure[1] > PROBLEM_SECONDS:
+            return ()
+        return (Problem(f"an Event was not written: {failure[0]}", ProblemKind.REPORTS, remedy=failure[0].hint),)
 
     def _interrupt_worker(self) -> None:
         """Interrupt the worker for shutdown. Queued Events are dropped."""
@@ -71,10 +81,12 @@ class EventWriter:
             try:
                 self._write(event, when)
                 failures = 0
+                self._failure = None
                 self._on_result(None)
             except AgentError as error:
                 if stopping.is_set():
                     return
+                self._failure = None if _is_namespace_deleted(error) else (error, time.monotonic())
                 self._on_result(error)
                 if not isinstance(error, StatusError) or error.status in (401, 429) or error.status >= 500:
                     failures += 1
@@ -119,3 +131,8 @@ class EventWriter:
             "lastTimestamp": stamp,
             "count": 1,
         }
+
+
+def _is_namespace_deleted(error: AgentError) -> bool:
+    """Return whether the Event's namespace is gone or terminating. The API server reports the latter as 403."""
+    return isinstance(error, StatusError) and (error.status == 404 or "is being terminated" in str(error))

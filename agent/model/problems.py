@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Sequence
 from enum import StrEnum
 from typing import Self
 
+from agent.errors import AgentError
 from agent.model.safe_text import visible
 
 UNKNOWN_POD = "?/?"  # in `Problem.pods`: a pod whose name cannot be read
@@ -62,6 +63,13 @@ class Problem(str):
         """Return a problem as it is, and a plain string as one of the kind OTHER."""
         return message if isinstance(message, Problem) else cls(message)
 
+    @classmethod
+    def from_error(
+        cls, error: AgentError, kind: ProblemKind = ProblemKind.OTHER, files: Iterable[object] = ()
+    ) -> Problem:
+        """Return the problem whose remedy is the error's hint."""
+        return cls(str(error), kind, files=files, remedy=error.hint)
+
     def concerns(self, pods: Collection[str]) -> bool:
         """Return whether one of these pods is affected. An agent that is not ready affects all."""
         return self.kind is ProblemKind.NOT_READY or any(pod in pods for pod in self.pods)
@@ -69,6 +77,10 @@ class Problem(str):
     def with_hint(self, hint: str) -> Problem:
         """Return the same problem with this remedy."""
         return Problem(self, self.kind, self.pods, files=self.files, remedy=hint)
+
+    def escaped(self) -> Problem:
+        """Return the same problem with its control characters made visible."""
+        return Problem(visible(self), self.kind, self.pods, files=self.files, remedy=visible(self.remedy))
 
     def with_pods(self, pods: Iterable[str]) -> Problem:
         """Return the same problem with further pods."""
@@ -84,6 +96,16 @@ def advise(
 ) -> Problem:
     """Return a problem whose message is "finding; remedy"."""
     return Problem(f"{finding}; {remedy}", kind, pods, files=files, remedy=remedy)
+
+
+def limit_problems(problems: Sequence[str], limit: int, subject: str) -> list[Problem]:
+    """Return the first problems, and one that stands for the others and has their pods."""
+    shown = list(map(Problem.of, problems[:limit]))
+    if omitted := list(map(Problem.of, problems[limit:])):
+        pods = [pod for problem in omitted for pod in problem.pods]
+        message = f"{len(omitted)} more problems with {subject} are not shown"
+        shown.append(Problem(message, omitted[0].kind, pods, remedy="fix the others first"))
+    return shown
 
 
 def select_for_pods(problems: Iterable[str], pods: Collection[str]) -> list[Problem]:

@@ -128,7 +128,7 @@ def test_problem_appears_in_every_view(kind, tmp_path, run):
         agent.start()
         status = agent.until(find)
         message, details = find(status)[-1]
-        assert details["remedy"]
+        assert details["remedy"] in message  # the general remedy is not
         assert details["files"] or kind in ("notReady", "reports", "cpuTokens", "other")
         assert message in run("status")[1]
         exit_status, findings = run("doctor")

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from agent.errors import AgentError
+from agent.kube import events
 from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient
 from agent.kube.events import MAX_WAITING, EventWriter
@@ -97,3 +98,15 @@ def test_event_that_crashes_the_worker_is_dropped(monkeypatch) -> None:
         writer.enqueue(pod_event(2))
         wait_until(lambda: faults == [None])
         assert event_messages(part) == ["no room 2"]
+
+
+def test_failed_event_is_a_problem_until_one_is_written_or_it_expires(monkeypatch) -> None:
+    with running_writer([403, 201, 404, 403]) as (writer, part, faults):
+        for number, is_problem in enumerate([True, False, False, True], 1):
+            writer.enqueue(pod_event(number))
+            part.until(lambda number=number: len(faults) == number)
+            assert ["HTTP 403" in problem and bool(problem.remedy) for problem in writer.problems()] == [
+                True
+            ] * is_problem
+        monkeypatch.setattr(events, "PROBLEM_SECONDS", -1)
+        assert writer.problems() == ()

@@ -12,7 +12,6 @@ from agent.kube.sources.manifests import ManifestListing
 from agent.log import log_event
 from agent.model.pod import Pod
 from agent.model.problems import Problem, ProblemKind
-from agent.model.safe_text import visible
 from agent.node.state.queue_rejections import QueueRejectionsError, QueueRejectionsFile
 from agent.policy.reconcile.queue_gate import QueueGate
 from agent.policy.reconcile.queueing.queue_review import (
@@ -59,7 +58,7 @@ class QueueReview:
         try:
             self._saved = self._file.load()
         except QueueRejectionsError as error:
-            self._load_error = f"{error} ({error.hint})"
+            self._load_error = Problem.from_error(error, ProblemKind.QUEUES, [self._file.path])
             self._is_record_lost = True
             log_event(_log, logging.ERROR, "queue rejections not read", error=error, hint=error.hint)
         self.rejected = self._saved or frozenset()  # by "namespace/name"
@@ -95,23 +94,18 @@ class QueueReview:
         if not listing.problems:
             self._is_record_lost = False
         save_error = self._save()
-        of_file = [
-            Problem(text, ProblemKind.QUEUES, files=[self._file.path])
-            for text in (self._describe_damage(), save_error)
-            if text
-        ]
-        problems = [*of_file, *problems]
-        self.problems = tuple(
-            Problem(visible(problem), problem.kind, problem.pods, files=problem.files, remedy=visible(problem.remedy))
-            for problem in problems
-        )
+        found = (self._describe_damage(), save_error, *problems)
+        self.problems = tuple(Problem.of(problem).escaped() for problem in found if problem)
 
     def _describe_damage(self) -> str:
         """Return the problem of an unusable file, or "". It lasts until that file is deleted, also across restarts."""
         path, kept = self._file.path, self._file.damaged_path
         if self._load_error or not os.path.lexists(kept):
             return self._load_error
-        return f"{path} could not be used, and is kept as {kept.name} ({QueueRejectionsError.hint}, and delete {kept})"
+        remedy = f"{QueueRejectionsError.hint}, and delete {kept}"
+        return Problem(
+            f"{path} could not be used, and is kept as {kept.name}", ProblemKind.QUEUES, files=[path], remedy=remedy
+        )
 
     def _save(self) -> str:
         """Save the rejections if they have changed. Return the problem, or ""."""
@@ -125,6 +119,8 @@ class QueueReview:
             self._calls.run("queue rejections", partial(self._file.save, self.rejected))
         except OSError as error:
             advice = "check the disk; a restart would forget which pods the queues have rejected"
-            return f"{self._file.path}: {error.strerror} ({advice})"
+            return Problem(
+                f"{self._file.path}: {error.strerror}", ProblemKind.QUEUES, files=[self._file.path], remedy=advice
+            )
         self._saved = self.rejected
         return ""

@@ -20,6 +20,7 @@ from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
 from agent.model.pod import QOSClass
+from agent.model.problems import Problem, advise
 from agent.model.state import State
 from agent.node.cgroups.enforcer import CgroupSnapshot, Enforcer
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CpusetLockedError
@@ -501,7 +502,8 @@ class Enforcement:
             try:
                 self.exec_cgroups.set_parent_cpu_weight(target.allocatable_cpu_millis)
             except CgroupError as error:
-                self._weight_problems = (f"cannot set the CPU weight of the pods' parent cgroup: {error}",)
+                message = f"cannot set the CPU weight of the pods' parent cgroup: {error}"
+                self._weight_problems = (Problem(message, remedy=error.hint),)
 
     def running_exec_containers(self, uid: str) -> tuple[str, ...]:
         """Return the names of a pod's containers that are running under `pinfold exec` or `pinfold pin`.
@@ -555,7 +557,9 @@ class Enforcement:
             with suppress(CgroupError):
                 if configured := self.hierarchy.observe(self.kubelet.top.path, Settings()).cpus:
                     missing = self.hierarchy.read_effective_cpuset(PurePosixPath())[0] - configured
-        text = f"pods cannot use CPUs {missing}, which the kubepods cgroup lacks; restart the kubelet to add them"
+        text = advise(
+            f"pods cannot use CPUs {missing}, which the kubepods cgroup lacks", "restart the kubelet to add them"
+        )
         self._kubepods_problems = (text,) if missing else ()
         return missing
 
@@ -568,7 +572,10 @@ class Enforcement:
 
     def problems(self) -> tuple[str, ...]:
         """Return a message for each problem that prevents pinning or could revert it."""
-        observing = (describe_observe_only_mode(self.observe_reason),) if self.observe_reason else ()
+        remedy = "to let pinfold pin them, see `pinfold docs migration`"
+        observing = (
+            (Problem(describe_observe_only_mode(self.observe_reason), remedy=remedy),) if self.observe_reason else ()
+        )
         conflict = (found,) if (found := self.conflicting_manager()) else ()
         units = self.units.list_warnings() if self.units is not None else ()
         return (*observing, *conflict, *units, *self._weight_problems, *self._kubepods_problems)

@@ -31,6 +31,7 @@ from agent.formats.protocols.nri import ContainerEvent, CreationRejectedError, E
 from agent.log import log_event
 from agent.model.derived import without_key
 from agent.model.pod import QOSClass
+from agent.model.problems import Problem
 from agent.node.nri import NRIClient
 from agent.node.state.mode import Mode
 from agent.policy.cgroups.intents import Intent
@@ -118,7 +119,7 @@ class StartGate:
         self.started_before_resize: Mapping[str, NRIContainer] = {}
         """The containers that started with a CPU request that no pod source had reported yet, by ID."""
         self.is_connected = False
-        self.problem = "NRI: not connected yet"
+        self.problem: str = Problem("NRI: not connected yet", remedy="if this lasts, check the runtime's log")
         """The reason why containers may start unpinned; empty if the gate is working."""
 
     def start(self) -> None:
@@ -150,7 +151,8 @@ class StartGate:
         self.starting = frozenset(each.id for each in containers if each.is_created and not self.options.in_creation)
         self.problem = ""
         if self.options.required and not validates:
-            self.problem = f"NRI: {runtime} does not support required plugins, which need containerd 2.2 or CRI-O 1.34"
+            message = f"NRI: {runtime} does not support required plugins, which need containerd 2.2 or CRI-O 1.34"
+            self.problem = Problem(message, remedy="upgrade it, or unset enforcement.nri.required")
         self.is_connected = True
         self._logged.clear()
         log_event(
@@ -163,7 +165,7 @@ class StartGate:
         self._skip_validation = self._validates and not self.is_connected
         self._runtime, self._validates, self.is_connected, self.starting = None, False, False, frozenset()
         self._created_with.clear()
-        self.problem = f"NRI: {error}; containers start before their cpuset is applied"
+        self.problem = Problem(f"NRI: {error}; containers start before their cpuset is applied", remedy=error.hint)
         if str(error) not in self._logged:
             self._logged.add(str(error))
             log_event(_log, logging.WARNING, "NRI is not connected", error=error, hint=error.hint)

@@ -75,7 +75,7 @@ class HostReclaim:
         try:
             self.evictions = self._file.load()
         except EvictionsFileError as error:
-            self._load_errors = (Problem(str(error), ProblemKind.STATE, files=[self._file.path], remedy=error.hint),)
+            self._load_errors = (Problem.from_error(error, ProblemKind.STATE, [self._file.path]),)
             log_event(_log, logging.ERROR, "evictions not loaded", error=error, hint=error.hint)
         self._saved: tuple[Eviction, ...] | None = self.evictions  # None if the file's content is uncertain
         victims = [eviction.uid for eviction in self.evictions]

@@ -21,6 +21,7 @@ from agent.daemon.enforce.backends import parse_parent_cgroup_path
 from agent.daemon.enforce.host_isolation import build_isolator
 from agent.errors import AgentError
 from agent.log import log_event
+from agent.model.problems import Problem
 from agent.node.host.isolator import Isolator
 from agent.node.host.settings import HostSettingError
 from agent.node.host.units import UnitSettings, UnitsPendingError
@@ -37,6 +38,7 @@ _log = logging.getLogger("pinfold")
 # How old the last reading may be, unless systemd has reloaded or a unit was added since then.
 BEFORE_ALLOCATING_SECONDS, FOR_STATUS_SECONDS = 1.0, 20.0
 _SYSTEMD_SECONDS = 30.0  # how long a command waits for systemd to list its units
+_RETRY_SECONDS = 10.0
 
 
 def read_confined_units(config: Config, *, asks_systemd: bool = False) -> tuple[Sequence[Confinement], UnitSettings]:
@@ -90,6 +92,7 @@ class ConfinedUnits:
         self._processes_read_at = -inf
         self._reading = threading.Lock()
         self._logged: frozenset[str] = frozenset()
+        self._read_error = ""
 
     def read(self, calls: BoundedCalls, max_age_seconds: float | None) -> Sequence[Confinement]:
         """Return the confined units. If they cannot be read in time, return the last ones.
@@ -104,7 +107,7 @@ class ConfinedUnits:
                 with suppress(TimeoutError):
                     self._confinements = calls.run("host-units", self._isolator.reread_processes)
                     self._processes_read_at = time.monotonic()
-        elif max_age_seconds is not None or self._read_at == -inf:
+        elif max_age_seconds is not None or self._read_at == -inf or self._is_retry_due():
             self._watched = None
             try:
                 calls.run("host-units", partial(self._read_if_changed, self._workloads(), max_age_seconds or 0.0))
@@ -112,17 +115,22 @@ class ConfinedUnits:
                 if self._stamp is not None or self._read_at == -inf:
                     log_event(_log, logging.WARNING, "the host's units cannot be read", error=error)
                 self._stamp, self._read_at = None, time.monotonic()
+                if isinstance(error, HostSettingError):  # a slow reading continues in the background
+                    self._read_error = str(error)
         return self._confinements
+
+    def _is_retry_due(self) -> bool:
+        return bool(self._read_error) and time.monotonic() - self._read_at >= _RETRY_SECONDS
 
     def _read_if_changed(self, workloads: frozenset[PurePosixPath], max_age_seconds: float) -> None:
         with self._reading:
             now, stamp = time.monotonic(), self._isolator.units.files.read_stamp()
             if stamp != self._stamp or now - self._read_at >= max_age_seconds:
                 self._confinements = self._isolator.read_confinements(workloads)[0]
-                self._stamp, self._read_at = stamp, now
+                self._stamp, self._read_at, self._read_error = stamp, now, ""
 
     def problems(self, snapshot: Snapshot) -> tuple[str, ...]:
-        """Return a message for each unit that has only exclusive CPUs. A new one is also logged."""
+        """Return a message for each unit that has only exclusive CPUs, or why they are unknown. A new one is also logged."""
         watched = self._get_watched()
         confinements = () if snapshot.mode is Mode.RELEASED else self._confinements if watched is None else watched
         found = tuple(each.with_hint(CONFLICT_HINT) for each in describe_conflicts(confinements, snapshot.state))
@@ -130,4 +138,7 @@ class ConfinedUnits:
             if each not in self._logged:
                 log_event(_log, logging.WARNING, "a host unit shares exclusive CPUs", problem=each)
         self._logged = frozenset(found)
+        if self._read_error and watched is None:
+            message = f"CPU conflicts with the host's units are not checked: {self._read_error}"
+            return (*found, Problem(message, remedy="run `pinfold doctor`, which checks them itself"))
         return found

@@ -23,7 +23,6 @@ from agent.log import log_event
 from agent.model.occupancy import BoundPod, Occupancy
 from agent.model.problems import Problem, ProblemKind
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
-from agent.policy.reconcile.events import PodEvent
 from agent.serve.health import HealthChecks
 from agent.serve.node_view import NodeView
 from agent.serve.series import Counters
@@ -33,6 +32,7 @@ if TYPE_CHECKING:
     from agent.accountant.server import QueueServer
     from agent.fleet.publish import StatusBuilder
     from agent.kube.accountant_client import AccountantClient
+    from agent.kube.events import EventWriter
     from agent.kube.reports import ReportWriter
     from agent.node.state.report_spool import ReportSpool
 
@@ -297,14 +297,11 @@ def build_remote_sinks(
     return found
 
 
-def start_event_writer(config: Config, stack: ExitStack) -> Callable[[PodEvent], None]:
-    """Start the writer of Kubernetes Events, and return a function that queues an Event.
-
-    If Events are disabled, the returned function does nothing.
-    """
+def start_event_writer(config: Config, stack: ExitStack) -> EventWriter | None:
+    """Start the writer of Kubernetes Events, unless they are disabled."""
     section = config.reports.kubernetes
     if section is None or not section.events:
-        return lambda event: None
+        return None
     from agent.kube.client import HTTPClient
     from agent.kube.events import EventWriter
 
@@ -321,7 +318,7 @@ def start_event_writer(config: Config, stack: ExitStack) -> Callable[[PodEvent],
     writer = EventWriter(HTTPClient(resolve_apiserver_connection(config)), node_name(config), log_error_once)
     writer.worker.start()
     stack.callback(writer.worker.stop)
-    return writer.enqueue
+    return writer
 
 
 def build_node_identity(config: Config) -> NodeIdentity:

@@ -13,7 +13,7 @@ from agent.device_plugin.directory import DEFAULT_DIRECTORY, PluginDirectory
 from agent.errors import AgentError
 from agent.log import log_event
 from agent.model.occupancy import Pinning
-from agent.model.problems import Problem, ProblemKind
+from agent.model.problems import Problem, ProblemKind, advise
 from agent.policy.reconcile.tokens.cpu_tokens import CPUToken, decide_tokens
 from agent.process.own_pod import own_pod_name
 from agent.serve.loop import ServingLoop
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("pinfold")
 _REQUEST_SECONDS = 2.0
-_STRAY_PROCESS = (
-    "`pinfold device-plugin` runs although devicePlugin is not set; "
-    "run `systemctl disable --now pinfold-device-plugin`, or set devicePlugin"
+_STRAY_PROCESS = advise(
+    "`pinfold device-plugin` runs although devicePlugin is not set",
+    "run `systemctl disable --now pinfold-device-plugin`, or set devicePlugin",
 )
 
 
@@ -66,7 +66,8 @@ class TokenAdvertiser:
         messages = [self._plugin.problem]
         if self._config.devicePlugin is None and self._plugin.has_process and own_pod_name() is None:
             messages.append(_STRAY_PROCESS)  # the chart removes its process itself
-        return tuple(Problem(message, ProblemKind.CPU_TOKENS) for message in messages if message)
+        problems = map(Problem.of, filter(None, messages))
+        return tuple(Problem(problem, ProblemKind.CPU_TOKENS, remedy=problem.remedy) for problem in problems)
 
     def advertise(self, view: NodeView) -> None:
         """Advertise the tokens of this view. Starts the server when it is first needed."""

@@ -19,7 +19,7 @@ from agent.formats.workloads.pods import describe
 from agent.kube.access import AccessError
 from agent.kube.objects import uid_of
 from agent.kube.sources.source import SourceView
-from agent.model.problems import Problem, ProblemKind
+from agent.model.problems import Problem, ProblemKind, limit_problems
 from agent.model.queue import QUEUE_LABEL
 from agent.policy.admission.lint import LintFinding, LintSeverity
 from agent.policy.admission.metadata_lint import lint_metadata
@@ -32,6 +32,7 @@ MAX_PODS = 4096  # pods that have not finished; more than any real node runs
 MAX_LISTED_PODS = 50_000
 MAX_CONTAINERS = 100_000  # each takes about 3 KiB; the largest pod that the API server accepts has about half as many
 MAX_PROBLEMS = 20
+_REPORT_HINT = "upgrade pinfold, or report this with the output of `pinfold gather`"
 MAX_IGNORED_KEYS = 3  # per pod
 MAX_DELETED = 32  # the loop reads each view within a second; older deletions count as merely missing from the list
 
@@ -160,7 +161,8 @@ class PodCache:
 
         No pod is changed. The error is reported until the next `replace`.
         """
-        self._store_or_remove_entry("", _PodEntry(problem=f"{error}; known pods keep their last valid version"))
+        problem = Problem(f"{error}; known pods keep their last valid version", remedy=error.hint or _REPORT_HINT)
+        self._store_or_remove_entry("", _PodEntry(problem=problem))
 
     def mark_deleted(self, uid: str) -> None:
         """Remove a pod and record that it was explicitly deleted, not merely missing from a list."""
@@ -238,7 +240,7 @@ class PodCache:
         return SourceView(
             wanted=tuple(self._index.wanted),
             synced=True,
-            problems=tuple(self._problems.values())[:MAX_PROBLEMS],
+            problems=tuple(limit_problems(list(self._problems.values()), MAX_PROBLEMS, "listed pods")),
             ignored_keys=self._ignored_by_name,
             instances=instances,
             running=running,
@@ -306,9 +308,13 @@ def _decode_pod_entry(obj: object, previous: _PodEntry | None, node: str) -> _Po
             raise AccessError(f"pod {describe(obj)}: has no uid")
         found = decode_node_pod(obj)
         if node and found.pod.node_name not in ("", node):
-            return _PodEntry(None, f"pod {describe(obj)}: is bound to node {found.pod.node_name[:80]}; it is ignored")
+            message = f"pod {describe(obj)}: is bound to node {found.pod.node_name[:80]}; it is ignored"
+            remedy = "check the node's name and the source's address in the configuration"
+            return _PodEntry(None, Problem(message, ProblemKind.MANIFESTS, [describe(obj)], remedy=remedy))
         return _PodEntry(without_details(found) if found.terminal and not found.running else found)
     except AgentError as error:
         kept = previous.pod if previous is not None else None
         effect = "the pod's last valid version is used" if kept else "it is ignored"
-        return _PodEntry(kept, Problem(f"{error}; {effect}", ProblemKind.MANIFESTS, [describe(obj)]))
+        return _PodEntry(
+            kept, Problem(f"{error}; {effect}", ProblemKind.MANIFESTS, [describe(obj)], remedy=_REPORT_HINT)
+        )

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from agent.errors import AgentError
 from agent.model.derived import find_changed_keys, find_changed_slices
 from agent.model.pod import Pod
+from agent.model.problems import Problem
 from agent.policy.admission.lint import LintFinding
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.pods.metadata import with_decision_metadata
@@ -176,6 +177,6 @@ def _select_decision_inputs(desired_pod: DesiredPod) -> DesiredPod:
 
 def _format_source_error(error: Exception) -> str:
     if isinstance(error, AgentError):
-        return f"{error} ({error.hint})" if error.hint else str(error)
+        return Problem.from_error(error)
     _log.error("a pod source failed", exc_info=error)
-    return f"internal error: {type(error).__name__}: {error} (please report this with the agent's log)"
+    return Problem(f"internal error: {type(error).__name__}: {error}", remedy="please report this with the agent's log")

@@ -19,6 +19,7 @@ from pathlib import Path, PurePosixPath
 
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_count
+from agent.model.problems import Problem
 from agent.node.cgroups.drop_ins import DropInError, DropIns
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CgroupPermissionError, NoControllerError
 from agent.node.cgroups.files import CgroupFiles, KernelCgroupFiles
@@ -164,7 +165,7 @@ class UnitWriter:
         unstored = "written directly, bypassing systemd, so a daemon-reload briefly reverts the settings"
         reset = "written through systemd, which resets memory.oom.group and revokes devices that a hook added"
         return tuple(
-            f"{format_count(len(errors), 'cgroup was', 'cgroups were')} {text}: {error} ({error.hint})"
+            Problem(f"{format_count(len(errors), 'cgroup was', 'cgroups were')} {text}: {error}", remedy=error.hint)
             for errors, text in ((self._not_persisted, unstored), (self._reset, reset))
             if (error := next(iter(errors.values()), None)) is not None
         )

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from agent.errors import AgentError, BadInputError
 from agent.formats.queues.queue_objects import QueueObjects
 from agent.formats.queues.queue_warnings import ObjectWarning
+from agent.model.problems import Problem
 from agent.model.queue import RESOURCES, Queue, ResourceName
 from agent.model.spelling import find_similar
 from agent.queues.rules.tree import QueueRefusal, QueueTree, build
@@ -27,8 +28,10 @@ class Mistakes:
 
     def problems(self) -> list[str]:
         """Return the messages for the agent's status."""
-        errors = [f"{error} ({error.hint})" if error.hint else str(error) for error in self.errors]
-        return [*errors, *(warning.text for warning in self.warnings if warning.is_problem)]
+        return [
+            *map(Problem.from_error, self.errors),
+            *(warning.text for warning in self.warnings if warning.is_problem),
+        ]
 
 
 def find_mistakes(objects: QueueObjects, *, is_partial: bool = False) -> Mistakes:

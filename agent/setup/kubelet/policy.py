@@ -10,6 +10,7 @@ from pathlib import Path
 from agent.config.kubelet.locate import Kubelet
 from agent.config.kubelet.merged import CONFIGZ
 from agent.errors import AgentError
+from agent.model.problems import Problem
 from agent.process.own_pod import MIGRATE, hint_for_deployment, own_pod_name
 
 MAX_BYTES = 16 << 20
@@ -133,7 +134,7 @@ class KubeletPolicyWatch:
             origins = {CONFIGZ: _policies_from_configz(kubelet).get(key), str(path): active}
             if origin := next((where for where, policy in origins.items() if policy == pinning), ""):
                 conflict = PolicyConflict(key, pinning, origin)
-                return f"{conflict} and pins the same containers as pinfold ({KubeletConflictError.hint})"
+                return Problem(f"{conflict} and pins the same containers as pinfold", remedy=KubeletConflictError.hint)
         return ""
 
 

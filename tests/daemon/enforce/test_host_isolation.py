@@ -18,6 +18,7 @@ from agent.config.schema import Config
 from agent.daemon.enforce import host_isolation
 from agent.daemon.enforce.host_isolation import HostIsolation
 from agent.daemon.enforce.starts import StartOutcome, StartRequest
+from agent.daemon.observe import confined_units
 from agent.daemon.observe.confined_units import ConfinedUnits
 from agent.daemon.preflight import config_warnings
 from agent.daemon.queries import ControlQueries
@@ -367,3 +368,22 @@ def test_warns_if_host_isolation_cannot_work_with_configuration(tmp_path, keys, 
     (tmp_path / "config.yaml").write_text(f"enforcement: {{cgroupRoot: {tmp_path}, {keys}}}")
     warnings = list(config_warnings(load(tmp_path / "config.yaml")))
     assert [expected in each for each in warnings] == [True] * bool(expected)
+
+
+def test_units_that_cannot_be_read_are_a_problem_until_a_retry_succeeds(tmp_path, monkeypatch):
+    node = Node(tmp_path)
+    node.reads_units = True
+    node.configure(enforcement={"hostIsolation": False})
+    cpus = node.host.root / "sys/devices/system/node/node0/cpulist"
+    original = cpus.read_text()
+    cpus.write_text("junk")
+    node.start()
+    try:
+        (problem,) = node.call("status")["problems"]
+        assert "the host's units are not checked" in problem
+        cpus.write_text(original)
+        monkeypatch.setattr(confined_units, "_RETRY_SECONDS", 0)
+        node.call("look")
+        assert node.call("status")["problems"] == []
+    finally:
+        node.kill()

@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+import threading
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ import click
 import grpc
 from google.protobuf.json_format import MessageToDict
 
-from agent.client import connect, get_occupancy, watch_occupancy
+from agent.client import Connection, connect, get_occupancy, watch_occupancy
 from agent.client.channel import TIMEOUT_SECONDS
 from agent.commands.agent_discovery import find_node_socket
 from agent.commands.options import add_namespace_option
@@ -33,6 +34,8 @@ from agent.formats.results.problems import decode_problems
 from agent.model.problems import Problem, select_for_pods
 from agent.process.own_pod import SEE_AGENT_LOG, hint_for_deployment
 from agent.proto.node_v1_pb2 import StatusRequest
+
+_PROBLEM_POLL_SECONDS = 1.0
 
 
 class NodeServiceError(AgentError):
@@ -125,22 +128,56 @@ def command(
             report = get_occupancy(node)  # unlike a watch, this call fails if the agent is not running
             selected.warn_of_unused_names(report)
             if selected:
-                status = node.stub.Status(StatusRequest(), timeout=TIMEOUT_SECONDS)
-                selected = replace(selected, problems=decode_problems(MessageToDict(status.state.node)))
+                selected = replace(selected, problems=_fetch_problems(node))
             if not watch:
                 part = selected.apply(report)
                 _print_report(part, output, is_filtered=bool(selected))
                 for line in format_problems(select_for_pods(selected.problems, _list_pod_names(part))):
                     print_line(line, err=output in ("json", "yaml"))
                 return
-            with _print_client_warnings():
+            printer = _ProblemPrinter(node, to_stderr=output in ("json", "yaml"))
+            with _print_client_warnings(), printer.running() if selected else nullcontext():
                 shown = None
                 for part in map(selected.apply, watch_occupancy(node)):
                     if (current := (part["pods"], part.get("pending", []))) != shown or not selected:
                         _print_watched_report(part, output, is_first=shown is None, is_filtered=bool(selected))
                     shown = current
+                    printer.pods = _list_pod_names(part)
         except grpc.RpcError as error:
             raise _convert_rpc_error(socket, error) from error
+
+
+def _fetch_problems(node: Connection) -> list[Problem]:
+    status = node.stub.Status(StatusRequest(), timeout=TIMEOUT_SECONDS)
+    return decode_problems(MessageToDict(status.state.node))
+
+
+@dataclass(slots=True)
+class _ProblemPrinter:
+    """Prints each new problem of the watched pods. It polls, because a rejected edit changes no report."""
+
+    node: Connection
+    to_stderr: bool
+    pods: Collection[str] = ()
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        stopping = threading.Event()
+        threading.Thread(target=self._poll, args=(stopping,), daemon=True).start()
+        try:
+            yield
+        finally:
+            stopping.set()
+
+    def _poll(self, stopping: threading.Event) -> None:
+        shown: list[Problem] = []
+        while not stopping.wait(_PROBLEM_POLL_SECONDS):
+            # The watch itself reports an outage or a closed pipe. A closed channel raises ValueError.
+            with suppress(grpc.RpcError, OSError, ValueError):
+                current = select_for_pods(_fetch_problems(self.node), self.pods)
+                for line in format_problems(problem for problem in current if problem not in shown):
+                    print_line(line, err=self.to_stderr)
+                shown = current
 
 
 def _print_report(report: Mapping[str, Any], output: str, *, is_filtered: bool) -> None:

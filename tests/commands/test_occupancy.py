@@ -143,3 +143,18 @@ def test_narrow_table_keeps_the_queue_and_every_size_that_differs(actual: str, l
     )
     assert head == f"POD QUEUE RESOURCE DESIRED {last_heads}"
     assert f"-x7k2p serving memory {sizes}" in row
+
+
+@pytest.mark.long
+def test_watch_of_a_pod_prints_the_mistake_in_its_edit(tmp_path: Path) -> None:
+    with running(tmp_path) as agent:
+        agent.manifest("db", pod_text("db", "1"))
+        agent.until_pod("db")
+        command = [sys.executable, "-m", "agent", "occupancy", "db", "-w", "--socket", agent.directory / "node.sock"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+            try:
+                assert process.stdout.readline()
+                agent.manifest("db", pod_text("db", "2", memory="2GB"))
+                assert "2GB" in next(line for line in process.stdout if line.startswith("problem"))
+            finally:
+                process.terminate()

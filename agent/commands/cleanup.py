@@ -56,6 +56,7 @@ _STATE_FILES = (
     file_names.EVICTIONS,
     file_names.QUEUE_REJECTIONS,
     file_names.HANDED_BACK,
+    file_names.RECOVERY,
     file_names.PREVIOUS_STATE,
     file_names.STATE,
 )

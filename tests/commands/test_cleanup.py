@@ -75,11 +75,12 @@ def test_cleanup_removes_only_pinfold_state_and_reports(cleanup, state):
         TOPOLOGY: make_object("n1", manager="pinfold"),
     }
     (state / "queue_rejections").write_text('{"schema": 1, "pods": ["default/a"]}')
+    (state / "pinfold_state.recovery").write_text("the checkpoint was missing")
     status, output, writes = cleanup(objects, "node")
     assert status == 0
     removed_files = [line for line in output.splitlines() if line.startswith(f"removed: {state}")]
     assert sorted(removed_files) == [
-        f"removed: {state / name}" for name in ("mode", "pinfold_state", "queue_rejections")
+        f"removed: {state / name}" for name in ("mode", "pinfold_state", "pinfold_state.recovery", "queue_rejections")
     ]
     assert writes == [
         ("DELETE", TOPOLOGY, {}),

@@ -357,7 +357,7 @@ class StateManager:
         now = datetime.now(UTC)
         if why := self._store.find_damage(now):
             self.recovery.add(f"was damaged ({why})", "the running agent, without a loss", now)
-        return bool(why) or needs_saving(self._store.path)
+        return self._store.is_damaged or needs_saving(self._store.path)
 
     def mark_unsaved(self) -> None:
         """Make the next iteration rewrite the state and mode files, which may have been removed."""

@@ -302,6 +302,11 @@ class StateStore:
         finally:
             self._saving = False
 
+    @property
+    def is_damaged(self) -> bool:
+        """Whether a state file that was found unusable is still in place."""
+        return self.path in self._damaged
+
     def find_damage(self, now: datetime) -> str:
         """Return why the state file is unusable, if another program has just changed it. The next save sets it aside."""
         stamp = self._read_stamp()

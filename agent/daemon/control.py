@@ -292,7 +292,7 @@ class ControlMethods:
         rejected = self.state_manager.rejected
         if self.get_waiting is not None and not rejected.keys().isdisjoint(full_names(name)):
             rejected = self.get_waiting().advised
-        pod = find_admitted_pod(self.state_manager.state, rejected, name, self.problems()).pod
+        pod = find_admitted_pod(self.state_manager.state, rejected, name, self.problems).pod
         for eviction in self.get_evictions():
             if eviction.uid == pod.uid and eviction.is_in_progress(self.state_manager.state):
                 raise UnknownPodError(f"pod {eviction}", hint="run the command again when the pod is admitted")
@@ -337,7 +337,7 @@ class ControlMethods:
 
 
 def find_admitted_pod(
-    state: State, rejected: Mapping[str, Refused], name: str, problems: Sequence[str] = ()
+    state: State, rejected: Mapping[str, Refused], name: str, get_problems: Callable[[], Sequence[str]] = lambda: ()
 ) -> PodRecord:
     """Return the admitted pod with this [NAMESPACE/]NAME. Raises UnknownPodError."""
     here = {record.pod.namespaced_name: record for record in state.pods.values()}
@@ -348,7 +348,7 @@ def find_admitted_pod(
             why = f"{rejected[full].reason}: {format_cause(rejected[full].message)}"
             raise UnknownPodError(f"pod {full} was rejected: {why}", hint=rejected[full].hint)
     full = full_names(name)[-1]
-    causes = explain_missing_pod(problems, full_names(name))
+    causes = explain_missing_pod(get_problems(), full_names(name))
     raise UnknownPodError(
         f"pod {full} not found on this node{causes}", hint=similar_pod(full, (*here, *rejected)) or None
     )

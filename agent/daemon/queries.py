@@ -136,5 +136,5 @@ def _explain_pod(view: NodeView, params: Mapping[str, Any]) -> Explanation:
     name = str(params.get("pod", ""))
     rejected = [view.rejected[each].pod for each in full_names(name) if each in view.rejected]
     return view.explain(
-        rejected[0] if rejected else find_admitted_pod(view.state, view.rejected, name, view.problems).pod
+        rejected[0] if rejected else find_admitted_pod(view.state, view.rejected, name, lambda: view.problems).pod
     )

@@ -12,7 +12,6 @@ import click
 from agent.commands.options import add_socket_option
 from agent.commands.output import print_lines
 from agent.daemon.config_watch import DIFFERS
-from agent.model.problems import ProblemKind
 from agent.process.own_pod import hint_for_deployment
 from agent.serve.control_client import ControlClient, RemoteError
 
@@ -24,7 +23,7 @@ Status = Mapping[str, Any]
 def reload(socket: Path) -> int:
     """Make the running agent reload its configuration files.
 
-    The command lists the keys that were applied, those that need a restart, and any new problems. If the files are invalid,
+    The command lists the keys that were applied, those that need a restart, and the agent's problems. If the files are invalid,
     it prints the error. The previous configuration then stays in effect, and the agent is not ready until a reload succeeds.
 
     \b
@@ -64,17 +63,14 @@ def _format_changes(result: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _format_consequences(before: Status, after: Status, *, has_keys: bool) -> Iterator[str]:
-    """Yield the problems that the reload has caused or has not solved.
+    """Yield the agent's problems, and the pods that the reload has affected.
 
     has_keys: whether the keys that need a restart have already been listed.
     """
     if not after["ready"]:
         yield "the agent is not ready"
-    kinds = [details["kind"] for details in after.get("problemDetails", ())]
-    for index, problem in enumerate(after["problems"]):
-        is_about_files = index < len(kinds) and kinds[index] in (ProblemKind.CONFIGURATION, ProblemKind.QUEUES)
-        is_relevant = is_about_files or not after["ready"] or problem not in before.get("problems", ())
-        if is_relevant and not (has_keys and problem.startswith(DIFFERS)):
+    for problem in after["problems"]:
+        if not (has_keys and problem.startswith(DIFFERS)):
             yield f"problem: {problem}"
     degraded_before = {pod["uid"]: pod["degraded"] for pod in before.get("pods", ())}
     for pod in after["pods"]:

@@ -14,11 +14,13 @@ from agent.cli import main
 from agent.model.problems import ProblemKind
 from agent.node.cgroups.hierarchy import detect_hierarchy
 from agent.node.state.direct_access import read_state
+from tests.daemon.simulation import Simulation
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, queued_pod_text, running
 from tests.support.ports import reserve_port
 from tests.support.waiting import wait_until
 
+QUEUES = Path(__file__).parents[2] / "agent/examples/queues.yaml"
 MONITORING = Path(__file__).parents[2] / "docs/monitoring"
 
 
@@ -67,7 +69,7 @@ def provoke(kind, agent, status):
             agent.config["enforcement"] = {"backend": "cgroup", "cgroupRoot": str(cgroups), "systemd": "none"}
         case "queues":
             agent.config["queues"] = {"enabled": True, "socket": str(directory / "q.sock"), "api": {"port": 0}}
-            agent.config["queues"]["objects"] = [str(Path(__file__).parents[2] / "agent/examples/queues.yaml")]
+            agent.config["queues"]["objects"] = [str(QUEUES)]
             agent.manifest("db", queued_pod_text("db", "1", "missing").replace("64Mi", "8Gi"))
         case "podMetadata":
             agent.manifest(
@@ -95,6 +97,11 @@ def run(capsys, tmp_path):
     return run
 
 
+def fetch(port, path):
+    with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{port}{path}") as response:
+        return html.unescape(response.read().decode())
+
+
 def selects(expressions, kind):
     """Return whether one of these PromQL expressions has the series of this kind."""
     for selector in re.findall(r"pinfold_problems\{(.*?)\}", "\n".join(expressions)):
@@ -106,10 +113,6 @@ def selects(expressions, kind):
 
 @pytest.mark.parametrize("kind", ProblemKind)
 def test_problem_appears_in_every_view(kind, tmp_path, run):
-    def fetch(path):
-        with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{port}{path}") as response:
-            return html.unescape(response.read().decode())
-
     def find(status):
         return [
             pair for pair in zip(status["problems"], status["problemDetails"], strict=True) if pair[1]["kind"] == kind
@@ -136,8 +139,8 @@ def test_problem_appears_in_every_view(kind, tmp_path, run):
         assert ("the agent is not ready" in findings, exit_status) == (not status["ready"], int(not status["ready"]))
         for command in ("status", "explain", "occupancy"):
             assert (message in run(command, "db")[1]) == concerns_pod, command
-        wait_until(lambda: message in fetch("/"))
-        assert re.search(rf'^pinfold_problems\{{kind="{kind}"\}} [1-9]', fetch("/metrics"), re.MULTILINE)
+        wait_until(lambda: message in fetch(port, "/"))
+        assert re.search(rf'^pinfold_problems\{{kind="{kind}"\}} [1-9]', fetch(port, "/metrics"), re.MULTILINE)
     groups = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"]
     assert selects((rule["expr"] for group in groups for rule in group["rules"]), kind)
     panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
@@ -211,3 +214,39 @@ def test_status_suggests_an_invalid_pod_of_another_namespace(tmp_path, run):
     write(tmp_path / "manifests/a.yaml", pod_text("api", "2x").replace("name: api", "name: api\n  namespace: shop"))
     with running(tmp_path):
         assert "did you mean shop/api?" in run("status", "api")[1]
+
+
+def test_metadata_beyond_the_limit_of_the_check_is_a_problem(tmp_path, run):
+    pod = yaml.safe_load(pod_text("db", "2"))
+    pod["metadata"]["labels"] = {f"key{number}": "a" for number in range(201)}
+    write(tmp_path / "manifests/db.yaml", yaml.safe_dump(pod))
+    with running(tmp_path):
+        for line in ("doctor", "status db"):
+            assert "only the first 200 keys were checked" in run(*line.split())[1]
+
+
+def test_rejected_edit_is_stated_once_in_each_view(tmp_path, run):
+    port = reserve_port()
+    write(tmp_path / "manifests/db.yaml", queued_pod_text("db", "13", "research"))
+    queues = {"enabled": True, "socket": str(tmp_path / "q.sock"), "api": {"port": 0}, "objects": [str(QUEUES)]}
+    with running(tmp_path, http={"port": port}, queues=queues) as agent:
+        agent.until_pod("db")
+        agent.manifest("db", queued_pod_text("db", "13", "prod"))
+        assert agent.until(lambda status: status["problems"])["refused"]
+        wait_until(lambda: "keeps running unchanged" in fetch(port, "/"))
+        for text in (run("status")[1], run("doctor")[1], fetch(port, "/")):
+            assert text.count("exceeds limit") == 1
+
+
+def test_damage_is_repaired_although_the_check_that_found_it_has_timed_out(tmp_path):
+    node = Simulation(tmp_path)
+    node.start()
+    try:
+        node.apply("db", cpu="2")
+        write(node.directory / "pinfold_state", "garbage")
+        assert node.manager.is_file_lost()  # the loop never gets this result
+        node.call("look")
+        node.call("look")
+        assert len(read_state(node.directory).pods) == 1
+    finally:
+        node.kill()

@@ -38,6 +38,7 @@ from agent.display.page.resizes import render_resizes
 from agent.display.page.style import SCRIPT, STYLE
 from agent.display.page.topology_map import render_map
 from agent.display.topology_svg import OWNER_LOOKS, CPUOwner
+from agent.formats.results.problems import without_rejected_edits
 from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet
 from agent.model.state import PodRecord
@@ -119,7 +120,7 @@ def _render_document(node: str, head_html: str, header_html: str, main_html: str
 
 def render_body(content: PageContent) -> str:
     """Render the content of the page's <main> element."""
-    status = attach_measurements_to_pods(content.status)
+    status = attach_measurements_to_pods(without_rejected_edits(content.status))
     content = replace(content, status=status)
     parts = [
         _render_summary(status),

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from agent.model.problems import Problem, ProblemKind
-from agent.model.verdicts import format_cause
 
 _EARLIER_PROBLEMS = (  # the messages of 0.3.0; do not update them
     ("a setting is ignored|the configuration files differ", ProblemKind.CONFIGURATION),
@@ -46,9 +45,13 @@ def decode_problems(status: Mapping[str, Any]) -> list[Problem]:
 
 def without_rejected_edits(status: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the status without the rejections of running pods that a problem already states."""
-    admitted = {pod["uid"] for pod in status["pods"]}
-    stated = "\n".join(status["problems"])
-    rest = [
-        pod for pod in status["refused"] if pod["uid"] not in admitted or format_cause(pod["message"]) not in stated
-    ]
-    return {**status, "refused": rest}
+    stated: set[str] = set()
+    for problem in decode_problems(status):
+        if problem.kind is ProblemKind.MANIFESTS:
+            stated.update(problem.pods)
+
+    def identify(pod: Mapping[str, Any]) -> tuple[str, str]:
+        return pod["uid"], f"{pod['namespace']}/{pod['name']}"
+
+    edited = {(uid, name) for uid, name in map(identify, status["pods"]) if name in stated}
+    return {**status, "refused": [pod for pod in status["refused"] if identify(pod) not in edited]}

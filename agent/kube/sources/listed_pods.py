@@ -21,8 +21,8 @@ from agent.kube.objects import uid_of
 from agent.kube.sources.source import SourceView
 from agent.model.problems import Problem, ProblemKind, limit_problems
 from agent.model.queue import QUEUE_LABEL
-from agent.policy.admission.lint import LintFinding, LintSeverity
-from agent.policy.admission.metadata_lint import lint_metadata
+from agent.policy.admission.lint import LintFinding
+from agent.policy.admission.metadata_lint import is_problem, lint_metadata
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.pods.metadata import used_annotations, used_labels
 from agent.policy.reconcile.observation import DesiredPod
@@ -216,7 +216,7 @@ class PodCache:
         """Add the warnings about the pod's labels and annotations, most of which the entry does not keep."""
         if entry.pod is None or entry.pod.terminal or not isinstance(obj, dict):
             return entry
-        warnings = [each for each in lint_metadata(obj, self.queue_label) if each.severity is LintSeverity.WARNING]
+        warnings = list(filter(is_problem, lint_metadata(obj, self.queue_label)))
         return replace(entry, ignored_keys=tuple(warnings[:MAX_IGNORED_KEYS])) if warnings else entry
 
     def _without_unused_metadata(self, obj: object) -> object:

@@ -19,8 +19,7 @@ from agent.formats.parsing.documents import MAX_BYTES
 from agent.formats.workloads.manifests import decode_manifests
 from agent.model.problems import UNKNOWN_POD, Problem, ProblemKind, advise
 from agent.model.queue import QUEUE_LABEL
-from agent.policy.admission.lint import LintSeverity
-from agent.policy.admission.metadata_lint import METADATA_RULES
+from agent.policy.admission.metadata_lint import METADATA_RULES, is_problem
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.pods.cpu_preferences import valid_preferences
 from agent.policy.reconcile.observation import DesiredPod
@@ -217,7 +216,7 @@ class ManifestDirectory:
                     where = f"{_display_path(self.path / name)}: pod {pod.pod.namespaced_name}"
                     text = f"{where}: {each.path}: {each.message} ({each.advice})"
                     kind = ProblemKind.POD_METADATA if each.rule in METADATA_RULES else ProblemKind.MANIFESTS
-                    if kind is ProblemKind.MANIFESTS or each.severity is LintSeverity.WARNING:
+                    if kind is ProblemKind.MANIFESTS or is_problem(each):
                         yield Problem(text, kind, [pod.pod.namespaced_name], remedy=each.advice)
 
     def _duplicate_pod_errors(self) -> Iterable[str]:

@@ -31,7 +31,8 @@ from agent.policy.pods.known_keys import (
 )
 
 UNKNOWN_KEY, MISPLACED_KEY, INVALID_VALUE = "unknown-key", "misplaced-key", "invalid-value"
-METADATA_RULES = frozenset({UNKNOWN_KEY, MISPLACED_KEY, INVALID_VALUE})
+UNCHECKED_KEYS = "unchecked-keys"
+METADATA_RULES = frozenset({UNKNOWN_KEY, MISPLACED_KEY, INVALID_VALUE, UNCHECKED_KEYS})
 MAX_KEYS = 200  # per map; further keys are not checked
 _MAX_QUOTED = 80
 _QUALIFIED_NAME = re.compile(
@@ -60,6 +61,11 @@ class OuterLevel:
 
     path: str  # "" for the workload
     value: Mapping[str, Any]
+
+
+def is_problem(finding: LintFinding) -> bool:
+    """Return whether the agent lists a finding about metadata: a mistake, or a check that has stopped at its limit."""
+    return finding.severity is LintSeverity.WARNING or finding.rule == UNCHECKED_KEYS
 
 
 def lint_metadata(pod: Mapping[str, Any], queue_label: str = QUEUE_LABEL) -> list[LintFinding]:
@@ -156,7 +162,7 @@ class _KeyChecker:
                     yield _warn(UNKNOWN_KEY, path, "this is not a valid Kubernetes key", _SYNTAX_ADVICE)
             if len(self._maps[place]) > MAX_KEYS:
                 message = f"only the first {MAX_KEYS} keys were checked for mistakes"
-                yield LintFinding(UNKNOWN_KEY, LintSeverity.NOTE, place, message, "check the others yourself")
+                yield LintFinding(UNCHECKED_KEYS, LintSeverity.NOTE, place, message, "check the others yourself")
 
     def _check_entry(self, place: Place, key: str, value: object) -> Iterator[LintFinding]:
         if key in WRITTEN_KEYS or (place is Place.ANNOTATION and key.startswith(_REJECTED_PREFIXES)):

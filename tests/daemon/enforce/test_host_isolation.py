@@ -376,9 +376,11 @@ def test_units_that_cannot_be_read_are_a_problem_until_a_retry_succeeds(tmp_path
     node.configure(enforcement={"hostIsolation": False})
     cpus = node.host.root / "sys/devices/system/node/node0/cpulist"
     original = cpus.read_text()
-    cpus.write_text("junk")
     node.start()
     try:
+        cpus.write_text("junk")
+        node.host.unit("new.service", "CPUAffinity=1")
+        node.apply("db", cpu="1")
         (problem,) = node.call("status")["problems"]
         assert "the host's units are not checked" in problem
         cpus.write_text(original)

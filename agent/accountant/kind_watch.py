@@ -111,6 +111,8 @@ class KindWatch:
         self._invalid: Mapping[str, QueueObjects] = {}  # the errors by UID; never changed in place
         self._changes = 0
         self._listed = kind in DRA_KINDS
+        if self._listed:  # until the first list replaces it
+            self._invalid = {"": note_unlisted_gpus(kind, "the API server has not responded yet")}
         self._is_absent = False  # the last request showed that the cluster does not have this kind
         self._watch = SupervisedWatch(
             connection,
@@ -296,9 +298,9 @@ class KindWatch:
         return True
 
 
-def note_unlisted_gpus(kind: WatchedKind, error: Exception) -> QueueObjects:
+def note_unlisted_gpus(kind: WatchedKind, cause: Exception | str) -> QueueObjects:
     """Return the note for one of `DRA_KINDS` that cannot be listed."""
-    return QueueObjects(others=(f"{kind.name} objects cannot be listed, so their GPUs are not counted: {error}",))
+    return QueueObjects(others=(f"{kind.name} objects cannot be listed, so their GPUs are not counted: {cause}",))
 
 
 def _identify(invalid: QueueObjects | None) -> object:

@@ -16,6 +16,7 @@ from agent.kube.access import ConnectionSettings
 from agent.model.pod import Pod
 from tests.accountant.clusters import pod, pod_group, queue
 from tests.kube.servers import Answer, Asked, RunningHTTPServer, served
+from tests.support.waiting import wait_until
 
 KINDS = {
     "queues": "QueueList",
@@ -81,6 +82,8 @@ def watching_cluster(cluster: Cluster, *, pods: bool = False) -> Iterator[tuple[
 
 
 def read(found: ClusterObjectCache, part: RunningHTTPServer) -> QueueObjects:
+    # The cache does not wait for the lists of slices and claims, which would later count as changes.
+    wait_until(lambda: not any("not responded" in str(watch.cached_objects().others) for watch in found._watches))
     part.until(found.has_changed)
     objects = found.read()
     assert objects is not None

@@ -106,7 +106,7 @@ def test_accountant_reclaims_one_gpu(way):
         wait_until(lambda: (view().total.gpu, view().shares["a"].allocated.gpu) == (2, 2))
         result = QueueQueries(service).find_reclaim_victims({"job": "prod/urgent"}).encoded()
         assert [victim["job"] for victim in result["victims"]] == ["prod/young"]
-        assert not view().snapshot.remarks
+        wait_until(lambda: not view().snapshot.remarks)
 
 
 @pytest.mark.parametrize(
@@ -170,6 +170,7 @@ def test_accountant_follows_claims_and_slices_and_agrees_with_the_nodes_report()
     api = APIServer(*EMPTY, *objects)
     with watching(api) as (service, view):
         service.apply_node_report(report(1, {"pg": 1}))
+        wait_until(lambda: "cannot be listed" not in str(view().snapshot.remarks))
         assert "1 pod has resource claims" in view().snapshot.remarks[0]
         api.put(late_claim)
         wait_until(lambda: (view().total.gpu, view().shares["a"].allocated.gpu) == (2, 1))
@@ -196,22 +197,23 @@ def test_kinds_that_cannot_be_listed_are_no_problem(status, tmp_path):
     with watching(api) as (service, view):
         listed = list_cluster_objects(kubeconfig(tmp_path / "config", api.part.url))
         assert (len(listed.others), listed.gaps, listed.problems) == (notes, (), ())
-        wait_until(lambda: len(view().snapshot.remarks) == notes)
+        wait_until(lambda: [f"HTTP {status}" in remark for remark in view().snapshot.remarks] == [True] * notes)
         assert (view().snapshot.problems, service.can_lead()) == ((), True)
         api.put(resource_slice("new", 1))
         api.failing.clear()
         wait_until(lambda: view().total.gpu == 3 and not view().snapshot.remarks)
 
 
-def test_accountant_does_not_wait_for_lists_that_hang():
+def test_accountant_notes_a_list_that_hangs_and_does_not_wait_for_it():
     released = threading.Event()
     api = APIServer(*cluster("device plugin"))
     api.generated["ResourceSlice"] = (1, lambda _: released.wait() and resource_slice("new", 1))
     try:
         with watching(api) as (service, view):
-            state = view().total.gpu, view().capture.complete, service.can_lead(), view().snapshot.remarks
+            wait_until(lambda: "ResourceClaim" not in str(view().snapshot.remarks))
+            assert (view().total.gpu, view().capture.complete, service.can_lead()) == (2, True, True)
+            assert "ResourceSlice objects cannot be listed" in str(view().snapshot.remarks)
             released.set()
-            assert state == (2, True, True, ())
-            wait_until(lambda: view().total.gpu == 3)
+            wait_until(lambda: view().total.gpu == 3 and not view().snapshot.remarks)
     finally:
         released.set()

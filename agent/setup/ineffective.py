@@ -17,6 +17,7 @@ from agent.config.schema import Config, Section
 from agent.model.quantity import Quantity, QuantityError
 from agent.model.safe_text import visible
 from agent.policy.topologymanager.options import SCORE_WEIGHTS, TopologyOptionError, parse_score_weights
+from agent.setup.ignored import HUGEPAGES_PATTERN
 
 _MIN_PLAUSIBLE_BYTES = 1 << 20
 _MAX_PLAUSIBLE_CPUS = 99  # for a reservation; a larger number is probably in millicores
@@ -132,7 +133,7 @@ def _find_unmet_requirements(config: Config) -> Iterator[tuple[str, str]]:
 def _find_unknown_weights(config: Config) -> Iterator[tuple[str, str]]:
     with suppress(TopologyOptionError):  # another warning says that the option is ignored
         for name, _ in parse_score_weights(config.topologyManagerPolicyOptions.get(SCORE_WEIGHTS, "")):
-            if not re.fullmatch("cpu|memory|hugepages-[0-9]+[KMG]i", name):
+            if name not in ("cpu", "memory") and not re.fullmatch(HUGEPAGES_PATTERN, name):
                 why = f"has a weight for {name}, which has no effect; use cpu, memory or a name such as hugepages-2Mi"
                 yield f"topologyManagerPolicyOptions.{SCORE_WEIGHTS}", why
 

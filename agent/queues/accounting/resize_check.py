@@ -253,9 +253,9 @@ def check_claim(
 
 def _describe_gpu_excess(basis: CheckBasis, charge: PodCharge) -> str:
     """Return why a new pod's GPUs exceed a limit or quota; "" if they do not. No resize can change them."""
-    path = [queue.name for queue in basis.totals.tree.path(charge.queue) if queue.has_resources]
     gpus = ResourceQuantities(gpu=charge.requested.quantities().gpu)
-    shares, options = basis.totals.shares(path), basis.options.queues
+    shares = basis.totals.bounding_shares(charge.queue)
+    options = basis.options.queues
     return job_over_capacity(shares, charge.queue, gpus, preemptible=charge.preemptible, options=options).message
 
 

@@ -103,7 +103,7 @@ class HostQueues:
         charge = self._charge(pod)
         if verdict.allowed or charge.preemptible:
             return replace(verdict, is_preemptible=charge.preemptible)
-        shares = _select_shares(self._totals_with(state), charge.queue)
+        shares = self._totals_with(state).bounding_shares(charge.queue)
         requested = charge.requested.quantities()
         quota = non_preemptible_over_quota(shares, charge.queue, requested, preemptible=False, options=self.options)
         return replace(verdict, exceeds_quota=not quota.schedulable)
@@ -145,7 +145,7 @@ class HostQueues:
     def _exceeds_gpu_limit(self, totals: Totals, charge: PodCharge) -> bool:
         gpus = ResourceQuantities(gpu=charge.requested.quantities().gpu)
         found = job_over_capacity(
-            _select_shares(totals, charge.queue), charge.queue, gpus, preemptible=True, options=self.options
+            totals.bounding_shares(charge.queue), charge.queue, gpus, preemptible=True, options=self.options
         )
         return bool(found.message)
 
@@ -251,10 +251,6 @@ class HostQueues:
             return priority_of(group.priority_class, self.basis.directory)
         named = pod.labels.get(PRIORITY_CLASS_LABEL) or pod.priority_class_name
         return priority_of(named, self.basis.directory) if pod.priority is None else pod.priority
-
-
-def _select_shares(totals: Totals, queue: str) -> QueueShares:
-    return totals.shares([ancestor.name for ancestor in totals.tree.path(queue) if ancestor.has_resources])
 
 
 def _has_same_objects(one: CheckBasis, other: CheckBasis) -> bool:

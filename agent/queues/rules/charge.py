@@ -293,6 +293,10 @@ class Totals:
             changed |= {name for name, queue in queues.items() if had.get(name) is not queue}
         return changed & queues.keys()
 
+    def bounding_shares(self, queue: str) -> dict[str, QueueShare]:
+        """Return the shares of a queue and its ancestors, without those that set no limits or quotas."""
+        return self.shares([ancestor.name for ancestor in self._tree.path(queue) if ancestor.has_resources])
+
     def shares(self, names: Iterable[str] | None = None) -> dict[str, QueueShare]:
         """Return a QueueShare for each queue, filled in with the queue's totals. Fair shares are left at 0.
 

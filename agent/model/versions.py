@@ -42,7 +42,10 @@ OPTION_VERSIONS: Mapping[str, tuple[int, int | None]] = {
     "prefer-closest-numa-nodes": (26, 28),
     "max-allowable-numa-nodes": (31, 31),
 }
-NEWER_OPTIONS = ("numa-allocation-strategy",)  # of 1.38; accepted in both maps of options, with any value
+NEWER_OPTIONS = (
+    "numa-allocation-strategy",
+    "numa-score-weights",
+)  # of 1.38; accepted in both maps of options, with any value
 
 
 class ResizeRule(Enum):

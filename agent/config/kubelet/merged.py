@@ -21,7 +21,10 @@ from agent.config.yaml_file import ConfigError, read_yaml
 from agent.errors import AgentError
 from agent.file_types import is_dir
 from agent.model.cpuset import CPUSet
+from agent.model.derived import without_keys
 from agent.model.quantity import Quantity
+from agent.model.spelling import find_similar
+from agent.model.versions import NEWER_OPTIONS, OPTION_VERSIONS
 
 # The kubelet's defaults, used if its file has no evictionHard or sets mergeDefaultEvictionSettings: true
 DEFAULT_EVICTION_HARD = {
@@ -149,9 +152,21 @@ def _select_used_keys(document: Mapping[str, Any], origins: Mapping[str, str], w
     below = {key: document[key] for key in KUBELET_KEYS if document.get(key) is not None}
     if "reservedMemory" in below:
         below["reservedMemory"] = _stringify_memory_quantities(below["reservedMemory"])
+    for key in ("cpuManagerPolicyOptions", "topologyManagerPolicyOptions"):
+        if isinstance(options := below.get(key), dict):
+            unknown = [name for name in options if _may_be_newer_option(str(name))]
+            below[key] = without_keys(options, unknown)
+            for path in (f"{key}.{name}" for name in unknown):
+                origin = origins.get(path) or origins.get(key, "the kubelet")
+                warnings.append(f"{origin}: {path} is ignored: not supported by this pinfold version")
     node = {key: document[key] for key in NODE_KEYS if document.get(key) is not None}
     known = {key: where for key, where in origins.items() if key.split(".")[0] in (*below, *node)}
     return KubeletConfig(below, known, tuple(warnings), node)
+
+
+def _may_be_newer_option(name: str) -> bool:
+    """Return whether a policy option is neither known nor a misspelling. The kubelet can be upgraded before pinfold."""
+    return not find_similar(name, (*OPTION_VERSIONS, *NEWER_OPTIONS), cutoff=0.9)
 
 
 def _stringify_memory_quantities(reservations: Any) -> Any:

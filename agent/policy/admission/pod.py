@@ -57,7 +57,7 @@ def admit_pod(
 
     The pod leaves the room that waiting resizes need. A rejection names them only if the pod would fit otherwise.
 
-    node: the node's allocatable resources; None if a kubelet has already checked that the pod fits.
+    node: the node's allocatable resources; None if a kubelet has already checked that the pod is valid and fits.
     hugepages: the free hugepages that the kernel reports; checked only with `node.freeHugepages: refuse`.
     devices: the devices that a kubelet has allocated to the pod; None if they are unknown, or if the node has none.
     amounts: a cache of the pods' requests, to reuse when checking many pods.
@@ -66,7 +66,8 @@ def admit_pod(
     """
     gates = managers.gates
     try:
-        require_valid(pod, pod_level_resources=gates.pod_level_resources)
+        if node is not None:  # a kubelet's pod has passed its cluster's validation, whose rules may be newer
+            require_valid(pod, pod_level_resources=gates.pod_level_resources)
     except InvalidPodError as error:
         rule = "the pod's resources must pass the API server's validation"
         return AdmissionResult(

@@ -29,6 +29,7 @@ from agent.policy.pods.qos import pod_qos, qos_class
 
 EPHEMERAL_STORAGE = "ephemeral-storage"
 _OVERCOMMITTABLE = (CPU, MEMORY, EPHEMERAL_STORAGE)
+_PIDS = "pids"  # a pod-level limit from 1.38 (PerPodPIDLimit), which only the kubelet applies
 _RESIZABLE = ("cpu", "memory")
 
 
@@ -136,7 +137,7 @@ def _container_resource_name_error(name: str) -> str:
 
 
 def _pod_resource_name_error(name: str) -> str:
-    return "" if is_pod_level_resource(name) else "must be a standard resource for pods"
+    return "" if is_pod_level_resource(name) or name == _PIDS else "must be a standard resource for pods"
 
 
 def validate_containers_within_pod(pod: Pod, pod_resources: ResourceRequirements) -> Iterator[Violation]:

@@ -308,6 +308,7 @@ class Daemon:
 
     def _handle_start_request(self, request: StartRequest) -> None:
         """Pin a container that is waiting to start. If its pod has no allocation yet, run a reconcile iteration first."""
+        self._follow_added_cpus()
         self._starts.add(request)
         if request.pin and self._starts.respond_to_start_requests():
             return
@@ -328,6 +329,7 @@ class Daemon:
                 self._observer.pins.invalidate()
                 self._desired.poll_machine()
                 raise_own_cpu_weight()
+        self._follow_added_cpus()
         converged, listing = self._apply_pending_changes(), self._list_manifests()
         if listing is None or resync or not converged or not self._can_skip_iteration(listing):
             decisions = None if listing is None else self._decide_allocations(listing, config_applied=converged)
@@ -353,6 +355,10 @@ class Daemon:
         self._last_poll = time.monotonic()
         if resync:
             self._last_resync = self._last_poll
+
+    def _follow_added_cpus(self) -> None:
+        if self._gate is not None:
+            self._enforcement.set_added_cpus(self._gate.added_cpus)
 
     def _list_manifests(self) -> ManifestListing | None:
         with self._step("manifest listing"):
@@ -433,6 +439,9 @@ class Daemon:
             allocates = asks_for_new_cpus(self._state_manager.snapshot, seen)
             self._read_host_units(BEFORE_ALLOCATING_SECONDS if allocates else None)
             running = None if self._recovered else read_running_container_cpusets(self._enforcement)
+            if running is not None and self._gate is not None:
+                self._gate.assume_added_cpus(running)
+                self._follow_added_cpus()
             decisions = self._state_manager.reconcile(seen, running)
             self._recovered = self._recovered or not seen.silent_sources
             self._problems.clear("decision")

@@ -222,8 +222,12 @@ def test_steal_time_is_unknown_if_the_hypervisor_never_reported_any(host, flags,
 def test_unsupported_crio_and_nri_annotations_are_reported_as_ignored():
     keys = (
         "cpu-freq-governor.crio.io",
-        "cpu-shared.crio.io/main",
+        "cpu-freq-governor.crio.io/main",
         "irq-affinity.resource-policy.nri.io",
     )
-    pod = Pod("uid", "db", annotations=dict.fromkeys((*keys, "cpu-quota.crio.io", "team"), "enable"))
+    pod = Pod(
+        "uid",
+        "db",
+        annotations=dict.fromkeys((*keys, "cpu-quota.crio.io", "cpu-shared.crio.io/main", "team"), "enable"),
+    )
     assert [note.split()[7].rstrip(",") for note in describe_ignored_annotations(pod)] == list(keys)

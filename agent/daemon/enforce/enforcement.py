@@ -36,7 +36,7 @@ from agent.node.host.processes import AffinityReader
 from agent.node.machine.processes import Process
 from agent.policy.cgroups.drift import Drift
 from agent.policy.cgroups.inheritance import let_inherit
-from agent.policy.cgroups.intents import Demands, Intent, Intents
+from agent.policy.cgroups.intents import AddedCPUs, Demands, Intent, Intents
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, PoolChange, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import Observed, Settings
@@ -106,6 +106,7 @@ class Enforcement:
     root: Path = Path("/")  # contains the sys/ with the free memory of the NUMA nodes
     postponed: Mapping[CgroupKey, Intent] = field(default_factory=dict)  # see `postpone_narrowing`
     demands: Demands = field(default_factory=dict)  # see `set_demands`
+    added_cpus: AddedCPUs = field(default_factory=dict)  # see `set_added_cpus`
     _last: LastPass = field(default_factory=LastPass)
     _stale: set[str] = field(default_factory=set)  # UIDs of the pods that make an `apply` due, and that it visits
     _locked: set[PodCgroup] = field(default_factory=set)  # they stay without a cpuset, as under a static kubelet
@@ -148,8 +149,17 @@ class Enforcement:
         """Make the next `apply` divide the pods' CPU limits by these demands."""
         if demands != self.demands:
             self.demands = demands
-            self._intents = None
-            self._last = replace(self._last, target=None, steady=None)
+            self._discard_intents()
+
+    def set_added_cpus(self, added_cpus: AddedCPUs) -> None:
+        """Make the next `apply` keep these CPUs in the containers' cpusets."""
+        if added_cpus != self.added_cpus:
+            self.added_cpus = added_cpus
+            self._discard_intents()
+
+    def _discard_intents(self) -> None:
+        self._intents = None
+        self._last = replace(self._last, target=None, steady=None)
 
     def pin_container(self, target: EnforcementTarget, container_id: str, key: ContainerCgroup) -> Settings:
         """Write the cpuset of one kubelet container now, without a full enforcement pass, and return its settings.
@@ -591,7 +601,7 @@ class Enforcement:
 
     def _get_cached_cgroup_intents(self, target: EnforcementTarget) -> Intents:
         if self._intents is None or not target.is_same_as(self._intents[0]):
-            self._intents = target, compute_cgroup_intents(target, self.demands)
+            self._intents = target, compute_cgroup_intents(target, self.demands, self.added_cpus)
         return self._intents[1]
 
     def _remove_stale_cgroups(self, state: State) -> Mapping[CgroupKey, AgentError]:

@@ -29,17 +29,20 @@ from agent.daemon.enforce.starts import (
 )
 from agent.formats.protocols.nri import ContainerEvent, CreationRejectedError, Event, NRIContainer, NRIError, Runtime
 from agent.log import log_event
+from agent.model.cpuset import CPUSet
 from agent.model.derived import without_key
 from agent.model.pod import QOSClass
 from agent.model.problems import Problem
 from agent.node.nri import NRIClient
 from agent.node.state.mode import Mode
-from agent.policy.cgroups.intents import Intent
+from agent.policy.cgroups.added_cpus import record_added_cpus
+from agent.policy.cgroups.intents import AddedCPUs, Intent
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.sandboxes import is_sandboxed_handler
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from agent.policy.cgroups.spec_quotas import keep_newer_quota, without_own_quota
 from agent.policy.grants import holds
+from agent.policy.reconcile.adoption import Running
 from agent.policy.reconcile.holding import (
     SHARE,
     can_get_exclusive_resources,
@@ -109,6 +112,7 @@ class StartGate:
         self._held: frozenset[str] = frozenset()  # pods whose rejection was logged
         self._created_with: dict[str, Settings] = {}  # the specs of sandboxed containers that have not started, by ID
         self._client = NRIClient(options.socket, self)
+        self._is_started = False
         self.postponed: Mapping[CgroupKey, Intent] = {}  # `Enforcement.postponed`, which an update must not undo
         self.instances: Mapping[str, ContainerCgroup] = {}
         """The runtime's containers, keyed by container ID."""
@@ -118,13 +122,24 @@ class StartGate:
         """UIDs of the pods that had no allocation yet when the runtime called CreateContainer."""
         self.started_before_resize: Mapping[str, NRIContainer] = {}
         """The containers that started with a CPU request that no pod source had reported yet, by ID."""
+        self.added_cpus: AddedCPUs = {}
+        """See `agent.policy.cgroups.added_cpus`."""
         self.is_connected = False
         self.problem: str = Problem("NRI: not connected yet", remedy="if this lasts, check the runtime's log")
         """The reason why containers may start unpinned; empty if the gate is working."""
 
     def start(self) -> None:
         """Connect to the runtime. From then on, container starts wait for the reconcile loop."""
+        self._is_started = True
         self._client.start()
+
+    def assume_added_cpus(self, running: Running) -> None:
+        """Before `start`, take the added CPUs from the cgroups, so that the first pass does not remove them."""
+        if not self._is_started:
+            cpusets = {}
+            for uid, containers in running.containers.items():
+                cpusets |= {(uid, name): observed.cpus for name, observed in containers.items()}
+            self.added_cpus = record_added_cpus({}, self._get_snapshot().state, cpusets)
 
     def stop(self) -> None:
         """Disconnect from the runtime, so that containers start without waiting."""
@@ -149,6 +164,7 @@ class StartGate:
         runtime, validates = self._runtime, self._validates
         self.instances = {each.id: _to_container_cgroup(each) for each in containers}
         self.starting = frozenset(each.id for each in containers if each.is_created and not self.options.in_creation)
+        self._confirm_added_cpus(containers)
         self.problem = ""
         if self.options.required and not validates:
             message = f"NRI: {runtime} does not support required plugins, which need containerd 2.2 or CRI-O 1.34"
@@ -159,6 +175,14 @@ class StartGate:
             _log, logging.INFO, "NRI is connected", runtime=runtime, wait_seconds=f"{self._wait:g}", validates=validates
         )
         self._wake()  # some containers may have started while the plugin was disconnected
+
+    def _confirm_added_cpus(self, containers: Sequence[NRIContainer]) -> None:
+        """Keep only the CPUs that the specs have too. A cgroup also has others if its container started unpinned."""
+        confirmed = {}
+        for container in containers:
+            if added := self.added_cpus.get(container.pod_uid, {}).get(container.name):
+                confirmed[container.pod_uid, container.name] = added & container.cpus
+        self.added_cpus = record_added_cpus({}, self._get_snapshot().state, confirmed)
 
     def on_disconnected(self, error: NRIError) -> None:
         # a runtime with an older NRI than its version suggests closes the connection right after the subscription
@@ -183,6 +207,8 @@ class StartGate:
             case Event.START_CONTAINER if container is not None:
                 self.instances = {**self.instances, container.id: _to_container_cgroup(container)}
                 self.starting |= {container.id}
+                spec = {(container.pod_uid, container.name): container.cpus}
+                self.added_cpus = record_added_cpus(self.added_cpus, self._get_snapshot().state, spec)
                 self._record_start(container, self._pin_before_start(container))
             case Event.UPDATE_CONTAINER if container is not None:
                 return self._handle_update_container(container)
@@ -255,7 +281,10 @@ class StartGate:
         mems = settings.mems
         if mems and (kept := self.postponed.get(key)):
             mems |= kept.settings.mems or 0
-        return Settings(settings.cpus, mems)
+        added = (
+            self.added_cpus.get(container.pod_uid, {}).get(container.name, CPUSet()) - snapshot.state.grants.cpu.held
+        )
+        return Settings(settings.cpus and settings.cpus | added, mems)
 
     def _handle_create_container(self, container: NRIContainer) -> Settings | None:
         """Handle CreateContainer, and return the settings to put in the container's spec, if any.

@@ -12,7 +12,8 @@ import enum
 import re
 import struct
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import PurePosixPath
 from typing import TypeVar
@@ -20,7 +21,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from agent.errors import AgentError, BadInputError
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUListError, CPUSet
 from agent.model.pod import QOSClass
 from agent.policy.cgroups.names import CgroupNameError, checked_container_name, checked_uid, nested_slices, parse_cgroup
 from agent.policy.cgroups.settings import CFS_PERIOD_US, NO_LIMIT, Settings, normalize_quota
@@ -281,6 +282,7 @@ class NRIContainer:
     is_created: whether the container exists but has not been started.
     runtime_handler: the handler of the pod's RuntimeClass; empty for the runtime's default handler.
     quota_us: the CFS quota in the spec; for UpdateContainer, the one after the update.
+    cpus: the cpuset in the spec; empty if it has none.
     """
 
     id: str
@@ -293,6 +295,7 @@ class NRIContainer:
     is_created: bool = False
     runtime_handler: str = ""
     quota_us: int = NO_LIMIT
+    cpus: CPUSet = field(default_factory=CPUSet)
 
 
 @dataclass(frozen=True, slots=True)
@@ -343,8 +346,8 @@ class ContainerList:
         if self._bytes > MAX_MESSAGE:
             raise NRIError(f"the container list exceeds the limit of {MAX_MESSAGE} bytes")
         more = False
-        for field in _split_fields(payload):  # parsed together, the annotations would take many times their size
-            piece = _parse_protobuf(nri.SynchronizeRequest(), field)
+        for part in _split_fields(payload):  # parsed together, the annotations would take many times their size
+            piece = _parse_protobuf(nri.SynchronizeRequest(), part)
             piece.DiscardUnknownFields()
             for each in piece.containers:
                 restarts = each.annotations.get(_RESTART_COUNT, "0")
@@ -442,7 +445,10 @@ def _decode_container(pod: nri.PodSandbox | None, container: nri.Container) -> N
     qos = _get_pod_qos_class(pod)
     handler = pod.runtime_handler[:_MAX_TEXT]
     quota_us = normalize_quota(cpu.quota.value, cpu.period.value)
-    return NRIContainer(container.id, name, uid, shown, qos, millis, is_restart, is_created, handler, quota_us)
+    cpus = CPUSet()
+    with suppress(CPUListError):
+        cpus = CPUSet.parse(cpu.cpus)
+    return NRIContainer(container.id, name, uid, shown, qos, millis, is_restart, is_created, handler, quota_us, cpus)
 
 
 def _get_pod_qos_class(pod: nri.PodSandbox) -> QOSClass | None:

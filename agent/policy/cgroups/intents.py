@@ -6,6 +6,8 @@ shared pool, so that a new container does not start on exclusive CPUs. A contain
 CPUs than it is allocated runs on its own CPUs and the shared pool, limited by its CFS quota, unless its pod has CPU
 preferences.
 
+A container with exclusive CPUs also keeps the shared CPUs that CRI-O has added, unless they are allocated.
+
 Memory nodes: a container is confined to the NUMA nodes of its allocation, unless they cannot hold what it was granted
 (`agent.policy.memorymanager.overflow`).
 
@@ -50,6 +52,7 @@ from agent.policy.pods.requests import SizingOptions, pod_limits, pod_requests
 
 UNKNOWN_QUOTA = 0  # no valid quota is this low
 Demands = Mapping[str, Mapping[str, int]]  # millicores by pod UID and container; see `shared_limit_millis`
+AddedCPUs = Mapping[str, Mapping[str, CPUSet]]  # by pod UID and container; see `agent.policy.cgroups.added_cpus`
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +74,7 @@ class CgroupOptions:
     topology: CPUTopology | None = None  # for the containers that run on one thread per core
     overflows: Collection[Owner] = ()  # from `find_overflows`, which needs the records of all pods
     demands: Demands = field(default_factory=dict)
+    added_cpus: AddedCPUs = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,6 +204,8 @@ def _desired_pod_settings(uid: str, cpu_state: CPUState, pod: Pod | None, option
         return Intent(Settings(cpus=cpus or None), own)
     if is_partitioned(pod):
         cpus |= options.reserved
+    if uid in options.added_cpus:
+        cpus |= union(options.added_cpus[uid].values()) - cpu_state.held
     # a container whose CPUs are all offline runs on the shared pool
     is_stranded = options.online is not None and not all(
         cpus & options.online for cpus in cpu_state.entries.get(uid, {}).values()
@@ -247,6 +253,8 @@ def _desired_container_settings(uid: str, name: str, grants: Grants, pod: Pod | 
     if pool and pod is not None and options.topology is not None:
         pool = usable_threads(options.topology, pod, name, pool)
     own &= pool
+    if own and (added := options.added_cpus.get(uid, {}).get(name)):
+        pool |= added - grants.cpu.held
     cpus = pool or shared or grants.cpu.default or None
     mems = _desired_memory_nodes(uid, name, grants.memory, pod, options)
     base = Settings(cpus=cpus, mems=mems or None)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from agent.model.derived import find_changed_keys
 from agent.model.pod import ContainerKind, Pod
 from agent.model.state import CPUState, PodPhase, PodProblem, PodRecord, State
+from agent.policy.pods.foreign_annotations import IRQ_BALANCING, disables_irq_balancing
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.devices import DEVICES_ELSEWHERE, is_awaiting
 
@@ -76,6 +77,8 @@ class PodEvents:
             ):
                 events.append(moved)
                 reported = replace(reported, degraded=frozenset())  # nothing was restored
+            if record is not None and (untuned := _untuned_event(record, before, self._cpu)):
+                events.append(untuned)
             if record is not None and is_awaiting(record.unplaced):
                 self._reported[uid] = reported  # it is not placed, and the reason is not known yet
             elif record is not None and admitted_by_kubelet(record.source):
@@ -114,6 +117,22 @@ def _unpinned_event(record: PodRecord, before: CPUState, after: CPUState) -> Pod
         "resize it to a whole number of CPUs to pin it again"
     )
     return PodEvent(record.pod, "Unpinned", text, True)
+
+
+def _untuned_event(record: PodRecord, before: CPUState, after: CPUState) -> PodEvent | None:
+    """Return a warning if a running container has other exclusive CPUs than CRI-O has tuned."""
+    pod = record.pod
+    if record.phase is not PodPhase.RUNNING or not disables_irq_balancing(pod):
+        return None
+    old, new = before.entries.get(pod.uid, {}), after.entries.get(pod.uid, {})
+    lasting = [container.name for container in pod.containers if container.kind is not ContainerKind.INIT]
+    if not old or all(old.get(name) == new.get(name) for name in lasting):
+        return None
+    text = (
+        f"the pod's exclusive CPUs have changed, but CRI-O applies {IRQ_BALANCING} only when a container starts: new CPUs "
+        "still get interrupts, and released ones stay banned; recreate the pod"
+    )
+    return PodEvent(pod, "InterruptsNotMoved", text, True)
 
 
 def _unplaced_reason_to_report(record: PodRecord, *, accepted_by_kubelet: bool) -> PodProblem | None:

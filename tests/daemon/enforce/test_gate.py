@@ -146,11 +146,13 @@ def request(
 
 @contextmanager
 def gated(
-    folder: Path, under=None, *, name="containerd", wait=10.0, connect=True, outputs=None, **options
+    folder: Path, under=None, *, name="containerd", wait=10.0, connect=True, outputs=None, prepare=None, **options
 ) -> Iterator[Node]:
     with started(folder / "state", under) as state_manager:
         node = Node(folder, state_manager, name, wait, **options)
         node.kubelet.synced = connect  # otherwise from the second iteration on, as a real source
+        if prepare is not None:  # before the first iteration
+            prepare(node)
         outputs = {"announce": node.events.append, **(outputs or {})}
         with looping(
             state_manager, node.cgroups, node.kubelet, inbox=node.inbox, gate=node.gate, **outputs

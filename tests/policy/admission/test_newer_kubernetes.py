@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 from agent.config.load import load
 from agent.model.state import EMPTY_STATE
 from agent.policy.admission.pod import INVALID_POD, admit_pod
-from agent.policy.feature_gates import FeatureGates
 from agent.policy.grants import fresh
 from agent.policy.managers import StartError, start
 from agent.policy.pods.validation import validate_pod
@@ -27,7 +26,7 @@ RESOURCES = st.dictionaries(
 
 
 def admit(pod, capacity, **settings):
-    managers = node(regular(8, numa=2), gates=FeatureGates(pod_level_resource_managers=True), **settings)
+    managers = node(regular(8, numa=2), feature_gates={"PodLevelResourceManagers": True}, **settings)
     return admit_pod(managers, capacity, replace(EMPTY_STATE, grants=fresh(managers)), pod)
 
 

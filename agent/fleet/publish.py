@@ -189,7 +189,7 @@ def _build_pinning_status(
         no_cpus and f"only the pod's memory is pinned: {no_cpus}",
         describe_missing_load_balancing(managers.cpu, grants.cpu, pod),
         describe_unmet(managers, grants, pod),
-        describe_unpinned_start(agent_status.late_starts.get(pod.uid, ())),
+        describe_unpinned_start(agent_status.late_starts.get(pod.uid, ()), pod),
         misaligned.message if misaligned is not None else "",
     )
     return replace(

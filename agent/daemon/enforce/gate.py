@@ -122,6 +122,8 @@ class StartGate:
         """UIDs of the pods that had no allocation yet when the runtime called CreateContainer."""
         self.started_before_resize: Mapping[str, NRIContainer] = {}
         """The containers that started with a CPU request that no pod source had reported yet, by ID."""
+        self.pinned_starts: frozenset[ContainerCgroup] = frozenset()
+        """For each container of the Guaranteed pods, its last run that started on the intended CPUs."""
         self.added_cpus: AddedCPUs = {}
         """See `agent.policy.cgroups.added_cpus`."""
         self.is_connected = False
@@ -366,6 +368,10 @@ class StartGate:
             self.started_before_resize = {**self.started_before_resize, container.id: container}
             outcome = StartOutcome.UNKNOWN
         self._counters.add("pinfold_container_starts_total", outcome=outcome)
+        if container.qos is QOSClass.GUARANTEED and outcome in (StartOutcome.PINNED, StartOutcome.SHARED):
+            pods, started = self._get_snapshot().state.pods, _to_container_cgroup(container)
+            others = (key for key in self.pinned_starts if (key.pod, key.container) != (started.pod, started.container))
+            self.pinned_starts = frozenset({started, *(key for key in others if key.pod in pods)})
         if outcome in (StartOutcome.LATE, StartOutcome.UNKNOWN):
             why = (
                 "timed out waiting for the reconcile loop"

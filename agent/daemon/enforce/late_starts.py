@@ -26,7 +26,10 @@ from agent.policy.reconcile.late_starts import (
     LatePinnedContainers,
     describe_unpinned_start,
     disable_restarts_for_all_containers,
+    find_initialized_pods,
     find_resized_while_running,
+    find_unpinned_init_containers,
+    is_current_init_container,
 )
 from agent.policy.reconcile.observation import DesiredPod
 from agent.process.bounded_calls import BoundedCalls
@@ -65,6 +68,10 @@ class UnpinnedStartTracker:
         self._state = state_manager.state  # this and the next: at the last update
         self._running: Collection[ContainerCgroup] = ()
         self._resized: set[ContainerCgroup] = set()  # see `find_resized_while_running`
+        self._examined: Collection[ContainerCgroup] = ()  # see `_find_unpinned_init_containers`
+        is_same_boot = not state_manager.rules.has_rebooted_since(self._state)
+        self._initialized = find_initialized_pods(self._state) if is_same_boot else frozenset()
+        self._is_history_lost = bool(state_manager.recovery.unsaved)
         self._file = LateStartsFile(state_manager.directory, state_manager.file_ops, state_manager.rules.boot_id)
         try:
             self._late = self._saved = self._file.load()
@@ -99,13 +106,20 @@ class UnpinnedStartTracker:
             is_late = (was_unpinned and key not in self._resized) or self._started_on_old_cpus(key)
             if is_late and key.pod in pods and key.instance not in starting:
                 found.add(key)
+        if self._is_history_lost or self._state_manager.mode is Mode.RELEASED:  # unknown, or unpinned on purpose
+            self._initialized = frozenset(pods)
+            self._is_history_lost &= not all_sources_synced
+        found |= self._find_unpinned_init_containers({key for key in running if key in found_unpinned})
         for key in sorted(found - self._late.running, key=str):
-            self._log_and_emit_event(
-                key, "StartedUnpinned", "container started unpinned", describe_unpinned_start((key.container,))
-            )
-        kept = {
-            key for key in self._late.running if key.pod in pods and (key in found_unpinned or not all_sources_synced)
-        }
+            message = describe_unpinned_start((key.container,), pods[key.pod].pod)
+            self._log_and_emit_event(key, "StartedUnpinned", "container started unpinned", message)
+        kept = set()
+        for key in self._late.running:
+            if key.pod not in pods:
+                continue
+            may_run = key in found_unpinned or not all_sources_synced
+            if may_run or is_current_init_container(key, pods[key.pod].pod, self._find_pod(key.pod)):
+                kept.add(key)
         self._late = LatePinnedContainers(
             frozenset(found | kept), frozenset(key for key in self._late.restarted if key.pod in pods)
         )
@@ -119,6 +133,20 @@ class UnpinnedStartTracker:
                 text = f"restarting container {key.container} once, because it started before its cpuset was applied"
                 self._log_and_emit_event(key, "RestartingUnpinned", "restarting a container", text)
                 self._restart(key)
+
+    def _find_unpinned_init_containers(self, exclusive: set[ContainerCgroup]) -> set[ContainerCgroup]:
+        """Return the init containers that ended unseen, of the pods in which one of these containers has newly appeared.
+
+        exclusive: the running exclusive containers that have a cgroup, which shows that their pod's status is of this boot.
+        """
+        uids = {key.pod for key in exclusive.difference(self._examined)} - self._initialized
+        self._examined = exclusive
+        pinned_starts = self._gate.pinned_starts if self._gate is not None else ()
+        found: set[ContainerCgroup] = set()
+        for uid in uids & self._state.pods.keys():
+            if (listed := self._find_pod(uid)) is not None and listed.finished_init_containers:
+                found.update(find_unpinned_init_containers(self._state_manager.managers, listed, pinned_starts))
+        return found
 
     def _started_on_old_cpus(self, key: ContainerCgroup) -> bool:
         """Return whether an exclusive container started for a resize that the agent has seen only afterward."""

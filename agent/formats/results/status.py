@@ -185,7 +185,7 @@ def _encode_pod(
         "unbalanced": describe_missing_load_balancing(managers.cpu, state.grants.cpu, pod),
         "canExceedLimit": str(excess) if excess is not None and excess.is_lasting else "",
         **encode_preferences(managers, state.grants, pod),
-        "startedUnpinned": describe_unpinned_start(late_started_containers),
+        "startedUnpinned": describe_unpinned_start(late_started_containers, record.pod),
         **_explain_missing_exclusive_cpus(record, {} if state.grants.cpu.held_by(pod.uid) else shared),
         "containers": [
             {

@@ -66,6 +66,7 @@ class NodePod:
     running_containers: tuple[tuple[str, str], ...] = ()  # (name, ID); the ID is "" if its format is unknown
     claims: tuple[ClaimReference, ...] = ()
     is_finishing: bool = False  # its app containers have exited permanently; the terminal phase follows
+    finished_init_containers: tuple[tuple[str, str], ...] = ()  # (name, ID) of those that are no sidecars
 
 
 def uid_on_node(object_uid: str, annotations: Mapping[str, str]) -> str:
@@ -99,6 +100,13 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
         ),
         claims=_decode_claims(obj),
         is_finishing=_is_finishing(pod, restartable),
+        finished_init_containers=tuple(
+            (status.name, container_id(status.container_id))
+            for status in statuses
+            if status.listed is StatusList.INIT
+            and status.state is ContainerState.TERMINATED
+            and status.name not in restartable
+        ),
     )
 
 

@@ -10,9 +10,12 @@ from dataclasses import dataclass, field, replace
 
 from agent.model.cpuset import CPUSet
 from agent.model.derived import find_changed_keys
-from agent.model.state import State
+from agent.model.pod import ContainerKind, Pod
+from agent.model.state import PodPhase, State
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Observed
+from agent.policy.eligibility import exclusive_requests_in_scope
+from agent.policy.managers import Managers
 from agent.policy.reconcile.observation import DesiredPod
 
 
@@ -20,7 +23,7 @@ from agent.policy.reconcile.observation import DesiredPod
 class LatePinnedContainers:
     """The containers that started before their cpuset was applied, since the last boot."""
 
-    # each key includes the runtime's container id
+    # Each key includes the runtime's container id. An init container stays after its end: others may use its results.
     running: frozenset[ContainerCgroup] = field(default_factory=frozenset)
     # containers that pinfold has restarted once and never restarts again; the keys have no container id
     restarted: frozenset[ContainerCgroup] = field(default_factory=frozenset)
@@ -86,10 +89,41 @@ def find_resized_while_running(
     return resized
 
 
-def describe_unpinned_start(containers: tuple[str, ...]) -> str:
+def find_initialized_pods(state: State) -> frozenset[str]:
+    """Return the pods of a state from this boot whose init containers an earlier agent has judged, or the kubelet has pinned."""
+    starting = {uid for uid, record in state.pods.items() if record.phase is PodPhase.ADMITTED}
+    return frozenset({*state.pods, *state.grants.holders} - starting)
+
+
+def find_unpinned_init_containers(
+    managers: Managers, listed: DesiredPod, pinned_starts: Collection[ContainerCgroup]
+) -> list[ContainerCgroup]:
+    """Return the finished init containers that asked for exclusive CPUs, and whose start the agent has not pinned."""
+    asked = exclusive_requests_in_scope(managers, listed.pod)
+    exclusive = [key for key in listed.finished_init_containers if asked.pod_cpus or key.container in asked.cpus]
+    return [key for key in exclusive if key.instance and key not in pinned_starts]
+
+
+def is_current_init_container(key: ContainerCgroup, pod: Pod, listed: DesiredPod | None) -> bool:
+    """Return whether this is an init container of the pod, and no later run of it has finished."""
+    finished = () if listed is None else listed.finished_init_containers
+    has_run_again = any(other.container == key.container and other != key for other in finished)
+    return key.container in _list_init_containers(pod) and not has_run_again
+
+
+def _list_init_containers(pod: Pod) -> list[str]:
+    return [container.name for container in pod.containers if container.kind is ContainerKind.INIT]
+
+
+def describe_unpinned_start(containers: tuple[str, ...], pod: Pod | None = None) -> str:
     """Return a warning about containers that started before their cpuset was applied; "" if there are none."""
     if not containers:
         return ""
+    if pod is not None and not set(containers).isdisjoint(_list_init_containers(pod)):
+        return (
+            f"container {', '.join(containers)} started before its cpuset was applied; "
+            "recreate the pod if an init container passes the CPUs that it saw to later containers"
+        )
     return (
         f"container {', '.join(containers)} started before its cpuset was applied; "
         "restart the container if its program reads the CPU count only at startup, as a JVM does"

@@ -139,6 +139,7 @@ class DesiredPod:
     grace_seconds: int = DEFAULT_GRACE_SECONDS  # of a manifest: its terminationGracePeriodSeconds
     # the decoded manifest without its status, cpu and memory
     manifest: Mapping[str, Any] | None = field(default=None, compare=False, repr=False, kw_only=True)
+    finished_init_containers: tuple[ContainerCgroup, ...] = field(default=(), kw_only=True)  # from the pod's status
     bound: BoundPod = field(init=False, compare=False, repr=False)  # the pod's entry in occupancy reports
 
     def __post_init__(self) -> None:

@@ -13,6 +13,7 @@ import pytest
 from agent.commands.status import format_node_status
 from agent.formats.workloads.node_pods import decode_node_pod
 from agent.model.cpuset import CPUSet
+from agent.model.pod import ContainerKind
 from agent.node.state.files import FileOps
 from agent.node.state.late_starts import LateStartsFile
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
@@ -22,6 +23,7 @@ from agent.proto import nri_v1alpha1_pb2 as nri
 from tests.daemon.enforce.test_gate import ID, gated, request
 from tests.kube import servers
 from tests.policy.nodes import pod
+from tests.support.state_managers import rules
 from tests.support.waiting import wait_until
 
 CREATED, RUNNING = 1, 3
@@ -282,3 +284,63 @@ def test_damaged_late_starts_file_does_not_cause_second_container_restart(tmp_pa
         (tmp_path / "state/late_starts").write_text(content)
     assert stopped == [ContainerCgroup("db", "app", ID)]
     assert "earlier unpinned starts are unknown" in caplog.text
+
+
+def with_init(cpu="1"):
+    setup = replace(pod("job", cpu=cpu).containers[0], name="setup", kind=ContainerKind.INIT)
+    plain = pod("job", cpu="1")
+    return replace(plain, containers=(setup, *plain.containers))
+
+
+def run_app_after_init(node, listed, init_id=OTHER_ID):
+    """Start the app container through the gate, and list the pod with its finished init container."""
+    node.create_cgroup("job")
+    node.runtime.call("StartContainer", request("job"))
+    running, finished = ContainerCgroup("job", "app", ID), ContainerCgroup("job", "setup", init_id)
+    node.list_pod(listed, running="app", running_containers=(running,), finished_init_containers=(finished,))
+
+
+@pytest.mark.parametrize(("cpu", "is_gated", "marked"), [("1", False, ["job"]), ("1", True, []), ("500m", False, [])])
+def test_pod_is_marked_if_its_exclusive_init_container_ran_unseen(tmp_path, cpu, is_gated, marked):
+    with gated(tmp_path) as node:
+        node.list_pod(with_init(cpu))
+        if is_gated:
+            node.create_cgroup("job", instance=OTHER_ID)
+            node.runtime.call("StartContainer", request("job", name="setup", instance=OTHER_ID))
+        run_app_after_init(node, with_init(cpu))
+        assert pods_started_unpinned(node) == marked
+        assert ["recreate the pod" in event.message for event in node.events] == [True] * len(marked)
+
+
+def test_mark_of_an_init_container_outlasts_restarts_until_it_has_run_pinned(tmp_path):
+    with gated(tmp_path) as node:
+        node.list_pod(with_init())
+        run_app_after_init(node, with_init())
+    with gated(tmp_path, prepare=lambda node: node.kubelet.pods.append(with_init())) as node:
+        run_app_after_init(node, with_init())
+        assert (pods_started_unpinned(node), node.events) == (["job"], [])
+        run_app_after_init(node, with_init(), "e" * 64)
+        assert pods_started_unpinned(node) == []
+
+
+@pytest.mark.parametrize(("boot", "marked"), [("this-boot", []), ("next-boot", ["job"])])
+def test_init_container_of_a_running_pod_is_judged_again_only_after_a_reboot(tmp_path, boot, marked):
+    with gated(tmp_path) as node:
+        node.list_pod(with_init(), running="app")
+    with gated(tmp_path, rules(boot_id=boot), prepare=lambda node: node.kubelet.pods.append(with_init())) as node:
+        stale = {"running_containers": (ContainerCgroup("job", "app", "a" * 64),)}
+        node.list_pod(with_init(), **stale, finished_init_containers=(ContainerCgroup("job", "setup", "b" * 64),))
+        assert pods_started_unpinned(node) == []
+        run_app_after_init(node, with_init())
+        assert pods_started_unpinned(node) == marked
+
+
+def test_status_lists_finished_init_containers_without_sidecars():
+    ended = {"state": {"terminated": {"exitCode": 0}}, "containerID": f"containerd://{ID}"}
+    spec = {
+        "initContainers": [{"name": "setup"}, {"name": "log", "restartPolicy": "Always"}],
+        "containers": [{"name": "app"}],
+    }
+    status = {"initContainerStatuses": [{"name": "setup", **ended}, {"name": "log", **ended}]}
+    listed = decode_node_pod({"metadata": {"name": "job", "uid": "job"}, "spec": spec, "status": status})
+    assert listed.finished_init_containers == (("setup", ID),)

@@ -60,6 +60,7 @@ def values_schema(distributions: Iterable[str]) -> Schema:
         podAnnotations=_LABELS,
         securityContext=_OBJECT,
         migration=_object(enabled=_FLAG),
+        requiredPlugin=_object(enabled=_FLAG),
         devicePlugin=_object(enabled=_FLAG, ignoredResources={"type": "array", "items": _EXTENDED_RESOURCE}),
         scheduler=_object(
             enabled=_FLAG,

@@ -35,13 +35,14 @@ from agent.kube.cleanup import (
 )
 from agent.kube.client import HTTPClient
 from agent.kube.paged_list import Object
-from agent.kube.token_withdrawal import list_pods_with_tokens
+from agent.kube.token_withdrawal import list_active_pods, list_containers, requests_tokens
 from agent.migration.unpin import unpin_node
 from agent.model.plurals import format_count
 from agent.model.podresources import CPU_TOKENS
 from agent.model.state import EMPTY_STATE
 from agent.node.state import file_names
 from agent.node.state.direct_access import lock_state, read_state
+from agent.policy.pods.required_plugins import requires_pinfold
 from agent.setup.sources import node_name, resolve_apiserver_connection
 
 _AGENT_EXIT_SECONDS = 60.0  # twice a pod's default grace period
@@ -137,7 +138,7 @@ def clean_node(timeout: float, config: Path | None, flags: tuple[str, ...]) -> i
             _remove_device_plugin_files(values)
             for report in remove_node_reports(server, node_name(values), _warn_of_kept_annotations):
                 print_line(f"removed: {report}")
-    _warn_of_pods_with_tokens(server, node_name(values))
+    _warn_of_stranded_pods(server, node_name(values))
     print_line(f"node {node_name(values)} is released: {format_count(len(result['changes']), 'cgroup')} changed")
     return 0
 
@@ -154,24 +155,40 @@ def _warn_of_kept_annotations(error: Exception) -> None:
     print_line(f"warning: a pod keeps pinfold's annotations: {error}", err=True)
 
 
-def _warn_of_pods_with_tokens(server: HTTPClient, node: str = "") -> None:
+def _warn_of_stranded_pods(server: HTTPClient, node: str = "") -> None:
+    """Name the pods whose containers cannot start without an agent."""
+    with_tokens, waiting = [], []
     try:
-        pods = list_pods_with_tokens(server, node)
+        for pod in list_active_pods(server, node):
+            metadata = pod["metadata"]
+            name = f"{metadata['namespace']}/{metadata['name']}"
+            if requests_tokens(pod):
+                with_tokens.append(name)
+            annotations = metadata.get("annotations", {})
+            if any(requires_pinfold(annotations, container.get("name", "")) for container in list_containers(pod)):
+                waiting.append(name)
     except AccessError as error:
-        print_line(f"warning: cannot list the pods that request {CPU_TOKENS}: {error}", err=True)
+        print_line(f"warning: cannot list the pods that request {CPU_TOKENS} or require pinfold: {error}", err=True)
         return
-    if names := sorted(f"{each['metadata']['namespace']}/{each['metadata']['name']}" for each in pods):
+    _warn_of_pods(
+        with_tokens,
+        f"pods that request {CPU_TOKENS} cannot start or restart their containers; recreate them without that request",
+        "no controller replaces them. Once pinfold is uninstalled, remove the request from the manifests that have it, and "
+        "run `kubectl delete pod`; to keep the pods, install pinfold again with devicePlugin.enabled",
+    )
+    _warn_of_pods(
+        waiting,
+        "pods that require pinfold cannot start or restart their containers where the runtime's validator is enabled",
+        "disable the validator and restart the runtime, or recreate the pods once pinfold is uninstalled; "
+        "removing the annotation from a running pod has no effect",
+    )
+
+
+def _warn_of_pods(names: list[str], effect: str, hint: str) -> None:
+    if names:
         more = f", and {len(names) - _LISTED_PODS} more" if len(names) > _LISTED_PODS else ""
-        print_line(
-            f"warning: without an agent, pods that request {CPU_TOKENS} cannot start or restart their containers; "
-            f"recreate them without that request: {', '.join(names[:_LISTED_PODS])}{more}",
-            err=True,
-        )
-        print_line(
-            "hint: no controller replaces them. Once pinfold is uninstalled, remove the request from the manifests that "
-            "have it, and run `kubectl delete pod`; to keep the pods, install pinfold again with devicePlugin.enabled",
-            err=True,
-        )
+        print_line(f"warning: without an agent, {effect}: {', '.join(sorted(names)[:_LISTED_PODS])}{more}", err=True)
+        print_line(f"hint: {hint}", err=True)
 
 
 def _is_agent_installed(server: HTTPClient) -> bool:
@@ -224,11 +241,11 @@ def wait(namespace: str, timeout: float, delete_agents: bool, config: Path | Non
                 raise
             found = []
         if found and all(map(is_rolled_out, found)):
-            _warn_of_pods_with_tokens(server)
+            _warn_of_stranded_pods(server)
             print_line(f"released nodes: {sum(each['status'].get('numberReady', 0) for each in found)}")
             return 0
         if time.monotonic() >= deadline:
-            _warn_of_pods_with_tokens(server)  # the agents are gone nevertheless
+            _warn_of_stranded_pods(server)  # the agents are gone nevertheless
             _require_pods_admitted(server, found)
             why = (
                 _describe_pending_nodes(server, namespace)

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
 import click
 
 from agent.commands.agent_discovery import find_config
+from agent.commands.doctor_reboot import check_reboot
 from agent.commands.doctor_tokens import (
     check_needless_tokens,
     check_token_setup,
     describe_token_source,
+    read_node,
     read_token_setup,
 )
 from agent.commands.options import add_config_options, parse_config_overrides
@@ -55,7 +57,8 @@ from agent.policy.cgroups.systemd_units import exec_slice
 from agent.policy.discovery import policy_machine
 from agent.policy.managers import isolcpus_warning, start
 from agent.policy.pod_sources import source_traits
-from agent.process.own_pod import MIGRATE, hint_for_deployment
+from agent.policy.pods.required_plugins import find_pods_that_do_not_wait
+from agent.process.own_pod import MIGRATE, hint_for_deployment, own_pod_name
 from agent.serve.control_client import ControlClient
 from agent.setup.ignored import find_ignored_settings
 from agent.setup.ineffective import find_ineffective_settings
@@ -374,6 +377,8 @@ def _check_running_agent(config: Config, reported: Sequence[str]) -> Iterator[Ch
     yield from doctor_checks.check_agent_problems(status, reported)
     yield from doctor_checks.check_container_enforcement(status)
     yield from doctor_checks.check_pods(status)
+    if config.sources.has_kubelet_source and not status["notEnforced"]:
+        yield _check_reboot(config, status.get("nri", {}))
     online, shared, reserved = (CPUSet.parse(status["cpus"][name]) for name in ("online", "shared", "reserved"))
     if section.backend_traits.enforces_allocations and (non_exclusive := shared | reserved):
         plain = parse_parent_cgroup_path(section.parent)
@@ -385,6 +390,18 @@ def _check_running_agent(config: Config, reported: Sequence[str]) -> Iterator[Ch
         yield from doctor_checks.check_host_processes(
             Path(section.cgroupRoot), owners, online - non_exclusive, non_exclusive
         )
+
+
+def _check_reboot(config: Config, nri: Mapping[str, str]) -> CheckResult:
+    section = config.enforcement.nri
+    try:
+        pods = find_pods_that_do_not_wait(read_node(config).state)
+    except AgentError as error:
+        return CheckResult("reboot", Severity.WARNING, f"not checked: {error}", error.hint)
+    unit_checks = doctor_checks.check_unit_enabled(Path(config.node.root))
+    is_enabled_unit = own_pod_name() is None and any(check.level is Severity.OK for check in unit_checks)
+    is_first = is_enabled_unit and section is not None and section.startupSeconds > 0
+    return check_reboot(nri, pods, starts_before_kubelet=is_first, is_required=section is not None and section.required)
 
 
 def _check_host_units(config: Config) -> Iterator[CheckResult]:

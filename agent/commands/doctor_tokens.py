@@ -69,7 +69,7 @@ def read_token_setup(config: Config, local_resources: Collection[str]) -> TokenS
     """Ask the running agent for its pods, and the API server for the policy and the labels."""
     pods: Sequence[tuple[Pod, TokenRequest]] | AgentError
     try:
-        node = _read_node(config)
+        node = read_node(config)
         pods = list(classify_token_requests(node.managers, node.state, local_resources))
     except AgentError as error:
         pods = error
@@ -84,7 +84,8 @@ def read_token_setup(config: Config, local_resources: Collection[str]) -> TokenS
     return TokenSetup(pods, policy, labels, lacks_access)
 
 
-def _read_node(config: Config) -> AdmissionSnapshot:
+def read_node(config: Config) -> AdmissionSnapshot:
+    """Ask the running agent for its state. Raises AgentError."""
     answer = ControlClient(Path(config.control.socket)).call("snapshot", {})
     if answer["version"] != __version__:
         raise AgentError("the running agent is another version", hint="restart the agent")
@@ -94,7 +95,7 @@ def _read_node(config: Config) -> AdmissionSnapshot:
 def check_needless_tokens(config: Config) -> Iterator[CheckResult]:
     """Name the extended resources for which pods have got tokens, although no device plugin provides them."""
     try:
-        node = _read_node(config)
+        node = read_node(config)
     except AgentError:
         return  # other checks report that
     for resource, pods in sorted(find_needless_tokens(node.state, node.devices).items()):

@@ -195,6 +195,7 @@ class Daemon:
             inputs.units,
             outputs.page,
             inputs.queues,
+            gate,
         )
         self._warnings: tuple[str, ...] = ()
         self._recovery_problem = ""

@@ -27,6 +27,7 @@ from agent.serve.health import HealthChecks
 from agent.serve.node_view import NodeSnapshots, NodeView
 
 if TYPE_CHECKING:
+    from agent.daemon.enforce.gate import StartGate
     from agent.replay.snapshot import AdmissionSnapshot
 
 QUERIES = frozenset({"status", "explain", "snapshot", "interference"})
@@ -46,6 +47,7 @@ class ControlQueries:
     units: ConfinedUnits | None
     page: str  # the URL of the status page; empty if disabled
     queues: QueueAccess = field(default_factory=QueueAccess)
+    gate: StartGate | None = None
     started_seconds: float = field(default_factory=time.time)
     _calls: BoundedCalls = field(default_factory=BoundedCalls)
     _refreshing: threading.Lock = field(default_factory=threading.Lock)
@@ -98,6 +100,8 @@ class ControlQueries:
         del status["drift"]
         if isolation is not None:
             status["hostIsolation"] = isolation
+        if self.gate is not None:
+            status["nri"] = self.gate.describe_runtime()
         return {**status, "agent": {"pid": os.getpid(), "startedSeconds": self.started_seconds, "page": self.page}}
 
     def _take_snapshot(self, view: NodeView) -> AdmissionSnapshot:

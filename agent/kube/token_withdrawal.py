@@ -9,7 +9,7 @@ after one of them.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from urllib.parse import quote
 
 from agent.kube.client import HTTPClient
@@ -49,7 +49,7 @@ def withdraw_tokens(
     while True:
         hide_tokens()
         sleep(_BINDING_SECONDS)
-        pods = list_pods_with_tokens(server, node)
+        pods = filter(requests_tokens, list_active_pods(server, node))
         are_admitted = all(pod.get("status", {}).get("startTime") for pod in pods)
         if (are_admitted and is_hidden()) or clock() - began > _LAST_ROUND_SECONDS:
             break
@@ -57,16 +57,21 @@ def withdraw_tokens(
     hide_tokens()
 
 
-def list_pods_with_tokens(server: HTTPClient, node: str = "") -> list[Object]:
-    """Return the pods of a node, or of the cluster, that request tokens and are not ending. Raises AccessError."""
+def list_active_pods(server: HTTPClient, node: str = "") -> Iterator[Object]:
+    """Yield the pods of a node, or of the cluster, that are not ending. Raises AccessError."""
     selector = "status.phase!=Succeeded,status.phase!=Failed" + (node and f",spec.nodeName={node}")
-    return [
-        pod
-        for pod in list_items(server, "/api/v1/pods", {"fieldSelector": selector})
-        if not pod["metadata"].get("deletionTimestamp")
-        and any(
-            each.get("resources", {}).get("limits", {}).get(CPU_TOKENS, "0") != "0"
-            for key in ("initContainers", "containers")
-            for each in pod.get("spec", {}).get(key, ())
-        )
-    ]
+    for pod in list_items(server, "/api/v1/pods", {"fieldSelector": selector}):
+        if not pod["metadata"].get("deletionTimestamp"):
+            yield pod
+
+
+def list_containers(pod: Object) -> list[Object]:
+    """Return a pod's init and app containers."""
+    spec = pod.get("spec", {})
+    return [*spec.get("initContainers", ()), *spec.get("containers", ())]
+
+
+def requests_tokens(pod: Object) -> bool:
+    """Return whether any container of a pod requests CPU tokens."""
+    limits = (container.get("resources", {}).get("limits", {}) for container in list_containers(pod))
+    return any(amounts.get(CPU_TOKENS, "0") != "0" for amounts in limits)

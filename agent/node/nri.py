@@ -177,11 +177,7 @@ class _Session:
             return nri.answer(call, nri.listed(more=more))
         event = nri.read_event(call)
         if event is None:
-            return (
-                nri.answer(call)
-                if call.method in ("StateChange", "Shutdown", nri.VALIDATE)
-                else nri.unknown_method(call)
-            )
+            return nri.answer(call) if call.method in ("StateChange", "Shutdown") else nri.unknown_method(call)
         try:
             return nri.answer(call, self._handle_event(event))
         except nri.CreationRejectedError as error:

@@ -109,6 +109,11 @@ securityContext:
 migration:
   enabled: false
 
+# Makes containers with exclusive CPUs or pinned memory wait for the agent, so that they start pinned after a reboot. An admission
+# policy annotates new pods, and the runtime's validator enforces that (containerd 2.2, CRI-O 1.34); see `pinfold docs kubernetes`.
+requiredPlugin:
+  enabled: false
+
 # Advertises each NUMA node's free CPUs to the kubelet, so that it chooses GPUs and NICs beside them. The kubelet needs pinfold's
 # topology policy and scope. Each node gets a second pod. In namespaces with the label pinfold/align-devices=true, pods with devices get the request.
 # Read `pinfold docs devices` before you enable or disable it.

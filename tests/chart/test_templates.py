@@ -370,6 +370,7 @@ def test_scheduler_keeps_the_users_choice_to_withhold_reports(rendered):
     ("values", "message"),
     [
         ({"scheduler": {"enabled": True, "namespacePolicy": True}}, "needs MutatingAdmissionPolicy"),
+        ({"requiredPlugin": {"enabled": True}}, "requiredPlugin.enabled needs MutatingAdmissionPolicy"),
         ({**SCHEDULER, "config": {"reports": None}}, "set config.reports.kubernetes.status"),
         (
             {**SCHEDULER, "pools": {"a": {"config": {"reports": {"kubernetes": {"status": False}}}}}},
@@ -377,7 +378,18 @@ def test_scheduler_keeps_the_users_choice_to_withhold_reports(rendered):
         ),
     ],
 )
-def test_scheduler_that_could_not_work_is_rejected(rendered, values, message):
+def test_feature_that_could_not_work_is_rejected(rendered, values, message):
     with pytest.raises(subprocess.CalledProcessError) as failure:
         rendered(values)
     assert message in failure.value.stderr
+
+
+def test_required_plugin_needs_nri_in_every_pool(rendered):
+    values = {"requiredPlugin": {"enabled": True}, "pools": {"a": {}}}
+    served = "--api-versions=admissionregistration.k8s.io/v1/MutatingAdmissionPolicy"
+    objects = rendered(values, served)
+    assert "MutatingAdmissionPolicyBinding/pinfold-required-plugin" in objects
+    assert [config(objects, name).enforcement.nri.required for name in ("pinfold", "pinfold-pool-a")] == [True, True]
+    with pytest.raises(subprocess.CalledProcessError) as failure:
+        rendered(values | {"config": {"enforcement": {"nri": None}}}, served)
+    assert "needs config.enforcement.nri" in failure.value.stderr

@@ -196,9 +196,11 @@ def test_wait_command_deletes_the_agents_only_for_helm_and_gives_the_schedulers_
 @pytest.mark.parametrize(
     ("words", "unreleased"), [(["node"], 0), (["wait", "-n", "ns"], 0), (["wait", "-n", "ns", "--timeout=0"], 1)]
 )
-def test_cleanup_names_the_pods_that_need_the_device_plugin(cleanup, words, unreleased):
+def test_cleanup_names_the_pods_that_need_the_agent(cleanup, words, unreleased):
     spec = {"containers": [{"resources": {"limits": {"pinfold.dev/exclusive-cpus": "2"}}}]}
-    pods = [make_object("plain"), {**make_object("trainer"), "spec": spec}]
+    required = {"required-plugins.noderesource.dev/container.main": '["pinfold"]'}
+    waiting = {**make_object("db", annotations=required), "spec": {"containers": [{"name": "main"}]}}
+    pods = [make_object("plain"), {**make_object("trainer"), "spec": spec}, waiting]
     done = [
         {**make_object("pinfold-cleanup"), "status": {"observedGeneration": 1, "desiredNumberScheduled": unreleased}}
     ]
@@ -207,3 +209,4 @@ def test_cleanup_names_the_pods_that_need_the_device_plugin(cleanup, words, unre
     assert status == unreleased
     assert "kubectl delete pod" in output
     assert "recreate them without that request: ns/trainer\n" in output
+    assert "where the runtime's validator is enabled: ns/db\n" in output

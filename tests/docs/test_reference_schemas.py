@@ -170,4 +170,4 @@ def test_documented_status_keys_match_a_running_agent(tmp_path):
         assert list(keys(sample)) == list(keys(real))
     section = (REFERENCE / "schemas.md").read_text().partition("\n## Status")[2]
     listed = {key for line in section.splitlines() for key in re.findall(r"`(\w+)`", line.partition(" | ")[0])}
-    assert listed == {*real, "hostIsolation"}
+    assert listed == {*real, "hostIsolation", "nri"}

@@ -20,6 +20,7 @@ HEADINGS = {
         "4. Run a pinned pod",
         "5. Run the Helm test",
         "Change a setting",
+        "Start pinned after a reboot",
         "Deploy without Helm",
     ),
     "migration.md": ("1. Enable migration", "2. Turn off the kubelet's policies", "Roll a node back"),

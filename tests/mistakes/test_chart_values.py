@@ -20,7 +20,7 @@ SCHEMA = Draft7Validator(json.loads((CHART / "values.schema.json").read_text()))
 _PASSED_THROUGH = r"(\w+\.)?(\w*[rR]esources|tolerations|securityContext)\b"
 IN_THE_NOTES = (
     rf"{_PASSED_THROUGH}[.[].*: (key|level|value unit)|.*[rR]esources\..*(cpu: .*: [0-9]{{3}}M?|memory: .*: [0-9]+m)$"
-    r"|poolLabel|pools\.\w+\.labelValues\[\]|(devicePlugin|migration|scheduler|accountant|cleanup)\.enabled: level"
+    r"|poolLabel|pools\.\w+\.labelValues\[\]|(devicePlugin|requiredPlugin|migration|scheduler|accountant|cleanup)\.enabled: level"
     r"|.*: level in: \w*[rR]esources\."
 )
 EXCEPTIONS = {

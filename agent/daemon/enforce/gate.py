@@ -42,6 +42,7 @@ from agent.policy.cgroups.sandboxes import is_sandboxed_handler
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from agent.policy.cgroups.spec_quotas import keep_newer_quota, without_own_quota
 from agent.policy.grants import holds
+from agent.policy.pods.required_plugins import Validator, advise_on_validator
 from agent.policy.reconcile.adoption import Running
 from agent.policy.reconcile.holding import (
     SHARE,
@@ -126,6 +127,7 @@ class StartGate:
         """For each container of the Guaranteed pods, its last run that started on the intended CPUs."""
         self.added_cpus: AddedCPUs = {}
         """See `agent.policy.cgroups.added_cpus`."""
+        self.validator = Validator.DISCONNECTED
         self.is_connected = False
         self.problem: str = Problem("NRI: not connected yet", remedy="if this lasts, check the runtime's log")
         """The reason why containers may start unpinned; empty if the gate is working."""
@@ -171,6 +173,7 @@ class StartGate:
         if self.options.required and not validates:
             message = f"NRI: {runtime} does not support required plugins, which need containerd 2.2 or CRI-O 1.34"
             self.problem = Problem(message, remedy="upgrade it, or unset enforcement.nri.required")
+        self.validator = Validator.UNKNOWN if validates else Validator.UNSUPPORTED
         self.is_connected = True
         self._logged.clear()
         log_event(
@@ -190,6 +193,7 @@ class StartGate:
         # a runtime with an older NRI than its version suggests closes the connection right after the subscription
         self._skip_validation = self._validates and not self.is_connected
         self._runtime, self._validates, self.is_connected, self.starting = None, False, False, frozenset()
+        self.validator = Validator.DISCONNECTED
         self._created_with.clear()
         self.problem = Problem(f"NRI: {error}; containers start before their cpuset is applied", remedy=error.hint)
         if str(error) not in self._logged:
@@ -212,6 +216,8 @@ class StartGate:
                 spec = {(container.pod_uid, container.name): container.cpus}
                 self.added_cpus = record_added_cpus(self.added_cpus, self._get_snapshot().state, spec)
                 self._record_start(container, self._pin_before_start(container))
+            case Event.VALIDATE_CONTAINER_ADJUSTMENT:
+                self._record_validator(Validator.ENABLED if event.has_validator else Validator.DISABLED)
             case Event.UPDATE_CONTAINER if container is not None:
                 return self._handle_update_container(container)
             case Event.POST_UPDATE_CONTAINER if container and event.pod_uid in self._get_snapshot().state.pods:
@@ -228,6 +234,19 @@ class StartGate:
                 if holds(self._get_snapshot().state.grants, event.pod_uid):
                     self._wake()
         return None
+
+    def _record_validator(self, validator: Validator) -> None:
+        """The validator can change only with a restart of the runtime, and so with a new connection."""
+        is_new = validator is not self.validator
+        self.validator = validator
+        if is_new and validator is Validator.DISABLED and self.options.required:
+            message = f"NRI: the validator of {self._runtime} is disabled, so containers do not wait for the agent"
+            self.problem = Problem(message, remedy=advise_on_validator(str(self._runtime)))
+            self._wake()
+
+    def describe_runtime(self) -> dict[str, str]:
+        """Return the runtime and the state of its validator, for the status."""
+        return {"runtime": str(self._runtime or ""), "validator": str(self.validator)}
 
     def _follow_update(self, container: NRIContainer) -> None:
         """Nothing waits for the loop here, because the loop itself may have requested the update."""

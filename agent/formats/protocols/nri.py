@@ -304,12 +304,14 @@ class ContainerEvent:
 
     qos: the pod's QoS class, as in `NRIContainer`.
     container: the affected container. None for a pod event, or if the container name or pod UID is invalid in Kubernetes.
+    has_validator: for a validation, whether the runtime's own validator is enabled, which enforces required plugins.
     """
 
     event: Event
     pod_uid: str
     qos: QOSClass | None
     container: NRIContainer | None
+    has_validator: bool = False
 
 
 def read_configure(payload: bytes) -> Runtime:
@@ -412,6 +414,10 @@ def read_event(call: Call) -> ContainerEvent | None:
         if change.event not in _EVENTS:
             return None
         return _decode_event(Event(change.event), change.pod, change.container)
+    if call.method == VALIDATE:
+        plugins = _parse_protobuf(nri.ValidateContainerAdjustmentRequest(), call.payload).plugins
+        has_validator = any(plugin.name == "default-validator" for plugin in plugins)
+        return ContainerEvent(Event.VALIDATE_CONTAINER_ADJUSTMENT, "", None, None, has_validator)
     if call.method not in _REQUESTS:
         return None
     event, kind = _REQUESTS[call.method]

@@ -8,11 +8,12 @@ from dataclasses import replace
 from agent.model.occupancy import NOT_PINNED_ANNOTATION, STATUS_ANNOTATION
 from agent.model.pod import PREDICTED_PLACEMENT, Pod
 from agent.policy.pods import kai
+from agent.policy.pods.required_plugins import REQUIRED_PLUGINS
 
 _DECISION_LABELS = ("app.kubernetes.io/name",)
 _LABELS = (kai.PREEMPTIBILITY_LABEL, kai.PRIORITY_CLASS_LABEL, *_DECISION_LABELS)
 _ANNOTATION_PREFIXES = ("kubernetes.io/config.", "pinfold.dev/", "target.workload.openshift.io/", PREDICTED_PLACEMENT)
-_ANNOTATION_DOMAINS = (".crio.io", ".resource-policy.nri.io")
+_ANNOTATION_DOMAINS = (".crio.io", ".resource-policy.nri.io", REQUIRED_PLUGINS)
 # written by the agent, and the last one by the scheduler extender
 _OWN_ANNOTATIONS = frozenset({STATUS_ANNOTATION, NOT_PINNED_ANNOTATION, "pinfold.dev/room-found"})
 

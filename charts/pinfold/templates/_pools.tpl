@@ -51,6 +51,7 @@ pluginDirectory, mountsHost (whether its pods mount the files of host isolation)
 {{- $config := mergeOverwrite $derived $pool.config }}
 {{- if kindIs "map" $config.enforcement.nri }}
   {{- $_ := set $config.enforcement "nri" (merge $config.enforcement.nri (dict "socket" $paths.nriSocket)) }}
+  {{- if ($root.Values.requiredPlugin).enabled }}{{ $_ := set $config.enforcement.nri "required" true }}{{ end }}
 {{- end }}
 {{- with ($config.reports).kubernetes }}
   {{- if not (dig "nodeResourceTopology" true .) }}{{ $_ := unset . "status" }}{{ end }}

@@ -142,6 +142,20 @@ def test_required_nri_plugin_subscribes_to_validation_events(tmp_path):
         assert (approved.status.code, approved.payload) == (0, b"")
 
 
+@pytest.mark.parametrize(("plugin", "state"), [("default-validator", "enabled"), ("other", "disabled")])
+def test_first_validation_shows_whether_the_runtime_enforces_required_plugins(tmp_path, plugin, state):
+    with gated(tmp_path, required=True, connect=False) as node:
+        assert node.daemon.call("status", {})["nri"] == {"runtime": "", "validator": "disconnected"}
+        node.runtime.version = "v2.2.7"
+        node.runtime.shake_hands(timeout_millis=60_000)
+        assert node.daemon.call("status", {})["nri"]["validator"] == "unknown"
+        consulted = nri.ValidateContainerAdjustmentRequest(plugins=[{"name": plugin}, {"name": "pinfold"}])
+        node.runtime.call("ValidateContainerAdjustment", consulted)
+        status = node.daemon.call("status", {})
+        assert status["nri"] == {"runtime": "containerd v2.2.7", "validator": state}
+        assert ["enable = true" in problem for problem in status["problems"]] == [True] * (state == "disabled")
+
+
 def test_status_reports_runtime_too_old_for_required_nri_plugins(tmp_path):
     with gated(tmp_path, required=True) as node:
         assert not node.runtime.events & VALIDATION

@@ -140,7 +140,7 @@ class StartGate:
     def assume_added_cpus(self, running: Running) -> None:
         """Before `start`, take the added CPUs from the cgroups, so that the first pass does not remove them."""
         if not self._is_started:
-            cpusets = {}
+            cpusets: dict[tuple[str, str], CPUSet] = {}
             for uid, containers in running.containers.items():
                 cpusets |= {(uid, name): observed.cpus for name, observed in containers.items()}
             self.added_cpus = record_added_cpus({}, self._get_snapshot().state, cpusets)

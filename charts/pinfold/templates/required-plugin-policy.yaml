@@ -61,15 +61,11 @@ spec:
         variables.pinned.map(name, 'required-plugins.noderesource.dev/' + (size(name) > 53 ? 'pod' : 'container.' + name))
           .filter(key, !(key in object.metadata.?annotations.orValue({})))
   mutations:
-    - patchType: JSONPatch
+    - patchType: JSONPatch # one patch, because the API server drops an empty map between two
       jsonPatch:
         expression: >-
-          size(variables.keys) == 0 || has(object.metadata.annotations) ? []
-            : [JSONPatch{op: 'add', path: '/metadata/annotations', value: {}}]
-    - patchType: JSONPatch
-      jsonPatch:
-        expression: >-
-          variables.keys.map(key, JSONPatch{op: 'add', path: '/metadata/annotations/' + jsonpatch.escapeKey(key), value: '["pinfold"]'})
+          (has(object.metadata.annotations) ? [] : [JSONPatch{op: 'add', path: '/metadata/annotations', value: {}}])
+            + variables.keys.map(key, JSONPatch{op: 'add', path: '/metadata/annotations/' + jsonpatch.escapeKey(key), value: '["pinfold"]'})
 ---
 apiVersion: {{ $version }}
 kind: MutatingAdmissionPolicyBinding

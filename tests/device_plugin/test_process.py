@@ -156,12 +156,15 @@ class EarlierAgent(rpc.DevicePluginServicer):
     def running(self, directory):
         server = fake_grpc_server(8)
         rpc.add_DevicePluginServicer_to_server(self, server)
-        server.add_insecure_port(f"unix:{directory}/pinfold.sock")
+        server.add_insecure_port(f"unix:{directory}/earlier.sock")
         server.start()
         try:
-            register(directory, "pinfold.sock")
+            # A process that sees the socket before the registration cannot protect the kubelet from that agent's exit.
+            register(directory, "earlier.sock")
+            (directory / "pinfold.sock").hardlink_to(directory / "earlier.sock")
             yield
         finally:
+            (directory / "pinfold.sock").unlink(missing_ok=True)
             server.stop(None).wait()
 
 

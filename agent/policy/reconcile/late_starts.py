@@ -107,7 +107,9 @@ def find_unpinned_init_containers(
 def is_current_init_container(key: ContainerCgroup, pod: Pod, listed: DesiredPod | None) -> bool:
     """Return whether this is an init container of the pod, and no later run of it has finished."""
     finished = () if listed is None else listed.finished_init_containers
-    has_run_again = any(other.container == key.container and other != key for other in finished)
+    has_run_again = any(
+        other.container == key.container and other.instance not in ("", key.instance) for other in finished
+    )
     return key.container in _list_init_containers(pod) and not has_run_again
 
 

@@ -319,6 +319,8 @@ def test_mark_of_an_init_container_outlasts_restarts_until_it_has_run_pinned(tmp
     with gated(tmp_path, prepare=lambda node: node.kubelet.pods.append(with_init())) as node:
         run_app_after_init(node, with_init())
         assert (pods_started_unpinned(node), node.events) == (["job"], [])
+        run_app_after_init(node, with_init(), "")  # a status without the ID
+        assert pods_started_unpinned(node) == ["job"]
         run_app_after_init(node, with_init(), "e" * 64)
         assert pods_started_unpinned(node) == []
 

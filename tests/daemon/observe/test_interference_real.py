@@ -21,7 +21,7 @@ pytestmark = pytest.mark.real
 def test_interference_is_attributed_to_busy_host_process(tmp_path: Path) -> None:
     ports = {"http": {"port": reserve_port()}, "metrics": {"port": reserve_port()}}
     annotated = pod_text("db", "1").replace(
-        "metadata:\n", "metadata:\n  annotations: {cpu-shared.crio.io/main: enable}\n"
+        "metadata:\n", "metadata:\n  annotations: {cpu-c-states.crio.io/main: enable}\n"
     )
 
     def scrape(section: str) -> str:
@@ -53,7 +53,7 @@ def test_interference_is_attributed_to_busy_host_process(tmp_path: Path) -> None
     (finding,) = explained["interference"]
     assert any(f"(sh, PID {noise.pid})" in each["message"] for each in finding["causes"]), finding
     assert finding["notChecked"] == []
-    assert "pinfold does not act on the annotation cpu-shared.crio.io/main" in explained["notes"][-1]
+    assert "pinfold does not act on the annotation cpu-c-states.crio.io/main" in explained["notes"][-1]
     assert 'pod_name="db",container_name="main"} 1\n' in private
     assert f'pinfold_interference_disturbed{{cpus="{cpu}",level="container"}} 1\n' in public
     assert "pod_name" not in public

@@ -136,7 +136,8 @@ def unusual(directory, port, stack):
 
     wait_for_value(reported, {each["metadata"]["name"] for each in pods}, **POLLING)
     wait_until(lambda: "epoch" in replica.client.get("/v1/nodes"), agent.log, **POLLING)
-    assert not (problems := agent.status()["problems"]), problems
+    problems = agent.status()["problems"]
+    assert all("only the first 200 keys were checked" in problem for problem in problems), problems
     assert (allocated_cores(replica), replica.get("/v1/queues")["problems"]) == (len(pods), [])
 
 

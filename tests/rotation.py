@@ -205,7 +205,7 @@ CHECKS = {
         "4",
         (
             "agent/daemon/observe/interference.py",
-            "agent/daemon/enforce/reclaim.py",
+            "agent/daemon/host_queues/reclaim.py",
             "agent/node/cgroups/stopping.py",
             "agent/node/machine/activity.py",
             "agent/node/state/holds.py",

@@ -86,7 +86,7 @@ LAYERS = {
         "enforce",
         "inbox initial_state preflight",
         "observe publish",
-        "config_watch control queue_access",
+        "config_watch control host_queues",
         "queries",
         "loop",
         "servers",

@@ -9,7 +9,7 @@ Each iteration of `loop` has four steps, and each step has a package:
 | enforce | write the cgroups, evict, and verify the result |
 | publish | update the servers' view, the reports and the log |
 
-The other modules start the agent (`preflight`, `initial_state`, `servers`, `queue_access`), pass requests to the loop
+The other modules start the agent (`preflight`, `initial_state`, `servers`), pass requests to the loop
 (`inbox`, `control`, `queries`), or report the agent's own errors (`problems`, `config_watch`). docs/architecture.md lists
 the other threads, and what each one owns.
 

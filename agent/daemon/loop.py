@@ -23,10 +23,11 @@ from agent.daemon.decide.state import StateManager
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.host_isolation import HostIsolation
 from agent.daemon.enforce.late_starts import UnpinnedStartTracker
-from agent.daemon.enforce.reclaim import HostReclaim
 from agent.daemon.enforce.sandboxes import SandboxUpdater
 from agent.daemon.enforce.starts import PendingStarts, StartRequest
 from agent.daemon.enforce.verification import ContainerVerifier
+from agent.daemon.host_queues.access import QueueAccess
+from agent.daemon.host_queues.reclaim import HostReclaim
 from agent.daemon.inbox import ChangedInput, ControlRequest, Inbox
 from agent.daemon.initial_state import read_running_container_cpusets
 from agent.daemon.observe.confined_units import BEFORE_ALLOCATING_SECONDS, ConfinedUnits, asks_for_new_cpus
@@ -40,7 +41,6 @@ from agent.daemon.problems import ProblemReporter
 from agent.daemon.publish.events import EventRecorder
 from agent.daemon.publish.publisher import KubeletCheckpointWriter, Publisher
 from agent.daemon.queries import QUERIES, ControlQueries
-from agent.daemon.queue_access import QueueAccess
 from agent.errors import AgentError
 from agent.formats.served.podresources import Answers
 from agent.kube.sources.manifests import ManifestListing

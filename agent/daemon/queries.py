@@ -13,10 +13,10 @@ from agent import __version__
 from agent.daemon.control import REFRESH, find_admitted_pod
 from agent.daemon.decide.state import Snapshot
 from agent.daemon.enforce.host_isolation import HostIsolation
+from agent.daemon.host_queues.access import QueueAccess
 from agent.daemon.inbox import Inbox, RequestCancelledError
 from agent.daemon.observe.confined_units import FOR_STATUS_SECONDS, ConfinedUnits
 from agent.daemon.observe.interference import InterferenceMeter
-from agent.daemon.queue_access import QueueAccess
 from agent.display.explanation import Explanation
 from agent.formats.workloads.pod_names import full_names
 from agent.formats.workloads.pod_templates import decode_templates

@@ -25,8 +25,9 @@ from agent.daemon.enforce.backends import Backend, build_no_op_enforcement, pars
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.host_isolation import HostIsolation, build_isolator
 from agent.daemon.enforce.late_starts import start_restart_worker
-from agent.daemon.enforce.reclaim import HostReclaim
 from agent.daemon.enforce.sandboxes import start_sandbox_updater
+from agent.daemon.host_queues.access import build_queue_access
+from agent.daemon.host_queues.reclaim import HostReclaim
 from agent.daemon.inbox import ChangedInput, Inbox
 from agent.daemon.initial_state import load_saved_state
 from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
@@ -38,7 +39,6 @@ from agent.daemon.preflight import build_sources_and_backend, is_start_gate_enab
 from agent.daemon.publish.publisher import Publisher
 from agent.daemon.publish.report import build_remote_sinks, build_reporter, start_event_writer
 from agent.daemon.publish.startup_taint import StartupTaint
-from agent.daemon.queue_access import build_queue_access
 from agent.daemon.servers import AgentServers, bind_http
 from agent.log import log_event
 from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource

@@ -24,9 +24,9 @@ from agent.daemon.decide.state import LoopOptions
 from agent.daemon.enforce.backends import build_no_op_enforcement
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.host_isolation import HostIsolation
+from agent.daemon.host_queues.access import QueueAccess
 from agent.daemon.observe.confined_units import ConfinedUnits
 from agent.daemon.observe.host_workloads import PinWatch
-from agent.daemon.queue_access import QueueAccess
 from agent.errors import AgentError
 from agent.kube.sources.manifests import ManifestDirectory
 from agent.model.cpuset import CPUSet

@@ -11,8 +11,8 @@ import pytest
 from agent.accountant.service import AccountantService
 from agent.commands.release import _start_evicted_units
 from agent.daemon.decide.state import LoopOptions
-from agent.daemon.enforce.reclaim import HostReclaim
-from agent.daemon.queue_access import QueueAccess
+from agent.daemon.host_queues.access import QueueAccess
+from agent.daemon.host_queues.reclaim import HostReclaim
 from agent.errors import AgentError
 from agent.model.versions import ResizeRule
 from agent.node.services import format_drop_in

@@ -14,7 +14,7 @@ import pytest
 
 from agent.accountant.service import AccountantService
 from agent.commands.pin import pin
-from agent.daemon.queue_access import QueueAccess
+from agent.daemon.host_queues.access import QueueAccess
 from agent.errors import AgentError
 from agent.formats.queues.queue_objects import QueueObjects
 from agent.model.cpuset import CPUSet

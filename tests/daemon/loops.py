@@ -8,11 +8,11 @@ from contextlib import contextmanager
 
 from agent.daemon.decide.state import StateManager
 from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.host_queues.access import QueueAccess
 from agent.daemon.inbox import Inbox
 from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
 from agent.daemon.observe.observer import PodSources
 from agent.daemon.publish.publisher import Publisher
-from agent.daemon.queue_access import QueueAccess
 from agent.serve.health import HealthChecks
 from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from agent.accountant.service import AccountantService
-from agent.daemon.decide.queue_review import QueueReview
 from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.enforce.reclaim import HostReclaim
-from agent.daemon.queue_access import QueueAccess
+from agent.daemon.host_queues.access import QueueAccess
+from agent.daemon.host_queues.reclaim import HostReclaim
+from agent.daemon.host_queues.review import QueueReview
 from agent.formats.queues.queue_objects import QueueObjects
 from agent.model.eviction import SavedUnit, StopEffect
 from agent.model.queue import Queue, ResourceQuantities

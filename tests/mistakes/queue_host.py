@@ -10,8 +10,8 @@ from agent.accountant.objects import QueueObjectPoller
 from agent.accountant.server import options_from_config
 from agent.accountant.service import AccountantService
 from agent.config.load import load
+from agent.daemon.host_queues.access import build_queue_access
 from agent.daemon.preflight import config_errors, config_warnings
-from agent.daemon.queue_access import build_queue_access
 from agent.serve.health import HealthChecks
 from tests.daemon.queued_host import QueuedHost
 

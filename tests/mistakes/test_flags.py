@@ -15,7 +15,7 @@ import click
 import pytest
 
 from agent.cli import cli
-from agent.daemon.queue_access import QueueAccess
+from agent.daemon.host_queues.access import QueueAccess
 from tests.commands.test_pin import Node
 from tests.mistakes import inputs
 from tests.mistakes.changes import make_command_mistakes

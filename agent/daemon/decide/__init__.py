@@ -4,6 +4,5 @@
 | --- | --- |
 | state | the allocations, rules and mode in effect |
 | desired, rules | the configuration, topology and mode that are still to be committed |
-| queue_review | the queues' rejections, which must survive a restart |
 | target | what the saved state requires of the cgroups |
 """

@@ -6,6 +6,5 @@
 | verification | nothing: it tracks whether each allocation is in effect |
 | gate, starts, late_starts, sandboxes | containers that are starting, and sandboxed containers, through the runtime |
 | host_isolation | host services, IRQs and workqueues |
-| reclaim, service_holds | the victims of a queue's reclaim on a host |
 | unplaced_pods | Kubernetes pods that have run without their allocation for too long, through the Eviction API |
 """

@@ -47,8 +47,8 @@ if __name__ == "__main__":
     if sys.argv[1] == "run":
         # On a busy machine, every reading of the units is slow, and the agent would answer from an earlier one.
         # tests/daemon/enforce/test_reclaim_units.py checks that with a fake clock.
-        is_0_4_0 = importlib.import_module("agent").__version__ == "0.4.0"
-        importlib.import_module(
-            "agent.daemon.reclaim" if is_0_4_0 else "agent.daemon.enforce.reclaim"
-        )._SLOW_SECONDS = math.inf
+        package = Path(importlib.import_module("agent.daemon").__file__).parent
+        (path,) = package.rglob("reclaim.py")  # each release has it in another place
+        name = ".".join(path.relative_to(package).with_suffix("").parts)
+        importlib.import_module(f"agent.daemon.{name}")._SLOW_SECONDS = math.inf
     runpy.run_module("agent", run_name="__main__")

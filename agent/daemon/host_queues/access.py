@@ -8,8 +8,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from agent.config.schema import Config
-from agent.daemon.decide.queue_review import QueueReview
 from agent.daemon.decide.state import StateManager
+from agent.daemon.host_queues.review import QueueReview
 from agent.formats.served.occupancy import encode_occupancy
 from agent.model.occupancy import PendingPod
 from agent.model.pod import Pod

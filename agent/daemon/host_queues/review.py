@@ -64,7 +64,7 @@ class QueueReview:
         self.rejected = self._saved or frozenset()  # by "namespace/name"
 
     def apply_to(self, gate: QueueGate) -> QueueGate:
-        """Return the queues in which the earlier rejections stand."""
+        """Wrap the gate so that `failOpen` cannot admit a pod that was rejected before."""
         return StandingRejections(gate, self.rejected, self._is_record_lost)
 
     def update(self, gate: QueueGate | None, listing: ManifestListing, *, reclaims: bool = False) -> None:

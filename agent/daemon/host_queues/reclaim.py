@@ -1,4 +1,4 @@
-"""Carries out reclaim: saves each decision, then holds and stops its victims, and starts their units again at their return.
+"""Carries out reclaim: saves each decision, then stops its victims, and starts their units again at their return.
 
 `agent.policy.reconcile.reclaim` decides, and the reconciliation releases the victims. Each step compares the saved evictions
 with the state, so an agent that is killed at any point continues where it was. Only SIGTERM, or the request to start the
@@ -19,7 +19,7 @@ from typing import Any
 
 from agent.daemon.decide.state import StateManager
 from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.enforce.service_holds import ServiceHolds
+from agent.daemon.host_queues.inhibitors import StartInhibitors
 from agent.log import log_event
 from agent.model.eviction import Eviction, EvictionPhase, StopEffect
 from agent.model.pod import Pod
@@ -79,7 +79,7 @@ class HostReclaim:
             log_event(_log, logging.ERROR, "evictions not loaded", error=error, hint=error.hint)
         self._saved: tuple[Eviction, ...] | None = self.evictions  # None if the file's content is uncertain
         victims = [eviction.uid for eviction in self.evictions]
-        self._holds = ServiceHolds(state_manager.directory, state_manager.file_ops, self._calls, victims)
+        self._inhibitors = StartInhibitors(state_manager.directory, state_manager.file_ops, self._calls, victims)
 
     @property
     def is_busy(self) -> bool:
@@ -89,7 +89,7 @@ class HostReclaim:
 
     def problems(self) -> tuple[str, ...]:
         """Return a message for each step that has failed."""
-        return (*self._load_errors, *self._holds.problems(), *self._errors)
+        return (*self._load_errors, *self._inhibitors.problems(), *self._errors)
 
     def refresh(self, *, may_evict: bool, for_explain: bool) -> None:
         """Read what a query shows about units. If `is_busy` is then true, `update` must precede the answer.
@@ -113,7 +113,7 @@ class HostReclaim:
         manager = self._manager
         errors: list[str] = []
         waiting = find_waiting_pods(manager.state, manager.rejected)
-        if not waiting and not self.evictions and not self._errors and not self._holds.may_exist:
+        if not waiting and not self.evictions and not self._errors and not self._inhibitors.may_exist:
             return
         is_recent = 0 <= seen.now_seconds - self._checked_seconds < _CHECK_SECONDS
         # A query's own reading may have begun a rest. Frequent queries would then postpone the check forever.
@@ -127,14 +127,14 @@ class HostReclaim:
         self.evictions = follow_evictions(manager.state, replace(seen, evictions=self.evictions), queues)
         if queues is not None:
             self._decide(replace(seen, evictions=self.evictions), queues, waiting, errors, is_check_due=is_check_due)
-        held = self._find_held(seen, errors)
+        inhibited = self._find_inhibited(seen, errors)
         try:
-            self._holds.set(held)
+            self._inhibitors.set(inhibited)
         except OSError as error:
             errors.append(f"{manager.directory}: {error.strerror}; evicted services cannot be held or let go")
         with self._resting_if_slow():
-            self._stop_victims(held, seen.now_seconds, errors, is_check_due=is_check_due)
-        self._give_back(held, errors)
+            self._stop_victims(inhibited, seen.now_seconds, errors, is_check_due=is_check_due)
+        self._give_back(inhibited, errors)
         self.evictions = follow_evictions(manager.state, replace(seen, evictions=self.evictions), queues)
         self._save(self.evictions, errors)
         for problem in set(errors).difference(self._errors):
@@ -214,21 +214,21 @@ class HostReclaim:
         pods = index_pods(admitted, (rejection.pod for rejection in self._manager.rejected.values()))
         return describe_harm(replace(plan.effect, pins=plan.stopped_pins), pods, self._queues, eviction.reclaimer)
 
-    def _find_held(self, seen: Observation, errors: list[str]) -> dict[str, Pod | None]:
+    def _find_inhibited(self, seen: Observation, errors: list[str]) -> dict[str, Pod | None]:
         """Return the evicted pins that may not run, by UID. The pod is None if its manifest cannot be read."""
         state = self._manager.state
         wanted = {desired.pod.uid: desired.pod for desired in seen.wanted}
-        held: dict[str, Pod | None] = {}
+        inhibited: dict[str, Pod | None] = {}
         for eviction in self.evictions:
             uid = eviction.uid
             if eviction.phase is EvictionPhase.FINISHED or not is_host_workload(uid) or self._is_released:
                 continue
             if uid not in state.pods:
                 if uid in wanted or "manifests" in seen.silent_sources or self._has_manifest(eviction):
-                    held[uid] = wanted.get(uid)
+                    inhibited[uid] = wanted.get(uid)
             elif eviction.is_in_progress(state) or not self._is_applied(eviction, errors):
-                held[uid] = state.pods[uid].pod
-        return held
+                inhibited[uid] = state.pods[uid].pod
+        return inhibited
 
     @property
     def _is_released(self) -> bool:
@@ -254,14 +254,14 @@ class HostReclaim:
         return False
 
     def _stop_victims(
-        self, held: Mapping[str, Pod | None], now: float, errors: list[str], *, is_check_due: bool
+        self, inhibited: Mapping[str, Pod | None], now: float, errors: list[str], *, is_check_due: bool
     ) -> None:
         for index, eviction in enumerate(self.evictions):
             try:
                 if eviction.is_in_progress(self._manager.state):
                     self._stop_victim(index, now, errors)
-                elif eviction.phase is EvictionPhase.WAITING and eviction.uid in held:
-                    self._keep_stopped(index, held, errors, is_check_due=is_check_due)
+                elif eviction.phase is EvictionPhase.WAITING and eviction.uid in inhibited:
+                    self._keep_stopped(index, inhibited, errors, is_check_due=is_check_due)
             except CgroupError as error:
                 errors.append(
                     Problem(f"cannot stop evicted pod {eviction.pod}: {error}", pods=[eviction.pod], remedy=error.hint)
@@ -297,11 +297,11 @@ class HostReclaim:
             self._replace(index, signalled_seconds=now)
 
     def _keep_stopped(
-        self, index: int, held: Mapping[str, Pod | None], errors: list[str], *, is_check_due: bool
+        self, index: int, inhibited: Mapping[str, Pod | None], errors: list[str], *, is_check_due: bool
     ) -> None:
-        """Stop what was started despite the hold: a trigger, a container, or a service whose drop-in is older."""
+        """Stop what was started despite the inhibitor: a trigger, a container, or a service whose drop-in is older."""
         eviction = self.evictions[index]
-        pod = held[eviction.uid]
+        pod = inhibited[eviction.uid]
         if pod is None or pod.uid in self._manager.state.pods:
             return
         has_processes = self._stopper.has_processes(pod)
@@ -309,7 +309,7 @@ class HostReclaim:
             return
         plan = self._stopper.plan_stop(pod, self._list_pins())
         if has_processes and eviction.service in plan.requests:
-            self._holds.report_breach(pod.uid, eviction.service)
+            self._inhibitors.report_breach(pod.uid, eviction.service)
         if plan.requests and (harm := self._check_stop(eviction, plan)):
             errors.append(
                 Problem(
@@ -345,16 +345,16 @@ class HostReclaim:
 
     # --- the return ---
 
-    def _give_back(self, held: Mapping[str, Pod | None], errors: list[str]) -> None:
+    def _give_back(self, inhibited: Mapping[str, Pod | None], errors: list[str]) -> None:
         """Start the units of the victims that are admitted again, unpinned or released."""
         returned = [
             eviction
             for eviction in self.evictions
-            if eviction.saved_units and eviction.uid not in held and not self._holds.has_link(eviction.uid)
+            if eviction.saved_units and eviction.uid not in inhibited and not self._inhibitors.has_link(eviction.uid)
         ]
         if not returned:
             return
-        services = {uid: systemd_service_for_pod(pod) for uid, pod in held.items() if pod is not None}
+        services = {uid: systemd_service_for_pod(pod) for uid, pod in inhibited.items() if pod is not None}
         try:
             plan = self._stopper.plan_start(returned, {uid: name for uid, name in services.items() if name})
             self._stopper.start(plan)

@@ -1,4 +1,4 @@
-"""Keeps the holds of evicted services (`agent.node.state.holds`) up to date, and reports those that have failed."""
+"""Keeps evicted services from starting, with the links of `agent.node.state.holds`, and reports those that have failed."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from agent.node.state.holds import hold_path, list_holds, set_holds
 from agent.process.bounded_calls import BoundedCalls
 
 
-class ServiceHolds:
-    """The holds in a state directory.
+class StartInhibitors:
+    """The links in a state directory, each of which keeps the service of one pin from starting.
 
     recorded: the UIDs of the victims in the file `evictions`.
     """
@@ -29,7 +29,7 @@ class ServiceHolds:
         self.may_exist = True
 
     def set(self, uids: Collection[str]) -> None:
-        """Hold the services of these pins, and no others. Raises OSError."""
+        """Keep the services of these pins from starting, and no others. Raises OSError."""
         self._breaches = {uid: problem for uid, problem in self._breaches.items() if uid in uids}
         if uids or self.may_exist:
             self.may_exist = True
@@ -37,11 +37,11 @@ class ServiceHolds:
             self.may_exist = bool(uids)
 
     def has_link(self, uid: str) -> bool:
-        """Return whether the pin's hold is still in place."""
+        """Return whether the pin's inhibitor is still in place."""
         return is_symlink(hold_path(self._directory, uid))
 
     def report_breach(self, uid: str, service: str) -> None:
-        """List a problem, until the end of the hold, for a service that has run in spite of it."""
+        """List a problem, until the inhibitor is removed, for a service that has run in spite of it."""
         self._breaches[uid] = _describe(
             uid,
             f"{service} has run although it is evicted",
@@ -50,7 +50,7 @@ class ServiceHolds:
         )
 
     def problems(self) -> list[str]:
-        """Return a message for each hold that had no eviction at the agent's start, or that has not worked."""
+        """Return a message for each inhibitor that had no eviction at the agent's start, or that has not worked."""
         hint = "start its service and the units that depend on it yourself, and then restart the agent"
         lost = [_describe(uid, f"the record of the eviction of {uid} is lost", hint) for uid in self._lost]
         return [*lost, *self._breaches.values()]

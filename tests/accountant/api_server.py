@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 from agent.accountant.kind_watch import KINDS
@@ -148,3 +149,11 @@ class APIServer:
 
 def token(account: str, node: str = "", audience: str = AUDIENCE) -> str:
     return f"{account}/{node}/{audience}"
+
+
+def kubeconfig(path: Path, url: str) -> Path:
+    path.write_text(
+        f"current-context: c\ncontexts: [{{name: c, context: {{cluster: c, user: u}}}}]\n"
+        f"clusters: [{{name: c, cluster: {{server: '{url}'}}}}]\nusers: [{{name: u, user: {{}}}}]\n"
+    )
+    return path

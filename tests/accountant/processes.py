@@ -115,3 +115,9 @@ def serving(
         process.kill()
         process.wait()
         stderr.close()
+
+
+def review_status_code(replica, body):
+    response = replica.review(body)
+    assert "warnings" not in response
+    return 200 if response["allowed"] else response["status"]["code"]

@@ -8,6 +8,7 @@ import pytest
 
 from agent.accountant.cluster import list_cluster_objects
 from agent.kube.access import AccessError
+from tests.accountant.api_server import kubeconfig
 from tests.accountant.clusters import node, pod_group, queue
 from tests.kube.servers import Answer, Asked, served
 
@@ -18,14 +19,6 @@ LISTS = {
     "nodes": ("NodeList", [node("n1")]),
     "pods": ("PodList", None),  # Go encodes an empty list as null
 }
-
-
-def kubeconfig(path: Path, url: str) -> Path:
-    path.write_text(
-        f"current-context: c\ncontexts: [{{name: c, context: {{cluster: c, user: u}}}}]\n"
-        f"clusters: [{{name: c, cluster: {{server: '{url}'}}}}]\nusers: [{{name: u, user: {{}}}}]\n"
-    )
-    return path
 
 
 @pytest.mark.parametrize("forbidden", ["", "nodes", "schedulingshards", "queues"])

@@ -13,8 +13,7 @@ from agent.config.schema import QueuesSection
 from agent.serve.health import HealthChecks
 from tests.accountant.clusters import Clock
 from tests.queues.manifests import Document, gpu_shares, usage
-from tests.queues.test_past_usage import FLAT
-from tests.queues.test_quota_by_priority import contended_cluster
+from tests.support.contended_queues import FLAT, contended_cluster
 
 
 class FileAccountant:

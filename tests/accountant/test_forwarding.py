@@ -17,6 +17,7 @@ from agent.queues.accounting.node_report import encode_report
 from tests.accountant.api_server import token
 from tests.accountant.clusters import pod_group, report
 from tests.accountant.deployment import deployed, growth, running_pod
+from tests.accountant.processes import review_status_code
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.long
@@ -30,12 +31,6 @@ def two_replicas(site, **options):
     holder = site.start("a", **options)
     wait_until(lambda: is_leader(holder))
     return holder, site.start("b", **options)
-
-
-def review_status_code(replica, body):
-    response = replica.review(body)
-    assert "warnings" not in response
-    return 200 if response["allowed"] else response["status"]["code"]
 
 
 def test_standby_is_ready_and_forwards_requests_to_leader(tmp_path):

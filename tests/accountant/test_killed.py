@@ -19,7 +19,7 @@ from agent.accountant.webhook import PATH
 from agent.queues.accounting.node_report import encode_report
 from tests.accountant.clusters import node, pod, pod_group, post, queue, report, trusting, upsize
 from tests.accountant.processes import RunningAccountant, serving, write_objects
-from tests.accountant.test_objects import KINDS, Cluster, stored
+from tests.accountant.scripted_cluster import KINDS, Cluster, stored
 from tests.kube.servers import RunningHTTPServer, served
 from tests.support.certificates import Pair, make_ca, make_pair
 from tests.support.waiting import wait_until

@@ -19,7 +19,7 @@ from agent.queues.accounting.resize_check import Unready
 from agent.serve.health import HealthChecks
 from tests.accountant.clusters import queue
 from tests.accountant.deployment import deployed, growth, running_pod
-from tests.accountant.test_forwarding import review_status_code
+from tests.accountant.processes import review_status_code
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.long

@@ -11,7 +11,7 @@ import yaml
 
 from release.chart import CHART, WITH_ACCOUNTANT
 from tests.chart.helm import helm
-from tests.chart.test_templates import config, host_path, pod, rendered
+from tests.chart.rendering import config, host_path, pod, rendered
 
 __all__ = ["rendered"]
 pytestmark = pytest.mark.real

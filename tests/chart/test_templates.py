@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import subprocess
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
@@ -19,41 +19,14 @@ from agent.node.host.settings import HOST_MOUNTS
 from agent.policy.reconcile.tokens.token_requests import ADDED_ANNOTATION, NAMESPACE_LABEL, POLICY_NAME
 from agent.policy.startup_taint import STARTUP_TAINT
 from agent.setup.kubelet.devices import upstream_socket
-from release.chart import CHART, ROOT, WITH_ACCOUNTANT, render
+from release.chart import CHART, ROOT, WITH_ACCOUNTANT
 from tests.chart.helm import helm_with_cluster, objects_by_name
+from tests.chart.rendering import config, host_path, pod, rendered
 from tests.e2e import packages
 
+__all__ = ["rendered"]  # a fixture
+
 pytestmark = pytest.mark.real
-
-
-@pytest.fixture
-def rendered(tmp_path):
-    """A function that renders the chart with the given values, and returns the objects by "Kind/name"."""
-
-    def objects(values, *flags):
-        (tmp_path / "values.json").write_text(json.dumps(values))
-        text = render(str(packages.helm() / "helm"), f"--values={tmp_path}/values.json", *flags)
-        return objects_by_name(text)
-
-    return objects
-
-
-def config(objects, name="pinfold"):
-    return Config.model_validate(yaml.safe_load(objects[f"ConfigMap/{name}"]["data"]["config.yaml"]))
-
-
-def pod(objects, name="pinfold"):
-    return objects[f"DaemonSet/{name}"]["spec"]["template"]
-
-
-def host_path(template, path):
-    """Return the host path that is mounted at `path` in the first container."""
-    spec = template["spec"]
-    volumes = {each["name"]: each.get("hostPath", {}).get("path") for each in spec["volumes"]}
-    for mount in (spec.get("initContainers") or spec["containers"])[0]["volumeMounts"]:
-        if PurePosixPath(path).is_relative_to(mount["mountPath"]):
-            return str(volumes[mount["name"]] / PurePosixPath(path).relative_to(mount["mountPath"]))
-    return None
 
 
 def granted_permissions(objects):

@@ -19,10 +19,10 @@ from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState, FirstGrant, State
 from agent.node.state.store import StateStore
 from agent.policy.host_isolation import IsolationTarget
-from tests.daemon.observe.test_devices import ALL, GPU
 from tests.node.host.scripted_host import ScriptedHost, goal
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.serve.kubelets import Kubelet, serving
+from tests.support.device_node import ALL, GPU
 from tests.support.files import copy_fixture, fail_rename
 from tests.support.pods import guaranteed
 from tests.support.shared import SHARED

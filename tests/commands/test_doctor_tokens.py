@@ -15,10 +15,9 @@ from agent.commands.doctor import command
 from agent.device_plugin.directory import PluginDirectory
 from agent.model.podresources import CPU_TOKENS
 from agent.policy.reconcile.tokens.token_requests import ADDED_ANNOTATION, NAMESPACE_LABEL, POLICY_NAME
-from tests.daemon.observe.test_devices import ALL, GPU, has_exclusive_cpus, pod_with_device
-from tests.daemon.publish.test_device_plugin import default_agent
 from tests.kube.servers import pod_list, served
 from tests.serve.kubelets import device, holding, serving
+from tests.support.device_node import ALL, GPU, default_agent, has_exclusive_cpus, pod_with_device
 
 pytestmark = pytest.mark.long
 

@@ -12,20 +12,10 @@ import yaml
 from agent.cli import main
 from agent.formats.parsing.documents import MAX_BYTES
 from agent.formats.stored.state import encode
+from tests.commands.explaining import STATIC
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.support.agents import pod_text
 from tests.support.states import small_state
-
-STATIC = (
-    "--sysroot",
-    str(FIXTURES / "two-socket-smt"),
-    "--set",
-    "cpuManagerPolicy=static",
-    "--set",
-    "reservedSystemCPUs=0,16",
-    "--set",
-    "topologyManagerPolicy=single-numa-node",
-)
 
 
 def run(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, str]:

@@ -2,46 +2,29 @@
 
 from __future__ import annotations
 
-import io
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
 
-from agent.cli import main
 from agent.commands.explain import _choose_tone
 from agent.display.table import Tone
 from agent.formats.parsing.documents import MAX_BYTES
-from tests.commands.test_explain import STATIC
-from tests.formats.workloads.test_embedded_pods import custom, ray, train_job
-from tests.formats.workloads.test_pod_templates import SPEC, workload
+from tests.commands.explaining import STATIC, Run, pod_spec_with_limits, run
 from tests.support.agents import Agent, pod_text, running
+from tests.support.custom_workloads import custom, ray, train_job
+from tests.support.workloads import SPEC, workload
 
-Run = Callable[..., tuple[object, str, str]]
+__all__ = ["run"]  # a fixture
+
 SERVICE = {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}}
 WITH_INIT = {**SPEC, "initContainers": [{"name": "load"}]}
 
 
-def pod_spec_with_limits(**limits: object) -> dict[str, Any]:
-    return {"containers": [{"name": "main", "resources": {"limits": {"memory": "1Gi", **limits}}}]}
-
-
 def chart(*documents: object) -> str:
     return yaml.safe_dump_all(documents)
-
-
-@pytest.fixture
-def run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, unpacked_sample: None) -> Run:
-    def call(*words: object, stdin: str = "") -> tuple[object, str, str]:
-        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(stdin.encode())))
-        with pytest.raises(SystemExit) as ended:
-            main(list(map(str, words)))
-        return ended.value.code, *capsys.readouterr()
-
-    return call
 
 
 @pytest.fixture(scope="module")

@@ -22,11 +22,11 @@ from agent.queues.rules.options import QueueOptions
 from agent.serve.control import ControlServer
 from agent.serve.control_client import ControlClient
 from agent.serve.series import Counters
-from tests.commands.test_pin import PID, ROOT, SLICE
-from tests.commands.test_pin_sequences import VALUES, Host
+from tests.commands.pinned_host import VALUES, Host
 from tests.daemon.loops import looping
 from tests.daemon.queued_host import LABEL, queue
 from tests.node.cgroups.scripted_manager import RefusalError
+from tests.support.service_node import PID, ROOT, SLICE
 from tests.support.state_managers import rules, started
 from tests.support.waiting import wait_until
 

@@ -8,12 +8,12 @@ import pytest
 import yaml
 
 from agent.model.pod import CPU_PREFERENCES
-from tests.commands.test_explain_workloads import pod_spec_with_limits, run  # noqa: F401 - a fixture
-from tests.formats.workloads.test_pod_templates import workload
+from tests.commands.explaining import pod_spec_with_limits, run  # noqa: F401 - a fixture
 from tests.node.machine.sysfs_machines import FIXTURES
-from tests.node.machine.test_devices import add_devices
 from tests.support.agents import pod_text, running
 from tests.support.files import copy_fixture
+from tests.support.sysfs_devices import add_devices
+from tests.support.workloads import workload
 
 # ruff: noqa: F811 - the tests take the imported fixture as an argument
 

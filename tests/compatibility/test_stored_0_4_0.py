@@ -26,10 +26,10 @@ from agent.policy.pods.cpu_preferences import granted_preferences
 from agent.policy.reconcile.tokens.cpu_tokens import CPUToken, decide_tokens
 from agent.queues.accounting.node_report import decode_report
 from agent.queues.rules.charge import NANO, NO_AMOUNTS
-from tests.commands.test_pin import Node
 from tests.compatibility.stored import FIXTURES, as_text, assert_nothing_lost, cpus
 from tests.daemon.queued_host import QueuedHost, queue
 from tests.fleet.agents import Worker
+from tests.support.service_node import Node
 
 STORED = FIXTURES / "stored-0.4.0"
 GPU = "example.com/gpu"

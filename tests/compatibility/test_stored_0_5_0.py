@@ -12,12 +12,12 @@ from agent.node.services import lacks_hold
 from agent.node.state.evictions import EvictionsFile
 from agent.node.state.files import FileOps
 from agent.node.state.holds import hold_path, list_holds
-from tests.commands.test_pin import Node
 from tests.compatibility.stored import FIXTURES, assert_nothing_lost
-from tests.daemon.observe.test_resource_claims import APIServer, agent_of, pinned
 from tests.daemon.queued_host import QueuedHost, queue
 from tests.device_plugin.node import plugin_node
 from tests.mistakes.queue_host import FileHost, queue_object
+from tests.support.claim_node import APIServer, agent_of, pinned
+from tests.support.service_node import Node
 from tests.support.waiting import wait_for_value
 
 STORED = FIXTURES / "stored-0.5.0"

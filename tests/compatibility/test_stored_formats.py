@@ -31,9 +31,9 @@ from agent.policy.reconcile.tokens.cpu_tokens import decide_tokens
 from agent.queues.accounting.ledger import Reservation
 from agent.queues.accounting.node_report import decode_report, encode_report
 from agent.queues.rules.resize_admission import CPUMemory
-from tests.commands.test_pin import SLICE, Node
 from tests.compatibility.stored import FIXTURES, as_text, assert_nothing_lost, cpus
 from tests.fleet.agents import Worker
+from tests.support.service_node import SLICE, Node
 
 STORED = FIXTURES / "stored-0.2.0"
 STORED_0_3 = FIXTURES / "stored-0.3.0"

@@ -13,6 +13,7 @@ from agent.daemon.inbox import Inbox
 from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
 from agent.daemon.observe.observer import PodSources
 from agent.daemon.publish.publisher import Publisher
+from agent.kube.sources.source import SourceView
 from agent.serve.health import HealthChecks
 from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters
@@ -57,3 +58,21 @@ def looping(
     finally:
         daemon.inbox.stop()
         thread.join(30)
+
+
+class HungSource:
+    """A pod source whose `view` blocks until the test releases it."""
+
+    name = "hung"
+
+    def __init__(self):
+        self.free = threading.Event()
+        self.free.set()
+        self.views = 0
+        self.looked = lambda: None
+
+    def view(self):
+        self.views += 1
+        self.looked()
+        self.free.wait(60)
+        return SourceView(synced=True, heard=1.0)

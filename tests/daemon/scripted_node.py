@@ -25,6 +25,7 @@ from tests.daemon.loops import looping
 from tests.kube import servers
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.support.state_managers import rules, started
+from tests.support.waiting import wait_until
 
 GUARANTEED = QOSClass.GUARANTEED
 
@@ -112,3 +113,10 @@ class Node:
     def verdict(self, pod="db", index=0):
         (found,) = (each["containers"][index] for each in self.status()["pods"] if each["name"] == pod)
         return found["enforcement"], found["enforcementReason"]
+
+
+def iterate(node):
+    """Let the agent handle the changes without a resync."""
+    node.daemon.inbox.notify()
+    wait_until(lambda: not node.daemon.inbox.has_changes)
+    node.daemon.call("repair", {})  # the loop answers it after the iteration

@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from agent.daemon.decide.state import NodeRules, StateManager
-from agent.daemon.initial_state import describe_pending_repairs, load_saved_state
+from agent.daemon.initial_state import describe_pending_repairs
 from agent.model.pod import Pod
 from agent.model.state import Grants
-from agent.node.state.store import StateStore
 from agent.policy.repair.plan import RepairRule
+from tests.daemon.state_files import put
 from tests.policy.nodes import GIB, cpus, machine, managers, pod
 from tests.support.state_managers import T8, reconcile, rules, started, stored
 
@@ -233,12 +233,6 @@ def test_cpu_assigned_to_two_pods_in_state_file_is_not_allocated_again(tmp_path:
         reconcile(state_manager, B)
         assert format_cpu_allocations(state_manager) == "b=2-4 shared=0-1,5-7"
         assert not state_manager.repair.waiting
-
-
-def put(directory: Path, state: object) -> None:
-    with StateStore(directory) as store:
-        load_saved_state(store, rules())
-        store.save(state)  # type: ignore[arg-type]
 
 
 # --- memory ---

@@ -4,30 +4,11 @@ import threading
 
 from agent.daemon.enforce.backends import build_no_op_enforcement
 from agent.daemon.inbox import ChangedInput
-from agent.kube.sources.source import SourceView
 from agent.process.worker import Worker
-from tests.daemon.loops import looping
+from tests.daemon.loops import HungSource, looping
 from tests.support.faults import crash_once
 from tests.support.state_managers import started
 from tests.support.waiting import wait_until
-
-
-class HungSource:
-    """A pod source whose `view` blocks until the test releases it."""
-
-    name = "hung"
-
-    def __init__(self):
-        self.free = threading.Event()
-        self.free.set()
-        self.views = 0
-        self.looked = lambda: None
-
-    def view(self):
-        self.views += 1
-        self.looked()
-        self.free.wait(60)
-        return SourceView(synced=True, heard=1.0)
 
 
 def test_liveness_check_fails_while_loop_is_stalled(tmp_path, monkeypatch):

@@ -20,6 +20,7 @@ from agent.config.schema import Config
 from agent.daemon.enforce.backends import build_backend
 from tests.node.cgroups.scripted_manager import ScriptedManager
 from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, running
+from tests.support.cgroup_v1 import cgroup_v1
 from tests.support.ports import reserve_port
 
 pytestmark = pytest.mark.long
@@ -296,14 +297,6 @@ def test_config_check_probes_backend_without_side_effects(place: AgentDirectory,
         1,
     )
     assert place.there() == set()
-
-
-def cgroup_v1(directory: Path) -> Path:
-    """Create a cgroup v1 tree that a backend can use, with a kubepods container that no source lists."""
-    for controller in ("cpuset", "cpu", "memory"):
-        (directory / controller / "kubepods" / "podu-1" / ("c" * 64)).mkdir(parents=True)
-    (directory / "cpuset" / "cpuset.cpus").write_text("0-31\n")
-    return directory
 
 
 def cri_backend_config(place: AgentDirectory) -> Config:

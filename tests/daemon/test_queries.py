@@ -21,8 +21,7 @@ from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRul
 from agent.replay.snapshot import AdmissionSnapshot, decode_snapshot, encode_snapshot
 from agent.serve.control import Caller, ControlServer
 from agent.serve.control_client import ControlClient, ControlSocketError, RemoteError
-from tests.daemon.loops import looping
-from tests.daemon.test_loop import HungSource
+from tests.daemon.loops import HungSource, looping
 from tests.fleet.agents import Worker, small
 from tests.support.agents import pod_text
 from tests.support.nodes import named

@@ -18,7 +18,7 @@ from agent.policy.memorymanager.static import fresh_machine_state
 from agent.policy.memorymanager.tables import count
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Change
-from tests.daemon.test_initial_state import put
+from tests.daemon.state_files import put
 from tests.policy.nodes import GIB, cpus, machine, managers, pod
 from tests.support.state_managers import T8, reconcile, rules, started
 

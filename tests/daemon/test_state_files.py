@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import shutil
 import subprocess
@@ -26,6 +25,7 @@ from agent.formats.stored.state import SCHEMA, decode
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState
 from agent.serve.control_client import RemoteError
+from tests.daemon.state_files import newer_copy
 from tests.support.agents import TWO_SOCKETS, Agent, pod_text, running
 from tests.support.shared import SHARED
 
@@ -61,15 +61,6 @@ def test_loads_state_of_every_past_schema_version(tmp_path: Path, schema: int) -
         assert after.grants.cpu.entries == before.grants.cpu.entries
         assert (after.epoch, after.generation > before.generation) == (before.epoch, True)
         assert (agent.state / "pinfold_state.previous").read_bytes() == old.read_bytes()
-
-
-def newer_copy(path: Path, *, understood: bool) -> bytes:
-    """Return the state file as a version with the next schema might write it."""
-    payload = json.loads(path.read_bytes().split(b"\n")[1])
-    payload = {**payload, "schema": SCHEMA + 1, "moon": "full"} if understood else {"schema": SCHEMA + 1}
-    text = json.dumps(payload).encode()
-    digest = hashlib.sha256(text).hexdigest().encode()
-    return b'{"schema":%d,"bytes":%d,"sha256":"%s"}\n%s\n' % (SCHEMA + 1, len(text), digest, text)
 
 
 @pytest.mark.parametrize("understood", [True, False])

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from agent.serve.control_client import CONTROL_SOCKET
-from tests.docs.test_guides import Terminal, local_blocks
+from tests.docs.local_guides import Terminal, local_blocks
 from tests.support.agents import PATIENCE_SECONDS
 from tests.support.ports import reserve_port
 from tests.support.waiting import wait_until

@@ -10,9 +10,9 @@ from tests.chart.namespace_policies import limit_range
 from tests.e2e.cluster import AGENT, CHART, EXAMPLES, NODE
 from tests.e2e.dedicated import in_namespace, pod_security, tainted
 from tests.e2e.expected_totals import MEMORY_GROUPS, PLACEMENT
+from tests.e2e.kubectl_plugin import plugin
 from tests.e2e.node import POLLING
 from tests.e2e.releases import import_release
-from tests.e2e.test_kubectl_plugin import plugin
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_never_moved, assert_pinned, pod
 from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks

@@ -11,7 +11,7 @@ from tests.e2e.claims import claim, with_claim
 from tests.e2e.cluster import NODE
 from tests.e2e.node import POLLING
 from tests.e2e.prometheus import operator_crds, prometheus, scrape_config
-from tests.e2e.test_queues import GROUP, SYSTEM, definition, member, pod_group, queue
+from tests.e2e.queue_objects import GROUP, SYSTEM, definition, member, pod_group, queue
 from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks
 

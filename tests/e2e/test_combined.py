@@ -30,7 +30,7 @@ from tests.e2e.device_sequences import KUBELET, POLICY, added_tokens
 from tests.e2e.expected_totals import APIPod, Worker
 from tests.e2e.node import POLLING
 from tests.e2e.numa_node import GPU, SIMULATED, bare_numa_worker
-from tests.e2e.test_queues import GROUP, SERVICE, SYSTEM, definition, pod_group, queue, resource
+from tests.e2e.queue_objects import GROUP, SERVICE, SYSTEM, definition, pod_group, queue, resource
 from tests.e2e.workloads import pod
 from tests.support.waiting import wait_until
 

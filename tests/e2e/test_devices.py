@@ -24,10 +24,10 @@ from tests.e2e.device_sequences import (
     with_plugin,
 )
 from tests.e2e.device_twins import changed_pods, churn, preemption, priorities_and_webhook
+from tests.e2e.kubectl_plugin import listed
 from tests.e2e.node import POLLING
 from tests.e2e.numa_node import DAEMONSET, GPU, TOKENS, VF, numa_worker, start_device_plugin
 from tests.e2e.releases import import_release
-from tests.e2e.test_kubectl_plugin import listed
 from tests.e2e.workloads import assert_pinned, container, pod
 from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,22 +10,13 @@ import pytest
 from agent.model.cpuset import CPUSet
 from tests.e2e.cluster import NODE
 from tests.e2e.guide import snippet
+from tests.e2e.kubectl_plugin import listed, plugin
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
 from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
-
-
-def plugin(cluster, *arguments, **options):
-    """Run the plugin through kubectl, and return its output and errors."""
-    path = f"PATH={Path(sys.executable).parent}{os.pathsep}$PATH"
-    return cluster.run("sh", "-c", f'{path} exec kubectl pinfold "$@"', "sh", *arguments, **{"check": False, **options})
-
-
-def listed(cluster, *arguments, **options):
-    return json.JSONDecoder().raw_decode(plugin(cluster, *arguments, "-o", "json", **options))[0]
 
 
 def pod_with_status(cluster, name, state):

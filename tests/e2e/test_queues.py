@@ -16,48 +16,14 @@ import yaml
 from tests.e2e.cluster import EXAMPLES, NODE
 from tests.e2e.guide import SECTIONS
 from tests.e2e.node import POLLING
-from tests.e2e.workloads import pod
+from tests.e2e.queue_objects import GROUP, SERVICE, SYSTEM, definition, member, pod_group, queue, resource
 from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
-GROUP = "scheduling.run.ai"
-SERVICE = "pinfold-queues.kube-system.svc"
-SYSTEM = ("-n", "kube-system")
 REPLICAS = (*SYSTEM, "--selector=app.kubernetes.io/name=pinfold-queues")
 RACE_LIMIT = 100
-UNLIMITED = {"quota": -1, "limit": -1, "overQuotaWeight": 1}
-
-
-def definition(kind, version, scope):
-    """Return a schemaless stand-in for one of KAI-Scheduler's CRDs."""
-    plural = f"{kind.lower()}s"
-    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    versions = [{"name": version, "served": True, "storage": True, "schema": schema}]
-    spec = {"group": GROUP, "scope": scope, "names": {"kind": kind, "plural": plural}, "versions": versions}
-    return resource("apiextensions.k8s.io/v1", "CustomResourceDefinition", f"{plural}.{GROUP}", **spec)
-
-
-def resource(version, kind, name, **spec):
-    return {"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec}
-
-
-def queue(name, limit_millis):
-    resources = {**dict.fromkeys(("memory", "gpu"), UNLIMITED), "cpu": {**UNLIMITED, "limit": limit_millis}}
-    return resource(f"{GROUP}/v2", "Queue", name, resources=resources)
-
-
-def member(name, group, cpu, node=NODE, namespace="default"):
-    found = pod(name, {"requests": {"cpu": cpu}}, schedulerName="kai-scheduler", nodeName=node)
-    found["metadata"] |= {"annotations": {"pod-group-name": group}, "namespace": namespace}
-    return found
-
-
-def pod_group(name, queue_name, namespace="default"):
-    found = resource(f"{GROUP}/v2alpha2", "PodGroup", name, queue=queue_name, minMember=1)
-    found["metadata"]["namespace"] = namespace
-    return found
 
 
 @pytest.fixture(scope="module")

@@ -13,8 +13,8 @@ from agent.policy.startup_taint import STARTUP_TAINT
 from tests.e2e.agent_token import AgentToken
 from tests.e2e.cluster import AGENT, NODE
 from tests.e2e.guide import snippet
+from tests.e2e.kubectl_plugin import plugin
 from tests.e2e.node import POLLING
-from tests.e2e.test_kubectl_plugin import plugin
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_pinned, pod
 from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import GUIDES

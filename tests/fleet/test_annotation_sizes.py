@@ -18,8 +18,7 @@ from agent.model.occupancy import STATUS_ANNOTATION
 from agent.model.podresources import NodeDevices, PodDevices
 from agent.policy.topologymanager.devices import device_hints
 from tests.fleet.agents import Worker
-from tests.fleet.test_fit import fit_on_node, spec
-from tests.fleet.test_fit_devices import GPU, fit
+from tests.fleet.fitting import GPU, fit, fit_on_node, spec
 from tests.policy.cpu_machines import regular
 from tests.support.nodes import node
 

@@ -14,8 +14,8 @@ from agent.fleet.pending import decode_pending_pod
 from agent.formats.workloads.pod_templates import decode_templates
 from agent.model.resource_claims import ClaimedDevice, PodClaims
 from tests.fleet.agents import NOW
+from tests.fleet.fitting import fit_on_node, manifest, spec
 from tests.fleet.kubelets import Node, document, job
-from tests.fleet.test_fit import fit_on_node, manifest, spec
 from tests.support.claims import DRIVER
 
 

@@ -17,8 +17,7 @@ from agent.daemon.decide.rules import read_machine
 from agent.errors import BadInputError
 from agent.fleet.admission_inputs import ADMISSION, AdmissionInputs, decode_admission_inputs, encode_admission_inputs
 from agent.fleet.allocation_details import ALLOCATION_DETAILS
-from agent.fleet.fit import NodeFit, WorkloadFit, evaluate_workload_fit
-from agent.fleet.nodes import FleetNode
+from agent.fleet.fit import WorkloadFit, evaluate_workload_fit
 from agent.fleet.workloads import Workload, decode_workloads
 from agent.formats.queues.queue_objects import decode_node
 from agent.formats.served.heartbeat import Heartbeat
@@ -29,6 +28,7 @@ from agent.node.machine.capture import open_sysroot
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, start
 from tests.fleet.agents import NOW, Worker, node_view, small
+from tests.fleet.fitting import fit_on_node, manifest, spec, workload
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.policy.resizing import deferred_swap
 from tests.support.agents import TWO_SOCKETS
@@ -39,29 +39,8 @@ from tests.support.pods import app, guaranteed
 MACHINES = sorted(each for each in TWO_SOCKETS.parent.iterdir() if each.is_dir() or each.name.endswith(".tar.gz"))
 
 
-def spec(cpu: str = "2", limits: dict[str, str] | None = None, **fields: Any) -> dict[str, Any]:
-    resources = {"limits": {"cpu": cpu, "memory": "1Gi", **(limits or {})}}
-    return {"containers": [{"name": "app", "image": "x", "resources": resources}], **fields}
-
-
-def manifest(kind: str, pod_spec: dict[str, Any], **fields: Any) -> dict[str, Any]:
-    body = pod_spec if kind == "Pod" else {"template": {"spec": pod_spec}, **fields}
-    body = {"jobTemplate": {"spec": body}} if kind == "CronJob" else body
-    return {"apiVersion": "v1", "kind": kind, "metadata": {"name": "web"}, "spec": body}
-
-
-def workload(document: dict[str, Any]) -> Workload:
-    (found,) = decode_workloads(json.dumps(document).encode(), "web.yaml")
-    return found
-
-
 def fit(document: dict[str, Any], *workers: Worker) -> WorkloadFit:
     return evaluate_workload_fit(workload(document), [(decode_node(each.node()), each.node_view()) for each in workers])
-
-
-def fit_on_node(worker: Worker, pod_spec: dict[str, Any], agent: FleetNode | None = None, **node: Any) -> NodeFit:
-    nodes = [(decode_node(worker.node(**node)), agent or worker.node_view())]
-    return evaluate_workload_fit(workload(manifest("Pod", pod_spec)), nodes).nodes[0]
 
 
 @pytest.mark.parametrize("path", MACHINES, ids=lambda path: path.name)

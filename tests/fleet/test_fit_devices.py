@@ -16,13 +16,10 @@ from agent.model.cpuset import CPUSet
 from agent.model.podresources import CPU_TOKENS, NodeDevices
 from agent.policy.node_fit import NodeCapacity
 from tests.fleet.agents import Worker
-from tests.fleet.test_fit import fit_on_node, manifest, spec, workload
+from tests.fleet.fitting import GPU, fit, manifest, spec, workload
 from tests.policy.cpu_machines import regular
 from tests.support.nodes import named, node
 from tests.support.pods import app, guaranteed
-
-GPU = "example.com/gpu"
-ALLOCATABLE = {GPU: "8", CPU_TOKENS: "15"}
 
 
 def gpu_worker(held=(), kubelet="single-numa-node", policy="single-numa-node", **fields):
@@ -34,10 +31,6 @@ def gpu_worker(held=(), kubelet="single-numa-node", policy="single-numa-node", *
         asks = f"cpu={cpus} memory=1Gi {GPU}={gpus}"
         worker.run(named(f"p{n}", app(asks, asks)))
     return worker
-
-
-def fit(worker, cpus, limits, **options):
-    return fit_on_node(worker, spec(str(cpus), limits), allocatable=ALLOCATABLE, **options)
 
 
 def explained(worker, cpus, limits):

@@ -13,9 +13,8 @@ from agent.fleet import allocations
 from agent.fleet.admission_inputs import ADMISSION
 from agent.fleet.allocations import ALLOCATIONS, decode_allocations
 from agent.fleet.forecast import AWAITS_REPORT, NO_CPUS, NO_NUMA_NODE, PREEMPTING
-from agent.fleet.placement import UNREADABLE, UNREPORTED_SECONDS, PodPlacer, decode_pending_pod
+from agent.fleet.placement import UNREADABLE, UNREPORTED_SECONDS, PodPlacer
 from agent.formats.served.heartbeat import Heartbeat
-from agent.formats.workloads.pods import encode_pod
 from agent.model.cpuset import CPUSet
 from agent.model.machine import RawCPU, discover
 from agent.model.occupancy import Pinning
@@ -25,49 +24,11 @@ from agent.model.state import Resize, ResizeState
 from agent.policy.admission.pod import admit
 from tests.fleet.agents import NOW, Worker, agent_pod, small
 from tests.policy.cpu_machines import regular
+from tests.support.extender_cluster import Cluster, pending, pinned
 from tests.support.nodes import named, node
 from tests.support.pods import app, guaranteed, init, sidecar, sized
 
 GPU = "example.com/gpu"
-
-
-def pinned(name, *cpus, memory="1Gi", **fields):
-    return replace(named(name, *(guaranteed(str(n), memory, f"c{i}") for i, n in enumerate(cpus))), **fields)
-
-
-def pending(pod):
-    return decode_pending_pod(encode_pod(pod))
-
-
-class Cluster:
-    """One node and the extender's view of it. Nothing reaches the agent or the extender until a test says so."""
-
-    def __init__(self, *pods, managers=None, **options):
-        self.worker, self.placement = Worker(managers, *pods, **{"in_pod": False, **options}), PodPlacer()
-        for pod in pods:
-            self.show(pod, is_initial=True)
-        self.report()
-
-    def show(self, pod, status=None, node_name="n1", **options):
-        document = encode_pod(replace(pod, node_name=node_name))
-        self.placement.put_pod({**document, "status": status or {}}, NOW, **options)
-
-    def report(self, document=None, now=NOW):
-        return self.placement.put_report(document or self.worker.topology(), now)
-
-    def end_on_agent(self, *pods):
-        for pod in pods:
-            del self.worker.pods[pod.name]
-        self.worker.run()
-
-    def reason(self, *cpus, **fields):
-        return self.placement.check(pending(pinned("new", *cpus, **fields)), "n1").reason
-
-    def reject(self, pod):
-        assert self.placement.filter(pending(pod), ["n1"], NOW)[0] == []
-
-    def woken(self):
-        return [pod.name for pod in iter(self.placement.pop_pod_with_room, None)]
 
 
 def test_node_is_rejected_with_a_reason_that_is_the_same_for_all_nodes():

@@ -16,12 +16,12 @@ import pytest
 
 from agent.cli import cli
 from agent.daemon.host_queues.access import QueueAccess
-from tests.commands.test_pin import Node
 from tests.mistakes import inputs
 from tests.mistakes.changes import make_command_mistakes
 from tests.mistakes.configurations import install
 from tests.mistakes.verdicts import Outcome, check_mistakes, run, why_silent
 from tests.support.agents import pod_text, queued_pod_text, running
+from tests.support.service_node import Node
 
 READS_ONLY = re.compile(
     r"status|explain|occupancy|docs|replay|config show|queues (?!serve)|checkpoint (repair|export) .*--plan"

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 from hypothesis import given
-from hypothesis import strategies as st
 
 from agent.formats.served.node_resource_topology import encode_node_resource_topology
 from agent.model.cpuset import CPUSet
@@ -19,25 +18,17 @@ from agent.model.podresources import NodeDevices
 from agent.model.quantity import Quantity
 from agent.model.state import PodRecord, Resize, ResizeState, State
 from agent.policy.grants import fresh
-from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import pod_splits
 from agent.policy.node_fit import NodeCapacity
-from agent.policy.occupancy import NodeIdentity, OccupancyMaker
+from agent.policy.occupancy import OccupancyMaker
 from agent.policy.resize.state import effective_requests
-from tests.policy.admission.strategies import nodes, pods
 from tests.policy.cpu_machines import regular
 from tests.policy.nodes import machine, managers
-from tests.policy.resize.test_properties import edits
 from tests.policy.resizing import EXCLUSIVE, Node, capacity, sizes
 from tests.support.nodes import GIB, named, node
 from tests.support.pods import app, guaranteed, sized, spelt
+from tests.support.resize_histories import ORIGIN, histories, report_of
 from tests.support.states import EPOCH
-
-ORIGIN = NodeIdentity("worker-1")
-
-
-def report_of(node: Node) -> Occupancy:
-    return OccupancyMaker(ORIGIN).report(node.state, node.managers, node.node, 1.5)
 
 
 def format_allocation(report: Occupancy, uid: str) -> str:
@@ -164,52 +155,6 @@ def test_reported_memory_per_numa_node_matches_memory_manager_tables() -> None:
 
 
 # --- properties -----------------------------------------------------------------------------------------------------------
-
-
-def shared_pods(uid: str) -> st.SearchStrategy[Pod]:
-    """Return Burstable pods, whose resizes are limited only by the node's capacity."""
-    return st.builds(
-        lambda cpu, memory: named(uid, app(f"cpu={cpu} memory={memory}Gi", "cpu=64 memory=64Gi")),
-        st.sampled_from(["500m", "1", "2"]),
-        st.integers(1, 3),
-    )
-
-
-@st.composite
-def histories(draw: st.DrawFn) -> list[tuple[Node, Occupancy]]:
-    """Generate a report for every generation of random admissions, deletions, edits and cgroup write results."""
-    managers: Managers = draw(nodes())
-    gates = replace(
-        managers.gates,
-        in_place_pod_vertical_scaling_exclusive_cpus=draw(st.booleans()),
-        in_place_pod_vertical_scaling_exclusive_memory=draw(st.booleans()),
-    )
-    node_ = Node(replace(managers, gates=gates), draw(st.sampled_from([capacity("cpu=31 memory=40Gi"), SMALL])))
-    reports = []
-    ops = draw(
-        st.lists(st.sampled_from(["add", "edit", "edit", "edit", "end", "kernel", "error"]), min_size=6, max_size=14)
-    )
-    for index, what in enumerate(["add", "add", "add", *ops]):
-        here = sorted(set(node_.wanted) & {record.pod.name for record in node_.state.pods.values()})
-        if what == "add":
-            node_.want(draw(pods(f"p{index}") | shared_pods(f"p{index}")))
-        elif not here:
-            continue
-        elif what == "edit":
-            node_.want(draw(edits(node_.wanted[draw(st.sampled_from(here))])))
-        elif what == "end":
-            node_.end(draw(st.sampled_from(here)))
-        elif what == "kernel":
-            node_.kernel()
-        else:
-            node_.kernel({draw(st.sampled_from(here)): "below current usage"})
-        copy = Node(node_.managers, node_.node)
-        copy.state = node_.state
-        reports.append((copy, report_of(node_)))
-    return reports
-
-
-SMALL = capacity("cpu=7 memory=12Gi")
 
 
 @pytest.mark.long

@@ -25,13 +25,13 @@ from agent.proto import nri_v1alpha1_pb2 as messages
 from agent.queues.accounting import node_report
 from tests.accountant import processes as accountant
 from tests.accountant.clusters import report, trusting, upsize
-from tests.daemon.test_preflight import cgroup_v1
 from tests.kube.servers import event, pod, pod_list, served
 from tests.kube.sources import pods_service
 from tests.node.nri_runtime import FakeRuntime
 from tests.support import agents
 from tests.support.agents import TWO_SOCKETS, running
 from tests.support.certificates import make_ca, make_pair
+from tests.support.cgroup_v1 import cgroup_v1
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.long

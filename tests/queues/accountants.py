@@ -14,10 +14,12 @@ from agent.queues.accounting.ledger import LedgerOptions
 from agent.queues.accounting.node_report import NodeReport, ReportedPod
 from agent.queues.accounting.resize_check import Unready, decide
 from agent.queues.accounting.view import AccountantView, capture, view_of
+from agent.queues.output.page import render_page
 from agent.queues.rules.charge import NANO, QueueAmounts
 from agent.queues.rules.resize_admission import ResizeReason
 from tests.queues.build import queue
 from tests.queues.pods import pod
+from tests.support.html_outline import Outline
 
 EPOCH = Epoch(1, "0" * 16)
 CORES = {"cpu": Quantity.parse("64"), "memory": Quantity.parse("256Gi")}
@@ -65,3 +67,7 @@ def resize(found: Accountant, uid: str, before: int, after: int, now: float = 1)
     old, new = (replace(pod({"cpu": str(size)}), uid=uid, name=uid) for size in (before, after))
     answer, unready, found.ledger = decide(found, old, new, now)
     return answer.reason, unready
+
+
+def shown(found: AccountantView) -> str:
+    return Outline(render_page(found)).text

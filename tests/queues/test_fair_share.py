@@ -12,34 +12,8 @@ from agent.queues.rules.fair_share import FairShares, divide_cluster
 from agent.queues.rules.options import Profile, QueueOptions
 from agent.queues.rules.quantities import requestable
 from agent.queues.rules.tree import build
-from tests.queues.build import amounts, by_name, queue, share
-
-DEFAULTS = QueueOptions()
-
-
-def gpus(total: float, *shares: QueueShare, options: QueueOptions = DEFAULTS) -> dict[str, float]:
-    """Return the GPU fair shares of these queues in a cluster of `total` GPUs."""
-    tree, problems = build(each.queue for each in shares)
-    assert not problems
-    answer = divide_cluster(tree, by_name(shares), amounts(gpu=total), options)
-    return {name: quantities.gpu for name, quantities in answer.shares.items()}
-
-
-def requesting_queue(
-    name: str,
-    request: float,
-    quota: float = 0,
-    limit: float = -1,
-    weight: float = 1,
-    *,
-    parent: str = "",
-    priority: int = 100,
-    created: int = 0,
-    usage: float = 0,
-) -> QueueShare:
-    """Build a queue with a GPU request, quota, limit and weight."""
-    of = queue(name, parent, priority=priority, created=created, gpu=(quota, limit, weight))
-    return share(of, request=amounts(gpu=request), usage=amounts(gpu=usage))
+from tests.queues.build import amounts, by_name, share
+from tests.queues.shares import gpus, requesting_queue
 
 
 @pytest.mark.parametrize(

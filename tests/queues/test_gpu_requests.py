@@ -14,9 +14,8 @@ from agent.accountant.service import AccountantService
 from agent.kube.access import ConnectionSettings
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.serve.health import HealthChecks
-from tests.accountant.api_server import APIServer
+from tests.accountant.api_server import APIServer, kubeconfig
 from tests.accountant.clusters import Clock, pod, pod_group, report
-from tests.accountant.test_cluster import kubeconfig
 from tests.queues.manifests import answer, node, queue, run, template, workload
 from tests.support.waiting import wait_until
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.quantity import Quantity
-from agent.model.queue import PodGroup, Preemptibility, Queue, QueueStatus
+from agent.model.queue import QueueStatus
 from agent.queues.accounting.ledger import (
     Ledger,
     LedgerOptions,
@@ -21,40 +21,11 @@ from agent.queues.accounting.ledger import (
 )
 from agent.queues.accounting.queue_status import StatusWatch
 from agent.queues.rules.charge import Totals
-from agent.queues.rules.resize_admission import CPUMemory, QueueCharge, ResizeAnswer, ResizeOptions, ResizeReason
+from agent.queues.rules.resize_admission import QueueCharge, ResizeOptions, ResizeReason
 from agent.queues.rules.tree import build
-from agent.queues.rules.workloads import Directory
 from tests.queues.build import queue
+from tests.queues.ledgers import cores, directory_of, grow
 from tests.queues.pods import pod
-
-
-def directory_of(*queues: Queue, preemptible: bool = True) -> Directory:
-    kind = Preemptibility.PREEMPTIBLE if preemptible else Preemptibility.NON_PREEMPTIBLE
-    return Directory.of(queues, [PodGroup("prod", "pg", queues[0].name, preemptibility=kind)])
-
-
-def cores(count: int) -> CPUMemory:
-    return CPUMemory(count * 1000, 0)
-
-
-def grow(
-    ledger: Ledger,
-    directory: Directory,
-    name: str,
-    before: int,
-    after: int,
-    *,
-    allocated: int,
-    seen: int | None = None,
-    now: float = 0,
-    limits: LedgerOptions | None = None,
-) -> tuple[ResizeAnswer, Ledger]:
-    """Resize a pod from `before` to `after` cores, with every queue on its path charged `allocated` cores."""
-    old, new = (replace(pod({"cpu": str(size)}), uid=name, name=name) for size in (before, after))
-    charges = {each: QueueCharge(cores(allocated), cores(allocated)) for each in directory.queues}
-    shown = cores(before if seen is None else seen)
-    return admit(ledger, old, new, directory, ResizeOptions(), limits or LedgerOptions(), charges, shown, now)
-
 
 TIGHT = directory_of(queue("leaf", "dept", cpu=(-1, 10000)), queue("dept", cpu=(-1, 11000)))
 

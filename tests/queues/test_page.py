@@ -17,7 +17,7 @@ from agent.queues.accounting.activity import capture_activity, find_activity
 from agent.queues.accounting.node_report import decode_report, encode_report
 from agent.queues.accounting.view import AccountantView
 from agent.queues.output.page import render_page
-from tests.queues.accountants import accountant, delta, objects, report_all_nodes, reported, resize, view
+from tests.queues.accountants import accountant, delta, objects, report_all_nodes, reported, resize, shown, view
 from tests.queues.build import amounts, queue, share
 from tests.queues.pods import pod
 from tests.support.html_outline import Outline
@@ -30,10 +30,6 @@ def page_outline(found: Accountant, now: float = 1) -> Outline:
     assert not page.wrong
     assert not page.open
     return page
-
-
-def shown(found: AccountantView) -> str:
-    return Outline(render_page(found)).text
 
 
 def with_queues(*queues: Queue) -> AccountantView:

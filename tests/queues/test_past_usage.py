@@ -8,15 +8,9 @@ from pathlib import Path
 import pytest
 
 from agent.accountant.object_files import ObjectFileError
-from tests.queues.manifests import QUEUE, Document, answer, gpu_shares, node, pod, queue, run, template, usage
+from tests.queues.manifests import QUEUE, Document, answer, gpu_shares, pod, queue, run, template, usage
+from tests.support.contended_queues import FLAT, competing_queues
 
-
-def competing_queues(*names: str) -> list[Document]:
-    """Return one node with 8 GPUs, and queues that each request all of them."""
-    return [node("n1"), *(pod(name, template(8, {QUEUE: name})) for name in names)]
-
-
-FLAT = [queue("a"), queue("b"), *competing_queues("a", "b")]
 NESTED = [
     *(queue(name) for name in ("x", "y")),
     *(queue(name, parentQueue=name[0]) for name in ("x1", "x2", "y1")),

@@ -9,11 +9,10 @@ import pytest
 from agent.model.queue import ResourceName
 from agent.queues.accounting.ledger import Ledger, LedgerOptions
 from agent.queues.rules.quantities import format_amount
-from tests.queues import build, test_cycle
-from tests.queues.accountants import accountant, report_all_nodes, view
+from tests.queues import build, cycles
+from tests.queues.accountants import accountant, report_all_nodes, shown, view
+from tests.queues.ledgers import directory_of, grow
 from tests.queues.manifests import node, queue, run, template, workload
-from tests.queues.test_ledger import directory_of, grow
-from tests.queues.test_page import shown
 
 
 def test_simulation_pluralizes_round_count() -> None:
@@ -32,8 +31,8 @@ def test_reclaim_pluralizes_pending_pod_count(pods: int, text: str) -> None:
 def test_reclaim_pluralizes_omitted_queue_count(others: int, text: str) -> None:
     names = [f"q{number}" for number in range(others)]
     queues = [queue(name, quota=1) for name in ("team", *names)]
-    running = [each for name in names for each in test_cycle.job(name, name, on="n1", gpu=1)]
-    documents = [test_cycle.node(gpu=others), *queues, *running, workload("Job", template(1))]
+    running = [each for name in names for each in cycles.job(name, name, on="n1", gpu=1)]
+    documents = [cycles.node(gpu=others), *queues, *running, workload("Job", template(1))]
     assert text in run(documents, "reclaim", "--job", "w").stdout
 
 

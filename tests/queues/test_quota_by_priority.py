@@ -9,8 +9,9 @@ from hypothesis import strategies as st
 
 from agent.model.queue import QueueShare
 from agent.queues.rules.options import QueueOptions
-from tests.queues.manifests import QUEUE, Document, answer, gpu_shares, node, pod, queue, run, template
-from tests.queues.test_fair_share import gpus, requesting_queue
+from tests.queues.manifests import Document, answer, gpu_shares, run
+from tests.queues.shares import gpus, requesting_queue
+from tests.support.contended_queues import contended_cluster
 
 ORDERED = QueueOptions(quota_by_priority=True)
 DESIGN = ("--quota-by-priority", "--in-quota-priority")
@@ -89,19 +90,6 @@ def test_priority_ordering_matters_only_when_quotas_exceed_capacity(
         assert ordered == gpus(total, *shares)
     else:
         assert sum(ordered.values()) == pytest.approx(total)
-
-
-def contended_cluster(
-    high_quota: int = 8, high_priority: int = 200, preemptibility: str = "preemptible"
-) -> list[Document]:
-    """Return a cluster in which `low` fills the only node within its quota, and `high` has a pending job for all of it."""
-    return [
-        node("n1"),
-        queue("high", high_quota, priority=high_priority),
-        queue("low", 8),
-        pod("running", template(8, {QUEUE: "low", "kai.scheduler/preemptibility": preemptibility}, nodeName="n1")),
-        pod("urgent", template(8, {QUEUE: "high"})),
-    ]
 
 
 @pytest.mark.parametrize(

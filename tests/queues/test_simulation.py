@@ -1,14 +1,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from random import Random
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.formats.queues.queue_objects import decode_objects
-from agent.model.queue import ZERO, Queue
+from agent.model.queue import Queue
 from agent.queues.rules.options import QueueOptions
 from agent.queues.rules.reclaim import Strategy
 from agent.queues.rules.reclaim_decision import TakeBackKind
@@ -17,18 +16,11 @@ from agent.queues.scheduler.jobs import Job
 from agent.queues.scheduler.simulation import SimulationOutcome, simulate
 from agent.queues.scheduler.snapshot import take_snapshot
 from tests.queues.build import amounts, queue
+from tests.queues.random_clusters import pending_job, running_job, worlds
 from tests.queues.recorded_cycles import objects_of
 
 OFF = QueueOptions()
 ON = QueueOptions(queue_priority_in_quota_reclaim=True)
-
-
-def running_job(name: str, of: str, *gpus: float, preemptible: bool = True) -> Job:
-    return Job(name, of, preemptible, ZERO, tuple(amounts(gpu=gpu) for gpu in gpus))
-
-
-def pending_job(name: str, of: str, gpu: float, *, preemptible: bool = True) -> Job:
-    return Job(name, of, preemptible, amounts(gpu=gpu))
 
 
 def run_simulation(total: float, queues: list[Queue], jobs: list[Job], options: QueueOptions = ON) -> SimulationOutcome:
@@ -138,31 +130,6 @@ def test_kai_in_quota_priority_reclaim_can_loop_forever() -> None:
 def test_forbidding_take_back_stops_eviction_loop() -> None:
     assert not simulate_eviction_loop(replace(ON, forbid_take_back=True)).looped
     assert not simulate_eviction_loop(OFF).looped
-
-
-def random_cluster(random: Random) -> tuple[int, list[Queue], list[Job]]:
-    """Generate a few queues in one or two levels, and jobs that initially fit the cluster."""
-    queues = []
-    for top in range(random.randint(1, 3)):
-        children = range(random.choice((0, 0, 2)))
-        for name, parent in [(f"t{top}", ""), *((f"t{top}-{child}", f"t{top}") for child in children)]:
-            gpu = (float(random.randint(0, 6)), -1.0, random.choice((0.0, 1.0, 2.0)))
-            queues.append(queue(name, parent, priority=random.choice((50, 90)), gpu=gpu))
-    parents = {each.parent for each in queues}
-    leaves = [each.name for each in queues if each.name not in parents]
-    total, jobs = random.randint(4, 12), list[Job]()
-    free = float(total)
-    for number in range(random.randint(2, 6)):
-        size, name = float(random.randint(1, 5)), random.choice(leaves)
-        if size <= free and random.random() < 0.5:
-            free -= size
-            jobs.append(running_job(f"j{number}", name, size))
-        else:
-            jobs.append(pending_job(f"j{number}", name, size))
-    return total, queues, jobs
-
-
-worlds = st.builds(random_cluster, st.randoms(use_true_random=False))
 
 
 @given(worlds, st.booleans())

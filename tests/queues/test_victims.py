@@ -13,8 +13,8 @@ from agent.queues.rules.options import QueueOptions
 from agent.queues.scheduler.cycle import EventKind, ask
 from agent.queues.scheduler.snapshot import take_snapshot
 from tests.queues.build import amounts
+from tests.queues.cycles import answer, job, node, play, queue, read, victims
 from tests.queues.recorded_cycles import changes, cycle_of
-from tests.queues.test_cycle import answer, job, node, play, queue, read, victims
 
 RECORDED = [
     json.loads(line) for line in (Path(__file__).parents[2] / "fixtures/kai/cycles.jsonl").read_text().splitlines()

@@ -68,3 +68,9 @@ def holding(pod: str, *devices: v1.ContainerDevices, container: str = "main") ->
     """A pod in namespace default with these devices."""
     told = v1.ContainerResources(name=container, devices=devices)
     return v1.PodResources(name=pod, namespace="default", containers=[told])
+
+
+def recorded(path: Path) -> bytes:
+    """Return the message bytes of a recorded response."""
+    (line,) = (line for line in path.read_text().splitlines() if line.startswith("hex: "))
+    return bytes.fromhex(line.removeprefix("hex: "))

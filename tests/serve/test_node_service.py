@@ -2,8 +2,7 @@ from __future__ import annotations
 
 import json
 import threading
-from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 import grpc
@@ -13,49 +12,20 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.client import Connection, connect, watch
+from agent.client import connect, watch
 from agent.proto import node_v1_pb2 as v1
 from agent.serve import node_service as node_feed
 from agent.serve.loop import ServingLoop
 from agent.serve.node_service import SERVICE, NodeService
-from agent.serve.node_view import NodeSnapshots, NodeView
+from agent.serve.node_view import NodeSnapshots
 from agent.serve.sockets import SocketAccess
-from tests.formats.workloads.test_embedded_pods import custom, ray, train_job
+from tests.serve.node_service import PATIENCE_SECONDS, Served, served
 from tests.serve.views import CAPACITY, empty_view, exclusive, shared, with_pods
 from tests.support.agents import pod_text
+from tests.support.custom_workloads import custom, ray, train_job
 from tests.support.pods import amounts
 
-PATIENCE_SECONDS = 30.0
-
-
-@dataclass
-class Served:
-    """A service on a socket, the snapshots it reads, and a client of it."""
-
-    snapshots: NodeSnapshots
-    view: NodeView
-    socket: Path
-    client: Connection
-
-    def show(self, view: NodeView) -> None:
-        self.view = view
-        self.snapshots.publish(view)
-
-    def events(self, resume: v1.Position | None = None, beat: int = 0) -> Iterator[v1.WatchEvent]:
-        request = v1.WatchRequest(resume=resume, beat_seconds=beat)
-        return iter(self.client.stub.Watch(request, timeout=PATIENCE_SECONDS))
-
-
-@pytest.fixture
-def served(loop: ServingLoop, tmp_path: Path) -> Iterator[Served]:
-    snapshots, view = NodeSnapshots(), empty_view()
-    snapshots.publish(view)
-    path = tmp_path / "node.sock"
-    service = NodeService(loop, SocketAccess(path), snapshots, "node-1")
-    service.start()
-    with connect(path) as client:
-        yield Served(snapshots, view, path, client)
-    service.stop()
+__all__ = ["served"]  # a fixture
 
 
 def pod_names(state: v1.State) -> list[str]:

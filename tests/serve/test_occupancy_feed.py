@@ -7,7 +7,7 @@ from typing import Any
 
 from agent.proto import node_v1_pb2 as v1
 from agent.serve.node_service import KEPT_REPORTS
-from tests.serve.test_node_service import PATIENCE_SECONDS, Served, served
+from tests.serve.node_service import PATIENCE_SECONDS, Served, served
 from tests.serve.views import exclusive, shared, with_pods
 
 __all__ = ["served"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -11,8 +10,6 @@ from pathlib import Path
 
 import grpc
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
-from prometheus_client.samples import Sample
 
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto import podresources_v1_pb2_grpc as v1_grpc
@@ -22,8 +19,9 @@ from agent.serve import podresources_upstream
 from agent.serve.loop import ServingLoop
 from agent.serve.podresources_upstream import UpstreamAccess, UpstreamPoller, extract_devices, remove_unknown_numa_nodes
 from tests.serve.kubelets import Kubelet, serving
-from tests.support.agents import PATIENCE_SECONDS, Agent, pod_text, running
+from tests.support.agents import Agent, pod_text, running
 from tests.support.ports import reserve_port
+from tests.support.scraping import samples
 from tests.support.waiting import wait_for_value
 
 GPU = v1.ContainerDevices(
@@ -258,12 +256,6 @@ def test_each_client_group_has_its_own_socket_and_rate_limit(tmp_path: Path) -> 
             if each.labels["method"] == "List" and each.labels["server_api_version"] == "v1"
         }
         assert calls == {("default", "OK"): 20.0, ("gpu", "OK"): 2.0, ("gpu", "RESOURCE_EXHAUSTED"): 1.0}
-
-
-def samples(port: int, name: str) -> list[Sample]:
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=PATIENCE_SECONDS) as answer:
-        text = answer.read().decode()
-    return [each for family in text_string_to_metric_families(text) for each in family.samples if each.name == name]
 
 
 def sample(port: int, name: str) -> float:

@@ -26,6 +26,7 @@ from tests.release.earlier import extract_release
 from tests.systemd.cache import REPOSITORY, dependency_wheels, root_file_system
 from tests.systemd.container import boot
 from tests.systemd.document import GUIDES, blocks, matches, select
+from tests.systemd.guide_sections import HEADINGS
 
 # The first run on a machine builds a root file system.
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
@@ -51,16 +52,6 @@ OPEN = {
     "UMask": "cgroups are for monitoring to read",
     "DeviceAllow": "what PrivateDevices=yes leaves: null, zero, random and the like",
     "RootDirectoryOrRootImage": "the agent is a Python of the host's",
-}
-
-
-# The sections that `inside.py` runs, by guide. The other sections of the standalone guide need cgroup v2.
-HEADINGS = {
-    "devices.md": ("Under systemd",),
-    "install.md": ("2. Install the package", "3. Check the agent", "Change the configuration"),
-    "monitoring.md": ("Grant access to a host user",),
-    "standalone.md": ("Write a pod manifest", "Run a command in a pod"),
-    "upgrade.md": ("Upgrade the Debian package", "Remove the Debian package"),
 }
 
 

@@ -28,9 +28,9 @@ from agent.policy.occupancy import NodeIdentity
 from agent.policy.reconcile.observation import DesiredPod
 from agent.serve.node_service import OccupancyFeed
 from tests.daemon.simulation import FAULTS, GIB, Simulation
-from tests.node.machine.test_hotplug import FakeEvents
 from tests.policy.nodes import pod
 from tests.support.faults import crash_once
+from tests.support.hotplug_events import FakeEvents
 from tests.support.waiting import wait_until
 
 

@@ -7,8 +7,8 @@ import pytest
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.pods.foreign_annotations import describe_ignored_annotations
 from agent.proto import nri_v1alpha1_pb2 as nri
-from tests.daemon.enforce.test_gate import ID, gated, request
 from tests.policy.nodes import pod
+from tests.support.start_gate import ID, gated, request
 
 SHARING = replace(pod("dpdk", cpu="1"), annotations={"cpu-shared.crio.io/app": "enable"})
 

@@ -4,57 +4,23 @@ from __future__ import annotations
 
 import os
 import re
-import signal
 import subprocess
 import sys
-import time
-from collections.abc import Iterator
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
 import pytest
 import yaml
 
-from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
-from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.policy.cgroups.settings import Settings
 from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
 from tests.support.agents import PATIENCE_SECONDS, Agent, affinity, pod_text, running
+from tests.support.enforcing_agent import ROOT, agent
 from tests.support.waiting import wait_until
 
+__all__ = ["agent"]  # a fixture
+
 pytestmark = pytest.mark.real
-
-ROOT = Path("/sys/fs/cgroup")
-
-
-@pytest.fixture
-def agent(tmp_path: Path) -> Iterator[Agent]:
-    parent = PurePosixPath(f"pinfold-test-daemon-{os.getpid()}")
-    try:
-        hierarchy: Hierarchy = detect_hierarchy(ROOT)
-        hierarchy.create(parent)
-        hierarchy.inherit_parent_cpuset(parent)
-    except AgentError as error:
-        pytest.skip(f"cgroups cannot be written here: {error}")
-    if len(os.sched_getaffinity(0)) < 2:
-        pytest.skip("one CPU: nothing can be exclusive here")
-    config = {
-        "node": {"root": "/"},
-        "enforcement": {"backend": "cgroup", "parent": str(parent), "periodSeconds": 0.2},
-    }
-    try:
-        with running(tmp_path, **config) as agent:
-            yield agent
-    finally:
-        end = time.monotonic() + PATIENCE_SECONDS
-        while time.monotonic() < end:
-            for pid in hierarchy.list_pids(parent) if hierarchy.exists(parent) else ():
-                os.kill(pid, signal.SIGKILL)
-            try:
-                hierarchy.remove(parent)
-                break
-            except AgentError:
-                time.sleep(0.05)
 
 
 def until_affinity(pid: int, wanted: set[int]) -> None:

@@ -6,168 +6,22 @@ import shutil
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from agent.daemon.decide.state import StateManager
-from agent.daemon.decide.target import EnforcementTarget
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.enforce.gate import GateOptions, StartGate
-from agent.daemon.enforce.starts import StartRequest
-from agent.daemon.inbox import Inbox
-from agent.daemon.observe.observer import PodSources
 from agent.formats.protocols.nri import Event, NRIError
-from agent.kube.sources.source import SourceView
 from agent.model.pod import QOSClass
-from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.hierarchy import detect_hierarchy
-from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
-from agent.policy.cgroups.settings import Settings
 from agent.policy.managers import start
-from agent.policy.reconcile.observation import DesiredPod
 from agent.proto import nri_v1alpha1_pb2 as nri
-from agent.serve.health import HealthChecks
-from agent.serve.series import Counters
-from tests.daemon.loops import looping
-from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
-from tests.node.nri_runtime import FakeRuntime
 from tests.policy.nodes import machine, managers, pod
 from tests.policy.nodes import managers as managers_of
 from tests.support.pinned_memory import MACHINE, write_meminfo, write_usage
-from tests.support.state_managers import rules, started
+from tests.support.start_gate import ID, Node, gated, request
+from tests.support.state_managers import rules
 from tests.support.waiting import wait_until
-
-ID = "c" * 64
-
-
-@dataclass(kw_only=True)
-class Cgroups(Enforcement):
-    """The real enforcement, recording which containers were pinned for their start."""
-
-    pinned: list[str] = field(default_factory=list)
-
-    def pin_container(self, target: EnforcementTarget, container_id: str, key: ContainerCgroup) -> Settings:
-        settings = super().pin_container(target, container_id, key)
-        self.pinned.append(f"{key.pod}/{key.container}")
-        return settings
-
-
-class Kubelet:
-    """A pod source that blocks the loop while `free` is clear."""
-
-    name = "kubelet"
-
-    def __init__(self) -> None:
-        self.pods = [pod("db", cpu="1"), pod("small", cpu="500m")]
-        self.free, self.blocked, self.refreshed = threading.Event(), threading.Event(), threading.Event()
-        self.free.set()
-        self.fields = {}  # of DesiredPod, by UID
-        self.instances = {}
-        self.synced = True
-
-    def view(self) -> SourceView:
-        if not self.free.is_set() and threading.current_thread().name != "nri":
-            self.blocked.set()
-            assert self.free.wait(60)
-        wanted = tuple(DesiredPod(each, "kubelet", **self.fields.get(each.uid, {})) for each in self.pods)
-        return SourceView(wanted, synced=self.synced, instances=self.instances, heard=1.0)
-
-    def refresh(self) -> None:
-        self.refreshed.set()
-
-
-class Node:
-    """A runtime, a scripted kernel and a kubelet around the gate."""
-
-    def __init__(self, folder: Path, state_manager: StateManager, name: str, wait: float, **options: bool) -> None:
-        self.runtime = FakeRuntime(folder / "nri.sock", name=name)
-        self.kernel = ScriptedV2(folder / "cgroup")
-        hierarchy = detect_hierarchy(self.kernel.root, self.kernel)
-        groups = KubeletCgroups(hierarchy)
-        enforcer = CgroupEnforcer(hierarchy, groups.find, time.monotonic)
-        self.cgroups = Cgroups(enforcer=enforcer, hierarchy=hierarchy, kubelet=groups, root=folder)
-        self.kubelet, self.inbox, self.counters = Kubelet(), Inbox(), Counters()
-        self.requests: list[StartRequest] = []
-        self.woken, self.events = 0, []
-        settings = GateOptions(socket=self.runtime.path, wait_seconds=wait, **options)
-        find = PodSources([self.kubelet], HealthChecks()).find_pod
-        self.gate = StartGate(settings, lambda: state_manager.snapshot, self.counters, self.submit, self.wake, find)
-
-    def submit(self, start: StartRequest) -> None:
-        self.requests.append(start)
-        self.inbox.submit(start)
-
-    def wake(self) -> None:
-        self.woken += 1
-        self.inbox.notify()
-
-    def block_loop(self) -> None:
-        self.kubelet.free.clear()
-        self.inbox.notify()
-        wait_until(self.kubelet.blocked.is_set)
-
-    def list_pod(self, listed, **fields) -> None:
-        """Add or replace a pod, and wait for the decision."""
-        self.kubelet.fields[listed.uid] = fields
-        self.kubelet.pods = [*(each for each in self.kubelet.pods if each.uid != listed.uid), listed]
-        self.daemon.call("look", {})
-
-    def create_cgroup(self, uid: str, qos=QOSClass.GUARANTEED, instance=ID) -> Path:
-        group = pod_cgroup(Driver.CGROUPFS, qos, uid) / instance
-        self.cgroups.hierarchy.create(group)
-        self.kernel.run(group, 100 + len(self.kernel.alive))
-        return self.kernel.root / group
-
-    def started(self) -> dict[str, int]:
-        """Return the start outcomes of the containers."""
-        ((_, values),) = (each for each in self.counters.totals() if each[0].name == "pinfold_container_starts_total")
-        return {outcome: count for (outcome,), count in values.items() if count}
-
-
-def request(
-    uid: str, cpus: float = 1, parent: str = "/kubepods/pod{uid}", *, name="app", instance=ID, **fields
-) -> nri.StartContainerRequest:
-    shares = nri.LinuxResources(cpu=nri.LinuxCPU(shares=nri.OptionalUInt64(value=int(cpus * 1024) or 2)))
-    return nri.StartContainerRequest(
-        pod=nri.PodSandbox(
-            id="p" * 64,
-            name=uid,
-            uid=uid,
-            namespace="demo",
-            linux=nri.LinuxPodSandbox(cgroup_parent=parent.format(uid=uid)),
-        ),
-        container=nri.Container(id=instance, name=name, linux=nri.LinuxContainer(resources=shares), **fields),
-    )
-
-
-@contextmanager
-def gated(
-    folder: Path, under=None, *, name="containerd", wait=10.0, connect=True, outputs=None, prepare=None, **options
-) -> Iterator[Node]:
-    with started(folder / "state", under) as state_manager:
-        node = Node(folder, state_manager, name, wait, **options)
-        node.kubelet.synced = connect  # otherwise from the second iteration on, as a real source
-        if prepare is not None:  # before the first iteration
-            prepare(node)
-        outputs = {"announce": node.events.append, **(outputs or {})}
-        with looping(
-            state_manager, node.cgroups, node.kubelet, inbox=node.inbox, gate=node.gate, **outputs
-        ) as node.daemon:
-            node.kubelet.synced = True
-            node.gate.start()
-            try:
-                if connect:
-                    node.runtime.shake_hands(timeout_millis=60_000)
-                node.daemon.call("status", {})  # the iteration that the handshake caused is over
-                yield node
-            finally:
-                node.kubelet.free.set()
-                node.gate.stop()
-                node.runtime.close()
 
 
 @pytest.fixture

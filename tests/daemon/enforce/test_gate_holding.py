@@ -11,8 +11,8 @@ from agent.formats.protocols.nri import Runtime
 from agent.node.service_manager import ServiceManager
 from agent.policy.reconcile.holding import ANNOTATION
 from agent.proto import nri_v1alpha1_pb2 as nri
-from tests.daemon.enforce.test_gate import gated, request
 from tests.policy.nodes import pod
+from tests.support.start_gate import gated, request
 from tests.support.waiting import wait_until
 
 LARGE = pod("large", cpu="7")  # db holds one of the seven

@@ -20,8 +20,7 @@ from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.cgroups.units import UnitWriter
 from agent.policy.cgroups.names import ContainerCgroup, Driver, KubepodsCgroup
-from tests.daemon.enforce.test_scope import iterate
-from tests.daemon.scripted_node import Node
+from tests.daemon.scripted_node import Node, iterate
 from tests.node.cgroups.scripted_units import Subtree
 from tests.policy.nodes import machine, managers
 from tests.support.state_managers import rules

@@ -20,9 +20,9 @@ from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Observed
 from agent.policy.reconcile.late_starts import LatePinnedContainers, has_inherited_cpuset
 from agent.proto import nri_v1alpha1_pb2 as nri
-from tests.daemon.enforce.test_gate import ID, gated, request
 from tests.kube import servers
 from tests.policy.nodes import pod
+from tests.support.start_gate import ID, gated, request
 from tests.support.state_managers import rules
 from tests.support.waiting import wait_until
 

@@ -30,9 +30,9 @@ from agent.policy.discovery import policy_machine
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, Managers, policy_in_force, start
 from agent.policy.reconcile.observation import DecisionKind, DesiredPod, Observation
-from tests.daemon.enforce.test_enforcement_real import ROOT, agent
 from tests.policy.resizing import capacity, sizes
 from tests.support.agents import PATIENCE_SECONDS, Agent, affinity, pod_text
+from tests.support.enforcing_agent import ROOT, agent
 from tests.support.nodes import named
 from tests.support.pods import guaranteed
 from tests.support.states import EPOCH

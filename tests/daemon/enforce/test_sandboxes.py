@@ -14,10 +14,10 @@ from agent.formats.protocols.nri import Event
 from agent.model.cpuset import CPUSet
 from agent.proto import cri_runtime_v1_pb2 as cri
 from agent.proto import nri_v1alpha1_pb2 as nri
-from tests.daemon.enforce.test_gate import gated, request
 from tests.daemon.scripted_node import Node
 from tests.node.cgroups.sandbox_runtime import sandbox_runtime
 from tests.policy.nodes import machine, managers, pod
+from tests.support.start_gate import gated, request
 from tests.support.state_managers import rules
 from tests.support.waiting import wait_until
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.daemon.scripted_node import Node
+from tests.daemon.scripted_node import Node, iterate
 from tests.support.waiting import wait_until
 
 
@@ -58,13 +58,6 @@ def test_drift_of_an_unchanged_pod_is_found_by_the_next_resync(node, monkeypatch
     node.daemon.call("look", {})
     assert node.allowed(node.others[0])[0] == shared
     assert node.daemon._outputs.publisher.snapshots.read()[1].drift
-
-
-def iterate(node):
-    """Let the agent handle the changes without a resync."""
-    node.daemon.inbox.notify()
-    wait_until(lambda: not node.daemon.inbox.has_changes)
-    node.daemon.call("repair", {})  # the loop answers it after the iteration
 
 
 def test_cgroup_that_rejects_the_new_shared_pool_is_not_reported_as_applied(node, monkeypatch):

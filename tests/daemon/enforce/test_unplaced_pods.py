@@ -26,15 +26,15 @@ from agent.serve.series import Counters
 from tests.kube.servers import Answer, Asked, event, pod_list, served
 from tests.kube.servers import pod as listed
 from tests.policy.cpu_machines import regular
-from tests.policy.reconcile.test_eviction import node, pod
 from tests.policy.resizing import capacity
-from tests.serve.test_podresources_upstream import samples
 from tests.support.agents import Agent, running
 from tests.support.nodes import named
 from tests.support.nodes import node as managers_of
 from tests.support.pods import guaranteed
 from tests.support.ports import reserve_port
+from tests.support.scraping import samples
 from tests.support.states import EPOCH
+from tests.support.unplaced_pods import node, pod
 from tests.support.waiting import wait_until
 
 

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import grpc
 import pytest
@@ -18,69 +15,17 @@ from agent.cli import cli
 from agent.client import connect, watch
 from agent.daemon.observe.devices import DeviceWatch
 from agent.kube.sources.listed_pods import PodCache
-from agent.model.cpuset import CPUSet
 from agent.policy.reconcile.observation import Observation
 from agent.proto import podresources_v1_pb2 as v1
 from agent.serve.podresources_upstream import extract_devices
-from tests.formats.served.test_podresources import recorded
-from tests.kube.servers import Answer, Asked, pod_list, served
 from tests.kube.servers import pod as listed
-from tests.serve.kubelets import Kubelet, device, holding, serving
-from tests.serve.test_podresources_upstream import samples
-from tests.support.agents import Agent, running
+from tests.kube.servers import served
+from tests.serve.kubelets import Kubelet, device, holding, recorded, serving
+from tests.support.agents import running
+from tests.support.device_node import ALL, GPU, NODES, Node, cpus, has_exclusive_cpus, pod_with_device
 from tests.support.ports import reserve_port
 from tests.support.state_managers import started
 from tests.support.waiting import wait_until
-
-GPU = "example.com/gpu"
-NODES = (CPUSet.parse("0-7,16-23"), CPUSet.parse("8-15,24-31"))
-ALL = [device(GPU, "gpu-0", numa=0), device(GPU, "gpu-1", numa=1)]
-
-
-def pod_with_device(name: str, resource: str = GPU) -> dict[str, Any]:
-    """Return a pod that requests a device, as a kubelet lists it."""
-    made = listed(name, 1, "2")
-    resources = made["spec"]["containers"][0]["resources"]
-    resources["limits"][resource] = resources["requests"][resource] = "1"
-    return made
-
-
-@dataclass
-class Node:
-    """A fake kubelet's two endpoints, and the agent that uses them."""
-
-    path: Path
-    resources: Kubelet
-    pods: dict[str, Any] = field(default_factory=dict)
-    events: list[tuple[str, str]] = field(default_factory=list)
-    port: int = 0
-    agent: Agent | None = None
-    over: threading.Event = field(default_factory=threading.Event)
-
-    def answer(self, asked: Asked, to: Answer) -> None:
-        """Serve the kubelet's pod list, and an API server that has no pods and accepts Events."""
-        if asked.method == "POST":
-            self.events.append((asked.body["reason"], asked.body["involvedObject"]["name"]))
-            to.json(asked.body, 201)
-        elif asked.watch:
-            to.open()
-            self.over.wait()
-        else:
-            to.json(pod_list(*self.pods.values()) if asked.path == "/pods" else pod_list())
-
-    def until(self, name: str, done: Callable[[Mapping[str, Any]], bool]) -> Mapping[str, Any]:
-        assert self.agent is not None
-        seen: list[Mapping[str, Any]] = []
-
-        def held(status: Mapping[str, Any]) -> bool:
-            seen[:] = [pod for pod in status["pods"] if pod["name"] == name]
-            return bool(seen) and done(seen[0])
-
-        self.agent.until(held)
-        return seen[0]
-
-    def metric(self, name: str, **labels: str) -> float:
-        return next(each.value for each in samples(self.port, name) if labels.items() <= each.labels.items())
 
 
 @contextmanager
@@ -110,14 +55,6 @@ def agent_with_kubelet(tmp_path: Path, *, wait: float = 20.0, up: bool = True, p
                 yield node
         finally:
             node.over.set()
-
-
-def has_exclusive_cpus(pod: Mapping[str, Any]) -> bool:
-    return bool(pod["containers"][0]["isolation"] == "container")
-
-
-def cpus(pod: Mapping[str, Any]) -> CPUSet:
-    return CPUSet.parse(pod["containers"][0]["cpus"])
 
 
 def test_cpus_are_aligned_with_device_that_is_reported_late(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import copy
 import json
 import signal
 from collections import Counter
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -16,34 +16,15 @@ from click.testing import CliRunner
 from agent.cli import cli
 from agent.model.podresources import CPU_TOKENS
 from agent.proto import deviceplugin_v1beta1_pb2 as api
-from tests.daemon.observe.test_devices import ALL, GPU, NODES, Node, cpus, has_exclusive_cpus, pod_with_device
 from tests.device_plugin.kubelet import DeviceManager
 from tests.device_plugin.node import Node as PluginNode
 from tests.device_plugin.node import plugin_node
 from tests.kube.servers import pod as listed
-from tests.kube.servers import served
-from tests.serve.kubelets import Kubelet, device, holding, serving
-from tests.support.agents import TWO_SOCKETS, running
+from tests.serve.kubelets import device, holding, serving
+from tests.support.agents import TWO_SOCKETS
+from tests.support.device_node import ALL, GPU, NODES, cpus, default_agent, has_exclusive_cpus, pod_with_device
 from tests.support.files import copy_fixture
 from tests.support.waiting import wait_for_value, wait_until
-
-
-@contextmanager
-def default_agent(directory, configz=None, **config):
-    """Run an agent that has no `podResources.upstream`, beside a fake kubelet whose root directory is not the usual one."""
-    node = Node(directory / "kubelet/pod-resources/kubelet.sock", Kubelet(devices=ALL))
-    node.path.parent.mkdir(parents=True)
-
-    def answer(asked, to):
-        if asked.path == "/configz":
-            to.json({"kubeletconfig": configz or {}})
-        else:
-            node.answer(asked, to)
-
-    with served(answer) as server:
-        sources = {"manifests": None, "kubelet": {"url": server.url, "periodSeconds": 0.5}}
-        with running(directory, **{"sources": sources, "topologyManagerPolicy": "best-effort", **config}) as node.agent:
-            yield node
 
 
 def doctor(node):

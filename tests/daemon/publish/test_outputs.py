@@ -13,7 +13,7 @@ from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.store import NAME, NewerStateFileError
 from agent.proto import podresources_v1_pb2 as v1
-from tests.daemon.test_state_files import newer_copy
+from tests.daemon.state_files import newer_copy
 
 
 def test_podresources_reflect_pod_and_configuration_changes(node):

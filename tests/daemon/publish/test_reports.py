@@ -18,9 +18,9 @@ from agent.queues.rules.charge import NANO
 from tests.accountant.processes import CLUSTER, write_objects
 from tests.accountant.processes import serving as running_accountant
 from tests.kube.report_cluster import Cluster, serving
-from tests.kube.test_accountant_client import Accountant, listening
 from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, Agent, pod_text, running
 from tests.support.certificates import make_ca, make_pair
+from tests.support.fake_accountant import Accountant, listening
 from tests.support.forked import run_pinfold
 from tests.support.ports import reserve_port
 from tests.support.waiting import wait_until

@@ -22,9 +22,9 @@ from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.reconcile.devices import awaiting
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import Node, capacity
-from tests.policy.test_occupancy import histories
 from tests.support.nodes import GIB, named, node
 from tests.support.pods import app, guaranteed
+from tests.support.resize_histories import histories
 
 GPU, NIC = "example.com/gpu", "example.com/nic"
 

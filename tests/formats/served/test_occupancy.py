@@ -27,9 +27,9 @@ from agent.queues.rules.charge import NANO
 from tests.formats.served.occupancy_reports import labelled_pod, report_of, small_node
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import Node, capacity, sizes
-from tests.policy.test_occupancy import histories
 from tests.support.nodes import GIB, named, node
 from tests.support.pods import app, guaranteed
+from tests.support.resize_histories import histories
 
 
 def test_report_has_documented_format() -> None:

@@ -25,6 +25,7 @@ from agent.model.state import Grants, MemoryBlock
 from agent.policy.podresources import Shape, podresources_view
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto import podresources_v1alpha1_pb2 as v1alpha1
+from tests.serve.kubelets import recorded
 from tests.support.shared import SHARED
 
 SAMPLES = SHARED / "samples" / "kubelet"
@@ -147,12 +148,6 @@ def sort_response(message: Message) -> Message:
             for nested in value if isinstance(value, Iterable) else [value]:
                 sort_response(nested)
     return message
-
-
-def recorded(path: Path) -> bytes:
-    """Return the message bytes of a recorded response."""
-    (line,) = (line for line in path.read_text().splitlines() if line.startswith("hex: "))
-    return bytes.fromhex(line.removeprefix("hex: "))
 
 
 def responses_for_kubelet_state(node: Path, shape: Shape) -> Answers:

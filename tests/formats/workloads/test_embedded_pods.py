@@ -10,23 +10,11 @@ import pytest
 from agent.formats.queues.workload_manifests import has_unknown_pods
 from agent.formats.workloads.manifests import ManifestError, decode_manifests
 from agent.formats.workloads.pod_templates import decode_templates
-
-RESOURCES = {"limits": {"cpu": 2, "memory": "1Gi"}}
-SPEC = {"containers": [{"name": "main", "image": "app", "resources": RESOURCES}]}
-TEMPLATE = {"spec": SPEC}
-OWN = {"template": TEMPLATE}
-
-
-def custom(group, kind, **spec):
-    return {"apiVersion": f"{group}/v1", "kind": kind, "metadata": {"name": "a"}, "spec": spec}
+from tests.support.custom_workloads import OWN, RESOURCES, SPEC, TEMPLATE, custom, ray, train_job
 
 
 def read(*documents):
     return decode_templates("\n---\n".join(map(json.dumps, documents)).encode(), "all.yaml")
-
-
-def ray(**workers):
-    return {"headGroupSpec": OWN, "workerGroupSpecs": [{**OWN, **workers}]}
 
 
 def job(name="work", replicas=None, **spec):
@@ -45,10 +33,6 @@ def runtime(**policy):
     return custom(
         "trainer.kubeflow.org", "ClusterTrainingRuntime", mlPolicy=policy, template={"spec": {"replicatedJobs": jobs}}
     )
-
-
-def train_job(**spec):
-    return custom("trainer.kubeflow.org", "TrainJob", runtimeRef={"name": "a"}, **spec)
 
 
 def spark(**spec):

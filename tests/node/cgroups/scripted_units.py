@@ -11,10 +11,13 @@ from agent.node.cgroups.exec import ExecCgroups, ExecUnits
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.systemd import TIMEOUT_SECONDS, SystemdBus
 from agent.node.cgroups.units import UnitWriter
+from agent.policy.cgroups.settings import Settings
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.cgroups.scripted_manager import Answer, RefusalError, ScriptedManager
 
 INFINITY = (1 << 64) - 1
+QOS = PurePosixPath("kubepods.slice/kubepods-burstable.slice")
+NARROW = Settings(cpus=CPUSet.parse("0-2"))
 
 
 class Subtree:

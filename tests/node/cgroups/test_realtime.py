@@ -11,8 +11,8 @@ import pytest
 from agent.commands.doctor import run_checks
 from agent.config.load import load
 from agent.node.cgroups.realtime import forbids_realtime_in_cgroups
-from tests.daemon.enforce.test_enforcement_real import agent
 from tests.support.agents import pod_text
+from tests.support.enforcing_agent import agent
 
 __all__ = ["agent"]
 ON = "CONFIG_RT_GROUP_SCHED=y\n"

@@ -20,6 +20,7 @@ from agent.policy.cgroups.settings import Settings
 from agent.policy.cgroups.spec_quotas import plan_quotas_beside_runtime
 from agent.process.bounded_calls import BoundedCalls
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.node.cgroups.storing_runtime import StoringRuntime
 from tests.policy import nodes
 
 
@@ -124,23 +125,6 @@ def test_spec_keeps_the_kubelets_quota_while_the_status_needs_it(
         writer.write(group, pin.settings)
     seen = hierarchy.observe(group)
     assert (str(seen.effective), seen.quota_us, runtime.quota) == ("1-2", in_cgroup, in_spec)
-
-
-class StoringRuntime:
-    """A runtime that stores the last cpuset that it received."""
-
-    def __init__(self, **cpus):
-        self.cpus = {name * 64: CPUSet.parse(text) for name, text in cpus.items()}
-        self.asked, self.updates, self.silent = [], [], False
-
-    def get_container_cpuset(self, container_id):
-        if self.silent:
-            raise RuntimeCallError("cri.sock", "UNAVAILABLE: no answer")
-        self.asked.append(container_id[0])
-        return self.cpus[container_id]
-
-    def update(self, container_id, resources):
-        self.updates.append((container_id[0], resources.cpuset_cpus))
 
 
 def test_stale_cpuset_stored_in_the_runtime_is_updated():

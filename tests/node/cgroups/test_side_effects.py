@@ -16,9 +16,8 @@ from agent.node.cgroups.preserve import preserve_oom_groups
 from agent.node.cgroups.runtime import RuntimeWriter
 from agent.node.cgroups.units import UnitWriter
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
-from tests.node.cgroups.scripted_units import Subtree
-from tests.node.cgroups.test_runtime import StoringRuntime
-from tests.node.cgroups.test_units import NARROW, QOS
+from tests.node.cgroups.scripted_units import NARROW, QOS, Subtree
+from tests.node.cgroups.storing_runtime import StoringRuntime
 
 POD = QOS / "kubepods-burstable-podu_1.slice"
 SCOPE = POD / f"cri-containerd-{'a' * 64}.scope"

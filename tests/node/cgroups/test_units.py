@@ -22,12 +22,10 @@ from agent.node.machine.processes import Process, TaskError
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Settings
 from agent.process.bounded_calls import BoundedCalls
-from tests.node.cgroups.scripted_units import Subtree
+from tests.node.cgroups.scripted_units import NARROW, QOS, Subtree
 from tests.support.waiting import wait_until
 
-QOS = PurePosixPath("kubepods.slice/kubepods-burstable.slice")
 PLAIN = PurePosixPath("kubepods/burstable")
-NARROW = Settings(cpus=CPUSet.parse("0-2"))
 MAIN = ContainerCgroup("u-1", "main")
 
 

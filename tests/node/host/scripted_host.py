@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 import socket
 import threading
@@ -223,3 +224,21 @@ class ScriptedIrqbalance:
                         text, space, _ = request.removeprefix("settings cpus ").partition(" ")
                         self._requested = self.own if text == "NULL" else CPUSet.parse(text if space else "")
                         self.lists.append(text)
+
+
+def failures(result):
+    return {subject: str(error) for part in result.parts.values() for subject, error in part.failed.items()}
+
+
+class Killed(BaseException):
+    """Simulates SIGKILL: no handler in the code under test catches it."""
+
+
+def kill_at_write(point):
+    count = itertools.count()
+
+    def strike(name, number):
+        if next(count) >= point:
+            raise Killed
+
+    return strike

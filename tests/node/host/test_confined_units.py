@@ -13,8 +13,7 @@ from agent.model.cpuset import CPUSet
 from agent.node.state.host_record import NAME
 from agent.policy.host_isolation import DesiredIsolation, IsolationTarget
 from tests.node.cgroups.scripted_manager import RefusalError, ScriptedManager
-from tests.node.host.scripted_host import ScriptedHost, goal
-from tests.node.host.test_isolator import failures
+from tests.node.host.scripted_host import ScriptedHost, failures, goal
 
 SERVICES = IsolationTarget.SERVICES
 CRON, AFF = "system.slice/cron.service", "system.slice/aff.service"

@@ -12,8 +12,7 @@ from agent.model.cpuset import CPUSet
 from agent.node.host.irqbalance import IrqbalanceBusyError
 from agent.node.state.host_record import NAME
 from agent.policy.host_isolation import DesiredIsolation
-from tests.node.host.scripted_host import ScriptedHost, ScriptedIrqbalance, goal
-from tests.node.host.test_isolator import Killed, kill_at_write
+from tests.node.host.scripted_host import Killed, ScriptedHost, ScriptedIrqbalance, goal, kill_at_write
 from tests.support.faults import nothing
 from tests.support.waiting import wait_until
 

@@ -14,17 +14,13 @@ from agent.model.cpuset import CPUSet
 from agent.node.host.settings import HOST_MOUNTS
 from agent.node.state.host_record import NAME, DamagedHostRecordError
 from agent.policy.host_isolation import DesiredIsolation, IsolationTarget
-from tests.node.host.scripted_host import ScriptedHost, goal
+from tests.node.host.scripted_host import Killed, ScriptedHost, failures, goal, kill_at_write
 from tests.support.faults import nothing
 
 
 @pytest.fixture
 def host(tmp_path_factory):
     return ScriptedHost(tmp_path_factory.mktemp("h"))  # short, for the path of a socket
-
-
-def failures(result):
-    return {subject: str(error) for part in result.parts.values() for subject, error in part.failed.items()}
 
 
 def changed(before, after):
@@ -66,20 +62,6 @@ def test_originally_empty_cpuset_of_busy_cgroup_is_restored_as_all_cpus(host):
     host.isolator().apply(goal("2"))
     host.isolator().apply(DesiredIsolation())
     assert [host.read(f"{host.cgroups}/{name}.slice/cpuset.cpus") for name in ("machine", "system")] == ["", "0-7"]
-
-
-class Killed(BaseException):
-    """Simulates SIGKILL: no handler in the code under test catches it."""
-
-
-def kill_at_write(point):
-    count = itertools.count()
-
-    def strike(name, number):
-        if next(count) >= point:
-            raise Killed
-
-    return strike
 
 
 @pytest.mark.parametrize(

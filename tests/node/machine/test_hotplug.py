@@ -13,31 +13,9 @@ import pytest
 
 from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource, attach_system_filter
 from tests.support.faults import crash_once
+from tests.support.hotplug_events import FakeEvents
 from tests.support.threads import woken
 from tests.support.uevents import only_own_uevents
-
-
-class FakeEvents:
-    """A fake event source. An exception in its queue is raised, and None stops it."""
-
-    def __init__(self) -> None:
-        self.queue: queue.SimpleQueue[str | OSError | None] = queue.SimpleQueue()
-
-    def next(self, timeout_seconds: float | None) -> str | None:
-        try:
-            event = self.queue.get(timeout=timeout_seconds)
-        except queue.Empty:
-            return None
-        if isinstance(event, OSError):
-            raise event
-        return event
-
-    def wake(self) -> None:
-        self.queue.put(None)
-
-    def close(self) -> None:
-        # a watcher that is stopped between two calls of `next` leaves the wakeup unread
-        assert self.queue.empty() or self.queue.get() is None
 
 
 @contextmanager

@@ -18,9 +18,9 @@ from agent.model.pod import CPU_PREFERENCES
 from agent.model.podresources import CPU_TOKENS, NodeDevices
 from agent.policy.managers import start
 from agent.policy.reconcile.devices import misaligned
-from tests.fleet.test_fit import spec, workload
-from tests.fleet.test_placement import Cluster, pending
+from tests.fleet.fitting import spec, workload
 from tests.policy.cpu_machines import regular
+from tests.support.extender_cluster import Cluster, pending
 from tests.support.nodes import named, node
 from tests.support.pods import app
 

@@ -12,9 +12,9 @@ from agent.formats.stored.redaction import Redaction
 from agent.model.podresources import NodeDevices
 from agent.policy.dry_run.remedies import LAST_RESORT, RemedyFinder
 from agent.policy.managers import start
-from tests.daemon.enforce.test_gate import gated
 from tests.policy.nodes import machine, managers, pod
 from tests.policy.resize_model import GPU, Model
+from tests.support.start_gate import gated
 from tests.support.state_managers import rules
 
 ALL_THREE = "recreate the pod with the new size, or recreate test/pod-web, or use topologyManagerPolicy: best-effort"

@@ -18,7 +18,7 @@ from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.resize.state import effective_requests
 from tests.policy.cpu_machines import regular
 from tests.policy.resizing import Node, capacity, deferred_swap, said, two_containers
-from tests.replay.test_decision_record import differences
+from tests.replay.recordings import differences
 from tests.support.nodes import named, node
 from tests.support.pods import amounts, app, init, sized, spelt
 

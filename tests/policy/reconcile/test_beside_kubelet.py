@@ -10,17 +10,15 @@ from agent.model.pod import Pod
 from agent.model.state import PodPhase, Resize, ResizeState, State
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
-from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide, settle
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation
 from agent.policy.resize.state import Actuation, effective_requests
 from tests.policy.cpu_machines import regular
 from tests.policy.nodes import machine, managers
+from tests.policy.reconcile.kubelet_node import CAPACITY
 from tests.support.nodes import cpus_of, memory_of, named, node
-from tests.support.pods import amounts, app, guaranteed, init, spelt
+from tests.support.pods import app, guaranteed, init, spelt
 from tests.support.states import EPOCH
-
-CAPACITY = NodeCapacity(amounts("cpu=8 memory=64Gi pods=110"), amounts("cpu=7 memory=64Gi pods=110"))
 
 
 @dataclass

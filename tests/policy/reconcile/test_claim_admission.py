@@ -23,8 +23,7 @@ from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.replay.check import Tally, check
 from agent.replay.runner import Context, answers
 from tests.policy.cpu_machines import regular
-from tests.policy.reconcile.test_beside_kubelet import CAPACITY
-from tests.policy.reconcile.test_devices import ASKS, GPU, Node
+from tests.policy.reconcile.kubelet_node import ASKS, CAPACITY, GPU, Node
 from tests.support.claims import DRIVER
 from tests.support.nodes import named, node
 from tests.support.pods import app, guaranteed, sized

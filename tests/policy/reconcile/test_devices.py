@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
 import pytest
 
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Container, Pod
-from agent.model.podresources import DeviceNodes, NodeDevices, PodDevices
+from agent.model.podresources import NodeDevices, PodDevices
 from agent.model.state import CPUState, Grants, MemoryBlock, MemoryState, PodPhase, State
-from agent.policy.grants import fresh
-from agent.policy.managers import Managers
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.devices import (
     DEVICES_AWAITED,
@@ -21,16 +19,12 @@ from agent.policy.reconcile.devices import (
     misaligned,
 )
 from agent.policy.reconcile.events import PodEvents, device_events
-from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Plan
+from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation
 from tests.policy.cpu_machines import regular
-from tests.policy.reconcile.test_beside_kubelet import CAPACITY
+from tests.policy.reconcile.kubelet_node import ASKS, BOTH, CAPACITY, GPU, Node
 from tests.support.nodes import named, node
 from tests.support.pods import app, guaranteed, init
 from tests.support.states import EPOCH
-
-GPU = "example.com/gpu"
-BOTH: DeviceNodes = {GPU: (0b01, 0b10)}
-ASKS = f"cpu=2 memory=1Gi {GPU}=1"
 
 
 def reported_devices(
@@ -39,28 +33,6 @@ def reported_devices(
     """Return the reported devices: none, or one on this NUMA node for the pod's container app."""
     pods = {} if at is None else {uid: {"app": {GPU: (1 << at,)}}}
     return NodeDevices(pods, BOTH, answering, wait)
-
-
-@dataclass
-class Node:
-    """A node with sixteen CPUs on two NUMA nodes, reconciled repeatedly."""
-
-    managers: Managers = field(default_factory=lambda: node(regular(16, numa=2), topology_policy="single-numa-node"))
-    plan: Plan = field(default_factory=lambda: Plan(State(EPOCH)))
-
-    def __post_init__(self) -> None:
-        self.plan = Plan(replace(State(EPOCH), grants=fresh(self.managers)))
-
-    def reconcile(
-        self, devices: NodeDevices, *pods: Pod, now: float = 100.0, source: str = "kubelet"
-    ) -> list[DecisionKind]:
-        seen = Observation([DesiredPod(pod, source) for pod in pods], now_seconds=now, devices=devices)
-        self.plan = decide(self.managers, CAPACITY, self.plan.state, seen, {})
-        return [each.event for each in self.plan.decisions]
-
-    @property
-    def cpus(self) -> CPUSet:
-        return self.plan.state.grants.cpu.entries.get("a", {}).get("app", CPUSet())
 
 
 def pod_with_device(*more: Container) -> Pod:

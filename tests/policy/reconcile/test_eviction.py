@@ -8,18 +8,10 @@ from typing import Any
 import pytest
 
 from agent.model.pod import Pod
-from agent.model.state import PodPhase, PodProblem, PodRecord, State
+from agent.model.state import PodPhase, PodProblem, State
 from agent.policy.reconcile.eviction import kept, next_eviction, waiting_since
 from agent.policy.reconcile.observation import DesiredPod, Observation
-from tests.support.nodes import named
-from tests.support.states import EPOCH
-
-FULL = PodProblem("TopologyAffinityError", "no room")
-
-
-def pod(name: str = "a", priority: int | None = None, *, klass: str = "", **annotations: str) -> Pod:
-    notes = {f"kubernetes.io/config.{key}": text for key, text in annotations.items()}
-    return replace(named(name), priority=priority, priority_class_name=klass, annotations=notes)
+from tests.support.unplaced_pods import FULL, node, pod
 
 
 @pytest.mark.parametrize(
@@ -70,13 +62,6 @@ def pod(name: str = "a", priority: int | None = None, *, klass: str = "", **anno
 )
 def test_exempt_pods_are_never_evicted(who: Pod, controller: str, mark: PodProblem, why: str) -> None:
     assert kept(who, controller, mark) == why
-
-
-def node(*pods: Pod, source: str = "kubelet", **seen: Any) -> tuple[State, Observation]:
-    """Return a node on which these pods are unplaced, and are listed as owned by a ReplicaSet."""
-    records = {each.uid: PodRecord(each, source=source, unplaced=FULL) for each in pods}
-    wanted = [DesiredPod(each, source, controller="ReplicaSet") for each in pods]
-    return State(EPOCH, pods=records), replace(Observation(wanted), **seen)
 
 
 def pod_to_evict(state: State, seen: Observation, **waited: float) -> str:

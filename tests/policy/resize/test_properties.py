@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import itertools
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.cpuset import union
-from agent.model.pod import Container, ContainerKind, Pod, ResourceRequirements
-from agent.model.quantity import Quantity
+from agent.model.pod import ContainerKind, Pod
 from agent.model.state import FirstGrant, Grants
 from agent.policy.admission.pod import admit
 from agent.policy.eligibility import exclusive_requests
@@ -21,8 +20,7 @@ from agent.policy.resize.pinned import PinnedResizeRefusal, resize_pinned
 from agent.policy.topologymanager.options import TopologyPolicyName
 from tests.policy.admission.strategies import nodes, own, pods
 from tests.support.examples import given_shared
-
-GIB = 2**30
+from tests.support.resize_histories import edits
 
 
 @dataclass(frozen=True)
@@ -47,39 +45,6 @@ def machines(draw: st.DrawFn) -> tuple[Managers, Grants, dict[str, Running]]:
         grants = remove(managers, grants, gone)
         del running[gone]
     return managers, grants, running
-
-
-def resized_container(container: Container, cpus: int, memory: int) -> Container:
-    """Return the container with its CPUs and GiB changed by these amounts."""
-
-    def change(amounts: Any) -> dict[str, Quantity]:
-        changed = dict(amounts)
-        if "cpu" in changed:
-            changed["cpu"] = Quantity.of(max(changed["cpu"].number + cpus, 1))
-        if "memory" in changed:
-            changed["memory"] = Quantity.of(max(changed["memory"].number + memory * GIB, GIB))
-        return changed
-
-    resources = ResourceRequirements(change(container.resources.requests), change(container.resources.limits))
-    return replace(container, resources=resources)
-
-
-@st.composite
-def edits(draw: st.DrawFn, pod: Pod) -> Pod:
-    """Generate new sizes for the pod's resizable containers, and for its pod-level resources if it has any."""
-    delta = st.sampled_from([-2, -1, 0, 0, 1, 1, 2, 3])
-    containers = tuple(
-        each
-        if each.kind is ContainerKind.INIT
-        else resized_container(each, draw(delta), draw(st.sampled_from([-1, 0, 0, 1, 2])))
-        for each in pod.containers
-    )
-    whole = pod.resources
-    if whole is not None:
-        whole = resized_container(
-            Container("", resources=whole), draw(delta), draw(st.sampled_from([-1, 0, 0, 1, 2]))
-        ).resources
-    return replace(pod, containers=containers, resources=whole)
 
 
 def try_resize(managers: Managers, grants: Grants, one: Running, desired: Pod) -> Grants | None:

@@ -15,8 +15,7 @@ from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.reconcile.tokens.cpu_tokens import count_free_tokens, decide_tokens
 from tests.policy.cpu_machines import regular
-from tests.policy.reconcile.test_beside_kubelet import CAPACITY
-from tests.policy.reconcile.test_devices import BOTH, GPU, Node
+from tests.policy.reconcile.kubelet_node import BOTH, CAPACITY, GPU, Node
 from tests.support.nodes import named, node
 from tests.support.pods import app, guaranteed
 

@@ -1,0 +1,27 @@
+"""Writes the state files that an agent finds at startup."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from pathlib import Path
+
+from agent.daemon.initial_state import load_saved_state
+from agent.formats.stored.state import SCHEMA
+from agent.node.state.store import StateStore
+from tests.support.state_managers import rules
+
+
+def put(directory: Path, state: object) -> None:
+    with StateStore(directory) as store:
+        load_saved_state(store, rules())
+        store.save(state)  # type: ignore[arg-type]
+
+
+def newer_copy(path: Path, *, understood: bool) -> bytes:
+    """Return the state file as a version with the next schema might write it."""
+    payload = json.loads(path.read_bytes().split(b"\n")[1])
+    payload = {**payload, "schema": SCHEMA + 1, "moon": "full"} if understood else {"schema": SCHEMA + 1}
+    text = json.dumps(payload).encode()
+    digest = hashlib.sha256(text).hexdigest().encode()
+    return b'{"schema":%d,"bytes":%d,"sha256":"%s"}\n%s\n' % (SCHEMA + 1, len(text), digest, text)

@@ -1,0 +1,47 @@
+"""A test node that is reconciled beside a kubelet with devices."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from agent.model.cpuset import CPUSet
+from agent.model.pod import Pod
+from agent.model.podresources import DeviceNodes, NodeDevices
+from agent.model.state import State
+from agent.policy.grants import fresh
+from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity
+from agent.policy.reconcile.decide import decide
+from agent.policy.reconcile.observation import DecisionKind, DesiredPod, Observation, Plan
+from tests.policy.cpu_machines import regular
+from tests.support.nodes import node
+from tests.support.pods import amounts
+from tests.support.states import EPOCH
+
+CAPACITY = NodeCapacity(amounts("cpu=8 memory=64Gi pods=110"), amounts("cpu=7 memory=64Gi pods=110"))
+
+GPU = "example.com/gpu"
+BOTH: DeviceNodes = {GPU: (0b01, 0b10)}
+ASKS = f"cpu=2 memory=1Gi {GPU}=1"
+
+
+@dataclass
+class Node:
+    """A node with sixteen CPUs on two NUMA nodes, reconciled repeatedly."""
+
+    managers: Managers = field(default_factory=lambda: node(regular(16, numa=2), topology_policy="single-numa-node"))
+    plan: Plan = field(default_factory=lambda: Plan(State(EPOCH)))
+
+    def __post_init__(self) -> None:
+        self.plan = Plan(replace(State(EPOCH), grants=fresh(self.managers)))
+
+    def reconcile(
+        self, devices: NodeDevices, *pods: Pod, now: float = 100.0, source: str = "kubelet"
+    ) -> list[DecisionKind]:
+        seen = Observation([DesiredPod(pod, source) for pod in pods], now_seconds=now, devices=devices)
+        self.plan = decide(self.managers, CAPACITY, self.plan.state, seen, {})
+        return [each.event for each in self.plan.decisions]
+
+    @property
+    def cpus(self) -> CPUSet:
+        return self.plan.state.grants.cpu.entries.get("a", {}).get("app", CPUSet())

@@ -129,7 +129,7 @@ def explain_missing_memory(
         return "uses the pod's memory, on the pod's NUMA nodes"
     if not allocatable.memory:
         return "the memory policy is None, so no container's memory is pinned to NUMA nodes"
-    return "memory is pinned to NUMA nodes only for Guaranteed pods"
+    return "memory is pinned to NUMA nodes only for Guaranteed pods, admitted under the Static memory policy"
 
 
 def _try_connect(path: Path) -> None:

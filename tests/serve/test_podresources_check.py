@@ -63,7 +63,7 @@ default/whole   (pod)      4-7   1000 B on NUMA 0   -
 default/whole   a          -     -                  -
 team-a/trainer logs: runs in the node's shared pool: exclusive CPUs require a Guaranteed pod with integer CPU \
 requests, admitted under the static CPU policy
-team-a/trainer logs: memory is pinned to NUMA nodes only for Guaranteed pods
+team-a/trainer logs: memory is pinned to NUMA nodes only for Guaranteed pods, admitted under the Static memory policy
 default/whole a: runs in the pod shared pool: the pod's CPUs minus its containers' exclusive CPUs
 default/whole a: uses the pod's memory, on the pod's NUMA nodes
 """

@@ -11,7 +11,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = (
     *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md")),
-    *(ROOT / name for name in ("checkpoints/FORMATS.md", "examples/kubernetes/README.md")),
+    *(ROOT / name for name in ("checkpoints/FORMATS.md", "examples/kubernetes/README.md", "tests/README.md")),
     *sorted((ROOT / "docs").rglob("*.md")),
 )
 _FENCED = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)

@@ -22,8 +22,8 @@ def test_first_two_code_blocks_each_contain_one_command() -> None:
     run, test, *_ = blocks(README.read_text(encoding="utf-8"))
     assert len(run.splitlines()) == len(test.splitlines()) == 1
     assert run.endswith("pinfold demo\n")
-    assert "pytest" in test
-    assert "-r tests/requirements.txt" in test
+    assert test == "sh tests/run\n"
+    assert "-r tests/requirements.txt" in (README.parent / "tests/run").read_text(encoding="utf-8")
 
 
 def test_requirements_of_the_test_command_are_the_locked_versions() -> None:

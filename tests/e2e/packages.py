@@ -93,7 +93,7 @@ def main(names: list[str]) -> None:
     """Install the named packages, or all, and print their directories."""
     for tool in ("micromamba", "apt-get"):
         if shutil.which(tool) is None:
-            sys.exit(f"{tool} is not on PATH: see the prerequisites in CONTRIBUTING.md")
+            sys.exit(f"{tool} is not on PATH: see the prerequisites in tests/README.md")
     packages = {each.name: each for each in (kubernetes, helm, prometheus, python, etcd, containerd, runc, cni)}
     for name in names or packages:
         print(packages[name].install())

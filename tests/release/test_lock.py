@@ -33,7 +33,7 @@ def test_runtime_lock_section_includes_transitive_dependencies_but_no_dev_tools(
     assert not {"pytest", "hatchling", "ruff"} & locked("runtime").keys()
 
 
-@pytest.mark.parametrize("name", ["README.md", "Makefile", ".ci/stages.sh", "examples/kubernetes/Containerfile"])
+@pytest.mark.parametrize("name", ["tests/run", "Makefile", ".ci/stages.sh", "examples/kubernetes/Containerfile"])
 def test_installations_from_the_lock_file_do_not_resolve_dependencies(name):
     commands = re.findall(r'pip"? install [^&\n]* -r [^&\n]*', (CHECKOUT / name).read_text())
     assert commands

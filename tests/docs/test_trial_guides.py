@@ -77,10 +77,22 @@ class Reader:
             yield output, block.output
 
 
+def test_tour_prints_what_it_shows_before_and_after_the_agent_is_killed(tmp_path: Path) -> None:
+    reader = Reader(tmp_path)
+    (start,) = bash_blocks("try.md", "1. Start an agent")
+    *until_killed, after_restart = local_blocks("try.md")
+    with reader.agent(start):
+        reader.follow(until_killed)
+        assert "no agent is listening" in reader.shell.run("pinfold status").stdout
+    with reader.agent(start):
+        reader.follow([after_restart])
+        assert reader.shell.run("pinfold status").stdout.startswith("ready")
+
+
 def test_trial_agent_serves_the_monitoring_and_resize_guides(tmp_path: Path) -> None:
     reader = Reader(tmp_path)
     with reader.agent(*bash_blocks("try.md", "1. Start an agent")):
-        reader.follow(local_blocks("try.md"))
+        reader.follow([block for block in local_blocks("try.md") if block.heading == "3. Pin a container"])
         reader.follow(local_blocks("monitoring.md"))
         with reader.program("monitoring.md") as (output, shown):
             assert output().splitlines()[0] == shown

@@ -43,22 +43,7 @@ def _list_written_files(block: str) -> Iterator[tuple[str, str]]:
     here_documents = _HERE_DOCUMENT.findall(block)
     assert len(here_documents) == block.count("<<"), f"end each here-document with END:\n{block}"
     for command, text in here_documents:
-        if function := re.match(r"(\w+)\(\)", command):
-            yield from _call_function(function[1], text, block)
-        else:
-            yield "".join(re.findall(r"> (\S+) $", command)), text.replace("$PWD", "/home/user")
-
-
-def _call_function(name: str, template: str, block: str) -> Iterator[tuple[str, str]]:
-    """Expand the lines such as `{ name a 1; name b 2; } > path`, for a shell function that prints a template."""
-    lines = re.findall(rf"^\{{ ({name} .*); \}} > (\S+)$", block, re.MULTILINE)
-    assert lines, f"the calls of {name} were not found:\n{block}"
-    for calls, path in lines:
-        text = ""
-        for call in calls.split(";"):
-            words = call.split()
-            text += re.sub(r"\$(\d)", lambda match, words=words: words[int(match[1])], template)
-        yield path, text
+        yield "".join(re.findall(r"> (\S+) $", command)), text.replace("$PWD", "/home/user")
 
 
 @cache

@@ -90,7 +90,7 @@ def test_documented_trial_steps_run_a_command_on_an_exclusive_cpu(clone: Path) -
     if len(os.sched_getaffinity(0)) < 2:
         pytest.skip("needs two CPUs")
     (on_sample,) = bash_blocks("try.md", "1. Start an agent")
-    (add_pod,) = sections(GUIDES / "try.md")["2. Add a pod"]
+    (add_pod,) = sections(GUIDES / "try.md")["3. Pin a container"]
     (run_pinned,) = bash_blocks("try.md", "Pin a real process")
     log, activate = clone.with_name("agent.log"), ". .venv/bin/activate"
     start = f"python3 -m venv .venv && {activate} && pip install -q .\n{on_sample.removesuffix(' --sample')}"

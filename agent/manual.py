@@ -24,7 +24,12 @@ ATTACHMENTS = {
     "queues_v1.proto": "agent/proto/queues_v1.proto",
 }
 # The names of released pages, and the pages that have their content now.
-MERGED_PAGES = {"policies": "allocation"}
+MERGED_PAGES = {
+    "cpu-preferences": "preferences",
+    "evictions": "host-queues",
+    "policies": "allocation",
+    "reclaim": "host-queues",
+}
 
 
 def find_pages(directory: Path) -> dict[str, Path]:

@@ -23,7 +23,8 @@ README accountant alerts.yaml allocation architecture commands compatibility con
 differences distributions enforcement explain glossary grpc guarantees helm host-isolation http install interference isolcpus
 kubectl kubelet kubernetes limits metrics migration monitoring performance pod-level policies queue-rules queues
 report.sample.json report.schema.json reports resize resizing schemas security standalone state status.sample.json
-troubleshooting upgrade
+troubleshooting upgrade claims cpu-preferences device-plugin devices evictions explain-output isolation occupancy pins
+preferences queue-input reclaim scheduler scheduling teams try
 """
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -12,6 +12,7 @@ from agent.daemon.decide.desired import DesiredSettings
 from agent.daemon.decide.state import StateManager
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.host_isolation import HostIsolation, HostRestoreResult
+from agent.daemon.features import Features, Query
 from agent.daemon.observe.confined_units import BEFORE_ALLOCATING_SECONDS
 from agent.daemon.observe.host_workloads import (
     PinWatch,
@@ -21,16 +22,15 @@ from agent.daemon.observe.host_workloads import (
     prepare_memory_limit,
     require_workload_slices,
 )
+from agent.daemon.status import NodeStatus
 from agent.errors import AgentError, BadInputError
 from agent.formats.results.status import encode_steps
 from agent.formats.workloads.manifests import decode_manifests
 from agent.formats.workloads.pod_names import full_names, similar_pod
 from agent.log import log_event
 from agent.model.cpuset import CPUSet
-from agent.model.eviction import Eviction
 from agent.model.pod import ContainerKind, Pod
 from agent.model.problems import explain_missing_pod
-from agent.model.queue import QUEUE_LABEL
 from agent.model.state import PodRecord, ResizeState, State
 from agent.model.verdicts import format_cause
 from agent.node.machine.processes import Process
@@ -40,7 +40,6 @@ from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.intents import has_slice
 from agent.policy.cgroups.names import ContainerCgroup, QOSCgroup
 from agent.policy.cgroups.pins import RECLAIM_IN_PROGRESS, Pin
-from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.observation import Refused
 from agent.policy.reconcile.queue_gate import AWAITING_QUEUE
@@ -72,26 +71,25 @@ class ControlMethods:
     desired: DesiredSettings
     enforcement: Enforcement
     health_checks: HealthChecks
-    problems: Callable[[], Sequence[str]]  # problems that do not affect readiness, one sentence each
+    status: NodeStatus
+    features: Features
     reconcile: ReconcileCallback
-    stop: Callable[[], None] = lambda: None  # stops the agent, like SIGTERM
-    host: HostIsolation | None = None
-    read_host_units: Callable[[float | None], None] = lambda max_age_seconds: None
-    pins: PinWatch = field(default_factory=lambda: PinWatch(None, has_rebooted=False))
-    get_evictions: Callable[[], Sequence[Eviction]] = tuple
-    refresh_evictions: Callable[[bool], None] = lambda for_explain: None
-    queue_label: str = QUEUE_LABEL
-    has_accountant: bool = True
-    get_waiting: Callable[[], WaitingPods] | None = None
+    stop: Callable[[], None]  # stops the agent, like SIGTERM
+    host: HostIsolation | None
+    read_host_units: Callable[[float | None], None]
+
+    @property
+    def pins(self) -> PinWatch:
+        return next(feature for feature in self.features.all if isinstance(feature, PinWatch))
 
     def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
         """Handle one control request and return its response. Any AgentError is sent to the client unchanged."""
         match method:
             case _ if method == REFRESH:
                 self.read_host_units(None)
-                self.refresh_evictions(bool(params.get("explain")))
-                if params.get("pins"):
-                    self._verify_host_workloads()
+                query = Query(shows_running_pods=bool(params.get("pins")), explains=bool(params.get("explain")))
+                if self.features.refresh(query):
+                    self.reconcile()
                 return {}
             case "reload":
                 self._reload_config()
@@ -208,8 +206,8 @@ class ControlMethods:
         return {
             "slice": require_workload_slices(self.enforcement).slice_path(str(params.get("uid", ""))).name,
             "abandoned": list(self._find_abandoned_pins()) if "uid" in params else [],
-            "queueLabel": self.queue_label,
-            "hasAccountant": self.has_accountant,
+            "queueLabel": self.state_manager.rules.options.queue_label,
+            "hasAccountant": self.state_manager.rules.options.has_accountant,
             "affinities": self.host.list_remembered_affinities() if self.host is not None else {},
             "hold": str(hold_path(self.state_manager.directory, str(params.get("uid", "")))),
             "preparesMemory": True,  # the method `pin-memory` exists
@@ -223,13 +221,7 @@ class ControlMethods:
         return prepare_memory_limit(str(params.get("pod", "")), limit_bytes, self.enforcement)
 
     def _verify_host_workloads(self) -> None:
-        """Verify the cpusets of the `pinfold pin` workloads now.
-
-        systemd can restart a workload without notifying the agent, so earlier results may be stale.
-        """
-        if (uids := list(filter(is_host_workload, self.state_manager.state.pods))) or self.pins.problems():
-            self.pins.invalidate(thorough=True)
-            self.enforcement.invalidate_pods(uids)
+        if self.pins.refresh(Query()):
             self.reconcile()
 
     def _find_abandoned_pins(self) -> Sequence[str]:
@@ -254,13 +246,16 @@ class ControlMethods:
             record = self.state_manager.state.pods.get(each.pod.uid)
             if (record is not None and record.resize.error == RECLAIM_IN_PROGRESS) or self._awaits_queue(each.pod):
                 return False
-            if self.get_waiting is not None and (name := each.pod.namespaced_name) in self.state_manager.rejected:
-                rejected = self.get_waiting().advised[name]
+            if (name := each.pod.namespaced_name) in self.state_manager.rejected:
+                rejected = self.status.build_view().advised_rejections[name]
                 raise PinRejectedError(
                     f"pod {name} was rejected: {format_cause(rejected.message)}", hint=rejected.hint or None
                 )
             confirm_pod_pinned(
-                each.pod, self.state_manager, self.enforcement, [*self.health_checks.problems(), *self.problems()]
+                each.pod,
+                self.state_manager,
+                self.enforcement,
+                [*self.health_checks.problems(), *self.status.list_problems()],
             )
         return True
 
@@ -270,7 +265,7 @@ class ControlMethods:
         if rejected is None:
             return record is not None and record.resize.state is ResizeState.PENDING and manager.mode is Mode.RUNNING
         return rejected.reason == AWAITING_QUEUE or any(
-            each.is_in_progress(manager.state) for each in self.get_evictions()
+            each.is_in_progress(manager.state) for each in self.status.build_view().evictions
         )
 
     # --- exec ---
@@ -290,10 +285,10 @@ class ControlMethods:
                 hint="set enforcement.backend to cgroup and restart the agent",
             )
         rejected = self.state_manager.rejected
-        if self.get_waiting is not None and not rejected.keys().isdisjoint(full_names(name)):
-            rejected = self.get_waiting().advised
-        pod = find_admitted_pod(self.state_manager.state, rejected, name, self.problems).pod
-        for eviction in self.get_evictions():
+        if not rejected.keys().isdisjoint(full_names(name)):
+            rejected = self.status.build_view().advised_rejections
+        pod = find_admitted_pod(self.state_manager.state, rejected, name, self.status.list_problems).pod
+        for eviction in self.status.build_view().evictions:
             if eviction.uid == pod.uid and eviction.is_in_progress(self.state_manager.state):
                 raise UnknownPodError(f"pod {eviction}", hint="run the command again when the pod is admitted")
         if self.enforcement.slices is not None and is_host_workload(pod.uid):

@@ -136,7 +136,7 @@ class Inbox:
         self._changed.difference_update(taken)
         return taken
 
-    def reject_queued(self, error: AgentError) -> None:
+    def reject_pending(self, error: AgentError) -> None:
         """Fail every queued control request with `error`, and cancel every queued container start request."""
         while not self._queue.empty():
             request = self._queue.get()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Sized
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
 
@@ -14,11 +14,13 @@ from agent.model.plurals import format_count
 from agent.model.problems import Problem, ProblemKind
 from agent.model.safe_text import visible
 from agent.model.state import State
+from agent.node.cgroups.errors import CgroupError
 from agent.node.service_manager import ServiceManager
-from agent.node.state.store import StateWriteError
+from agent.node.state.store import NewerStateFileError, StateWriteError
 from agent.serve.health import HealthCheckResult, HealthChecks
 from agent.serve.series import Counters
 
+BUG_HINT = "running pods keep their allocations; please report this bug with the output of `pinfold gather`"
 _log = logging.getLogger("pinfold")
 
 
@@ -56,6 +58,35 @@ class ProblemReporter:
         self._started = False
         self._logged: dict[str, str] = {}  # the last logged error of each readiness check
         self.warnings: dict[str, Problem] = {}  # see `warn`
+        self.failed_steps: set[str] = set()
+
+    @contextmanager
+    def step(self, name: str) -> Iterator[None]:
+        """Run a step whose errors are all unexpected. One fails the health check `name` until the step succeeds."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - a bug must not cause a crash loop, nor keep other steps from running
+            self.failed_steps.add(name)
+            with suppress(Exception):  # the check is set before the service manager is told
+                self._report_internal_error(name, error)
+        else:
+            if name in self.failed_steps:
+                self.failed_steps.remove(name)
+                self.clear(name)
+
+    @contextmanager
+    def catching_errors(self, check_name: str) -> Iterator[None]:
+        """Run a step that uses the state file or the cgroups. Their errors fail their own checks, and others `check_name`."""
+        try:
+            yield
+        except StateWriteError as error:
+            self.report_write_failure(error)
+        except NewerStateFileError as error:
+            self.report("state", error)
+        except CgroupError as error:
+            self.report("enforcement", error)
+        except Exception as error:  # noqa: BLE001 - a bug must not cause a crash loop: allocations are kept and served
+            self._report_internal_error(check_name, error)
 
     def report(self, check_name: str, error: AgentError, text: str | None = None, *, kind: str = "") -> None:
         """Mark the readiness check `check_name` as failing, and log the error once.
@@ -133,13 +164,12 @@ class ProblemReporter:
             self._counters.add("pinfold_state_write_failures_total")
         self.report("state", error)
 
-    def report_internal_error(self, check_name: str, error: Exception) -> None:
+    def _report_internal_error(self, check_name: str, error: Exception) -> None:
         """Report an unexpected exception. Call this in the `except` block, so that the traceback is logged."""
         text = f"{type(error).__name__}: {error}"
         if text not in self._logged.get(check_name, ""):
             _log.exception("a decision failed" if check_name == "decision" else "a step of the reconcile loop failed")
-        hint = "running pods keep their allocations; please report this bug with the output of `pinfold gather`"
-        self.report(check_name, AgentError(f"internal error: {text}", hint=hint))
+        self.report(check_name, AgentError(f"internal error: {text}", hint=BUG_HINT))
 
     def summary(self) -> str:
         """Return the agent's status in one line."""

@@ -10,12 +10,11 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from agent import __version__
+from agent.daemon.connections import LoopInputs, LoopOutputs
 from agent.daemon.control import REFRESH, find_admitted_pod
 from agent.daemon.decide.state import Snapshot
-from agent.daemon.enforce.host_isolation import HostIsolation
-from agent.daemon.host_queues.access import QueueAccess
 from agent.daemon.inbox import Inbox, RequestCancelledError
-from agent.daemon.observe.confined_units import FOR_STATUS_SECONDS, ConfinedUnits
+from agent.daemon.observe.confined_units import FOR_STATUS_SECONDS
 from agent.daemon.observe.interference import InterferenceMeter
 from agent.display.explanation import Explanation
 from agent.formats.workloads.pod_names import full_names
@@ -23,11 +22,9 @@ from agent.formats.workloads.pod_templates import decode_templates
 from agent.node.machine.devices import locate_device
 from agent.process.bounded_calls import BoundedCalls
 from agent.serve.control import Caller
-from agent.serve.health import HealthChecks
-from agent.serve.node_view import NodeSnapshots, NodeView
+from agent.serve.node_view import NodeView
 
 if TYPE_CHECKING:
-    from agent.daemon.enforce.gate import StartGate
     from agent.replay.snapshot import AdmissionSnapshot
 
 QUERIES = frozenset({"status", "explain", "snapshot", "interference"})
@@ -39,15 +36,10 @@ class ControlQueries:
     """The handlers of QUERIES. Thread-safe."""
 
     inbox: Inbox
-    views: NodeSnapshots
+    inputs: LoopInputs
+    outputs: LoopOutputs
     get_snapshot: Callable[[], Snapshot]
-    health_checks: HealthChecks
     meter: InterferenceMeter
-    host: HostIsolation | None
-    units: ConfinedUnits | None
-    page: str  # the URL of the status page; empty if disabled
-    queues: QueueAccess = field(default_factory=QueueAccess)
-    gate: StartGate | None = None
     started_seconds: float = field(default_factory=time.time)
     _calls: BoundedCalls = field(default_factory=BoundedCalls)
     _refreshing: threading.Lock = field(default_factory=threading.Lock)
@@ -59,36 +51,33 @@ class ControlQueries:
             return self._get_interference_inputs(str(params.get("pod")))
         is_new_pod = method == "snapshot" or "manifest" in params
         # read before the refresh, so that the view lists the problem of each part that is not isolated
-        isolation = self.host.status() if method == "status" and self.host is not None else None
+        isolation = self.outputs.host.status() if method == "status" and self.outputs.host is not None else None
         if params.get("cached") is not True:
             request = {"pins": not is_new_pod, "explain": method == "explain"}
             self._refresh(FOR_STATUS_SECONDS if method == "status" else 0.0, caller, request)
-        view = self.views.read()[1]
+        view = self.outputs.publisher.snapshots.read()[1]
         if method == "status":
             return self._build_status(view, isolation)
         if method == "snapshot":
             from agent.replay.snapshot import encode_snapshot
 
-            snapshot, has_queues = (
-                encode_snapshot(self._take_snapshot(view)),
-                self.queues.read_for_preview() is not None,
-            )
-            return {"version": __version__, "snapshot": snapshot, "queueLabel": self.queues.label if has_queues else ""}
+            snapshot = encode_snapshot(self._take_snapshot(view))
+            label = "" if view.preview_queues(view) is None else view.queue_label
+            return {"version": __version__, "snapshot": snapshot, "queueLabel": label}
         found = self._explain_manifest(view, params, caller) if is_new_pod else [_explain_pod(view, params)]
         return {"pods": [each.encode_all_forms() for each in found]}
 
     def _refresh(self, max_unit_age_seconds: float, caller: Caller, request: Mapping[str, bool]) -> None:
         """Let the loop publish what changes without notice: the host's units, and the processes of pinned services."""
         deadline = time.monotonic() + _REFRESH_SECONDS
-        if not all(each.ok for each in self.health_checks.liveness_results().values()):
+        if not all(each.ok for each in self.outputs.health_checks.liveness_results().values()):
             return
-        if not self._refreshing.acquire(
-            timeout=_REFRESH_SECONDS
-        ):  # so that a container's start waits behind at most one
+        # One refresh at a time, so that a container's start waits behind at most one.
+        if not self._refreshing.acquire(timeout=_REFRESH_SECONDS):
             return
         try:
-            if self.units is not None:
-                self.units.read(self._calls, max_unit_age_seconds)
+            if self.inputs.units is not None:
+                self.inputs.units.read(self._calls, max_unit_age_seconds)
             self.inbox.submit_and_wait(REFRESH, request, replace(caller, start_by=deadline), wait_until=deadline)
         except RequestCancelledError:
             pass
@@ -96,13 +85,16 @@ class ControlQueries:
             self._refreshing.release()
 
     def _build_status(self, view: NodeView, isolation: Mapping[str, Any] | None) -> Mapping[str, Any]:
-        status = view.with_failed_checks(self.health_checks.problems()).status(interference=self.meter.interference)
+        status = view.with_failed_checks(self.outputs.health_checks.problems()).status(
+            interference=self.meter.interference
+        )
         del status["drift"]
         if isolation is not None:
             status["hostIsolation"] = isolation
-        if self.gate is not None:
-            status["nri"] = self.gate.describe_runtime()
-        return {**status, "agent": {"pid": os.getpid(), "startedSeconds": self.started_seconds, "page": self.page}}
+        if self.inputs.gate is not None:
+            status["nri"] = self.inputs.gate.describe_runtime()
+        status["agent"] = {"pid": os.getpid(), "startedSeconds": self.started_seconds, "page": self.outputs.page}
+        return status
 
     def _take_snapshot(self, view: NodeView) -> AdmissionSnapshot:
         from agent.replay.snapshot import AdmissionSnapshot
@@ -129,8 +121,9 @@ class ControlQueries:
         return found
 
     def _get_interference_inputs(self, pod_name: str) -> Mapping[str, Any]:
-        target, verification = self.get_snapshot().enforcement_target, self.views.read()[1].verification
-        isolation = self.host.status() if self.host is not None else None
+        target = self.get_snapshot().enforcement_target
+        verification = self.outputs.publisher.snapshots.read()[1].verification
+        isolation = self.outputs.host.status() if self.outputs.host is not None else None
         site = self.meter.interference_diagnosis_inputs(target, verification, pod_name)
         return {**site, "isolated": list(isolation["parts"]) if isolation else []}
 

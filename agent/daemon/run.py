@@ -10,7 +10,7 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path, PurePosixPath
@@ -20,19 +20,19 @@ from agent.config.kubelet.locate import Kubelet
 from agent.config.load import LoadedConfig
 from agent.config.schema import Config
 from agent.daemon.config_watch import ConfigWatch
+from agent.daemon.connections import LoopInputs, LoopOutputs
 from agent.daemon.decide.state import NodeRules, Snapshot, StateManager
 from agent.daemon.enforce.backends import Backend, build_no_op_enforcement, parse_parent_cgroup_path
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.host_isolation import HostIsolation, build_isolator
 from agent.daemon.enforce.late_starts import start_restart_worker
-from agent.daemon.enforce.sandboxes import start_sandbox_updater
-from agent.daemon.host_queues.access import build_queue_access
-from agent.daemon.host_queues.reclaim import HostReclaim
+from agent.daemon.features import Feature
 from agent.daemon.inbox import ChangedInput, Inbox
 from agent.daemon.initial_state import load_saved_state
-from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
+from agent.daemon.loop import Daemon
 from agent.daemon.observe.confined_units import ConfinedUnits
 from agent.daemon.observe.devices import DeviceOptions, DeviceWatch
+from agent.daemon.observe.host_workloads import PinWatch
 from agent.daemon.observe.interference import InterferenceMeter
 from agent.daemon.observe.observer import PodSources
 from agent.daemon.preflight import build_sources_and_backend, is_start_gate_enabled, setting_warnings
@@ -45,6 +45,7 @@ from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEvent
 from agent.node.other_managers import find_conflicting_programs
 from agent.node.service_manager import from_environment
 from agent.node.signals import handle_signals
+from agent.node.state import file_names
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.store import StateStore
@@ -113,9 +114,8 @@ def run(
     counters, health_checks = Counters(), HealthChecks()
     with ExitStack() as stack:
         loop = stack.enter_context(ServingLoop(reserve_descriptors(agent_connection_limits(config))))
-        feeds, backend = build_sources_and_backend(
-            config, loop, stack, partial(inbox.notify, ChangedInput.CGROUPS), lambda: watch.kubelet
-        )
+        on_cgroups_changed = partial(inbox.notify, ChangedInput.CGROUPS)
+        feeds, backend = build_sources_and_backend(config, loop, stack, on_cgroups_changed, lambda: watch.kubelet)
         _log_warnings(with_kubelet_defaults(loaded, found), backend, rules.rules, found)
         sources = PodSources(feeds, health_checks, on_recovered=watch.refresh)
         # Observe-only allocations differ from the kubelet's. If saved, they would move containers after migration.
@@ -142,34 +142,56 @@ def run(
         serving = AgentServers(
             config, loop, get_snapshot, counters, health_checks, inbox, gate, lambda: watch.kubelet, taint.is_present
         )
-        reclaim = HostReclaim(state_manager, enforcement, counters) if enforces else None
-        queues = _start_queue_server(config, loop, get_snapshot, serving.views, reclaim, inbox, stack)
+        queues = _start_queue_server(config, loop, get_snapshot, serving.views, inbox, stack)
         events = start_event_writer(config, stack)
         announce = events.enqueue if events is not None else lambda event: None
-        evictions = None
-        if enforces and config.enforcement.eviction is not None:
-            from agent.daemon.enforce.unplaced_pods import start_evictions
-
-            evictions = start_evictions(config, counters, announce, inbox.notify, stack)
         restarts = gate is not None and config.enforcement.restartUnpinned
-        sandboxes = None
-        if enforces and config.sources.has_kubelet_source:
-            sandboxes = start_sandbox_updater(config.enforcement, partial(inbox.notify, ChangedInput.CGROUPS), stack)
         senders = build_remote_sinks(config, counters, health_checks, inbox.notify)
         reporter = build_reporter(config, counters, senders, queues, inbox.notify)
-        queue_access = build_queue_access(
-            config, queues, senders, reporter, state_manager, is_read_only=bool(backend.conflicts)
-        )
+
+        def get_starting_pods() -> frozenset[str]:
+            return gate.created if gate is not None else frozenset()
+
+        def start_features() -> Iterator[Feature]:
+            """Yield the configured features, in the order in which the loop calls them."""
+            if config.sources.has_kubelet_source:
+                from agent.daemon.enforce.sandboxes import start_sandbox_updater
+                from agent.daemon.observe.resource_claims import ClaimWatch
+
+                claims = ClaimWatch(config, inbox.notify, get_starting_pods)
+                stack.callback(claims.stop)
+                yield claims
+                if enforces and (sandboxes := start_sandbox_updater(config.enforcement, on_cgroups_changed, stack)):
+                    yield sandboxes
+            if enforces and config.enforcement.eviction is not None:
+                from agent.daemon.enforce.unplaced_pods import start_evictions
+
+                yield start_evictions(config, counters, announce, inbox.notify, health_checks.is_ready, stack)
+            yield PinWatch(state_manager, enforcement)
+            access = None
+            if state_manager.rules.options.has_accountant:
+                from agent.daemon.host_queues.access import build_queue_access
+
+                access = build_queue_access(
+                    config, queues, senders, reporter, state_manager, is_read_only=bool(backend.conflicts)
+                )
+                yield access
+            if enforces and (config.queues.reclaim or _has_saved_evictions(state_manager.directory)):
+                from agent.daemon.host_queues.reclaim import HostReclaim
+
+                get_queues = access.read_for_reclaim if access is not None else lambda: None
+                yield HostReclaim(state_manager, enforcement, counters, get_queues)
+
+        features = tuple(start_features())
         host, units = _build_host_isolation(config, enforcement, watch, stack)
         inputs = LoopInputs(
             sources=sources,
             rules=rules,
             check_config=files.check,
-            devices=_build_device_watch(config, state_manager, serving, watch, gate, inbox, stack),
+            devices=_build_device_watch(config, state_manager, serving, watch, get_starting_pods),
             gate=gate,
             units=units if enforcement.hierarchy is not None else None,
             meter=InterferenceMeter(enforcement, Path(config.node.root), Path(config.enforcement.cgroupRoot)),
-            queues=queue_access,
         )
         outputs = LoopOutputs(
             publisher=Publisher(
@@ -188,9 +210,6 @@ def run(
             kubelet_files=_build_kubelet_files_writer(config) if state_manager.frozen is None else None,
             decision_log=_build_decision_log(config),
             announce=announce,
-            evictions=evictions,
-            reclaim=reclaim,
-            sandboxes=sandboxes,
             host=host if state_manager.frozen is None else None,
             restart=start_restart_worker(config.enforcement.runtimeEndpoint, stack) if restarts else None,
             recreate_sockets=serving.recreate_sockets,
@@ -200,11 +219,10 @@ def run(
                 *reporter.problems(),
                 *(events.problems() if events is not None else ()),
                 *files.problems(),
-                *queue_access.problems(),
             ),
             page=status_page_url(config),
         )
-        daemon = Daemon(inbox, state_manager, enforcement, inputs, outputs)
+        daemon = Daemon(inbox, state_manager, enforcement, inputs, outputs, features)
         _connect_event_sources_to_inbox(inbox, sources, stack)
         if inherits_kubelet_settings(config):
             watch.worker.start()
@@ -265,12 +283,17 @@ def _build_host_isolation(
     return host, ConfinedUnits(isolator, find_workload_cgroups, host.confinements)
 
 
+def _has_saved_evictions(state_directory: Path) -> bool:
+    """Return whether an earlier run may have left evictions to finish, or services that must be allowed to start again."""
+    names = (file_names.EVICTIONS, file_names.HOLDS, file_names.HOLD_ANCHOR)
+    return any(os.path.lexists(state_directory / name) for name in names)
+
+
 def _start_queue_server(
     config: Config,
     loop: ServingLoop,
     get_snapshot: Callable[[], Snapshot],
     views: NodeSnapshots,
-    reclaim: HostReclaim | None,
     inbox: Inbox,
     stack: ExitStack,
 ) -> QueueServer | None:
@@ -288,7 +311,7 @@ def _start_queue_server(
             find_local_wait=views.describe_wait,
             local_node=node_name(config),
             node_page=status_page_url(config),
-            get_evictions=lambda: reclaim.evictions if reclaim is not None else (),
+            get_evictions=views.list_evictions,
             on_objects_changed=inbox.notify,
         )
     )
@@ -351,19 +374,8 @@ def _build_device_watch(
     state_manager: StateManager,
     servers: AgentServers,
     watch: KubeletWatch,
-    gate: StartGate | None,
-    inbox: Inbox,
-    stack: ExitStack,
+    get_starting_pods: Callable[[], frozenset[str]],
 ) -> DeviceWatch:
-    def get_starting_pods() -> frozenset[str]:
-        return gate.created if gate is not None else frozenset()
-
-    claims = None
-    if config.sources.has_kubelet_source:
-        from agent.daemon.observe.resource_claims import ClaimWatch
-
-        claims = ClaimWatch(config, inbox.notify, get_starting_pods)
-        stack.callback(claims.stop)
     section = config.upstream
     options = DeviceOptions(
         wait_seconds=section.waitSeconds if section is not None else 0.0,
@@ -371,7 +383,6 @@ def _build_device_watch(
         why_not_read=NOT_READ if section is None and config.sources.has_kubelet_source else "",
         get_kubelet_topology=lambda: kubelet_topology(watch.kubelet),
         get_starting_pods=get_starting_pods,
-        claims=claims,
     )
     return DeviceWatch(state_manager, servers.devices, options)
 

@@ -55,6 +55,11 @@ class NodeView(AgentRuntimeStatus):
     failed_checks: int = 0  # how many of the first `problems` are failed health checks
     queue_label: str = QUEUE_LABEL
 
+    @property
+    def advised_rejections(self) -> Mapping[str, Refused]:
+        """The rejections with their current messages and advice."""
+        return self.rejected if self.waiting is None else self.waiting.advised
+
     def with_failed_checks(self, failed: tuple[str, ...]) -> NodeView:
         """Return the view with these results of the health checks, which can change while the loop is blocked."""
         problems = (*failed, *self.problems[self.failed_checks :])
@@ -187,6 +192,11 @@ class NodeSnapshots:
         with self._lock:
             view = self._view
         return None if view is None or view.waiting is None else view.waiting.describe(name)
+
+    def list_evictions(self) -> tuple[Eviction, ...]:
+        """Return the evictions in the newest snapshot."""
+        with self._lock:
+            return () if self._view is None else self._view.evictions
 
     def add_listener(self, listener: Callable[[NodeView], None]) -> None:
         """Register a callback for new node snapshots. The callback runs in the publisher's thread and must not block."""

@@ -23,11 +23,12 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry, generate_latest
 
+from agent.daemon.connections import LoopInputs, LoopOutputs
 from agent.daemon.decide.state import LoopOptions, NodeRules, StateManager
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.inbox import ChangedInput, Inbox
 from agent.daemon.initial_state import load_saved_state
-from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
+from agent.daemon.loop import Daemon
 from agent.daemon.observe.observer import PodSources
 from agent.daemon.publish.publisher import Publisher
 from agent.daemon.publish.report import Reporter

@@ -64,7 +64,7 @@ class Host(Node):
 
         machine = replace(nodes.machine({0: "0-3", 1: "4-7"}), topology=TOPOLOGY)
         managers = nodes.managers(machine, memory_policy=memory_policy)
-        with self.agent(managers=managers, queues=QueueAccess(LABEL, read, read)) as self.state_manager:
+        with self.agent(managers=managers, features=[QueueAccess(LABEL, read, read)]) as self.state_manager:
             yield
 
     def group(self, name):

@@ -19,7 +19,6 @@ from agent.commands.status import format_pod_table
 from agent.daemon.enforce.backends import build_no_op_enforcement
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.host_isolation import HostIsolation
-from agent.daemon.host_queues.access import QueueAccess
 from agent.daemon.observe.confined_units import ConfinedUnits
 from agent.daemon.observe.host_workloads import PinWatch
 from agent.errors import AgentError
@@ -42,7 +41,7 @@ from tests.support.service_node import (
     UNSET,
     Node,
 )
-from tests.support.state_managers import T8
+from tests.support.state_managers import T8, started
 
 STATIC_MEMORY = nodes.managers(T8, memory_policy="Static")
 
@@ -108,7 +107,7 @@ def test_the_queue_and_preemptibility_become_labels_and_keep_their_values(pinned
 
 
 def test_a_queue_that_nothing_enforces_gets_a_warning(machine):
-    with machine.agent(queues=QueueAccess(has_accountant=False)):
+    with machine.agent(has_accountant=False):
         assert machine.pin(cpu="1", queue="prod")[-1].startswith("Warning: queue prod only labels the reports")
         assert not any("Warning" in line for line in machine.pin(queue=""))
 
@@ -382,12 +381,14 @@ def test_a_pin_keeps_its_cpus_while_its_unit_exists_or_runs(pinned, case):
 def test_a_pin_is_abandoned_only_if_systemd_keeps_reporting_no_unit(pinned, seconds, hangs, abandoned):
     clock, bus = [0.0], SystemdBus(pinned.folder, timeout_seconds=0.2 if hangs else 60)
     slices = WorkloadSlices(pinned.hierarchy, ROOT, bus, pinned.saved, pinned.host.units)
-    watch, manifests = PinWatch(slices, has_rebooted=False, clock=lambda: clock[0]), ManifestDirectory(pinned.manifests)
+    manifests = ManifestDirectory(pinned.manifests)
+    with started(pinned.folder / "other-state") as manager:
+        watch = PinWatch(manager, replace(pinned.enforcement(), slices=slices), clock=lambda: clock[0])
     pinned.stop()
     pinned.db["LoadState"] = "not-found"
     watch.update(manifests.list_pods())
     clock[0], pinned.manager.mute = seconds, hangs
-    watch.invalidate()
+    watch.refresh(None)
     watch.update(manifests.list_pods())
     assert watch.abandoned() == abandoned
 

@@ -80,11 +80,9 @@ class ReclaimingHost(Host):
         enforcement = self.enforcement()
         with started(self.folder / "state", rules(None, options=LoopOptions(manifests=self.manifests))) as manager:
             self.state_manager = manager
-            self.reclaim = HostReclaim(manager, enforcement, Counters())
+            self.reclaim = HostReclaim(manager, enforcement, Counters(), read)
             with (
-                looping(
-                    manager, enforcement, queues=QueueAccess(LABEL, read, read, read), reclaim=self.reclaim
-                ) as daemon,
+                looping(manager, enforcement, features=[QueueAccess(LABEL, read, read, read), self.reclaim]) as daemon,
                 ControlServer(self.folder / "control.sock", daemon.call),
             ):
                 yield
@@ -98,7 +96,7 @@ class ReclaimingHost(Host):
         def is_idle():
             before = self.state_manager.state, self.reclaim.evictions
             self.look()
-            return before == (self.state_manager.state, self.reclaim.evictions) and not self.reclaim.is_busy
+            return before == (self.state_manager.state, self.reclaim.evictions) and not self.reclaim.is_busy()
 
         wait_until(is_idle, lambda: self.status()["problems"])
         return self.reclaim.evictions

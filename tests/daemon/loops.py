@@ -6,11 +6,12 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from agent.daemon.connections import LoopInputs, LoopOutputs
 from agent.daemon.decide.state import StateManager
 from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.host_queues.access import QueueAccess
 from agent.daemon.inbox import Inbox
-from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
+from agent.daemon.loop import Daemon
+from agent.daemon.observe.host_workloads import PinWatch
 from agent.daemon.observe.observer import PodSources
 from agent.daemon.publish.publisher import Publisher
 from agent.kube.sources.source import SourceView
@@ -29,7 +30,7 @@ def looping(
     meter=None,
     views=None,
     units=None,
-    queues=None,
+    features=(),
     rules=None,
     **outputs,
 ) -> Iterator[Daemon]:
@@ -46,9 +47,9 @@ def looping(
             gate=gate,
             meter=meter,
             units=units,
-            queues=queues or QueueAccess(),
         ),
         LoopOutputs(publisher=publisher, health_checks=health_checks, counters=Counters(), **outputs),
+        [PinWatch(state_manager, enforcement), *features],
     )
     daemon.run_first_iteration()
     thread = threading.Thread(target=daemon.run)

@@ -98,6 +98,8 @@ class Workloads:
 class QueuedHost(Simulation):
     """By default, 7 CPUs for pods: 3 on NUMA node 0, and 4 on node 1."""
 
+    expects_bugs = False
+
     def __init__(self, folder: Path, *queues: Queue, captured=None, reclaim=True, fail_open=True, **rules) -> None:
         super().__init__(folder, captured)
         self.queues, self.reclaims, self.workloads = queues, reclaim, Workloads()
@@ -129,9 +131,12 @@ class QueuedHost(Simulation):
 
         review = QueueReview(self.manager, "queues.objects")
         for_reclaim = read if self.reclaims else lambda: None
-        self.inputs["queues"] = QueueAccess(LABEL, read_reviewed, read_reviewed, for_reclaim, review=review)
-        self.reclaim = self.outputs["reclaim"] = HostReclaim(self.manager, enforcement, self.counters, self.workloads)
+        self.access = QueueAccess(LABEL, read_reviewed, read_reviewed, for_reclaim, review=review)
+        self.reclaim = HostReclaim(self.manager, enforcement, self.counters, for_reclaim, self.workloads)
         return enforcement
+
+    def build_features(self) -> list:
+        return [*super().build_features(), self.access, self.reclaim]
 
     def connect(self, daemon) -> None:
         collect = daemon._observer.collect_inputs
@@ -156,7 +161,7 @@ class QueuedHost(Simulation):
                 self.daemon.run_once()
             except Killed:
                 return self.restart()
-            assert not [each for each in self.health.problems() if each.startswith(("reclaim", "decision"))]
+            assert self.expects_bugs or not [text for text in self.views.read()[1].problems if "internal error" in text]
             if self.state is before[0] and self.reclaim.evictions == before[1]:
                 return None
         raise AssertionError("the loop does not converge")

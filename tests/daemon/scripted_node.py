@@ -86,7 +86,7 @@ class Node:
         return str(self.hierarchy.observe(group).effective), min((each for each in quotas if each > 0), default=None)
 
     @contextmanager
-    def agent(self, *, enforcement=None, root="/", gates=None, managers=None, sandboxes=None, source=None, **options):
+    def agent(self, *, enforcement=None, root="/", gates=None, managers=None, features=(), source=None, **options):
         groups, under = KubeletCgroups(self.hierarchy, root), rules()
         batch = partial(write_cpus_in_batch, self.hierarchy, TimeLimitedCgroupFiles(BoundedCalls(60), self.kernel))
         enforcer = CgroupEnforcer(self.hierarchy, groups.find, time.monotonic, write_batch=batch)
@@ -99,7 +99,7 @@ class Node:
         under = replace(under, managers=managers or replace(under.managers, gates=FeatureGates.of(gates or {})))
         with (
             started(self.folder / "state", under) as self.manager,
-            looping(self.manager, enforcement, self, sandboxes=sandboxes, rules=source) as self.daemon,
+            looping(self.manager, enforcement, self, features=features, rules=source) as self.daemon,
         ):
             yield self
 

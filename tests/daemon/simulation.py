@@ -22,11 +22,13 @@ from pathlib import Path
 import yaml
 
 from agent.config.load import load
+from agent.daemon.connections import LoopInputs, LoopOutputs
 from agent.daemon.decide.rules import ConfiguredRules
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.inbox import ChangedInput, ControlRequest, Inbox
 from agent.daemon.initial_state import load_saved_state
-from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
+from agent.daemon.loop import Daemon
+from agent.daemon.observe.host_workloads import PinWatch
 from agent.daemon.observe.observer import PodSources
 from agent.daemon.publish.publisher import Publisher
 from agent.daemon.publish.report import Reporter
@@ -176,6 +178,7 @@ class Simulation:
                 announce=self.events.append,
                 **self.outputs,
             ),
+            self.build_features(),
         )
         self.connect(self.daemon)
         self.daemon.run_first_iteration()
@@ -183,6 +186,9 @@ class Simulation:
 
     def connect(self, daemon: Daemon) -> None:
         """Connect a new agent to the rest of a test, before its first iteration."""
+
+    def build_features(self) -> list:
+        return [PinWatch(self.manager, self.enforcement)]
 
     def build_enforcement(self) -> Enforcement:
         return Enforcement(

@@ -84,11 +84,11 @@ def test_request_that_timed_out_has_no_effect_later(daemon, tmp_path, method, pa
 
 STEPS = {
     "manifest listing": lambda daemon: (daemon._observer, "list_manifests"),
-    "kubelet files": lambda daemon: (daemon._mirror, "write"),
+    "kubelet files": lambda daemon: (daemon._kubelet_files, "write"),
     "publish": lambda daemon: (daemon._outputs.publisher, "publish"),
-    "status": lambda daemon: (daemon, "_problem_messages"),
+    "status": lambda daemon: (daemon._status, "list_problems"),
     "machine": lambda daemon: (daemon._desired, "poll_machine"),
-    "periodic checks": lambda daemon: (daemon, "_check_storage"),
+    "periodic checks": lambda daemon: (daemon._status, "check_storage"),
     "iteration": lambda daemon: (daemon._starts, "respond_to_start_requests"),
 }
 

@@ -47,8 +47,7 @@ class FileHost(QueuedHost):
         self.poller = QueueObjectPoller(paths, None, self.service, HealthChecks(), self.inbox.notify)
         self.poller.poll()
         server = SimpleNamespace(service=self.service, object_problems=self.poller.problems)
-        access = self.inputs["queues"] = build_queue_access(self.loaded.config, server, (), None, self.manager)
-        self.outputs["server_problems"] = access.problems
+        self.access = build_queue_access(self.loaded.config, server, (), None, self.manager)
         return enforcement
 
     def save(self, *documents: object) -> None:

@@ -15,7 +15,6 @@ import click
 import pytest
 
 from agent.cli import cli
-from agent.daemon.host_queues.access import QueueAccess
 from tests.mistakes import inputs
 from tests.mistakes.changes import make_command_mistakes
 from tests.mistakes.configurations import install
@@ -141,5 +140,5 @@ def test_mistake_in_a_value_of_pin_or_unpin_is_named(long_tier, tmp_path, monkey
             renamed = [re.sub("^[^.]+", "db", word) if word == name else word for word in arguments]  # the only unit
             mistakes = make_command_mistakes(renamed)
             cases += [(renamed, mistake) for mistake in mistakes if re.search(_VALUE, str(mistake))]
-    with machine.manager.listening(), machine.agent(queues=QueueAccess(has_accountant=False)):
+    with machine.manager.listening(), machine.agent(has_accountant=False):
         check_mistakes(cases, judge, PIN_EXCEPTIONS, sample_size=3, tier=long_tier)

@@ -168,11 +168,15 @@ class Node:
         )
 
     @contextmanager
-    def agent(self, enforcement=None, managers=None, boot="this-boot", units=None, **parts):
+    def agent(self, enforcement=None, managers=None, boot="this-boot", units=None, has_accountant=True, **parts):
         with (
             started(
                 self.folder / "state",
-                rules(managers, boot_id=boot, options=LoopOptions(manifests=self.manifests, root=self.folder)),
+                rules(
+                    managers,
+                    boot_id=boot,
+                    options=LoopOptions(manifests=self.manifests, root=self.folder, has_accountant=has_accountant),
+                ),
             ) as state_manager,
             looping(state_manager, enforcement or self.enforcement(), units=units, **parts) as daemon,
             ControlServer(self.folder / "control.sock", daemon.call),

@@ -177,6 +177,8 @@ def _build_loop_options(config: Config) -> LoopOptions:
         free_hugepages=partial(read_free_hugepages, config),
         reported_hugepages=partial(hugepages_for_report, config),
         root=Path(config.node.root),
+        queue_label=config.reports.queueLabel,
+        has_accountant=config.queues.enabled or config.reports.accountant is not None,
     )
 
 

@@ -15,6 +15,7 @@ from agent.daemon.decide.target import EnforcementTarget
 from agent.log import log_event
 from agent.model.occupancy import BoundPod
 from agent.model.podresources import NO_DEVICES, NodeDevices
+from agent.model.queue import QUEUE_LABEL
 from agent.model.state import PodProblem, PolicyInForce, State
 from agent.node.state import file_names
 from agent.node.state.files import FileOps
@@ -49,7 +50,7 @@ _SLOW_WRITE_SECONDS = 10.0  # a state write that takes longer than this is repor
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoopOptions:
-    """The reloadable options of the reconcile loop. Changing them does not affect existing allocations."""
+    """The options of the reconcile loop. Changing them does not affect existing allocations."""
 
     manifests: Path | None = None  # the directory of static pods, if configured
     poll_seconds: float = 3600.0  # interval between reads of the manifest directory
@@ -61,6 +62,8 @@ class LoopOptions:
     # like `free_hugepages`, but set only if a hugepage shortage rejects pods
     reported_hugepages: Callable[[], FreeHugepages | None] = lambda: None
     root: Path = Path("/")  # contains the sys/ in which devices are looked up
+    queue_label: str = QUEUE_LABEL  # the pod label that names a pod's queue
+    has_accountant: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,9 @@ from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING
 
 from agent.config.schema import EnforcementSection
+from agent.daemon.decide.state import Snapshot
 from agent.daemon.decide.target import EnforcementTarget
+from agent.daemon.features import Feature
 from agent.log import log_event
 from agent.model.problems import advise
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError
@@ -43,12 +45,14 @@ def list_sandboxed_containers(client: CRIClient, handlers: Collection[str]) -> M
     return client.list_containers(lambda handler: is_sandboxed_handler(handler, handlers))
 
 
-class SandboxUpdater:
+class SandboxUpdater(Feature):
     """Sends the settings of sandboxed containers to the runtime, from its own thread, and retries after a failure.
 
     handlers: the patterns of `enforcement.sandboxedHandlers`.
     on_updated: called from that thread after a sandbox has changed.
     """
+
+    name = "sandboxes"
 
     def __init__(self, client: CRIClient, handlers: Collection[str], on_updated: Callable[[], None]) -> None:
         self._client = client
@@ -63,8 +67,8 @@ class SandboxUpdater:
         self._loop = RetryLoop("sandboxes", self._send_changes, self._report_failure, lambda: None, eager=True)
         self.worker = self._loop.worker
 
-    def update(self, target: EnforcementTarget, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]) -> None:
-        """Set the desired state. Call this after the pods' cgroups are written, because they enclose the sandboxes.
+    def after_cgroup_writes(self, snapshot: Snapshot, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]) -> None:
+        """Set the desired state. The pods' cgroups are written first, because they enclose the sandboxes.
 
         tasks: where the tasks of the running containers are. A sandbox can be outside its pod's cgroup, so the runtime
             is asked once for the handler of each container that has no tasks in its own cgroup.
@@ -72,10 +76,10 @@ class SandboxUpdater:
         keys = frozenset(
             key
             for key, location in tasks.items()
-            if not location.is_managed and key.instance and key.pod in target.state.pods
+            if not location.is_managed and key.instance and key.pod in snapshot.state.pods
         )
         if keys or self._desired is not None:
-            self._desired = (target, keys) if keys else None
+            self._desired = (snapshot.enforcement_target, keys) if keys else None
             self._loop.run_now()
 
     def problems(self) -> Sequence[str]:

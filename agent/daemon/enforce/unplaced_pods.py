@@ -12,6 +12,8 @@ from collections.abc import Callable, Hashable, Mapping
 from contextlib import ExitStack
 
 from agent.config.schema import Config
+from agent.daemon.decide.state import Snapshot
+from agent.daemon.features import Feature
 from agent.kube.client import HTTPClient
 from agent.kube.evictor import EvictionOutcome, EvictionResult, Evictor
 from agent.log import log_event
@@ -35,13 +37,15 @@ _MAX_REMEMBERED_RESIZES = 1000
 _MAX_DOUBLINGS = 6  # caps the exponential backoff for a pod whose eviction failed
 
 
-class EvictionScheduler:
+class EvictionScheduler(Feature):
     """Schedules the eviction of unplaced pods. The reconcile loop calls `update`; any thread may call `submit_result`.
 
     evict: starts an eviction without blocking.
     emit_event: writes a Kubernetes Event.
     clock: returns monotonic time in seconds.
     """
+
+    name = "evictions"
 
     def __init__(
         self,
@@ -50,7 +54,9 @@ class EvictionScheduler:
         counters: Counters,
         emit_event: Callable[[PodEvent], None],
         clock: Callable[[], float] = time.monotonic,
+        is_ready: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._is_ready = is_ready
         self._rule = rule
         self._evict = evict
         self._counters = counters
@@ -67,6 +73,9 @@ class EvictionScheduler:
     def submit_result(self, result: EvictionResult) -> None:
         """Queue the result of an eviction for the next `update` call to process."""
         self._results.put(result)
+
+    def after_decision(self, snapshot: Snapshot, seen: Observation) -> None:
+        self.update(snapshot.state, seen, ready=self._is_ready(), managers=snapshot.rules.managers)
 
     def update(self, state: State, observation: Observation, *, ready: bool, managers: Managers | None = None) -> None:
         """Process the results of finished evictions. If the agent is ready, evict the next pod whose timeout has expired."""
@@ -138,27 +147,23 @@ def start_evictions(
     counters: Counters,
     emit_event: Callable[[PodEvent], None],
     wake_loop: Callable[[], None],
+    is_ready: Callable[[], bool],
     stack: ExitStack,
-) -> EvictionScheduler | None:
-    """Start the eviction worker if eviction is enabled. Raises ConfigError if no API server is configured.
+) -> EvictionScheduler:
+    """Start the eviction worker. Raises ConfigError if no API server is configured.
 
     wake_loop: called when an eviction request has finished.
     """
     section = config.enforcement.eviction
-    if section is None:
-        return None
+    assert section is not None
 
     def on_result(result: EvictionResult) -> None:
         evictions.submit_result(result)
         wake_loop()
 
     evictor = Evictor(HTTPClient(resolve_apiserver_connection(config)), on_result)
-    evictions = EvictionScheduler(
-        EvictionRule(section.afterSeconds, section.intervalSeconds, section.resizes),
-        evictor.evict,
-        counters,
-        emit_event,
-    )
+    rule = EvictionRule(section.afterSeconds, section.intervalSeconds, section.resizes)
+    evictions = EvictionScheduler(rule, evictor.evict, counters, emit_event, is_ready=is_ready)
     evictor.worker.start()
     stack.callback(evictor.worker.stop)
     return evictions

@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from agent.config.schema import Config
-from agent.daemon.decide.state import StateManager
+from agent.daemon.decide.state import Snapshot, StateManager
+from agent.daemon.features import Feature
 from agent.daemon.host_queues.review import QueueReview
 from agent.formats.served.occupancy import encode_occupancy
-from agent.model.occupancy import PendingPod
+from agent.kube.sources.manifests import ManifestListing
 from agent.model.pod import Pod
 from agent.model.problems import Problem, ProblemKind, limit_problems
-from agent.model.queue import QUEUE_LABEL
 from agent.model.state import State
 from agent.policy.node_fit import NodeCapacity
+from agent.policy.occupancy import find_pending_pods
 from agent.policy.pods.priority_classes import PriorityClasses
+from agent.policy.reconcile.observation import Observation
 from agent.policy.reconcile.preview import QueuePreview
 from agent.policy.reconcile.queue_gate import (
     OVER_QUEUE,
@@ -37,19 +39,40 @@ if TYPE_CHECKING:
 _MAX_PROBLEMS = 50  # of the objects, and of the pods
 
 
-@dataclass(frozen=True, slots=True)
-class QueueAccess:
-    """Functions that return the queues as they are now, or None if they do not apply. Any thread may call them."""
+@dataclass
+class QueueAccess(Feature):
+    """Gives each decision the queues, and lists their waiting pods in the reports.
 
-    label: str = QUEUE_LABEL  # the pod label that names a pod's queue
-    read: Callable[[], QueueGate | None] = lambda: None  # never blocks
-    read_for_preview: Callable[[], QueueGate | None] = lambda: None  # its `check` may wait for a separate accountant
+    The functions return the queues as they are now. Any thread may call them.
+    """
+
+    name = "host queues"
+    label: str  # the pod label that names a pod's queue
+    read: Callable[[], QueueGate]  # never blocks
+    read_for_preview: Callable[[], QueueGate]  # its `check` may wait for a separate accountant
     read_for_reclaim: Callable[[], ReclaimingGate | None] = lambda: None
     is_remote: bool = False  # the node's reports ask a separate accountant
-    has_accountant: bool = True  # without one, the reports list no waiting pods, and so keep their schema 1
     review: QueueReview | None = None
-    get_object_problems: Callable[[], Sequence[str]] = tuple  # the mistakes in `queues.objects`
+    get_object_problems: Callable[[], Sequence[str]] = lambda: ()  # the mistakes in `queues.objects`
     object_files: Sequence[str] = ()
+    _gate: QueueGate | None = None  # of the last decision; None if there was no manifest
+    _listing: ManifestListing | None = None  # of the last decision; None if the queues could not be read
+
+    def has_changed(self, has_waiting_pods: bool) -> bool:
+        return has_waiting_pods and self._gate is not None and self._gate != self.read()
+
+    def observe(self, snapshot: Snapshot, seen: Observation, listing: ManifestListing) -> Observation:
+        self._listing = listing
+        self._gate = self.read() if listing.pods else None
+        return seen if self._gate is None else replace(seen, queues=self._gate, reclaim=self.read_for_reclaim())
+
+    def suspend(self, seen: Observation) -> Observation:
+        self._listing = None
+        return replace(seen, queues=RemoteAnswers(self.label))  # an accountant that answers nothing
+
+    def after_decision(self, snapshot: Snapshot, seen: Observation) -> None:
+        if self.review is not None and self._listing is not None:
+            self.review.update(self._gate, self._listing, reclaims=seen.reclaim is not None)
 
     def problems(self) -> list[Problem]:
         """Return the problems of the queue objects, and of the pods in queues."""
@@ -60,27 +83,26 @@ class QueueAccess:
         of_pods = self.review.problems if self.review is not None else ()
         return [*limit_problems(of_objects, _MAX_PROBLEMS, "queues"), *limit_problems(of_pods, _MAX_PROBLEMS, "queues")]
 
-    def select_pending(self, waiting: Mapping[str, PendingPod]) -> Mapping[str, PendingPod]:
-        """Return what the node's report says about the waiting pods of queues: nothing, unless there is an accountant.
-
-        A separate accountant learns from a pod's reason that its rejection stands, also after the agent has restarted.
-        """
-        if not self.has_accountant:
-            return {}
-        if self.review is None:
-            return waiting
-        pending = dict(waiting)
-        for uid, pod in waiting.items():
-            if pod.awaits_queue and f"{pod.namespace}/{pod.name}" in self.review.rejected:
+    def add_to_view(self, view: NodeView) -> NodeView:
+        assert view.waiting is not None
+        rejected = view.waiting.update_messages(self.label)
+        rule = view.managers.resize_rule
+        reclaims = view.waiting.seen.reclaim is not None
+        pending = find_pending_pods(
+            view.state, rejected, self.label, rule, asks_accountant=self.is_remote, reclaims=reclaims
+        )
+        # A separate accountant learns from a pod's reason that its rejection stands, also after the agent has restarted.
+        for uid, pod in pending.items():
+            if self.review is not None and pod.awaits_queue and f"{pod.namespace}/{pod.name}" in self.review.rejected:
                 pending[uid] = replace(pod, reason=OVER_QUEUE)
-        return pending
+        return replace(view, pending=pending, preview_queues=self._preview)
 
-    def preview(self, view: NodeView) -> QueuePreview | None:
+    def _preview(self, view: NodeView) -> QueuePreview:
         """Return what `explain` needs to know about the queues."""
-        gate = self.read_for_preview()
-        if gate is None or view.waiting is None:
-            return None if gate is None else QueuePreview(gate)
-        return QueuePreview(gate, partial(view.waiting.preview, self.read(), self.read_for_reclaim()))
+        assert view.waiting is not None
+        return QueuePreview(
+            self.read_for_preview(), partial(view.waiting.preview, self.read(), self.read_for_reclaim())
+        )
 
 
 def build_queue_access(
@@ -118,8 +140,7 @@ def build_queue_access(
             get_object_problems=embedded.object_problems,
             object_files=config.queues.objects,
         )
-    if config.reports.accountant is None:
-        return QueueAccess(label, has_accountant=False)
+    assert config.reports.accountant is not None
     from agent.kube.accountant_client import AccountantClient
 
     client = next(each.sender for each in sinks if isinstance(each.sender, AccountantClient))

@@ -17,9 +17,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from agent.daemon.decide.state import StateManager
+from agent.daemon.decide.state import Snapshot, StateManager
 from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.features import Feature, Query
 from agent.daemon.host_queues.inhibitors import StartInhibitors
+from agent.kube.sources.manifests import ManifestListing
 from agent.log import log_event
 from agent.model.eviction import Eviction, EvictionPhase, StopEffect
 from agent.model.pod import Pod
@@ -28,6 +30,7 @@ from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.stopping import WorkloadStopper
 from agent.node.state.evictions import EvictionsFile, EvictionsFileError
 from agent.node.state.mode import Mode
+from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.host_units.unit_graph import StopPlan, hand_over
 from agent.policy.occupancy import find_waiting_pods
 from agent.policy.pods.host_workloads import is_host_workload, manifest_name, may_be_evicted, systemd_service_for_pod
@@ -37,6 +40,7 @@ from agent.policy.reconcile.queueing.eviction_phases import follow_evictions
 from agent.policy.reconcile.queueing.victims import describe_harm, index_pods
 from agent.policy.reconcile.reclaim import decide_evictions
 from agent.process.bounded_calls import BoundedCalls
+from agent.serve.node_view import NodeView
 from agent.serve.series import Counters
 
 _CHECK_SECONDS = 10.0  # how often to ask systemd about the units of waiting victims, and about obstacles
@@ -46,17 +50,25 @@ _OVERDUE_SECONDS = 120.0  # after the grace period, a stop is a problem; systemd
 _log = logging.getLogger("pinfold")
 
 
-class HostReclaim:
-    """The evictions of this host. Used only by the reconcile loop, except for reading `evictions`."""
+class HostReclaim(Feature):
+    """The evictions of this host. Used only by the reconcile loop, except for reading `evictions`.
+
+    get_queues: returns the queues if `queues.reclaim` is set. Without it, earlier evictions are still finished.
+    """
+
+    name = "reclaim"
 
     def __init__(
         self,
         state_manager: StateManager,
         enforcement: Enforcement,
         counters: Counters,
+        get_queues: Callable[[], ReclaimingGate | None],
         stopper: WorkloadStopper | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        self._get_queues = get_queues
+        self._waiting: WaitingPods | None = None  # as last shown
         self._clock = clock
         self._rest_end = -math.inf
         self._queues: ReclaimingGate | None = None  # of the current update
@@ -81,9 +93,7 @@ class HostReclaim:
         victims = [eviction.uid for eviction in self.evictions]
         self._inhibitors = StartInhibitors(state_manager.directory, state_manager.file_ops, self._calls, victims)
 
-    @property
     def is_busy(self) -> bool:
-        """Whether a victim is stopping, a step has failed, or a query waits. `update` must then be called again soon."""
         is_stopping = any(eviction.phase is EvictionPhase.STOPPING for eviction in self.evictions)
         return is_stopping or self._is_queried or bool(self._errors)
 
@@ -91,25 +101,31 @@ class HostReclaim:
         """Return a message for each step that has failed."""
         return (*self._load_errors, *self._inhibitors.problems(), *self._errors)
 
-    def refresh(self, *, may_evict: bool, for_explain: bool) -> None:
-        """Read what a query shows about units. If `is_busy` is then true, `update` must precede the answer.
+    def refresh(self, query: Query | None) -> bool:
+        """Read what a query shows about units. `explain` shows the effects of stops even if no pod waits."""
+        if query is not None and not self._is_resting:
+            if (query.explains or self._manager.rejected) and self._get_queues() is not None:
+                self._read_stop_effects()
+            self._is_queried = any(eviction.saved_units for eviction in self.evictions)
+        return self.is_busy()
 
-        may_evict: whether `queues.reclaim` is set.
-        for_explain: also read the effects of stops if no pod waits.
-        """
-        if not may_evict:
-            self.stop_effects = {}
-        if self._is_resting:
-            return
-        if may_evict and (for_explain or self._manager.rejected):
-            self._read_stop_effects()
-        self._is_queried = any(eviction.saved_units for eviction in self.evictions)
+    def observe(self, snapshot: Snapshot, seen: Observation, listing: ManifestListing) -> Observation:
+        return self._add_evictions(seen)
 
-    def update(self, seen: Observation, get_queues: Callable[[], ReclaimingGate | None]) -> None:
-        """Take the next steps, after the decisions on `seen` are saved and enforced.
+    def suspend(self, seen: Observation) -> Observation:
+        return self._add_evictions(seen)  # without them, a victim would be admitted again
 
-        get_queues: returns the queues if `queues.reclaim` is set. Without it, earlier evictions are still finished.
-        """
+    def add_to_view(self, view: NodeView) -> NodeView:
+        assert view.waiting is not None
+        seen = self._add_evictions(view.waiting.seen)
+        self._waiting = (self._waiting or view.waiting).follow(view.managers, view.capacity, view.state, seen)
+        return replace(view, waiting=self._waiting, evictions=self.evictions, stop_effects=self.stop_effects)
+
+    def _add_evictions(self, seen: Observation) -> Observation:
+        return replace(seen, evictions=self.evictions, stop_effects=self.stop_effects)
+
+    def after_decision(self, snapshot: Snapshot, seen: Observation) -> None:
+        """Begin the next reclaim, stop its victims, and start those that may return."""
         manager = self._manager
         errors: list[str] = []
         waiting = find_waiting_pods(manager.state, manager.rejected)
@@ -123,9 +139,10 @@ class HostReclaim:
             self._checked_seconds = seen.now_seconds
             if self.evictions and not self._file.path.exists():
                 self._saved = None
-        queues = self._queues = get_queues()
+        seen = replace(seen, rejected=manager.rejected)
+        queues = self._queues = self._get_queues()
         self.evictions = follow_evictions(manager.state, replace(seen, evictions=self.evictions), queues)
-        if queues is not None:
+        if queues is not None and seen.reclaim is not None:
             self._decide(replace(seen, evictions=self.evictions), queues, waiting, errors, is_check_due=is_check_due)
         inhibited = self._find_inhibited(seen, errors)
         try:

@@ -25,7 +25,6 @@ from agent.policy.reconcile.events import PodEvent, device_events
 from agent.policy.reconcile.observation import DesiredPod
 
 if TYPE_CHECKING:
-    from agent.daemon.observe.resource_claims import ClaimWatch
     from agent.serve.podresources_upstream import UpstreamPoller
 
 _log = logging.getLogger("pinfold")
@@ -42,7 +41,6 @@ class DeviceOptions:
     get_kubelet_topology: Callable[[], tuple[str, str]] = lambda: ("", "")
     # returns the UIDs of the pods without an allocation whose containers the runtime has tried to create
     get_starting_pods: Callable[[], frozenset[str]] = frozenset
-    claims: ClaimWatch | None = None
 
 
 class DeviceWatch:
@@ -121,13 +119,6 @@ class DeviceWatch:
         if devices != before or began != before.wait_began:
             self._devices = replace(devices, wait_began=began)
         return self._devices
-
-    def add_claims(self, devices: NodeDevices, listed: Sequence[DesiredPod]) -> NodeDevices:
-        """Return the result of `get_pod_devices` with the devices of resource claims."""
-        if self._options.claims is None:
-            return devices
-        claims, claimable = self._options.claims.update(self._state_manager.managers, self._state_manager.state, listed)
-        return replace(devices, claims=claims, claimable=claimable) if claims or claimable else devices
 
     def problems(self) -> tuple[str, ...]:
         """Return a problem if pods have CPU tokens although the device plugin is disabled."""

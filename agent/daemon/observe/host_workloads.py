@@ -11,8 +11,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from agent.daemon.decide.state import StateManager
+from agent.daemon.decide.state import Snapshot, StateManager
 from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.features import Feature, Query
 from agent.daemon.observe.memory import read_available
 from agent.errors import AgentError
 from agent.formats.workloads.manifests import decode_manifests
@@ -22,7 +23,7 @@ from agent.model.derived import without_key
 from agent.model.plurals import replace_cores_with_cpus
 from agent.model.pod import MEMORY, Pod
 from agent.model.problems import advise
-from agent.model.state import PodPhase, PodRecord, ResizeState, State, nodes_of
+from agent.model.state import PodPhase, PodRecord, ResizeState, nodes_of
 from agent.model.verdicts import format_cause
 from agent.node.cgroups.errors import CgroupError, CgroupTimeoutError
 from agent.node.cgroups.slices import WorkloadSlices
@@ -34,6 +35,7 @@ from agent.policy.admission.pod import admit_pod
 from agent.policy.cgroups.limits import MEMORY_MAX
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.pins import HeldBack
+from agent.policy.cgroups.tasks import ContainerTaskLocation
 from agent.policy.cgroups.verification import BACKEND_NONE
 from agent.policy.grants import remove
 from agent.policy.memorymanager.tables import charged_blocks
@@ -45,6 +47,7 @@ from agent.policy.pods.host_workloads import (
     systemd_service_for_pod,
 )
 from agent.policy.reconcile.beside_kubelet import PAUSED_HINT, PAUSED_MESSAGE
+from agent.policy.reconcile.observation import Observation
 from agent.policy.reconcile.preferences import needs_new_cpus
 from agent.policy.resize.state import same_sizes
 from agent.serve.control_client import PinRejectedError
@@ -54,27 +57,24 @@ MISSING_UNIT_SECONDS = 60.0
 _MEMORY_HINT = "request more memory, or make the workload free some; files in tmpfs and locked pages count as usage"
 
 
-class PinWatch:
+class PinWatch(Feature):
     """Finds the pins without a unit or with a failure, and the drop-ins without a pod. Used only by the reconcile loop.
 
-    has_rebooted: whether this is the agent's first start since a reboot. A unit that is missing then needs no grace period.
     clock: returns monotonic seconds.
-    state_directory: has the holds that the drop-ins must name; None if they are not checked.
     """
 
+    name = "pins"
+
     def __init__(
-        self,
-        slices: WorkloadSlices | None,
-        *,
-        has_rebooted: bool,
-        clock: Callable[[], float] = time.monotonic,
-        state_directory: Path | None = None,
+        self, manager: StateManager, enforcement: Enforcement, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._state_directory = state_directory
+        self._manager = manager
+        self._enforcement = enforcement
+        self._slices = enforcement.slices
         self._outdated: tuple[str, ...] = ()
-        self._slices = slices
         self._clock = clock
-        self._is_first_check_of_boot = has_rebooted
+        # A unit that is missing after a reboot needs no grace period.
+        self._is_first_check_of_boot = manager.rules.has_rebooted_since(manager.state)
         self._is_thorough = False
         self._grace_seconds = MISSING_UNIT_SECONDS
         self._checked: object = None  # the pins that `update` last checked; None if a check is due
@@ -82,12 +82,35 @@ class PinWatch:
         self._idle_since: Mapping[str, float] = {}  # of those pins that have no process either
         self._orphans: tuple[str, ...] = ()
 
-    def invalidate(self, *, thorough: bool = False) -> None:
-        """Make the next `update` check again.
+    def refresh(self, query: Query | None) -> bool:
+        """Make the next iteration check the pins again, because systemd restarts a service without notifying the agent.
 
-        thorough: also ask about running services. Periodic checks do not, so that an idle agent does not depend on systemd.
+        Only a query also asks about running services, so that an idle agent does not depend on systemd.
         """
-        self._checked, self._is_thorough = None, self._is_thorough or thorough
+        if query is not None:
+            uids = list(filter(is_host_workload, self._manager.state.pods))
+            if not query.shows_running_pods or not (uids or self.problems()):
+                return False
+            self._is_thorough = True
+            self._enforcement.invalidate_pods(uids)
+        self._checked = None
+        return True
+
+    def observe(self, snapshot: Snapshot, seen: Observation, listing: ManifestListing) -> Observation:
+        self.update(listing)
+        if not self._missing:
+            return seen
+        return replace(seen, abandoned=self.abandoned(), without_unit=frozenset(self._missing))
+
+    def suspend(self, seen: Observation) -> Observation:
+        self._idle_since = {}  # a unit may have returned, so no pin gives up its allocation
+        return replace(seen, without_unit=frozenset(self._missing))
+
+    def after_cgroup_writes(self, snapshot: Snapshot, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]) -> None:
+        """Save the start of each pin whose slice has its first process."""
+        for uid in filter(is_host_workload, snapshot.state.pods):
+            if snapshot.state.pods[uid].phase is PodPhase.ADMITTED and self._enforcement.running_exec_containers(uid):
+                self._manager.record_container_start(uid, CONTAINER)
 
     @contextmanager
     def without_grace_period(self) -> Iterator[None]:
@@ -137,8 +160,8 @@ class PinWatch:
                 pods=[pods[uid].namespaced_name],
             )
             for uid, service in services.items()
-            if self._state_directory is not None and may_be_evicted(pods[uid])
-            if lacks_hold(slices.unit_directory / drop_in_path(service), hold_path(self._state_directory, uid))
+            if may_be_evicted(pods[uid])
+            if lacks_hold(slices.unit_directory / drop_in_path(service), hold_path(self._manager.directory, uid))
         )
         slices.check_health(pods.values(), self._clock(), thorough=self._is_thorough)
         self._missing, self._idle_since = missing, idle
@@ -147,10 +170,6 @@ class PinWatch:
     def abandoned(self) -> tuple[str, ...]:
         """Return the UIDs of the pins that have no unit and no process, and must give way to other pods."""
         return tuple(uid for uid, since in self._idle_since.items() if self._clock() - since >= self._grace_seconds)
-
-    def without_unit(self) -> frozenset[str]:
-        """Return the UIDs of all pins whose unit is deleted or masked."""
-        return frozenset(self._missing)
 
     def problems(self) -> tuple[str, ...]:
         """Return a message for each pin without a unit or with a failure, and each outdated or orphaned drop-in."""
@@ -188,12 +207,6 @@ def require_workload_slices(enforcement: Enforcement) -> WorkloadSlices:
             hint="search the agent's log for `cgroups are written directly` to see why, or run the program with `pinfold exec`",
         )
     return enforcement.slices
-
-
-def find_newly_running_pods(state: State, enforcement: Enforcement) -> list[str]:
-    """Return the UIDs of the `pinfold pin` pods whose first process has just started. Raises CgroupError."""
-    waiting = (uid for uid in filter(is_host_workload, state.pods) if state.pods[uid].phase is PodPhase.ADMITTED)
-    return [uid for uid in waiting if enforcement.running_exec_containers(uid)]
 
 
 def prepare_memory_limit(name: str, limit_bytes: int, enforcement: Enforcement) -> bool:

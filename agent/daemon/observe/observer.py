@@ -10,16 +10,14 @@ from dataclasses import dataclass, field, replace
 
 from agent.daemon.decide.state import StateManager
 from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.features import Features
 from agent.daemon.observe.devices import DeviceWatch
-from agent.daemon.observe.host_workloads import PinWatch
 from agent.formats.workloads.ignored_keys import describe_ignored_keys
 from agent.kube.sources.manifests import ManifestDirectory, ManifestListing
 from agent.kube.sources.source import PodSourceRunner, SourceView
 from agent.log import log_event
 from agent.model.derived import find_changed_slices
-from agent.model.eviction import Eviction
 from agent.model.problems import Problem
-from agent.model.queue import QUEUE_LABEL
 from agent.model.state import PodPhase, State
 from agent.node.cgroups.kubepods import Instances
 from agent.node.machine.devices import locate_device
@@ -36,7 +34,6 @@ from agent.policy.reconcile.completeness import UnconfirmedPods
 from agent.policy.reconcile.desired import MissingPods, ending
 from agent.policy.reconcile.edits import describe_termination, keep_running
 from agent.policy.reconcile.observation import DesiredPod, Observation, ReconciliationScope
-from agent.policy.reconcile.queue_gate import QueueGate
 from agent.policy.reconcile.steady import UnchangedPodTracker
 from agent.policy.resize.state import same_sizes
 from agent.process.bounded_calls import BoundedCalls
@@ -225,7 +222,6 @@ class InputCollector:
 
     calls: applies a timeout to reading the manifests, whose disk may hang.
     get_runtime_containers: returns the containers that the runtime has reported.
-    get_queues: returns the queues that limit the manifest pods, if any.
     """
 
     def __init__(
@@ -239,11 +235,9 @@ class InputCollector:
         calls: BoundedCalls,
         *,
         get_runtime_containers: Callable[[], Instances] = dict,
-        get_queues: Callable[[], QueueGate | None] = lambda: None,
-        queue_label: str = QUEUE_LABEL,
+        features: Features | None = None,
     ) -> None:
         self._state_manager = state_manager
-        self.queue_label = queue_label
         self._enforcement = enforcement
         self.manifests: ManifestDirectory | None = None
         self.unreachable: frozenset[str] = frozenset()  # unreachable pod sources in the last observation
@@ -253,8 +247,8 @@ class InputCollector:
         self._unix_clock = unix_clock
         self._calls = calls
         self._get_runtime_containers = get_runtime_containers
-        self._get_queues = get_queues
-        self._queues: QueueGate | None = None  # those of the last iteration, if a pod may have waited for them
+        self._features = features or Features()
+        self.has_waiting_pods = False  # whether a pod, an edit or a resize was not accepted in the last iteration
         self._listing = ManifestListing()
         self._rejected_edits: tuple[str, ...] = ()  # rejected manifest edits; their pods keep running unchanged
         self._terminations: tuple[Problem, ...] = ()
@@ -263,11 +257,6 @@ class InputCollector:
         self._logged = ""  # the manifest problems that were last logged
         # names of restored pods that no source has listed since the agent started
         self._unlisted = {record.pod.namespaced_name for record in state_manager.state.pods.values()}
-        self.pins = PinWatch(
-            enforcement.slices,
-            has_rebooted=state_manager.rules.has_rebooted_since(state_manager.state),
-            state_directory=state_manager.directory,
-        )
         self._steady = UnchangedPodTracker()
         self._missing = MissingPods()
         self._unconfirmed = UnconfirmedPods.from_initial_state(state_manager.state)
@@ -283,7 +272,7 @@ class InputCollector:
             self.manifests = None
             return _NO_MANIFESTS
         if self.manifests is None or self.manifests.path != rules.options.manifests:
-            self.manifests = ManifestDirectory(rules.options.manifests, queue_label=self.queue_label)
+            self.manifests = ManifestDirectory(rules.options.manifests, queue_label=rules.options.queue_label)
         self.manifests.gates = rules.managers.gates
         self.manifests.locate_device = lambda pod: locate_device(pod, rules.options.root)
         if self.manifests.on_device:  # local disk: read in this thread, because a worker would add a wakeup per poll
@@ -307,8 +296,6 @@ class InputCollector:
             return False
         if self._idle_inputs[0] is not listing or self._idle_inputs[1] is not self._state_manager.state:
             return False
-        if self._queues is not None and self._queues != self._get_queues():
-            return False
         self._manifests_read = time.monotonic()
         return True
 
@@ -316,10 +303,10 @@ class InputCollector:
         """Record the end of a reconcile iteration. If it made no decisions, later ones are skipped until an input changes."""
         self._idle_inputs = None if made_decisions or self._terminating else (self._listing, self._state_manager.state)
         manager = self._state_manager
-        if self._queues is not None and not manager.rejected and not self._rejected_edits:
-            self._queues = self._queues if any(each.resize.desired for each in manager.state.pods.values()) else None
+        is_resizing = bool(self._listing.pods) and any(record.resize.desired for record in manager.state.pods.values())
+        self.has_waiting_pods = bool(manager.rejected or self._rejected_edits or is_resizing)
 
-    def collect_inputs(self, listing: ManifestListing, evictions: Sequence[Eviction] = ()) -> Observation:
+    def collect_inputs(self, listing: ManifestListing) -> Observation:
         """Return the current inputs for the allocation decisions. Raises CgroupError."""
         self._idle_inputs = None  # set again when this iteration ends
         self._listing = listing
@@ -329,52 +316,46 @@ class InputCollector:
         self._enforcement.set_kubelet_containers({**self._get_runtime_containers(), **listed.instances})
         self._enforcement.running_containers = [key for each in listed.wanted for key in each.running_containers]
         self.unreachable = listed.unreachable
-        manager, is_paused = self._state_manager, self._state_manager.mode is not Mode.RUNNING
-        self._queues = self._get_queues() if listing.pods else None
+        now = self._unix_clock()
+        is_kubelet_silent = any(not source_traits(name).is_watch for name in listed.unreachable)
+        seen = Observation(
+            listed.wanted,
+            listed.unreachable if listing.readable else listed.unreachable | {"manifests"},
+            now_seconds=now,
+            sources=listed.names if self.manifests is None else listed.names | {"manifests"},
+            cgroups_seen=self._enforcement.hierarchy is not None,
+            paused=self._state_manager.mode is not Mode.RUNNING,
+            devices=self._devices.get_pod_devices(now, listed.finishing, is_kubelet_silent=is_kubelet_silent),
+        )
+        seen = self._features.observe(self._state_manager.snapshot, seen, listing)
+        return self._add_pods(seen, listed, listing)
+
+    def _add_pods(self, seen: Observation, listed: MergedPods, listing: ManifestListing) -> Observation:
+        """Add the manifests' pods, select the pods that need a decision, and read what that decision needs."""
+        managers = self._state_manager.managers
+        state = self._state_manager.state
         pods, self._rejected_edits = keep_running(
-            manager.managers,
-            manager.node_capacity,
-            manager.state,
-            listing.pods,
-            is_paused=is_paused,
-            queues=self._queues,
+            managers, self._state_manager.node_capacity, state, listing.pods, is_paused=seen.paused, queues=seen.queues
         )
         self._report_manifest_problems(listing)
-        self.pins.update(listing)
         wanted = [*listed.wanted, *pods]
         kept = self._pods_of_unreadable_manifests(listing, wanted)
         self._kept_unlisted = [desired.pod.namespaced_name for desired in kept]
         wanted += kept
-        unreachable = listed.unreachable if listing.readable else listed.unreachable | {"manifests"}
-        scope = self._steady.select_pods_to_reconcile(manager.managers, manager.state, wanted)
-        if victims := [each.uid for each in evictions if each.is_in_progress(manager.state)]:
-            scope = ReconciliationScope.for_all_pods(manager.managers, manager.state, wanted)
-        in_scope = replace(manager.state, pods={uid: manager.state.pods[uid] for uid in scope.uids})
-        self._terminating = ending(manager.state, scope.wanted, unreachable, uids=scope.uids).union(victims)
+        scope = self._steady.select_pods_to_reconcile(managers, state, wanted)
+        if victims := [eviction.uid for eviction in seen.evictions if eviction.is_in_progress(state)]:
+            scope = ReconciliationScope.for_all_pods(managers, state, wanted)
+        in_scope = replace(state, pods={uid: state.pods[uid] for uid in scope.uids})
+        self._terminating = ending(state, scope.wanted, seen.silent_sources, uids=scope.uids).union(victims)
         self._terminations = tuple(self._describe_terminations(self._terminating.difference(victims)))
-        fresh = [str(uuid.uuid4()) for each in scope.wanted if not each.pod.uid]
-        now = self._unix_clock()
-        is_kubelet_silent = any(not source_traits(name).is_watch for name in listed.unreachable)
-        devices = self._devices.get_pod_devices(now, listed.finishing, is_kubelet_silent=is_kubelet_silent)
-        return Observation(
-            wanted,
-            unreachable,
-            self._find_running_containers_of_terminating_pods(listed, in_scope, scope.wanted),
-            fresh,
-            now,
-            self._read_free_hugepages(in_scope, scope.wanted),
-            sources=listed.names if self.manifests is None else listed.names | {"manifests"},
-            cgroups_seen=self._enforcement.hierarchy is not None,
-            paused=is_paused,
-            devices=self._devices.add_claims(devices, listed.wanted),
+        return replace(
+            seen,
+            wanted=wanted,
             scope=scope,
-            abandoned=self.pins.abandoned(),
-            without_unit=self.pins.without_unit(),
-            deleted=tuple(
-                sorted(uid for uid in listed.deleted & self._terminating if holds(manager.state.grants, uid))
-            ),
-            queues=self._queues,
-            evictions=evictions,
+            alive=self._find_running_containers_of_terminating_pods(listed, in_scope, scope.wanted),
+            fresh_uids=[str(uuid.uuid4()) for desired in scope.wanted if not desired.pod.uid],
+            hugepages=self._read_free_hugepages(in_scope, scope.wanted),
+            deleted=tuple(sorted(uid for uid in listed.deleted & self._terminating if holds(state.grants, uid))),
         )
 
     def refresh_sources(self) -> None:
@@ -390,7 +371,7 @@ class InputCollector:
         if listing.readable:
             manifests += (Problem.of(problem).with_pods(self._kept_unlisted) for problem in listing.problems)
             manifests += (*listing.notes, *self._rejected_edits, *self._terminations)
-        return (*manifests, *self._sources.problems(), *self._devices.problems(), *self.pins.problems())
+        return (*manifests, *self._sources.problems(), *self._devices.problems())
 
     def add_manifest_files(self, problem: Problem) -> Problem:
         """Return the problem with the manifests of its pods, unless it has files of its own."""

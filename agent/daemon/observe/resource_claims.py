@@ -12,13 +12,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent.config.schema import Config, UpstreamSection
+from agent.daemon.decide.state import Snapshot
+from agent.daemon.features import Feature
+from agent.kube.sources.manifests import ManifestListing
 from agent.model.podresources import DeviceNodes
 from agent.model.resource_claims import NO_CLAIMS, ClaimReference, PodClaims
 from agent.model.state import State
 from agent.node.machine.devices import locate_slice_devices
 from agent.policy.managers import Managers
 from agent.policy.reconcile.claimed_devices import ClaimableDevices, index_slices, resolve_claims
-from agent.policy.reconcile.observation import DesiredPod
+from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.setup.resource_claims import NO_API_SERVER, can_read_claims, list_numa_nodes_with_cpus
 from agent.setup.sources import node_name, resolve_apiserver_connection
 
@@ -35,7 +38,7 @@ class _TrackedPod:
     claims: PodClaims | None = None  # set once they are complete, because a driver may withdraw a device that is in use
 
 
-class ClaimWatch:
+class ClaimWatch(Feature):
     """Follows the claims of the node's pods. Used only by the reconcile loop.
 
     Nothing is requested until the node has a topology policy and several NUMA nodes.
@@ -43,6 +46,8 @@ class ClaimWatch:
     on_change: wakes the loop; called from other threads.
     get_starting_pods: returns the UIDs of the pods without an allocation whose containers the runtime has tried to create.
     """
+
+    name = "resource claims"
 
     def __init__(
         self, config: Config, on_change: Callable[[], None], get_starting_pods: Callable[[], frozenset[str]]
@@ -68,6 +73,19 @@ class ClaimWatch:
         self._wake_at(inf)
         for reader in self._readers or ():
             reader.loop.worker.stop()
+
+    def observe(self, snapshot: Snapshot, seen: Observation, listing: ManifestListing) -> Observation:
+        claims, claimable = self.update(snapshot.rules.managers, snapshot.state, seen.wanted)
+        if not claims and not claimable:
+            return seen
+        return replace(seen, devices=replace(seen.devices, claims=claims, claimable=claimable))
+
+    def suspend(self, seen: Observation) -> Observation:
+        awaited = PodClaims(unknown="they cannot be read because of an internal error", is_awaited=True)
+        claims = {desired.pod.uid: awaited for desired in seen.wanted if desired.claims}
+        for uid, tracked in self._pods.items():
+            claims[uid] = tracked.claims or awaited
+        return replace(seen, devices=replace(seen.devices, claims=claims, claimable=self._claimable.by_driver))
 
     def update(
         self, managers: Managers, state: State, listed: Sequence[DesiredPod]

@@ -84,17 +84,14 @@ class Publisher:
         """Record that a cgroup change made by another program was reverted."""
         self._drift.append(description)
 
-    def publish(self, view: NodeView, *, has_pending_changes: bool) -> None:
+    def publish(self, view: NodeView, problems: tuple[str, ...], *, has_pending_changes: bool) -> None:
         """Complete a view of the node, and publish it to the local servers and report targets.
 
         has_pending_changes: whether a configuration, topology or mode change is not applied yet.
         """
         state_manager = self._state_manager
-        devices = self._upstream.devices() if self._upstream is not None else _NO_DEVICES
-        self._publish_podresources(view.state, view.managers, devices)
-        view = replace(
-            view, drift=tuple(self._drift), pinning=self._get_pinning_status(has_pending_changes=has_pending_changes)
-        )
+        pinning = self._get_pinning_status(has_pending_changes=has_pending_changes)
+        view = replace(view, problems=problems, drift=tuple(self._drift), pinning=pinning)
         view = view.with_failed_checks(self._health_checks.problems())
         view = self._with_report_stamp(view, state_manager.bound)
         try:
@@ -124,7 +121,9 @@ class Publisher:
         stuck = has_pending_changes or manager.write_error is not None or manager.frozen is not None
         return Pinning.PAUSED if manager.mode is Mode.PAUSED or stuck else Pinning.ON
 
-    def _publish_podresources(self, state: State, managers: Managers, devices: PassedDevices) -> None:
+    def publish_podresources(self, state: State, managers: Managers) -> None:
+        """Give the PodResources servers their responses, if these have changed."""
+        devices = self._upstream.devices() if self._upstream is not None else _NO_DEVICES
         before = self._response_inputs
         if before is not None and before[0] is state and before[1] is managers and before[2] is devices:
             return

@@ -123,7 +123,7 @@ def test_missing_pod_group_follows_fail_open(tmp_path, fail_open):
     host.start()
     host.put("db", "", 3, metadata={"annotations": {"pod-group-name": "missing"}})
     assert ("db" in host.sizes()) == fail_open
-    assert "PodGroup missing does not exist" in host.inputs["queues"].problems()[0]
+    assert "PodGroup missing does not exist" in host.access.problems()[0]
     host.kill()
 
 

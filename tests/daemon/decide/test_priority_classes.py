@@ -46,15 +46,15 @@ def test_admission_explain_resize_and_totals_agree(host, known, fields):
     assert not host.call("explain", manifest=large)["pods"][0]["json"]["admitted"]
     host.put("db", "prod", 3, **fields)
     assert (host.sizes(), count_non_preemptible(host)) == ({"db": 2}, 2)
-    assert host.inputs["queues"].problems() == []
+    assert host.access.problems() == []
 
 
 def test_running_pod_stays_when_its_class_appears_and_keeps_its_quota_when_that_is_deleted(host):
     host.put("db", "prod", 3, priorityClassName="high")
-    assert "PriorityClass high does not exist" in host.inputs["queues"].problems()[0]
+    assert "PriorityClass high does not exist" in host.access.problems()[0]
     set_classes(host, HIGH)
     assert (host.sizes(), host.reasons(), count_non_preemptible(host)) == ({"db": 3}, {}, 3)
-    assert "running beyond" in host.inputs["queues"].problems()[0]
+    assert "running beyond" in host.access.problems()[0]
     set_classes(host)
     assert count_non_preemptible(host) == 3
 
@@ -62,7 +62,7 @@ def test_running_pod_stays_when_its_class_appears_and_keeps_its_quota_when_that_
 def test_label_overrides_the_class_and_a_bare_priority_gets_a_warning(host):
     host.put("labeled", "prod", 3, "preemptible", priorityClassName="inference")
     host.put("bare", "prod", 3, priority=1000)
-    (problem,) = host.inputs["queues"].problems()
+    (problem,) = host.access.problems()
     assert problem.startswith("pod default/bare: spec.priority without a class")
     assert host.reasons() == {}
 

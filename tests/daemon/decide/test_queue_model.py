@@ -245,7 +245,7 @@ class Model:
             host.restart()
             host.wait(31)
             self.check_writes()
-            if len(self.reclaims) == before and not host.reclaim.is_busy:
+            if len(self.reclaims) == before and not host.reclaim.is_busy():
                 assert not self.promised
                 self.check_nothing_is_missed()
                 self.check_holds_can_end()

@@ -146,7 +146,7 @@ def test_search_and_stop_both_judge_a_reached_pin_as_it_was_admitted(host):
 def test_filter_passes_every_pod_that_the_queues_find_preemptible(host):
     groups = tuple(PodGroup("default", f"g{kind}", "research", preemptibility=kind) for kind in Preemptibility)
     host.service.apply_object_changes(QueueObjects(queues=host.queues, pod_groups=groups))
-    gate = host.inputs["queues"].read_for_reclaim()
+    gate = host.access.read_for_reclaim()
     preemptible = []
     for label, group in product((None, "Preemptible", *Preemptibility), (None, *groups)):
         labels = {LABEL: "research"} | ({} if label is None else {PREEMPTIBILITY: str(label)})

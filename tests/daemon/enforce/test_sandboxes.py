@@ -138,7 +138,9 @@ class KataNode(Node):
             updater = start_sandbox_updater(
                 EnforcementSection(runtimeEndpoint=self.runtime.socket), lambda: None, stack
             )
-            with self.agent(sandboxes=updater, gates={"InPlacePodVerticalScalingExclusiveCPUs": True}):
+            with self.agent(
+                features=[updater] if updater else [], gates={"InPlacePodVerticalScalingExclusiveCPUs": True}
+            ):
                 yield
 
     def wait_for_spec(self, instance, cpus, quota):

@@ -32,7 +32,7 @@ def handle_change(node, name, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(node.hierarchy, "observe", recording)
         node.daemon.inbox.notify()
-        wait_until(lambda: name in node.daemon._verifier.verification.by_pod)
+        wait_until(lambda: name in node.daemon._status._verifier.verification.by_pod)
     node.daemon.call("repair", {})  # the loop answers it after the iteration has published its result
     return read
 
@@ -122,13 +122,13 @@ def test_resync_finds_nothing_to_write_after_changes_of_the_shared_pool(node, se
                 sizes = draw.choice([{"app": "0.1"}, {"app": "1"}, {"app": "2"}, {"app": "1", "side": "0.2"}])
                 groups[f"p{step}-{part}"] = node.run_pod(f"p{step}-{part}", **sizes)
         iterate(node)
-        verdicts = node.daemon._verifier.verification
+        verdicts = node.daemon._status._verifier.verification
         assert node.allowed(node.others[0])[0] == str(node.manager.state.grants.cpu.default)
         node.kernel.writes.clear()
         if step % 3 == 2:  # the other passes follow one that has not read every cgroup
             node.daemon.call("look", {})
             assert node.kernel.writes == []
-            assert node.daemon._verifier.verification == verdicts
+            assert node.daemon._status._verifier.verification == verdicts
     assert not node.daemon._outputs.publisher.snapshots.read()[1].drift
 
 

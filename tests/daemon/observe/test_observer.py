@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from agent.daemon.connections import LoopInputs, LoopOutputs
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.inbox import Inbox
-from agent.daemon.loop import Daemon, LoopInputs, LoopOutputs
+from agent.daemon.loop import Daemon
 from agent.daemon.observe.devices import DeviceWatch
 from agent.daemon.observe.observer import InputCollector, PodSources
 from agent.daemon.publish.publisher import Publisher

@@ -1,0 +1,60 @@
+"""What the reconcile loop reads from and writes to. `run` builds these from the configuration."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from agent.daemon.decide.desired import RulesSource
+from agent.daemon.enforce.host_isolation import HostIsolation
+from agent.daemon.observe.confined_units import ConfinedUnits
+from agent.daemon.observe.devices import DeviceWatch
+from agent.daemon.observe.interference import InterferenceMeter
+from agent.daemon.observe.observer import PodSources
+from agent.daemon.publish.publisher import Publisher
+from agent.node.service_manager import ServiceManager
+from agent.node.state.decision_log import DecisionLog
+from agent.node.state.kubelet_files import KubeletFiles
+from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.reconcile.events import PodEvent
+from agent.process.bounded_calls import BoundedCalls
+from agent.serve.health import HealthChecks
+from agent.serve.series import Counters
+
+if TYPE_CHECKING:
+    from agent.daemon.enforce.gate import StartGate
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoopInputs:
+    """The inputs of the reconcile loop. A field is None if that input is not configured."""
+
+    sources: PodSources
+    rules: RulesSource | None = None
+    check_config: Callable[[BoundedCalls], None] = lambda calls: None  # looks for edits that are not applied
+    devices: DeviceWatch | None = None
+    gate: StartGate | None = None
+    units: ConfinedUnits | None = None
+    meter: InterferenceMeter | None = None  # by default, measures the local machine
+    unix_clock: Callable[[], float] = time.time
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoopOutputs:
+    """The outputs of the reconcile loop other than the state file and the cgroups. None means not configured."""
+
+    publisher: Publisher
+    health_checks: HealthChecks
+    counters: Counters
+    service: ServiceManager = field(default_factory=lambda: ServiceManager.from_variables({}, os.getpid()))
+    kubelet_files: KubeletFiles | None = None
+    decision_log: DecisionLog | None = None
+    announce: Callable[[PodEvent], None] = lambda event: None  # writes a Kubernetes Event
+    host: HostIsolation | None = None
+    restart: Callable[[ContainerCgroup], None] | None = None  # stops a container that started unpinned
+    recreate_sockets: Callable[[], str] = lambda: ""  # recreates removed socket files; returns the error, if any
+    server_problems: Callable[[], Sequence[str]] = lambda: ()  # those that do not affect readiness
+    page: str = ""  # the URL of the status page

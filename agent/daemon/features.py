@@ -1,0 +1,133 @@
+"""The interface between the reconcile loop and its optional features, and the containment of their errors."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TypeVar, TypeVarTuple
+
+from agent.daemon.decide.state import Snapshot
+from agent.daemon.problems import BUG_HINT
+from agent.kube.sources.manifests import ManifestListing
+from agent.log import log_event
+from agent.model.problems import Problem
+from agent.node.state.store import StateWriteError
+from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.cgroups.tasks import ContainerTaskLocation
+from agent.policy.reconcile.observation import Observation
+from agent.serve.node_view import NodeView
+
+_log = logging.getLogger("pinfold")
+_T = TypeVar("_T")
+_Arguments = TypeVarTuple("_Arguments")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Query:
+    """What a client is about to be shown."""
+
+    shows_running_pods: bool = True  # False for a dry run of new pods
+    explains: bool = False
+
+
+class Feature:
+    """An optional part of the agent. It overrides the hooks that it needs, and the loop's thread calls them."""
+
+    name: str  # for messages
+
+    def refresh(self, query: Query | None) -> bool:
+        """Look for what changes without notice, before a query or (with None) a resync. Return whether to reconcile now."""
+        return False
+
+    def is_busy(self) -> bool:
+        """Return whether work is in progress, for which the loop must reconcile several times a second."""
+        return False
+
+    def has_changed(self, has_waiting_pods: bool) -> bool:
+        """Return whether the loop must reconcile although no pod has changed."""
+        return False
+
+    def observe(self, snapshot: Snapshot, seen: Observation, listing: ManifestListing) -> Observation:
+        """Add to the inputs of a decision. The pods of `listing` are not in `seen.wanted` yet."""
+        return seen
+
+    def suspend(self, seen: Observation) -> Observation:
+        """Replace an `observe` that has failed: make the feature's own pods wait. This must not read anything, or fail."""
+        return seen
+
+    def after_cgroup_writes(self, snapshot: Snapshot, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]) -> None:
+        """Act on a pass over the cgroups, which has found these `tasks`. Passes continue while no decision can be made."""
+
+    def after_decision(self, snapshot: Snapshot, seen: Observation) -> None:
+        """Act on the decision about `seen`, which is saved and enforced."""
+
+    def add_to_view(self, view: NodeView) -> NodeView:
+        """Add to what the status and the reports show. PodResources is already published."""
+        return view
+
+    def problems(self) -> Sequence[str]:
+        """Return the problems to list in the status."""
+        return ()
+
+
+class Features:
+    """Calls a hook of all features in order. An exception is a problem until that hook succeeds; the agent stays ready."""
+
+    def __init__(self, features: Sequence[Feature] = ()) -> None:
+        self.all = features
+        self._failures: dict[tuple[str, str], Problem] = {}  # by the names of the feature and the hook
+
+    def refresh(self, query: Query | None) -> bool:
+        answers = [self._call(feature, feature.refresh, query) for feature in self.all]
+        return any(answers)
+
+    def is_busy(self) -> bool:
+        return any(self._call(feature, feature.is_busy) for feature in self.all)
+
+    def needs_iteration(self, has_waiting_pods: bool) -> bool:
+        has_changed = any(self._call(feature, feature.has_changed, has_waiting_pods) for feature in self.all)
+        return has_changed or self.is_busy() or bool(self._failures)
+
+    def observe(self, snapshot: Snapshot, seen: Observation, listing: ManifestListing) -> Observation:
+        for feature in self.all:
+            seen = self._call(feature, feature.observe, snapshot, seen, listing) or feature.suspend(seen)
+        return seen
+
+    def after_cgroup_writes(self, snapshot: Snapshot, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]) -> None:
+        for feature in self.all:
+            self._call(feature, feature.after_cgroup_writes, snapshot, tasks)
+
+    def after_decision(self, snapshot: Snapshot, seen: Observation) -> None:
+        for feature in self.all:
+            self._call(feature, feature.after_decision, snapshot, seen)
+
+    def add_to_view(self, view: NodeView) -> NodeView:
+        for feature in self.all:
+            view = self._call(feature, feature.add_to_view, view) or view
+        return view
+
+    def problems(self) -> list[str]:
+        problems: list[str] = []
+        for feature in self.all:
+            problems += self._call(feature, feature.problems) or ()
+        return [*dict.fromkeys(self._failures.values()), *problems]
+
+    def _call(self, feature: Feature, hook: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T | None:
+        """Return the result of a hook, or None if it fails."""
+        try:
+            result = hook(*arguments)
+        except StateWriteError:
+            raise  # the disk has failed, not the feature
+        except Exception as error:  # noqa: BLE001 - a bug in one feature must not affect the other pods
+            self._record_failure(feature.name, hook.__name__, error)
+            return None
+        if self._failures.pop((feature.name, hook.__name__), None) is not None:
+            log_event(_log, logging.INFO, "feature recovered", feature=feature.name)
+        return result
+
+    def _record_failure(self, name: str, hook: str, error: Exception) -> None:
+        if (name, hook) not in self._failures:
+            _log.error("the feature %r failed", name, exc_info=error)
+        message = f"{name}: internal error: {type(error).__name__}: {error}; pods that need this feature may wait"
+        self._failures[name, hook] = Problem(message, remedy=BUG_HINT).escaped()

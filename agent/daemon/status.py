@@ -1,0 +1,142 @@
+"""Checks the node after each iteration, and builds the view of it that the servers and the reports show."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+
+from agent.daemon.connections import LoopInputs, LoopOutputs
+from agent.daemon.decide.state import StateManager
+from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.enforce.late_starts import UnpinnedStartTracker
+from agent.daemon.enforce.verification import ContainerVerifier
+from agent.daemon.features import Features
+from agent.daemon.observe.cpu_demands import DemandMeter
+from agent.daemon.observe.interference import InterferenceMeter
+from agent.daemon.observe.memory import MemoryWatch
+from agent.daemon.observe.observer import InputCollector
+from agent.daemon.problems import ProblemReporter
+from agent.model.problems import Problem, ProblemKind
+from agent.node.state.mode import Mode
+from agent.node.state.store import detect_storage_problem
+from agent.policy.dry_run.waiting import WaitingPods
+from agent.policy.managers import isolcpus_warning
+from agent.policy.reconcile.observation import Observation
+from agent.process.bounded_calls import BoundedCalls
+from agent.serve.node_view import NodeView
+
+
+class NodeStatus:
+    """What the agent knows about the node besides its state. Used only by the reconcile loop, except for `meter`."""
+
+    def __init__(
+        self,
+        state_manager: StateManager,
+        enforcement: Enforcement,
+        inputs: LoopInputs,
+        outputs: LoopOutputs,
+        observer: InputCollector,
+        features: Features,
+        problems: ProblemReporter,
+        calls: BoundedCalls,
+    ) -> None:
+        self._state_manager = state_manager
+        self._enforcement = enforcement
+        self._inputs = inputs
+        self._outputs = outputs
+        self._observer = observer
+        self._features = features
+        self._problems = problems
+        self._calls = calls
+        self._late = UnpinnedStartTracker(
+            state_manager, inputs.gate, inputs.sources.find_pod, problems, calls, outputs.announce, outputs.restart
+        )
+        self._verifier = ContainerVerifier(enforcement)
+        self._memory = MemoryWatch(enforcement)
+        self._recovery_problem = ""
+        self.meter = inputs.meter or InterferenceMeter(enforcement)
+        self.demands = DemandMeter(enforcement)
+        self.seen = Observation()  # the inputs of the last decision
+        self.follows_pods = False  # whether that decision was saved, and knew the pods of all sources
+        self.mispinned = 0  # cgroups that differed from the state after the last enforcement
+        self._waiting = WaitingPods(state_manager.managers, state_manager.node_capacity, state_manager.state, self.seen)
+
+    def check_containers(self, *, resync: bool, all_sources_synced: bool) -> None:
+        """Find the containers that lack their allocation, or started without it. A resync also samples their counters."""
+        snapshot = self._state_manager.snapshot
+        with self._problems.catching_errors("decision"):
+            self._verifier.update(snapshot, self._observer.unreachable)
+            running = self._enforcement.running_containers
+            self._late.update(self._enforcement.found_unpinned, running, all_sources_synced=all_sources_synced)
+            self.meter.update(snapshot.enforcement_target, sample=resync)
+        if resync:
+            with self._problems.step("memory"):
+                self._memory.sample(snapshot, time.monotonic())
+
+    def check_sockets(self) -> None:
+        """Recreate the socket files that were removed."""
+        try:
+            error = self._calls.run("sockets", self._outputs.recreate_sockets)
+        except TimeoutError:
+            return  # old clients are slow to disconnect; the call continues
+        self._problems.warn("sockets", error, "a socket cannot be made again", ProblemKind.OTHER)
+
+    def check_storage(self) -> None:
+        """Check that the state directory is writable, and schedule a rewrite of missing files.
+
+        An idle agent never writes its state, so a storage problem would otherwise go unnoticed until a write fails.
+        """
+        manager = self._state_manager
+        directory = manager.directory
+        try:
+            problem, is_lost, self._recovery_problem = self._calls.run(
+                "storage", lambda: (detect_storage_problem(directory), manager.is_file_lost(), manager.recovery.check())
+            )
+            if is_lost:
+                manager.mark_unsaved()
+        except TimeoutError as error:
+            problem = f"{directory}: {error.strerror}"
+        self._problems.warn("storage", problem, "the next decision can probably not be saved")
+
+    def build_view(self) -> NodeView:
+        """Return the current view with the features' additions, but without problems."""
+        manager = self._state_manager
+        seen = replace(self.seen, rejected=manager.rejected)
+        self._waiting = self._waiting.follow(manager.managers, manager.node_capacity, manager.state, seen)
+        view = NodeView(
+            state=manager.state,
+            managers=manager.managers,
+            capacity=manager.node_capacity,
+            rejected=manager.rejected,
+            waiting=self._waiting,
+            queue_label=manager.rules.options.queue_label,
+            paused=manager.mode is not Mode.RUNNING,
+            released=manager.mode is Mode.RELEASED,
+            devices=manager.devices,
+            misaligned=manager.misaligned,
+            follows_pods=self.follows_pods,
+            mispinned=self.mispinned,
+            late_starts=self._late.containers_by_pod(),
+            verification=self._verifier.verification,
+            cpu_demands=self.demands.list_shown(manager.snapshot.enforcement_target),
+            missing_memory=self._memory.missing_bytes,
+            hugepages=manager.rules.options.reported_hugepages(),
+        )
+        return self._features.add_to_view(view)
+
+    def list_problems(self) -> tuple[str, ...]:
+        """Return the problems that do not affect readiness, one sentence each."""
+        snapshot = self._state_manager.snapshot
+        problems = [self._recovery_problem, *sorted(self._problems.warnings.values())]
+        for part in (self._observer, self._enforcement, self._outputs.host, self._features):
+            if part is not None:
+                problems += part.problems()
+        if self._inputs.units is not None:
+            problems += self._inputs.units.problems(snapshot)
+        problems += self._waiting.list_rejected_edits()
+        problems += self._memory.problems(snapshot)
+        if self._inputs.gate is not None:
+            problems.append(self._inputs.gate.problem)
+        problems += self._outputs.server_problems()
+        problems.append(isolcpus_warning(self._state_manager.managers))
+        return tuple(self._observer.add_manifest_files(Problem.of(problem)) for problem in problems if problem)

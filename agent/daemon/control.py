@@ -34,7 +34,7 @@ from agent.model.problems import explain_missing_pod
 from agent.model.state import PodRecord, ResizeState, State
 from agent.model.verdicts import format_cause
 from agent.node.machine.processes import Process
-from agent.node.state.holds import hold_path
+from agent.node.state.holds import inhibitor_path
 from agent.node.state.mode import Mode
 from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.intents import has_slice
@@ -209,7 +209,7 @@ class ControlMethods:
             "queueLabel": self.state_manager.rules.options.queue_label,
             "hasAccountant": self.state_manager.rules.options.has_accountant,
             "affinities": self.host.list_remembered_affinities() if self.host is not None else {},
-            "hold": str(hold_path(self.state_manager.directory, str(params.get("uid", "")))),
+            "hold": str(inhibitor_path(self.state_manager.directory, str(params.get("uid", "")))),
             "preparesMemory": True,  # the method `pin-memory` exists
             "predictsNodes": True,  # the method `pin-nodes` exists
         }

@@ -19,7 +19,7 @@ from agent.installation.affinities import preserving_affinities
 from agent.installation.environment import COMMAND_LINK, COPIES, find_environment
 from agent.installation.first_config import adapt_example
 from agent.installation.host import CONFIG_DIRECTORY, ONLY_THIS_UNIT, PLUGIN_UNIT, UNIT, Host, SystemctlError, read_link
-from agent.installation.pins import add_holds
+from agent.installation.pins import add_inhibitor_checks
 from agent.installation.settings import find_config_file, read_config
 from agent.setup.foreign_state import is_state_foreign
 from agent.setup.kubelet.policy import detect_kubelet_policy
@@ -42,7 +42,7 @@ def configure(host: Host, *, is_first: bool) -> Iterator[str]:
     yield from _take_over(host)
     host.reload_systemd()  # first, because the unit may name the configuration file
     config, is_valid = read_config(find_config_file(host), {"node.root": str(host.root)})
-    if is_valid and add_holds(host, Path(config.state.directory)):
+    if is_valid and add_inhibitor_checks(host, Path(config.state.directory)):
         host.reload_systemd()
     kubelet = locate_kubelet(config)
     if is_first and not was_in_use:  # an agent that has run without a configuration file keeps the defaults

@@ -21,7 +21,7 @@ from agent.node.cgroups.exec import PARENT, ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.services import PIN_MARK, drop_in_path, format_drop_in, list_pinned_services, read_drop_in_slice
 from agent.node.state.files import FileOps, replace_file
-from agent.node.state.holds import hold_path
+from agent.node.state.holds import inhibitor_path
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from agent.policy.cgroups.systemd_units import exec_slice, unit_of
 from agent.policy.pods.host_workloads import uid_of_workload_slice
@@ -44,15 +44,15 @@ def delete_pin_files(host: Host, manifests: Path, parent: PurePosixPath) -> Iter
             yield from deletions([directory / f"{stem}.slice.d/50-CPUWeight.conf"], prune=2)
 
 
-def add_holds(host: Host, state_directory: Path) -> bool:
+def add_inhibitor_checks(host: Host, state_directory: Path) -> bool:
     """Update the drop-ins of releases before 0.5.0, and return whether there were any. Raises OSError."""
     is_changed = False
     for service in list_pinned_services(host.path(UNIT_DIRECTORY)):
         path = host.path(UNIT_DIRECTORY) / drop_in_path(service)
         slice_name = read_drop_in_slice(path)
         if slice_name and read_text(path) == format_drop_in(slice_name, ""):  # otherwise it is current, or edited
-            hold = hold_path(state_directory, uid_of_workload_slice(slice_name))
-            replace_file(FileOps(), path, format_drop_in(slice_name, str(hold)).encode(), 0o644)
+            inhibitor = inhibitor_path(state_directory, uid_of_workload_slice(slice_name))
+            replace_file(FileOps(), path, format_drop_in(slice_name, str(inhibitor)).encode(), 0o644)
             is_changed = True
     return is_changed
 

@@ -13,7 +13,7 @@ from agent.node.cgroups.evicted_units import read_unit_graph, start_units
 from agent.node.cgroups.systemd import SystemdBus
 from agent.node.state.evictions import EvictionsFile
 from agent.node.state.files import FileOps
-from agent.node.state.holds import set_holds
+from agent.node.state.holds import set_inhibitors
 from agent.policy.host_units.unit_graph import StartPlan, hand_over, plan_start
 from agent.policy.pods.host_workloads import is_host_workload
 
@@ -39,13 +39,13 @@ class EvictedServices:
         return self._plan(EvictionsFile(self.directory, FileOps()).read())
 
     def give_back(self) -> StartPlan:
-        """Lift the holds, start the units, and save that. The caller has locked the state."""
+        """Remove the start inhibitors, start the units, and save that. The caller has locked the state."""
         file = EvictionsFile(self.directory, FileOps())
         try:
             if not self.pins:  # even if the file is damaged
-                set_holds(self.directory, (), FileOps())
+                set_inhibitors(self.directory, (), FileOps())
             evictions = file.read()
-            set_holds(self.directory, self._find_held(evictions), FileOps())
+            set_inhibitors(self.directory, self._find_inhibited(evictions), FileOps())
             plan = self._plan(evictions)
             start_units(self.bus, plan)
             if returned := self._select_returned(evictions):
@@ -57,13 +57,13 @@ class EvictedServices:
     def _plan(self, evictions: tuple[Eviction, ...]) -> StartPlan:
         if not (returned := self._select_returned(evictions)):
             return StartPlan()
-        held = {uid: self.pins[uid] for uid in self._find_held(evictions) if self.pins[uid]}
-        return plan_start(read_unit_graph(self.bus), returned, held)
+        inhibited = {uid: self.pins[uid] for uid in self._find_inhibited(evictions) if self.pins[uid]}
+        return plan_start(read_unit_graph(self.bus), returned, inhibited)
 
     def _select_returned(self, evictions: Iterable[Eviction]) -> list[Eviction]:
         return [eviction for eviction in evictions if eviction.saved_units and eviction.uid not in self.pins]
 
-    def _find_held(self, evictions: Iterable[Eviction]) -> set[str]:
+    def _find_inhibited(self, evictions: Iterable[Eviction]) -> set[str]:
         uids = {eviction.uid for eviction in evictions if eviction.phase is not EvictionPhase.FINISHED}
         return {uid for uid in uids if is_host_workload(uid) and uid in self.pins}
 

@@ -277,22 +277,24 @@ def list_pinned_services(unit_directory: Path) -> list[str]:
     return sorted(path.parent.stem for path in unit_directory.glob(f"*.service.d/{_DROP_IN}"))
 
 
-def format_drop_in(slice_name: str, hold: str) -> str:
+def format_drop_in(slice_name: str, inhibitor: str) -> str:
     """Return the drop-in of a pinned service.
 
-    hold: the path that exists while the service is evicted; "" if the agent has none.
+    inhibitor: the path that exists while the service is evicted; "" if the agent has none.
     """
     # Unlike a condition, an assertion fails `systemctl start` and the start of the units that require the service.
-    lines = ["[Unit]", f"AssertPathExists=!{hold.replace('%', '%%')}"] if hold and hold.isprintable() else []
+    lines = (
+        ["[Unit]", f"AssertPathExists=!{inhibitor.replace('%', '%%')}"] if inhibitor and inhibitor.isprintable() else []
+    )
     return "\n".join([PIN_MARK, *lines, "[Service]", f"Slice={slice_name}", ""])
 
 
-def lacks_hold(path: Path, hold: Path) -> bool:
+def lacks_inhibitor_check(path: Path, inhibitor: Path) -> bool:
     """Return whether a drop-in of `pinfold pin` would let its service start while it is evicted."""
     slice_name = read_drop_in_slice(path)
     with suppress(OSError):
         lines = path.read_text(errors="replace").splitlines()
-        return bool(slice_name) and not set(format_drop_in(slice_name, str(hold)).splitlines()[1:]).issubset(lines)
+        return bool(slice_name) and not set(format_drop_in(slice_name, str(inhibitor)).splitlines()[1:]).issubset(lines)
     return False
 
 

@@ -16,7 +16,7 @@ from agent.daemon.host_queues.reclaim import HostReclaim
 from agent.errors import AgentError
 from agent.model.versions import ResizeRule
 from agent.node.services import format_drop_in
-from agent.node.state.holds import hold_path
+from agent.node.state.holds import inhibitor_path
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.rules.options import QueueOptions
 from agent.serve.control import ControlServer
@@ -68,7 +68,7 @@ class ReclaimingHost(Host):
 
     def try_start(self):
         drop_ins = "".join(path.read_text() for path in self.host.units.glob("db.*/*"))
-        hold = hold_path(self.folder / "state", "pin.db")
+        hold = inhibitor_path(self.folder / "state", "pin.db")
         if self.db["LoadState"] == "loaded" and not (f"AssertPathExists=!{hold}\n" in drop_ins and hold.exists()):
             self.restart()
 

@@ -8,10 +8,10 @@ import shutil
 import pytest
 
 from agent.formats.stored import state as state_file
-from agent.node.services import lacks_hold
+from agent.node.services import lacks_inhibitor_check
 from agent.node.state.evictions import EvictionsFile
 from agent.node.state.files import FileOps
-from agent.node.state.holds import hold_path, list_holds
+from agent.node.state.holds import inhibitor_path, list_inhibitors
 from tests.compatibility.stored import FIXTURES, assert_nothing_lost
 from tests.daemon.queued_host import QueuedHost, queue
 from tests.device_plugin.node import plugin_node
@@ -71,7 +71,7 @@ def test_evicted_service_cannot_start_during_the_upgrade_and_returns_with_its_un
     for name, target in json.loads((tmp_path / "links.json").read_bytes()).items():
         (host.directory / name).symlink_to(target.replace("PREFIX", str(FIXTURES.parent)))
     asserted_path = host.directory / "evicted/pin.batch"
-    assert list_holds(host.directory) == {"pin.batch"}  # the links lead to a file that this release still has
+    assert list_inhibitors(host.directory) == {"pin.batch"}  # the links lead to a file that this release still has
     host.now += 60
     host.start()
     try:
@@ -97,7 +97,7 @@ def test_pins_keep_their_cpus_and_assertions_and_can_be_resized_and_unpinned(tmp
     shutil.copytree(STORED / "pin", tmp_path, dirs_exist_ok=True)
     drop_in = tmp_path / "system/db.service.d/zz-pinfold.conf"
     drop_in.write_text(drop_in.read_text().replace("/var/lib/pinfold", str(tmp_path / "state")))
-    assert not lacks_hold(drop_in, hold_path(tmp_path / "state", "pin.db"))
+    assert not lacks_inhibitor_check(drop_in, inhibitor_path(tmp_path / "state", "pin.db"))
     node.handle_dbus_call("Reload", ())
     with node.manager.listening(), node.agent():
         node.restart()

@@ -10,7 +10,7 @@ from pathlib import Path
 from agent.file_types import is_symlink
 from agent.model.problems import Problem
 from agent.node.state.files import FileOps
-from agent.node.state.holds import hold_path, list_holds, set_holds
+from agent.node.state.holds import inhibitor_path, list_inhibitors, set_inhibitors
 from agent.process.bounded_calls import BoundedCalls
 
 
@@ -24,7 +24,7 @@ class StartInhibitors:
         self._directory = directory
         self._files = files
         self._calls = calls
-        self._lost = sorted(list_holds(directory).difference(recorded))
+        self._lost = sorted(list_inhibitors(directory).difference(recorded))
         self._breaches: dict[str, str] = {}  # by UID
         self.may_exist = True
 
@@ -33,12 +33,12 @@ class StartInhibitors:
         self._breaches = {uid: problem for uid, problem in self._breaches.items() if uid in uids}
         if uids or self.may_exist:
             self.may_exist = True
-            self._calls.run("holds", partial(set_holds, self._directory, uids, self._files))
+            self._calls.run("holds", partial(set_inhibitors, self._directory, uids, self._files))
             self.may_exist = bool(uids)
 
     def has_link(self, uid: str) -> bool:
         """Return whether the pin's inhibitor is still in place."""
-        return is_symlink(hold_path(self._directory, uid))
+        return is_symlink(inhibitor_path(self._directory, uid))
 
     def report_breach(self, uid: str, service: str) -> None:
         """List a problem, until the inhibitor is removed, for a service that has run in spite of it."""
@@ -46,7 +46,7 @@ class StartInhibitors:
             uid,
             f"{service} has run although it is evicted",
             f"check that `systemctl cat {shlex.quote(service)}` names "
-            f"{hold_path(self._directory, uid)}, and that systemd sees this path, also at boot",
+            f"{inhibitor_path(self._directory, uid)}, and that systemd sees this path, also at boot",
         )
 
     def problems(self) -> list[str]:

@@ -28,8 +28,8 @@ from agent.model.verdicts import format_cause
 from agent.node.cgroups.errors import CgroupError, CgroupTimeoutError
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.machine.devices import locate_device
-from agent.node.services import drop_in_path, lacks_hold, list_pinned_services
-from agent.node.state.holds import hold_path
+from agent.node.services import drop_in_path, lacks_inhibitor_check, list_pinned_services
+from agent.node.state.holds import inhibitor_path
 from agent.node.state.mode import Mode
 from agent.policy.admission.pod import admit_pod
 from agent.policy.cgroups.limits import MEMORY_MAX
@@ -161,7 +161,9 @@ class PinWatch(Feature):
             )
             for uid, service in services.items()
             if may_be_evicted(pods[uid])
-            if lacks_hold(slices.unit_directory / drop_in_path(service), hold_path(self._manager.directory, uid))
+            if lacks_inhibitor_check(
+                slices.unit_directory / drop_in_path(service), inhibitor_path(self._manager.directory, uid)
+            )
         )
         slices.check_health(pods.values(), self._clock(), thorough=self._is_thorough)
         self._missing, self._idle_since = missing, idle

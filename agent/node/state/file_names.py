@@ -11,8 +11,8 @@ EVICTIONS = "evictions"
 DAMAGED_EVICTIONS = f"{EVICTIONS}.damaged"
 QUEUE_REJECTIONS = "queue_rejections"
 DAMAGED_QUEUE_REJECTIONS = f"{QUEUE_REJECTIONS}.damaged"
-HOLDS = "evicted"  # a directory
-HOLD_ANCHOR = f".{STATE}.new"  # see `holds`
+INHIBITORS = "evicted"  # a directory
+INHIBITOR_ANCHOR = f".{STATE}.new"  # see `holds`
 NEXT_STATE = f".{STATE}.next"
 DECISIONS = "decisions.jsonl"
 PREVIOUS_DECISIONS = "decisions.previous.jsonl"
@@ -22,6 +22,6 @@ KUBELET_BACKUPS = "kubelet-files"  # a directory
 # Glob patterns for all of them. The store adds a PID file, temporary files and damaged copies to the state.
 PATTERNS = (
     *(f"{STATE}*", NEXT_STATE, MODE, HOST_ISOLATION, LATE_STARTS, REPORT_EPOCH, HANDED_BACK),
-    *(DECISIONS, PREVIOUS_DECISIONS, EVICTIONS, DAMAGED_EVICTIONS, HOLDS, HOLD_ANCHOR),
+    *(DECISIONS, PREVIOUS_DECISIONS, EVICTIONS, DAMAGED_EVICTIONS, INHIBITORS, INHIBITOR_ANCHOR),
     *(QUEUE_REJECTIONS, DAMAGED_QUEUE_REJECTIONS, KUBELET_BACKUPS),
 )

@@ -13,7 +13,7 @@ from agent.formats.queues.queue_objects import QueueObjects
 from agent.formats.stored.redaction import Redaction
 from agent.model.eviction import SavedUnit, StopEffect
 from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, Preemptibility
-from agent.node.state.holds import hold_path
+from agent.node.state.holds import inhibitor_path
 from agent.policy.host_units.unit_graph import StartPlan, StopPlan
 from agent.policy.pods.host_workloads import may_be_evicted
 from agent.queues.accounting.activity import Activity
@@ -37,7 +37,7 @@ def evict(host):
 
 
 def is_held(host):
-    return hold_path(host.directory, "pin.batch").exists()
+    return inhibitor_path(host.directory, "pin.batch").exists()
 
 
 def test_systemd_is_not_asked_unless_a_victim_was_found(host):
@@ -82,7 +82,7 @@ def test_broken_manifest_does_not_end_an_eviction_but_a_deleted_one_does(host):
 
 def test_deleted_files_are_written_again_and_a_damaged_one_lifts_the_holds(host):
     evict(host)
-    shutil.rmtree(hold_path(host.directory, "pin.batch").parent)
+    shutil.rmtree(inhibitor_path(host.directory, "pin.batch").parent)
     (host.directory / "evictions").unlink()
     host.call("status")
     assert (is_held(host), (host.directory / "evictions").exists()) == (True, True)

@@ -306,8 +306,9 @@ class ControlMethods:
             raise UnknownPodError(f"pod {pod.namespaced_name} has {fault}", hint=f"available containers: {known}")
         self.state_manager.record_container_start(pod.uid, container)
         state = self.state_manager.state
-        wanted, groups = self.enforcement.prepare_exec_cgroup(
-            self.state_manager.snapshot.enforcement_target, ContainerCgroup(pod.uid, container), process
+        target = self.state_manager.snapshot.enforcement_target
+        wanted, groups = self.enforcement.own.prepare_exec_cgroup(
+            target, self.enforcement.get_intents(target), ContainerCgroup(pod.uid, container), process
         )
         if self.host is not None and state.grants.cpu.held_by(pod.uid):
             self.host.wait_until_applied()

@@ -132,9 +132,9 @@ def read_running_container_cpusets(enforcement: Enforcement) -> Running:
     for key, group in seen.groups.items():
         # a runtime's cgroup exists only while its container runs; pinfold's cgroups outlive their containers
         if isinstance(key, ContainerCgroup) and (
-            key.instance or key.container in enforcement.running_exec_containers(key.pod)
+            key.instance or key.container in enforcement.own.list_running_containers(key.pod)
         ):
             observed = EffectiveCpuset(group.effective, group.mems)
             containers.setdefault(key.pod, {})[key.container] = observed
-    names = {uid: name for uid in containers if (name := enforcement.read_pod_name(uid))}
+    names = {uid: name for uid in containers if (name := enforcement.own.read_pod_name(uid))}
     return Running(containers, names)

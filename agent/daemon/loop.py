@@ -332,7 +332,7 @@ class Daemon:
             result = self._enforcement.apply(target, only_changes=True)
             if self._gate is not None:
                 self._gate.postponed = self._enforcement.postponed
-            parent_error = self._enforcement.parent_cpuset_error(target.machine.topology.all)
+            parent_error = self._enforcement.own.parent_cpuset_error(target.machine.topology.all)
             for description in self._recorder.record_drift(result):
                 self._outputs.publisher.record_reverted_drift(description)
             self._status.mispinned = len(result.faults) + len(result.starved)

@@ -3,7 +3,8 @@
 | modules | act on |
 | --- | --- |
 | enforcement, backends, reader, last_pass, scope, inheritance, narrowing | the cgroups of running containers |
-| verification | nothing: it tracks whether each allocation is in effect |
+| own_cgroups | the cgroups of `pinfold exec` and `pinfold pin` |
+| verdicts, verification | nothing: they track whether each allocation is in effect |
 | gate, starts, late_starts, sandboxes | containers that are starting, and sandboxed containers, through the runtime |
 | host_isolation | host services, IRQs and workqueues |
 | unplaced_pods | Kubernetes pods that have run without their allocation for too long, through the Eviction API |

@@ -73,7 +73,7 @@ class Backend:
         """
         if self.manager is not None:
             _log_cgroup_write_method(self.manager)
-        self.enforcement.ensure_parent_cgroup()
+        self.enforcement.own.ensure_parent_cgroup()
         return self.enforcement
 
 

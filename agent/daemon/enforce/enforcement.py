@@ -1,8 +1,12 @@
-"""Applies the saved allocations to the containers' cgroups, including the cgroups that it creates for `pinfold exec`."""
+"""Applies the saved allocations to the containers' cgroups.
+
+A pass (`Enforcement.apply`) reads the cgroups, compares them with their intents, which are the settings that the state
+requires, writes the differences, and verifies the result. Between resyncs, it reads only the pods that have changed.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
@@ -11,17 +15,14 @@ from agent.daemon.decide.target import EnforcementTarget, compute_cgroup_intents
 from agent.daemon.enforce.inheritance import Inheritance
 from agent.daemon.enforce.last_pass import LastPass, SteadyPass
 from agent.daemon.enforce.narrowing import POSTPONED, postpone_narrowing
-from agent.daemon.enforce.reader import CgroupReader, Located
-from agent.daemon.enforce.scope import (
-    find_pods_to_read,
-    replace_pods,
-)
+from agent.daemon.enforce.own_cgroups import OwnCgroups
+from agent.daemon.enforce.reader import CgroupReader, Located, TaskLocations
+from agent.daemon.enforce.scope import find_pods_to_read, replace_pods
+from agent.daemon.enforce.verdicts import Verdicts, check_inherited_affinities, verify_containers
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
-from agent.model.machine import Machine
 from agent.model.pod import QOSClass
 from agent.model.problems import Problem, advise
-from agent.model.state import State
 from agent.node.cgroups.enforcer import CgroupSnapshot, Enforcer
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CpusetLockedError
 from agent.node.cgroups.exec import ExecCgroups
@@ -33,7 +34,6 @@ from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.tasks import TaskFinder
 from agent.node.cgroups.units import UnitWriter
 from agent.node.host.processes import AffinityReader
-from agent.node.machine.processes import Process
 from agent.policy.cgroups.drift import Drift
 from agent.policy.cgroups.inheritance import let_inherit
 from agent.policy.cgroups.intents import AddedCPUs, Demands, Intent, Intents
@@ -41,22 +41,12 @@ from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgro
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, PoolChange, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import Observed, Settings
 from agent.policy.cgroups.spec_quotas import plan_quotas_beside_runtime
-from agent.policy.cgroups.tasks import ContainerTaskLocation, TaskLocation, adjust_settings_for_task_locations
+from agent.policy.cgroups.tasks import TaskLocation, adjust_settings_for_task_locations
 from agent.policy.cgroups.verification import (
-    APPLIED,
-    ContainerVerdict,
     describe_observe_only_mode,
-    mark_lost_allocations,
-    mark_unenforced_on_released_node,
-    may_inherit_manager_affinity,
-    verify_container,
-    verify_inherited_affinity,
 )
-from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
 from agent.policy.reconcile.late_starts import has_inherited_cpuset
 from agent.policy.resize.state import Actuation, in_progress
-
-_MANAGER_CGROUP = PurePosixPath("init.scope")
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +57,7 @@ class EnforcementResult:
     drift: tuple[Drift, ...] = ()
     faults: Mapping[CgroupKey, AgentError] = field(default_factory=dict)  # the error for each cgroup that still differs
     starved: tuple[CgroupKey, ...] = ()  # cgroups that were left unchanged because their shared pool is empty
-    gap_seconds: float = 0.0
+    gap_seconds: float = 0.0  # until the other containers had left the new exclusive CPUs
     seconds: float = 0.0
     actuation: Actuation = field(default_factory=Actuation)  # the progress of resizes
 
@@ -104,23 +94,24 @@ class Enforcement:
     found_unpinned: dict[ContainerCgroup, bool] = field(default_factory=dict)
     running_containers: Collection[ContainerCgroup] = ()  # kubelet containers that the pod status reports as running
     root: Path = Path("/")  # contains the sys/ with the free memory of the NUMA nodes
-    postponed: Mapping[CgroupKey, Intent] = field(default_factory=dict)  # see `postpone_narrowing`
-    demands: Demands = field(default_factory=dict)  # see `set_demands`
-    added_cpus: AddedCPUs = field(default_factory=dict)  # see `set_added_cpus`
+    # the interim settings of containers whose memory does not fit their new NUMA nodes yet
+    postponed: Mapping[CgroupKey, Intent] = field(default_factory=dict)
+    demands: Demands = field(default_factory=dict)  # the CPU usage of containers that share their pod's limit
+    added_cpus: AddedCPUs = field(default_factory=dict)  # what other NRI plugins have added to containers' cpusets
+    own: OwnCgroups = field(init=False)
     _last: LastPass = field(default_factory=LastPass)
     _stale: set[str] = field(default_factory=set)  # UIDs of the pods that make an `apply` due, and that it visits
     _locked: set[PodCgroup] = field(default_factory=set)  # they stay without a cpuset, as under a static kubelet
-    _opened_for: Machine | None = None
     _intents: tuple[EnforcementTarget, Intents] | None = None
-    _weight_problems: tuple[str, ...] = ()
     _kubepods_problems: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
+        self.own = OwnCgroups(self.exec_cgroups, self.slices)
         if self.tasks is None and self.hierarchy is not None:
             self.tasks = TaskFinder(self.hierarchy)
 
     @property
-    def verdicts(self) -> Mapping[ContainerCgroup, ContainerVerdict]:
+    def verdicts(self) -> Verdicts:
         """The verification result of each running container in the last `apply`; empty if that call failed."""
         return self._last.verdicts
 
@@ -129,21 +120,25 @@ class Enforcement:
         """The cgroups and tasks as the last `apply` found them, before its writes."""
         return self._last.located
 
+    # --- what the next pass must do ---
+
     def needs_apply(self, target: EnforcementTarget) -> bool:
         """Return whether the desired cgroup state has changed, or a container has started, since the last `apply`."""
         started = self.kubelet is not None and not self.kubelet.listed.keys() <= self._last.containers.keys()
         return started or bool(self._stale) or not target.is_same_as(self._last.target)
 
     def invalidate_cache(self) -> None:
-        """Make the next reconcile iteration check all cgroups again.
-
-        This is needed, for example, when a timed-out write completes, because it may have overwritten newer settings.
-        """
+        """Make the next pass check all cgroups, for example because a late write may have overwritten newer settings."""
         self._last = replace(self._last, target=None)
 
     def invalidate_pods(self, uids: Collection[str]) -> None:
-        """Make the next reconcile iteration check the cgroups of these pods again."""
+        """Make the next pass check the cgroups of these pods again."""
         self._stale.update(uids)
+
+    def set_kubelet_containers(self, containers: Instances) -> None:
+        """Record which kubelet-managed containers are running. `containers` is keyed by container ID."""
+        if self.kubelet is not None:
+            self.kubelet.listed = containers
 
     def set_demands(self, demands: Demands) -> None:
         """Make the next `apply` divide the pods' CPU limits by these demands."""
@@ -157,55 +152,17 @@ class Enforcement:
             self.added_cpus = added_cpus
             self._discard_intents()
 
+    def get_intents(self, target: EnforcementTarget) -> Intents:
+        """Return the settings that the target requires of each cgroup. They are computed once for each target."""
+        if self._intents is None or not target.is_same_as(self._intents[0]):
+            self._intents = target, compute_cgroup_intents(target, self.demands, self.added_cpus)
+        return self._intents[1]
+
     def _discard_intents(self) -> None:
         self._intents = None
         self._last = replace(self._last, target=None, steady=None)
 
-    def pin_container(self, target: EnforcementTarget, container_id: str, key: ContainerCgroup) -> Settings:
-        """Write the cpuset of one kubelet container now, without a full enforcement pass, and return its settings.
-
-        Raises CgroupError if the cgroup is missing or has different values afterwards.
-        """
-        if self.kubelet is None:
-            raise CgroupError(str(key), "no source of kubelet pods is configured")
-        self.kubelet.listed = {**self.kubelet.listed, container_id: key}
-        key = replace(key, instance=container_id)
-        with self.kubelet.restrict_to_pod(key.pod):
-            reader = self._build_reader(target)
-            seen = self.enforcer.observe(key.pod, lambda each: reader.intents.of(each).settings)
-            tasks = reader.locate_tasks(seen, {}, (key,) if key in seen.groups else ())
-            self._record_unpinned_starts(target, seen.groups, tasks)
-            intents, sources, _ = self._adjust_intents(target, seen, tasks, expects_writes=False)
-            self._record_inheritance(seen, sources)
-            if (plan := pins_of(intents, seen.groups)).pins:
-                self.enforcer.apply(plan)
-                seen = reader.read(seen.paths)
-        if key not in seen.groups:
-            raise CgroupGoneError(str(key), "the container has no cgroup")
-        if pins_of(
-            intents, {each: seen.groups[each] for each in (key, replace(key, inner=True)) if each in seen.groups}
-        ).pins:
-            raise CgroupError(str(key), "the cgroup does not have the value that was written")
-        if intents.of(key).own and key in tasks and tasks[key].place is TaskLocation.SANDBOX:
-            raise CgroupError(str(key), "the cgroup contains no tasks (typical of gVisor and Kata)")
-        return intents.of(key).settings
-
-    def inherits_shared_pool(self, target: EnforcementTarget, key: ContainerCgroup, qos: QOSClass) -> bool:
-        """Return whether a new container needs nothing but the shared pool, and its pod's cgroup already confines it to that.
-
-        Unlike `pin_container`, this reads only the pod's cpuset. The next `apply` visits the container.
-        """
-        wanted, top = self._get_cached_cgroup_intents(target), self.kubelet.top if self.kubelet is not None else None
-        if self.hierarchy is None or top is None or not wanted.needs_only_shared_pool(key):
-            return False
-        pool = wanted.of(key).settings
-        with suppress(CgroupError, CgroupNameError):
-            return self.hierarchy.observe(top.pod_cgroup_path(qos, key.pod), pool).effective == pool.cpus
-        return False
-
-    def mark_pinned_before_start(self, key: ContainerCgroup) -> None:
-        """Record that a container's cpuset was applied before the container started running."""
-        self.found_unpinned[key] = False
+    # --- a pass ---
 
     def apply(self, target: EnforcementTarget, *, only_changes: bool = False) -> EnforcementResult:
         """Write every cgroup setting that differs from its desired value.
@@ -219,6 +176,7 @@ class Enforcement:
         if first.faults or self._kubepods_problems:
             self.check_kubepods_cpuset()
         paths = self.located.seen.paths
+        # If an ancestor cannot pass on the right CPUs, its containers need their own cpusets at once.
         needs_second = self.inheritance is not None and self.inheritance.check_sources(paths, first.faults)
         self._locked = {key for key in self._locked if key in paths}
         for key, error in first.faults.items():
@@ -237,7 +195,15 @@ class Enforcement:
             seconds=first.seconds + second.seconds,
         )
 
+    def plan_writes(self, target: EnforcementTarget, uids: Collection[str] | None = None) -> tuple[Pin, ...]:
+        """Dry-run `apply`, for these pods or for all, and return the planned cgroup writes. Raises CgroupError."""
+        reader = self._build_reader(target)
+        seen, tasks = reader.read_all() if uids is None else reader.read_pods(uids)
+        intents, _, _ = self._adjust_intents(target, seen, tasks)
+        return pins_of(intents, seen.groups).pins
+
     def _run_pass(self, target: EnforcementTarget, *, only_changes: bool) -> EnforcementResult:
+        """Read, write and verify the cgroups once, and remember the outcome for the next pass."""
         last = self._last
         stale = self._stale
         containers = self.kubelet.listed if self.kubelet is not None else {}
@@ -245,31 +211,35 @@ class Enforcement:
         scope = last.select_pods(target, containers, running, stale) if only_changes else None
         self._last = LastPass(located=last.located)  # this remains if the pass fails
         self._stale = set()
-        unstarted = self._prepare_parent_cgroups(target)
+        intents = self.get_intents(target)
+        faults = dict(self.own.prepare(target, intents))
 
-        steady = last.steady if scope is None and last.steady and target.is_same_as(last.steady.target) else None
+        steady = None  # an earlier pass over all cgroups that had the same target, and nothing to write
         if scope is None:
+            if last.steady is not None and target.is_same_as(last.steady.target):
+                steady = last.steady
             read = _PassInput(self._build_reader(target).read_all(steady))
-        elif (pool_change := last.find_pool_change(target)) is not None:
-            read = self._read_after_pool_change(target, last, scope | {key.pod for key in self._locked}, pool_change)
         else:
-            busy = {key.pod for key in (*containers.values(), *running)} | stale
-            idle = last.find_idle_pods(target, scope - busy)
-            read = _PassInput(self._build_reader(target).read_pods(scope - idle), scope)
+            busy = stale.union(key.pod for key in (*containers.values(), *running))
+            read = self._read_changed_pods(target, last, scope, busy)
         located = read.located if read.scope is None else last.merge_located(read.scope, read.located)
         self._last = LastPass(located=located)
 
         if steady is not None and read.located == steady.located:
             steady.located = read.located  # identical objects are compared faster
             self.enforcer.mark_converged(steady.settings)
-            result, verdicts = EnforcementResult(), steady.verdicts
+            result = EnforcementResult()
+            verdicts = steady.verdicts
         else:
             result, verdicts, steady = self._write_and_verify(target, read)
-        if inherited := self._find_inherited_affinities(target, read.located.seen, verdicts):
-            verdicts = {**verdicts, **inherited}
+        if self.hierarchy is not None:
+            verdicts = check_inherited_affinities(
+                verdicts, read.located.seen, intents, target.machine.topology.all, self.hierarchy, self.affinities
+            )
         if read.scope is not None:
             verdicts = replace_pods(last.verdicts, read.scope, verdicts)
-        faults = {**unstarted, **self._restore_hugetlb_limits(target, located), **result.faults}
+        faults.update(self._restore_hugetlb_limits(target, located))
+        faults.update(result.faults)
         self._last = LastPass(
             target=target,
             located=located,
@@ -279,40 +249,25 @@ class Enforcement:
             failed=(*faults, *result.starved),
             steady=steady,
         )
-        return replace(result, faults={**faults, **self._remove_stale_cgroups(target.state)})
+        faults.update(self.own.remove_unused(target.state))
+        return replace(result, faults=faults)
 
-    def _restore_hugetlb_limits(self, target: EnforcementTarget, located: Located) -> Mapping[CgroupKey, AgentError]:
-        if self.hierarchy is None or target.released or not target.hugetlb_limits:
-            return {}
-        faults: dict[CgroupKey, AgentError] = {}
-        for uid, group in located.find_pod_cgroups().items():
-            for resource, size in target.hugetlb_limits.get(uid, {}).items():
-                try:
-                    restore_hugetlb_limit(self.hierarchy, group, resource, size)
-                except CgroupError as error:
-                    faults[PodCgroup(uid)] = error
-        return faults
-
-    def _prepare_parent_cgroups(self, target: EnforcementTarget) -> Mapping[CgroupKey, AgentError]:
-        """Adapt pinfold's parent cgroup to the target, and start the pins' slices. Return those that did not start."""
-        if self._opened_for is not None and self._opened_for is not target.machine:
-            self.ensure_parent_cgroup()
-        self._opened_for = target.machine
-        unstarted: Mapping[CgroupKey, AgentError] = {}
-        if self.slices is not None:
-            unstarted = self.slices.start(target.state.pods, self._get_cached_cgroup_intents(target))
-        self._set_parent_cpu_weight(target)
-        return unstarted
-
-    def _read_after_pool_change(
-        self, target: EnforcementTarget, last: LastPass, scope: set[str], change: PoolChange
+    def _read_changed_pods(
+        self, target: EnforcementTarget, last: LastPass, scope: set[str], busy: set[str]
     ) -> _PassInput:
-        """Read the pods in `scope` and the unusual ones. The others only need the new pool, unless they inherit it."""
+        """Read the pods in `scope`. If the shared pool has changed, also read those that need more than the new pool.
+
+        busy: the UIDs of the pods that may have containers. Others often have nothing to enforce, and are then skipped.
+        """
         reader = self._build_reader(target)
+        change = last.find_pool_change(target)
+        if change is None:
+            idle = last.find_idle_pods(target, scope - busy)
+            return _PassInput(reader.read_pods(scope - idle), scope)
         paths = reader.find_all()
-        scope = scope | find_pods_to_read(target.state, paths, last.located, last.verdicts)
+        scope = scope | _pods_of(self._locked) | find_pods_to_read(target.state, paths, last.located, last.verdicts)
         unread = {key for key in paths if not isinstance(key, QOSCgroup) and key.pod not in scope}
-        inheriting = () if self.inheritance is None else self.inheritance
+        inheriting = self.inheritance or ()
         change = replace(change, cgroups=[key for key in unread if key not in inheriting])
         return _PassInput(reader.read_found(scope, [key for key in paths if key not in unread]), scope, change)
 
@@ -325,71 +280,58 @@ class Enforcement:
             files=self.files,
             pods=target.state.pods,
             running_containers=self.running_containers,
-            intents=self._get_cached_cgroup_intents(target),
+            intents=self.get_intents(target),
         )
 
     def _write_and_verify(
         self, target: EnforcementTarget, read: _PassInput
-    ) -> tuple[EnforcementResult, Mapping[ContainerCgroup, ContainerVerdict], SteadyPass | None]:
-        """Plan the cgroup writes, perform them and verify the result."""
-        snapshot, tasks = read.located
-        scope = read.scope
-        pool_change = read.pool_change
-        self.found_unpinned = {
-            key: late
-            for key, late in self.found_unpinned.items()
-            if (scope is not None and key.pod not in scope) or key in snapshot.groups or key in snapshot.unreadable
-        }
-        self._record_unpinned_starts(target, snapshot.groups, tasks)
-        intents, sources, postponed = self._adjust_intents(target, snapshot, tasks)
-        self.postponed = postponed if scope is None else replace_pods(self.postponed, scope, postponed)
-        self._record_inheritance(snapshot, sources)
-        plan = pins_of(intents, snapshot.groups, pool_change) if snapshot.groups or pool_change else PinPlan()
-        pinned = {pin.key for pin in plan.pins if pin.key in snapshot.groups}
+    ) -> tuple[EnforcementResult, Verdicts, SteadyPass | None]:
+        """Plan the cgroup writes, perform them and verify them. The last result is set if no cgroup needed anything."""
+        seen, tasks = read.located
+        self._forget_ended_containers(read)
+        self._record_unpinned_starts(target, seen.groups, tasks)
+        intents, sources, postponed = self._adjust_intents(target, seen, tasks)
+        self.postponed = postponed if read.scope is None else replace_pods(self.postponed, read.scope, postponed)
+        self._record_inheritance(seen, sources)
+
+        plan = pins_of(intents, seen.groups, read.pool_change) if seen.groups or read.pool_change else PinPlan()
+        written = {pin.key for pin in plan.pins if pin.key in seen.groups}
         if self.through_runtime:
             plan = plan_quotas_beside_runtime(plan, intents, target.state.pods)
-        resizing = in_progress(target.state)
-        # A pod that is not being resized may also run already, as after the loss of the state.
+        # A memory limit below the usage must wait. That can also happen without a resize, as after the loss of the state.
         limits = limits_to_check(plan, target.state.pods)
-        plan, held = hold_back(plan, limits, self.enforcer.prepare_memory_limits(limits))
+        plan, waiting_limits = hold_back(plan, limits, self.enforcer.prepare_memory_limits(limits))
         applied = self.enforcer.apply(plan)
-        settings = {key: intents.of(key).settings for key in snapshot.groups if key not in pinned}
-        self.enforcer.mark_converged(settings, is_complete=scope is None)
-        faults: dict[CgroupKey, AgentError] = {**snapshot.unreadable, **applied.failed}
-        for limit in held:
+        converged = {key: intents.of(key).settings for key in seen.groups if key not in written}
+        self.enforcer.mark_converged(converged, is_complete=read.scope is None)
+
+        resizing = in_progress(target.state)
+        faults: dict[CgroupKey, AgentError] = {**seen.unreadable, **applied.failed}
+        for limit in waiting_limits:
             if limit.key.pod not in resizing:  # a resize reports this in its own status
                 faults[limit.key] = AgentError(str(limit), hint="raise the limit, or make the workload free memory")
-        if failed := {key.pod for key in applied.failed if key not in pinned and not isinstance(key, QOSCgroup)}:
-            # pods that were written without being read
-            pinned.update(
-                key for key in self.located.seen.groups if not isinstance(key, QOSCgroup) and key.pod in failed
-            )
-            tasks = {**tasks, **{key: each for key, each in self.located.tasks.items() if key.pod in failed}}
-        wanted = self._get_cached_cgroup_intents(target)
-        changed = pinned.union(key for key in sources if snapshot.groups[key].effective != wanted.of(key).settings.cpus)
-        verdicts = self._verify_containers(target, snapshot, tasks, changed, faults)
+        wanted = self.get_intents(target)
+        inherited = {key for key in sources if seen.groups[key].effective != wanted.of(key).settings.cpus}
+        unread_pods = _pods_of(applied.failed.keys() - written)
+        verdicts = self._verify(target, read.located, written | inherited, unread_pods, faults)
         steady = None
-        if scope is None and not (pinned or faults or resizing or plan.starved or snapshot.drift or postponed):
-            steady = SteadyPass(target, Located(snapshot, tasks), settings, verdicts)
-        actuation = self._read_resize_progress(resizing, target, {**faults, **{each.key: each for each in held}})
+        if read.scope is None and not (written or faults or resizing or plan.starved or seen.drift or postponed):
+            steady = SteadyPass(target, read.located, converged, verdicts)
+        failures = faults | {limit.key: limit for limit in waiting_limits}
+        actuation = self._read_resize_progress(target, resizing, failures)
         result = EnforcementResult(
-            applied.written, snapshot.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
+            applied.written, seen.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
         )
         return result, verdicts, steady
 
     def _adjust_intents(
-        self,
-        target: EnforcementTarget,
-        seen: CgroupSnapshot,
-        tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
-        *,
-        expects_writes: bool = True,
+        self, target: EnforcementTarget, seen: CgroupSnapshot, tasks: TaskLocations, *, expects_writes: bool = True
     ) -> tuple[Intents, Mapping[CgroupKey, CgroupKey], Mapping[CgroupKey, Intent]]:
-        """Return the settings to write, the ancestors from which cgroups inherit their CPUs, and what is `postponed`."""
-        intents = adjust_settings_for_task_locations(self._get_cached_cgroup_intents(target), seen.groups, tasks)
-        postponed = (
-            {} if self.hierarchy is None else postpone_narrowing(target, intents, seen, self.hierarchy, self.root)
-        )
+        """Return the settings to write, the ancestors from which cgroups inherit their CPUs, and the interim settings."""
+        intents = adjust_settings_for_task_locations(self.get_intents(target), seen.groups, tasks)
+        postponed: Mapping[CgroupKey, Intent] = {}
+        if self.hierarchy is not None:
+            postponed = postpone_narrowing(target, intents, seen, self.hierarchy, self.root)
         locked = [key for key in self._locked if key in seen.groups and not seen.groups[key].cpus]
         intents = let_inherit(intents.with_overrides(postponed), locked, target.machine.topology.all)
         if self.inheritance is None:
@@ -401,133 +343,123 @@ class Enforcement:
         if self.inheritance is not None:
             self.inheritance.record(seen.paths, sources)
 
-    def _verify_containers(
+    def _verify(
         self,
         target: EnforcementTarget,
-        snapshot: CgroupSnapshot,
-        tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
-        written_cgroups: Collection[CgroupKey],
+        before: Located,
+        changed: set[CgroupKey],
+        unread_pods: set[str],
         faults: Mapping[CgroupKey, AgentError],
-    ) -> Mapping[ContainerCgroup, ContainerVerdict]:
-        """Re-read the cgroups that were just written, and return for each container whether its allocation is enforced."""
-        groups, intents = snapshot.groups, self._get_cached_cgroup_intents(target)
-        if written_cgroups:
-            reader = self._build_reader(target)
-            groups = {key: each for key, each in groups.items() if key not in written_cgroups}
-            groups |= reader.read(written_cgroups).groups
-            if any(each.place is not TaskLocation.OWN or each.problem for each in tasks.values()):
-                tasks = reader.locate_tasks(
-                    snapshot, target.state.pods, [key for key in tasks if not is_host_workload(key.pod)]
-                )
-        errors = dict.fromkeys(self.postponed, POSTPONED) | {key: str(error) for key, error in faults.items()}
-        verdicts = {
-            key: verify_container(key, each, intents, groups, errors)
-            for key, each in tasks.items()
-            if key.pod in target.state.pods
-        }
-        return (
-            mark_unenforced_on_released_node(verdicts, compute_cgroup_intents(replace(target, released=False)))
-            if target.released
-            else mark_lost_allocations(verdicts, target.state, target.machine)
-        )
-
-    def _find_inherited_affinities(
-        self, target: EnforcementTarget, snapshot: CgroupSnapshot, verdicts: Mapping[ContainerCgroup, ContainerVerdict]
-    ) -> Mapping[ContainerCgroup, ContainerVerdict]:
-        """Return the applied containers that systemd's own affinity keeps on a part of their exclusive CPUs."""
-        manager, allowed = self.affinities.read_thread(1), target.machine.topology.all
-        if self.hierarchy is None or allowed <= manager:
-            return {}
-        with suppress(CgroupError):
-            allowed = self.hierarchy.read_effective_cpuset(_MANAGER_CGROUP)[0]
-        if allowed <= manager:
-            return {}
-        found, intents = {}, self._get_cached_cgroup_intents(target)
-        for key in (key for key, each in verdicts.items() if each is APPLIED and key in snapshot.paths):
-            if may_inherit_manager_affinity(own := intents.of(key).own, manager, allowed):
-                with suppress(CgroupError):
-                    pids = self.hierarchy.list_pids(snapshot.paths[key])
-                    if pids and self.affinities.read_thread(pids[0]) != own:
-                        threads = {cpus for pid in pids for cpus in self.affinities.read_threads(pid)}
-                        found[key] = verify_inherited_affinity(own, threads, manager, allowed)
-        return {key: each for key, each in found.items() if each is not APPLIED}
-
-    def _record_unpinned_starts(
-        self,
-        target: EnforcementTarget,
-        cgroups: Mapping[CgroupKey, Observed],
-        tasks: Mapping[ContainerCgroup, ContainerTaskLocation],
-    ) -> None:
-        intents, reserved = self._get_cached_cgroup_intents(target), target.state.policy.reserved_cpus
-        for key, found in tasks.items():
-            if key.instance and key not in self.found_unpinned and found.is_managed and key in cgroups:
-                if target.released:  # `pinfold release` unpinned the container on purpose
-                    self.found_unpinned[key] = False
-                elif own := intents.of(key).own:
-                    is_confined = intents.of(key).settings.cpus == own  # not while its resize waits for CPUs
-                    self.found_unpinned[key] = is_confined and has_inherited_cpuset(key, own, cgroups, reserved)
+    ) -> Verdicts:
+        """Judge the containers that were read `before` the writes, and those of the unread pods for which a write failed."""
+        if unread_pods:
+            known = self.located
+            cgroups = {key for key in known.seen.groups if not isinstance(key, QOSCgroup) and key.pod in unread_pods}
+            tasks = {key: location for key, location in known.tasks.items() if key.pod in unread_pods}
+            changed = changed | cgroups
+            before = Located(before.seen, {**before.tasks, **tasks})
+        errors = dict.fromkeys(self.postponed, POSTPONED)
+        for key, error in faults.items():
+            errors[key] = str(error)
+        return verify_containers(target, self._build_reader(target), before, changed, errors)
 
     def _read_resize_progress(
-        self,
-        resizing_pod_uids: frozenset[str],
-        target: EnforcementTarget,
-        failures: Mapping[CgroupKey, AgentError | HeldBack],
+        self, target: EnforcementTarget, uids: frozenset[str], failures: Mapping[CgroupKey, AgentError | HeldBack]
     ) -> Actuation:
-        """Return which pod resizes have failed, and which pods' cgroups do not have their desired values yet."""
-        if not resizing_pod_uids:
+        """Return which of these pods' resizes have failed, and which pods' cgroups do not have their desired values yet."""
+        if not uids:
             return Actuation()
-        differing = {pin.key for pin in self.plan_writes(target, resizing_pod_uids)}
-        errors = {key.pod: str(why) for key, why in failures.items() if not isinstance(key, QOSCgroup)}
-        unsettled = {key.pod for key in differing if not isinstance(key, QOSCgroup)}
-        return Actuation({uid: why for uid, why in errors.items() if uid in resizing_pod_uids}, frozenset(unsettled))
+        errors = {}
+        for key, failure in failures.items():
+            if not isinstance(key, QOSCgroup) and key.pod in uids:
+                errors[key.pod] = str(failure)
+        unsettled = _pods_of(pin.key for pin in self.plan_writes(target, uids))
+        return Actuation(errors, frozenset(unsettled))
 
-    def prepare_exec_cgroup(
-        self, target: EnforcementTarget, key: ContainerCgroup, process: Process | None = None
-    ) -> tuple[Settings, tuple[Path, ...]]:
-        """Create a container's cgroup for `pinfold exec`, and apply the container's allocation to it.
+    def _restore_hugetlb_limits(self, target: EnforcementTarget, located: Located) -> Mapping[CgroupKey, AgentError]:
+        """Restore the pods' limits on hugepages, and return the errors."""
+        if self.hierarchy is None or target.released or not target.hugetlb_limits:
+            return {}
+        faults: dict[CgroupKey, AgentError] = {}
+        for uid, group in located.find_pod_cgroups().items():
+            for resource, size in target.hugetlb_limits.get(uid, {}).items():
+                try:
+                    restore_hugetlb_limit(self.hierarchy, group, resource, size)
+                except CgroupError as error:
+                    faults[PodCgroup(uid)] = error
+        return faults
 
-        Return the applied settings and the cgroup directories that the process must join.
+    # --- a starting container ---
 
-        process: the process that will run in the cgroup.
-        Raises CgroupError, TaskError.
+    def pin_container(self, target: EnforcementTarget, container_id: str, key: ContainerCgroup) -> Settings:
+        """Write the cpuset of one kubelet container now, without a full enforcement pass, and return its settings.
+
+        Raises CgroupError if the cgroup is missing or has different values afterwards.
         """
-        assert self.exec_cgroups is not None
-        intents = self._get_cached_cgroup_intents(target)
-        wanted = intents.of(key).settings
-        self.exec_cgroups.ensure_parent_cgroup()
-        groups = self.exec_cgroups.create_container_cgroup(
-            key, intents.of(PodCgroup(key.pod)).settings, wanted, process
-        )
-        self.exec_cgroups.write_pod_label(key.pod, target.state.pods[key.pod].pod.namespaced_name)
-        self._set_parent_cpu_weight(target)  # systemd creates the parent slice with the first pod
-        return wanted, groups
+        if self.kubelet is None:
+            raise CgroupError(str(key), "no source of kubelet pods is configured")
+        self.kubelet.listed = {**self.kubelet.listed, container_id: key}
+        key = replace(key, instance=container_id)
+        with self.kubelet.restrict_to_pod(key.pod):
+            reader = self._build_reader(target)
+            seen = self.enforcer.observe(key.pod, lambda cgroup: reader.intents.of(cgroup).settings)
+            tasks = reader.locate_tasks(seen, {}, (key,) if key in seen.groups else ())
+            self._record_unpinned_starts(target, seen.groups, tasks)
+            intents, sources, _ = self._adjust_intents(target, seen, tasks, expects_writes=False)
+            self._record_inheritance(seen, sources)
+            plan = pins_of(intents, seen.groups)
+            if plan.pins:
+                self.enforcer.apply(plan)
+                seen = reader.read(seen.paths)
+        if key not in seen.groups:
+            raise CgroupGoneError(str(key), "the container has no cgroup")
+        written = seen.groups.keys() & {key, replace(key, inner=True)}
+        if pins_of(intents, {cgroup: seen.groups[cgroup] for cgroup in written}).pins:
+            raise CgroupError(str(key), "the cgroup does not have the value that was written")
+        if intents.of(key).own and key in tasks and tasks[key].place is TaskLocation.SANDBOX:
+            raise CgroupError(str(key), "the cgroup contains no tasks (typical of gVisor and Kata)")
+        return intents.of(key).settings
 
-    def _set_parent_cpu_weight(self, target: EnforcementTarget) -> None:
-        """Set the CPU weight of pinfold's parent cgroup.
+    def inherits_shared_pool(self, target: EnforcementTarget, key: ContainerCgroup, qos: QOSClass) -> bool:
+        """Return whether a new container needs nothing but the shared pool, and its pod's cgroup already confines it to that.
 
-        A failure only causes a warning, because the weight is read-only if the parent is a delegated cgroup.
+        Unlike `pin_container`, this reads only the pod's cpuset. The next `apply` visits the container.
         """
-        self._weight_problems = ()
-        if self.exec_cgroups is not None and target.allocatable_cpu_millis is not None:
-            try:
-                self.exec_cgroups.set_parent_cpu_weight(target.allocatable_cpu_millis)
-            except CgroupError as error:
-                message = f"cannot set the CPU weight of the pods' parent cgroup: {error}"
-                self._weight_problems = (Problem(message, remedy=error.hint),)
+        wanted = self.get_intents(target)
+        top = self.kubelet.top if self.kubelet is not None else None
+        if self.hierarchy is None or top is None or not wanted.needs_only_shared_pool(key):
+            return False
+        pool = wanted.of(key).settings
+        with suppress(CgroupError, CgroupNameError):
+            return self.hierarchy.observe(top.pod_cgroup_path(qos, key.pod), pool).effective == pool.cpus
+        return False
 
-    def running_exec_containers(self, uid: str) -> tuple[str, ...]:
-        """Return the names of a pod's containers that are running under `pinfold exec` or `pinfold pin`.
+    def mark_pinned_before_start(self, key: ContainerCgroup) -> None:
+        """Record that a container's cpuset was applied before the container started running."""
+        self.found_unpinned[key] = False
 
-        The result is empty with backend `none`.
-        """
-        if self.exec_cgroups is None:
-            return ()
-        if self.slices is not None and self.slices.is_running(uid):
-            return (CONTAINER,)
-        try:
-            return self.exec_cgroups.list_running_containers(uid)
-        except CgroupNameError:
-            return ()  # a UID from a manifest that is not a valid cgroup name
+    def _record_unpinned_starts(
+        self, target: EnforcementTarget, cgroups: Mapping[CgroupKey, Observed], tasks: TaskLocations
+    ) -> None:
+        """Record, for each exclusive container that is read for the first time, whether it started without its cpuset."""
+        intents = self.get_intents(target)
+        reserved = target.state.policy.reserved_cpus
+        for key, location in tasks.items():
+            if key.instance and key not in self.found_unpinned and location.is_managed and key in cgroups:
+                if target.released:  # `pinfold release` unpinned the container on purpose
+                    self.found_unpinned[key] = False
+                elif exclusive := intents.of(key).own:
+                    is_confined = intents.of(key).settings.cpus == exclusive  # not while its resize waits for CPUs
+                    self.found_unpinned[key] = is_confined and has_inherited_cpuset(key, exclusive, cgroups, reserved)
+
+    def _forget_ended_containers(self, read: _PassInput) -> None:
+        seen = read.located.seen
+        for key in list(self.found_unpinned):
+            was_read = read.scope is None or key.pod in read.scope
+            if was_read and key not in seen.groups and key not in seen.unreadable:
+                del self.found_unpinned[key]
+
+    # --- questions about the cgroups ---
 
     def find_running_containers(self, uid: str) -> tuple[str, ...]:
         """Return the names of a pod's running containers.
@@ -535,30 +467,20 @@ class Enforcement:
         If the pod's cgroup under kubepods has tasks, the result includes an empty string, which stands for the whole pod.
         Raises CgroupError.
         """
-        containers = self.running_exec_containers(uid)
-        top = self.kubelet.top if self.kubelet is not None else None
-        in_kubepods = self.hierarchy is not None and (
-            self._still_has_tasks(self.hierarchy, uid)
-            or bool(list_pod_pids(self.hierarchy, uid, self.kubelet_root, top))
-        )
-        return (*containers, "") if in_kubepods else containers
+        containers = self.own.list_running_containers(uid)
+        return (*containers, "") if self._has_tasks_in_kubepods(uid) else containers
 
-    def _still_has_tasks(self, hierarchy: Hierarchy, uid: str) -> bool:
-        """Check a container of the last pass. One read proves that a pod is still terminating, without a walk of its cgroups."""
+    def _has_tasks_in_kubepods(self, uid: str) -> bool:
+        if self.hierarchy is None:
+            return False
         seen, tasks = self.located
-        with suppress(CgroupError):
-            known = (key for key in tasks if key.pod == uid and key.instance and key in seen.paths)
-            return any(hierarchy.has_own_tasks(seen.paths[key]) for key in known)
-        return False
-
-    def ensure_parent_cgroup(self) -> None:
-        """Create pinfold's parent cgroup, or extend it to the machine's current CPUs. Raises CgroupError."""
-        if self.exec_cgroups is not None:
-            self.exec_cgroups.ensure_parent_cgroup()
-
-    def parent_cpuset_error(self, cpus: CPUSet) -> AgentError | None:
-        """Return an error if a parent cgroup's cpuset lacks any of the given CPUs. Raises CgroupError."""
-        return self.exec_cgroups.check_parent_cpuset(cpus) if self.exec_cgroups is not None else None
+        with suppress(CgroupError):  # one read of a known container often saves a walk of the pod's cgroups
+            for key in tasks:
+                is_known = key.pod == uid and key.instance and key in seen.paths
+                if is_known and self.hierarchy.has_own_tasks(seen.paths[key]):
+                    return True
+        top = self.kubelet.top if self.kubelet is not None else None
+        return bool(list_pod_pids(self.hierarchy, uid, self.kubelet_root, top))
 
     def check_kubepods_cpuset(self) -> CPUSet:
         """Return the online CPUs that kubepods lacks on cgroup v2, and list them in `problems`."""
@@ -567,54 +489,22 @@ class Enforcement:
             with suppress(CgroupError):
                 if configured := self.hierarchy.observe(self.kubelet.top.path, Settings()).cpus:
                     missing = self.hierarchy.read_effective_cpuset(PurePosixPath())[0] - configured
-        text = advise(
-            f"pods cannot use CPUs {missing}, which the kubepods cgroup lacks", "restart the kubelet to add them"
-        )
-        self._kubepods_problems = (text,) if missing else ()
+        finding = f"pods cannot use CPUs {missing}, which the kubepods cgroup lacks"
+        self._kubepods_problems = (advise(finding, "restart the kubelet to add them"),) if missing else ()
         return missing
-
-    def plan_writes(self, target: EnforcementTarget, uids: Collection[str] | None = None) -> tuple[Pin, ...]:
-        """Dry-run `apply`, for these pods or for all, and return the planned cgroup writes. Raises CgroupError."""
-        reader = self._build_reader(target)
-        seen, tasks = reader.read_all() if uids is None else reader.read_pods(uids)
-        intents, _, _ = self._adjust_intents(target, seen, tasks)
-        return pins_of(intents, seen.groups).pins
 
     def problems(self) -> tuple[str, ...]:
         """Return a message for each problem that prevents pinning or could revert it."""
-        remedy = "to let pinfold pin them, see `pinfold docs migration`"
-        observing = (
-            (Problem(describe_observe_only_mode(self.observe_reason), remedy=remedy),) if self.observe_reason else ()
-        )
-        conflict = (found,) if (found := self.conflicting_manager()) else ()
-        units = self.units.list_warnings() if self.units is not None else ()
-        return (*observing, *conflict, *units, *self._weight_problems, *self._kubepods_problems)
+        problems: list[str] = []
+        if self.observe_reason:
+            remedy = "to let pinfold pin them, see `pinfold docs migration`"
+            problems.append(Problem(describe_observe_only_mode(self.observe_reason), remedy=remedy))
+        if conflict := self.conflicting_manager():
+            problems.append(conflict)
+        if self.units is not None:
+            problems += self.units.list_warnings()
+        return (*problems, *self.own.problems, *self._kubepods_problems)
 
-    def set_kubelet_containers(self, containers: Instances) -> None:
-        """Record which kubelet-managed containers are running. `containers` is keyed by container ID."""
-        if self.kubelet is not None:
-            self.kubelet.listed = containers
 
-    def read_pod_name(self, uid: str) -> str:
-        """Return the "namespace/name" that `pinfold exec` stored on a pod's cgroup; empty if there is none."""
-        return self.exec_cgroups.read_pod_label(uid) if self.exec_cgroups is not None else ""
-
-    def _get_cached_cgroup_intents(self, target: EnforcementTarget) -> Intents:
-        if self._intents is None or not target.is_same_as(self._intents[0]):
-            self._intents = target, compute_cgroup_intents(target, self.demands, self.added_cpus)
-        return self._intents[1]
-
-    def _remove_stale_cgroups(self, state: State) -> Mapping[CgroupKey, AgentError]:
-        """Remove the empty cgroups of pods that are no longer in the state."""
-        faults: dict[CgroupKey, AgentError] = dict(
-            self.slices.remove_unused_slices(state.pods) if self.slices is not None else {}
-        )
-        if self.exec_cgroups is None:
-            return faults
-        for key in self.exec_cgroups.find():
-            if isinstance(key, PodCgroup) and key.pod not in state.pods:
-                try:
-                    self.exec_cgroups.remove(key)
-                except CgroupError as error:
-                    faults[key] = error
-        return faults
+def _pods_of(cgroups: Iterable[CgroupKey]) -> set[str]:
+    return {key.pod for key in cgroups if not isinstance(key, QOSCgroup)}

@@ -109,7 +109,9 @@ class PinWatch(Feature):
     def after_cgroup_writes(self, snapshot: Snapshot, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]) -> None:
         """Save the start of each pin whose slice has its first process."""
         for uid in filter(is_host_workload, snapshot.state.pods):
-            if snapshot.state.pods[uid].phase is PodPhase.ADMITTED and self._enforcement.running_exec_containers(uid):
+            if snapshot.state.pods[uid].phase is PodPhase.ADMITTED and self._enforcement.own.list_running_containers(
+                uid
+            ):
                 self._manager.record_container_start(uid, CONTAINER)
 
     @contextmanager

@@ -387,7 +387,7 @@ class InputCollector:
             if cgroups is None or record is None or record.source != "manifests" or is_host_workload(uid):
                 continue
             pids: list[int] = []
-            for container in self._enforcement.running_exec_containers(uid):
+            for container in self._enforcement.own.list_running_containers(uid):
                 pids += filter(
                     None, cgroups.list_pids(ContainerCgroup(uid, container))
                 )  # 0 is in another PID namespace

@@ -89,8 +89,9 @@ def test_process_affinity_is_updated_when_container_is_resized(
 
         want(pod)
         first = set(state_manager.state.grants.cpu.entries["p"]["app"])
-        _, groups = enforcement.prepare_exec_cgroup(
-            EnforcementTarget(state_manager.state, managers.machine), ContainerCgroup("p", "app")
+        target = EnforcementTarget(state_manager.state, managers.machine)
+        _, groups = enforcement.own.prepare_exec_cgroup(
+            target, enforcement.get_intents(target), ContainerCgroup("p", "app")
         )
         for group in groups:
             (group / "cgroup.procs").write_text(str(process.pid))

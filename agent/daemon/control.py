@@ -96,13 +96,14 @@ class ControlMethods:
                 return self.desired.describe_reload()
             case "repair":
                 return self._repair_state(
-                    str(params.get("directory", "")), apply=_parse_bool_param(method, params, "apply", default=False)
+                    str(params.get("directory", "")),
+                    apply=_parse_bool_param(method, params, "apply", is_required=False),
                 )
             case "pause":
                 self._set_paused(paused=_parse_bool_param(method, params, "on"))
                 return {}
             case "release":
-                return self._release_node(apply=_parse_bool_param(method, params, "apply", default=False))
+                return self._release_node(apply=_parse_bool_param(method, params, "apply", is_required=False))
             case "stop":
                 self.stop()
                 return {}
@@ -350,12 +351,9 @@ def find_admitted_pod(
     )
 
 
-def _parse_bool_param(method: str, params: Mapping[str, Any], name: str, *, default: bool | None = None) -> bool:
-    """Return a boolean parameter. Raises ControlRequestError.
-
-    default: the value to use if the parameter is absent; None if the parameter is required.
-    """
-    value = params.get(name, default)
+def _parse_bool_param(method: str, params: Mapping[str, Any], name: str, *, is_required: bool = True) -> bool:
+    """Return a boolean parameter; False for an optional one that is absent. Raises ControlRequestError."""
+    value = params.get(name, None if is_required else False)
     if not isinstance(value, bool):
         given = repr(value)[:40] if name in params else "nothing"
         raise ControlRequestError(f"{method} requires {name} to be true or false, not {given}")

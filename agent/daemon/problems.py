@@ -167,9 +167,9 @@ class ProblemReporter:
     def _report_internal_error(self, check_name: str, error: Exception) -> None:
         """Report an unexpected exception. Call this in the `except` block, so that the traceback is logged."""
         text = f"{type(error).__name__}: {error}"
-        if text not in self._logged.get(check_name, ""):
+        if self._logged.get(check_name) != text:
             _log.exception("a decision failed" if check_name == "decision" else "a step of the reconcile loop failed")
-        self.report(check_name, AgentError(f"internal error: {text}", hint=BUG_HINT))
+        self.report(check_name, AgentError(f"internal error: {text}", hint=BUG_HINT), kind=text)
 
     def summary(self) -> str:
         """Return the agent's status in one line."""

@@ -64,7 +64,7 @@ class ConfiguredRules:
         config: Config,
         load_config: Callable[[], Config],
         apply_defaults: Callable[[Config], Config] = lambda config: config,
-        list_remarks: Callable[[], Sequence[str]] = tuple,
+        list_remarks: Callable[[], Sequence[str]] = lambda: (),
         locating_errors: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
         self._locating_errors = locating_errors

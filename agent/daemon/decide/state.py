@@ -279,7 +279,7 @@ class StateManager:
     def record_container_start(self, uid: str, container: str) -> None:
         """Record a container start in the state. If this method raises, the caller must not start the container."""
         self._check_state_writable()
-        self._commit_state(start_container(self.state, uid, container, self.managers), self.rules, tuple)
+        self._commit_state(start_container(self.state, uid, container, self.managers), self.rules, lambda: ())
 
     def apply_rules(self, rules: NodeRules) -> None:
         """Save and apply a new configuration or topology, including any automatic state repairs that it requires.

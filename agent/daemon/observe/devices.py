@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar
 
@@ -40,7 +40,7 @@ class DeviceOptions:
     why_not_read: str = ""  # why there is no upstream server, if the node has a kubelet
     get_kubelet_topology: Callable[[], tuple[str, str]] = lambda: ("", "")
     # returns the UIDs of the pods without an allocation whose containers the runtime has tried to create
-    get_starting_pods: Callable[[], frozenset[str]] = frozenset
+    get_starting_pods: Callable[[], Collection[str]] = lambda: ()
 
 
 class DeviceWatch:

@@ -20,7 +20,6 @@ from agent.formats.workloads.manifests import decode_manifests
 from agent.kube.sources.manifests import ManifestListing
 from agent.model.cpuset import format_list
 from agent.model.derived import without_key
-from agent.model.plurals import replace_cores_with_cpus
 from agent.model.pod import MEMORY, Pod
 from agent.model.problems import advise
 from agent.model.state import PodPhase, PodRecord, ResizeState, nodes_of
@@ -270,9 +269,6 @@ def confirm_pod_pinned(
     Raises AgentError if the check fails.
     """
     name, record = pod.namespaced_name, state_manager.state.pods.get(pod.uid)
-    if (rejected := state_manager.rejected.get(name)) is not None:
-        message = f"pod {name} was rejected: {format_cause(rejected.message)}"
-        raise PinRejectedError(message, hint=replace_cores_with_cpus(rejected.hint) or None)
     if record is not None and record.resize.state is ResizeState.PENDING and state_manager.mode is not Mode.RUNNING:
         raise PinRejectedError(f"pod {name} cannot be resized: {PAUSED_MESSAGE}", hint=PAUSED_HINT)
     if record is not None and (why := record.resize.error or record.resize.message):

@@ -234,7 +234,7 @@ class InputCollector:
         unix_clock: Callable[[], float],
         calls: BoundedCalls,
         *,
-        get_runtime_containers: Callable[[], Instances] = dict,
+        get_runtime_containers: Callable[[], Instances] = lambda: {},  # noqa: PIE807
         features: Features | None = None,
     ) -> None:
         self._state_manager = state_manager

@@ -155,12 +155,14 @@ class ClaimWatch(Feature):
             keys = [ClaimKey(uid, tracked.namespace, name) for name in names]
             wanted += keys
             reads = {key.name: read for key in keys if (read := reader.reads.get(key)) is not None}
-            claims = resolve_claims(tracked.references, {name: reads[name].result for name in reads}, self._claimable)
+            results = {name: read.result for name, read in reads.items()}
+            claims = resolve_claims(tracked.references, results, self._claimable)
             if not claims.unknown:
                 tracked.claims = claims
             elif now < tracked.deadline:
                 has_failed = any(read.has_failed for read in reads.values())
-                lacks_slices = slices.has_failed and claims.unknown == self._claimable.error
+                lacks_claim = any(isinstance(results.get(reference.claim, ""), str) for reference in tracked.references)
+                lacks_slices = slices.has_failed and not lacks_claim
                 claims = replace(claims, is_awaited=not (has_failed or lacks_slices))
             resolved[uid] = claims
         reader.want(wanted)

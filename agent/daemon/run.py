@@ -285,7 +285,7 @@ def _build_host_isolation(
 
 def _has_saved_evictions(state_directory: Path) -> bool:
     """Return whether an earlier run may have left evictions to finish, or services that must be allowed to start again."""
-    names = (file_names.EVICTIONS, file_names.HOLDS, file_names.HOLD_ANCHOR)
+    names = (file_names.EVICTIONS, file_names.INHIBITORS, file_names.INHIBITOR_ANCHOR)
     return any(os.path.lexists(state_directory / name) for name in names)
 
 

@@ -20,7 +20,7 @@ from agent.errors import AgentError
 
 # Heading of --help -> command name -> (module[:attribute], summary). The summaries are kept here so that --help imports
 # no command.
-_COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = {
+COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Getting started": {
         "demo": ("agent.commands.demo", "Run a short demo; no root required."),
         "run": ("agent.commands.run", "Run the agent in the foreground."),
@@ -66,7 +66,7 @@ _COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = {
         "help": ("agent.commands.about:usage", "Show the help for a command."),
     },
 }
-COMMANDS = {name: command for commands in _COMMANDS_BY_TASK.values() for name, command in commands.items()}
+COMMANDS = {name: command for commands in COMMANDS_BY_TASK.values() for name, command in commands.items()}
 
 
 class LazyGroup(CommandGroup):
@@ -84,7 +84,7 @@ class LazyGroup(CommandGroup):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, COMMANDS))  # aligns the summaries of all sections
-        for task, commands in _COMMANDS_BY_TASK.items():
+        for task, commands in COMMANDS_BY_TASK.items():
             with formatter.section(task):
                 formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in commands.items()])
 

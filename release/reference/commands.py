@@ -6,17 +6,17 @@ import inspect
 import re
 import textwrap
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 import click
 
-from agent.cli import cli
+from agent.cli import COMMANDS_BY_TASK, cli
 from agent.kubectl.cli import cli as plugin
 from release.reference.markdown import blocks, fenced, link_pages, one_line, table
 
 _SUFFIX = re.compile(r"(?:^| {2})\[((?:(?!\] +\[).)+)\]$")  # click's "  [default: 5; required]"
-_COMMON_FROM = 4  # an option that this many commands have is described once
+_COMMON_FROM = 3  # an option that this many commands have is described once
 _OPTION_COLUMNS = ("Option", "Default", "Description")
 
 _OptionRow = tuple[str, str, str]
@@ -24,7 +24,10 @@ _OptionRow = tuple[str, str, str]
 
 def regions() -> dict[str, str]:
     """Return the generated regions of the page."""
-    return {"pinfold": describe_program(cli, "pinfold"), "kubectl": describe_program(plugin, "kubectl pinfold")}
+    return {
+        "pinfold": describe_program(cli, "pinfold", _index(COMMANDS_BY_TASK)),
+        "kubectl": describe_program(plugin, "kubectl pinfold", common_title="Output options"),
+    }
 
 
 def walk(context: click.Context) -> Iterator[click.Context]:
@@ -36,22 +39,25 @@ def walk(context: click.Context) -> Iterator[click.Context]:
                 yield from walk(click.Context(command, info_name=name, parent=context))
 
 
-def describe_program(command: click.Command, name: str) -> str:
-    """Describe a program, followed by an index of its subcommands and a section for each."""
+def describe_program(command: click.Command, name: str, index: str = "", common_title: str = "Common options") -> str:
+    """Describe a program, followed by the index, the options that many subcommands have, and a section for each."""
     root, *others = walk(click.Context(command, info_name=name))
-    index = table(("Command", "Description"), map(_index_row, others))
-    shared, common = _option_rows(root), _common_options(others)
-    sections = (blocks(f"### {_path(each)}", _describe(each, shared, common)) for each in others)
-    common_section = blocks("### Common options", table(_OPTION_COLUMNS, common)) if common else ""
-    return blocks(_describe(root, [], []), index, common_section, *sections)
+    shared = _option_rows(root)
+    common = _common_options(others, shared)
+    link = f"[{common_title}](#{common_title.lower().replace(' ', '-')})"
+    sections = (blocks(f"### {_path(each)}", _describe(each, shared, common, link)) for each in others)
+    common_section = blocks(f"### {common_title}", table(_OPTION_COLUMNS, common)) if common else ""
+    return blocks(_describe(root, [], [], link), index, common_section, *sections)
 
 
-def _common_options(contexts: list[click.Context]) -> list[_OptionRow]:
-    """Return the options that many commands have, except those whose name would be ambiguous in one table."""
+def _common_options(contexts: list[click.Context], shared: list[_OptionRow]) -> list[_OptionRow]:
+    """Return the options that many commands have. Of those with the same name, only the most frequent one counts."""
     counts = Counter(row for each in contexts for row in _option_rows(each))
-    frequent = [row for row, count in counts.items() if count >= _COMMON_FROM]
-    names = Counter(map(_long_name, frequent))
-    return sorted((row for row in frequent if names[_long_name(row)] == 1), key=_long_name)
+    by_name: dict[str, _OptionRow] = {}
+    for row, count in counts.most_common():
+        if count >= _COMMON_FROM and row not in shared:
+            by_name.setdefault(_long_name(row), row)
+    return sorted(by_name.values(), key=_long_name)
 
 
 def _long_name(row: _OptionRow) -> str:
@@ -64,24 +70,32 @@ def _path(context: click.Context) -> str:
     return f"{parent}{context.info_name}"
 
 
-def _index_row(context: click.Context) -> tuple[str, str]:
-    summary = _paragraphs(context.command)[0].partition(". ")[0].removesuffix(".")
-    return f"[`{_path(context)}`](#{_path(context).replace(' ', '-')})", f"{_escape(summary)}."
+def _index(commands_by_task: Mapping[str, Iterable[str]]) -> str:
+    rows = []
+    for task, names in commands_by_task.items():
+        rows.append((task, ", ".join(f"[`{name}`](#pinfold-{name})" for name in names)))
+    return table(("Task", "Commands"), rows)
 
 
-def _describe(context: click.Context, shared: list[_OptionRow], common: list[_OptionRow]) -> str:
+def _describe(context: click.Context, shared: list[_OptionRow], common: list[_OptionRow], common_link: str) -> str:
     """Describe one command. The `shared` options of the whole program are omitted, and the `common` ones are only named."""
-    usage = " ".join([_path(context), *context.command.collect_usage_pieces(context)])
+    is_subgroup = context.parent is not None and isinstance(context.command, click.Group)
+    pieces = context.command.collect_usage_pieces(context)
+    usage = ""
+    if pieces != ["[OPTIONS]"] and not is_subgroup:  # the headings already say that much
+        usage = fenced("text", " ".join([_path(context), *pieces]))
     rows = [row for row in _option_rows(context) if row not in shared]
     names = ", ".join(f"`{_long_name(row)}`" for row in rows if row in common)
     options = blocks(
         table(_OPTION_COLUMNS, [row for row in rows if row not in common]),
-        f"[Common options](#common-options): {names}." if names else "",
+        f"{common_link}: {names}." if names else "",
     )
     paragraphs = _paragraphs(context.command)
     examples = [each for each in paragraphs if each.startswith("\b\nExample")]
     prose = [each for each in paragraphs if each not in examples]
-    return blocks(fenced("text", usage), *map(_paragraph, prose), options, *map(_examples, examples))
+    if is_subgroup or examples == [f"\b\nExample:\n  {_path(context)}"]:  # these repeat a subcommand, or the heading
+        examples = []
+    return blocks(usage, *map(_paragraph, prose), options, *map(_examples, examples))
 
 
 def _paragraphs(command: click.Command) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from agent.config.schema import Config, Section
 from agent.daemon.decide.rules import is_reloadable
 from release.reference.config_schema import config_schema
-from release.reference.markdown import blocks, link_pages, table
+from release.reference.markdown import blocks, fold_repeated_keys, link_pages, table
 from release.reference.schema_rows import Row, literal, rows
 
 _HEADER = ("Key", "Type", "Default", "Reload", "Description")
@@ -16,7 +16,7 @@ def regions() -> dict[str, str]:
     keys = list(rows(config_schema()))
     sections = [name for name, field in Config.model_fields.items() if isinstance(field.default, Section)]
     return {
-        "managers": _table([row for row in keys if _top(row) not in sections]),
+        "managers": table(_HEADER, [_cells(row) for row in keys if _top(row) not in sections]),
         "sections": _sections(keys, sections),
     }
 
@@ -26,15 +26,13 @@ def _top(row: Row) -> str:
 
 
 def _sections(keys: list[Row], names: list[str]) -> str:
+    folded = fold_repeated_keys([_cells(row) for row in keys])
+    descriptions = {row.key: row.schema["description"] for row in keys}
     parts = []
     for name in names:
-        section, *members = (row for row in keys if _top(row) == name)
-        parts += [f"## {name}", link_pages(section.schema["description"]), _table(members)]
+        members = [cells for cells in folded if cells[0].startswith(f"`{name}.")]
+        parts += [f"## {name}", link_pages(descriptions[name]), table(_HEADER, members)]
     return blocks(*parts)
-
-
-def _table(keys: list[Row]) -> str:
-    return table(_HEADER, map(_cells, keys))
 
 
 def _cells(row: Row) -> tuple[str, ...]:

@@ -17,12 +17,9 @@ from release.reference.markdown import blocks, fenced
 _WIDTH = 116
 _REQUESTS: tuple[tuple[str, object], ...] = (  # (target, body); a request without a body is a GET
     ("/v1/queues", None),
-    ("/v1/fair-shares", None),
     ("/v1/nodes", None),
-    ("/v1/reservations", None),
     ("/v1/check-resize", {"pod": "shop/db", "set": {"main.cpu": "8"}}),
     ("/v1/reclaim", {"queue": "team-a", "resources": {"cpu": 1000}}),
-    ("/v1/simulate", {"rounds": 10}),
     ("/v1/queue?name=team-b", None),
 )
 

@@ -30,7 +30,7 @@ from release.reference.markdown import table
 Limit = tuple[str, int | str, str]  # name, value, what happens when it is exceeded
 
 _BAD_FILE = "The file is rejected."
-_BAD_SOURCE = "The source is reported as unreadable, and its pods keep their allocations."
+_BAD_SOURCE = "The source is unreadable."
 _EXHAUSTED = "The call fails with `RESOURCE_EXHAUSTED`."
 
 

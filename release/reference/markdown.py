@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from release.reference import DOCS
 
 _REGION = re.compile(r"^<!-- BEGIN GENERATED ([\w-]+)\b.*?^<!-- END GENERATED -->$", re.MULTILINE | re.DOTALL)
+_FOLD_FROM = 3  # fewer repeated rows are quicker to read than to look up
 _DOCS_COMMAND = re.compile(r"(?<=[Ss]ee )`pinfold docs ([a-z-]+)`")
 
 
@@ -36,6 +37,29 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Format a table. Returns an empty string if there are no rows."""
     body = [[one_line(cell).replace("|", r"\|") for cell in row] for row in rows]
     return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *body)) if body else ""
+
+
+def fold_repeated_keys(rows: Sequence[Sequence[str]]) -> list[Sequence[str]]:
+    """Replace the rows in which an object repeats the keys of an earlier object with one row that refers to it.
+
+    rows: each begins with a dotted key in backticks, and ends with its description.
+    """
+    first_parents: dict[tuple[str, ...], str] = {}
+    repeats: dict[tuple[str, str], list[str]] = {}
+    for key, *cells in rows:
+        parent, _, name = key.strip("`").rpartition(".")
+        first_parent = first_parents.setdefault((name, *cells), parent)
+        if first_parent != parent:
+            repeats.setdefault((parent, first_parent), []).append(key)
+
+    folded = {row[0]: row for row in rows}
+    for (_, first_parent), keys in repeats.items():
+        if len(keys) >= _FOLD_FROM:
+            empty_cells = [""] * (len(rows[0]) - 2)
+            folded[keys[0]] = (", ".join(keys), *empty_cells, f"As in `{first_parent}`.")
+            for key in keys[1:]:
+                del folded[key]
+    return list(folded.values())
 
 
 def fenced(language: str, text: str) -> str:

@@ -99,8 +99,10 @@ def _accountant_text() -> str:
 
 
 def _table(families: Iterable[Family]) -> str:
-    ordered = sorted(families, key=lambda each: each.name)
-    rows = ((f"`{each.name}`", each.type, _labels(each), each.help) for each in ordered)
+    names_by_cells: dict[tuple[str, str, str], list[str]] = {}  # a metric that has two names gets one row
+    for family in sorted(families, key=lambda family: family.name):
+        names_by_cells.setdefault((family.type, _labels(family), family.help), []).append(family.name)
+    rows = [(code_list(names), *cells) for cells, names in names_by_cells.items()]
     return table(("Metric", "Type", "Labels", "Description"), rows)
 
 

@@ -155,8 +155,8 @@ def _pod() -> Schema:
         podGroup=_field(_STRING, "The value of the annotation `pod-group-name`, or empty."),
         preemptible=_field(
             {"type": "boolean"},
-            "From the label `kai.scheduler/preemptibility`, or else whether the priority is below 100. Absent if only "
-            "the pod group determines it. With `queues.reclaim`, a manifest pod's priority does not count.",
+            "From the label `kai.scheduler/preemptibility`, or else whether the pod's priority class is below 100. "
+            "Absent with neither. With `queues.reclaim`, a manifest pod's priority does not count.",
         ),
         **_requests(),
         gpus=_field(_NUMBER, "The effective GPUs as KAI-Scheduler counts them, to two decimal places."),

@@ -8,7 +8,7 @@ from agent.formats.results.status import encode_status
 from agent.formats.served.occupancy import encode_occupancy
 from release.reference import samples
 from release.reference.config_schema import config_schema
-from release.reference.markdown import table
+from release.reference.markdown import fold_repeated_keys, table
 from release.reference.report_schema import report_schema
 from release.reference.schema_rows import rows
 
@@ -18,11 +18,10 @@ _AGENT = {"pid": 812, "startedSeconds": samples.NOW_SECONDS, "page": "http://127
 
 def regions() -> dict[str, str]:
     """Return the generated regions of the page."""
-    fields = (
-        (f"`{row.key}`", row.type, "yes" if row.required else "no", row.schema["description"])
-        for row in rows(report_schema())
-    )
-    return {"report-fields": table(("Field", "Type", "Required", "Description"), fields)}
+    # `pending` goes last, so that the fields that it shares with `pods` are described there.
+    ordered = sorted(rows(report_schema()), key=lambda row: row.key.startswith("pending"))
+    fields = [(f"`{row.key}`", row.type, "yes" if row.required else "no", row.schema["description"]) for row in ordered]
+    return {"report-fields": table(("Field", "Type", "Required", "Description"), fold_repeated_keys(fields))}
 
 
 def files() -> dict[str, str]:

@@ -16,9 +16,8 @@ from agent.config.schema import Config, Section
 from tests.docs.pages import PAGES, ROOT, fenced, name
 
 PAGE = (ROOT / "docs/reference/configuration.md").read_text(encoding="utf-8")
-ROWS = {
-    row[0].strip("`"): row for line in PAGE.splitlines() if line.startswith("| `") and (row := line[2:-2].split(" | "))
-}
+CELLS = [line[2:-2].split(" | ") for line in PAGE.splitlines() if line.startswith("| `")]
+ROWS = {key.strip("`"): row for row in CELLS for key in row[0].split(", ")}
 
 
 def keys(schema: type[Section], prefix: str = "") -> Iterator[str]:

@@ -134,8 +134,12 @@ def test_metrics_mentioned_in_docs_exist(page: Path, families: dict[str, Family]
 
 def test_metrics_reference_matches_the_scraped_metrics(families: dict[str, Family]) -> None:
     page = (ROOT / "docs/reference/metrics.md").read_text()
-    rows = re.findall(r"^\| `(\w+)` \| (gauge|counter|histogram) \| (.*) \| (.*) \|$", page, re.MULTILINE)
-    listed = {name: (kind, set(re.findall(r"`(\w+)`", labels)), text) for name, kind, labels, text in rows}
+    rows = re.findall(r"^\| `([\w`, ]+)` \| (gauge|counter|histogram) \| (.*) \| (.*) \|$", page, re.MULTILINE)
+    listed = {
+        name: (kind, set(re.findall(r"`(\w+)`", labels)), text)
+        for names, kind, labels, text in rows
+        for name in names.split("`, `")
+    }
     assert listed == {name: (each.type, set(each.labels), each.help) for name, each in families.items()}
 
 

@@ -12,7 +12,7 @@ from agent.cli import COMMANDS
 from agent.proto import node_v1_pb2, podresources_v1_pb2, queues_v1_pb2
 from release.reference import REFERENCE, ROOT, commands, limits
 from release.reference.__main__ import PAGES, main
-from release.reference.markdown import fill_regions, link_pages, table
+from release.reference.markdown import fill_regions, fold_repeated_keys, link_pages, table
 
 REGION = "before\n<!-- BEGIN GENERATED a -->\nold\n<!-- END GENERATED -->\nafter\n"
 
@@ -56,6 +56,14 @@ def test_page_with_extra_or_missing_generated_section_is_rejected(regions):
 
 def test_table_cells_escape_pipes_and_newlines():
     assert table(["A"], [["`a|b`\n  c"]]) == "| A |\n| --- |\n| `a\\|b` c |"
+
+
+def test_keys_that_repeat_an_earlier_object_share_a_row_unless_a_cell_differs():
+    first = [(f"`a.{name}`", "string", "Text.") for name in "wxyz"]
+    repeated = [(f"`b.{name}`", "string", "Text.") for name in "wxy"]
+    others = [("`b.z`", "integer", "Text."), ("`c.w`", "string", "Text.")]
+    folded = ("`b.w`, `b.x`, `b.y`", "", "As in `a`.")
+    assert fold_repeated_keys([*first, *repeated, *others]) == [*first, folded, *others]
 
 
 def test_docs_command_reference_is_converted_to_a_markdown_link():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
@@ -33,11 +34,10 @@ def test_requirements_of_the_test_command_are_the_locked_versions() -> None:
     assert {canonicalize_name(Requirement(line).name) for line in declared_for_tests()} <= set(names), "run `make lock`"
 
 
-def test_no_cell_of_the_comparison_has_more_than_25_words() -> None:
-    section = README.read_text(encoding="utf-8").partition("## pinfold or the kubelet")[2].partition("\n## ")[0]
-    cells = [cell for line in section.splitlines() if line.startswith("|") for cell in line.split("|")]
-    assert len(cells) > 30
-    assert [cell for cell in cells if len(cell.split()) > 25] == []
+@pytest.mark.parametrize(("heading", "at_most"), [("Benefits", 6), ("Costs", 6), ("Performance", 3)])
+def test_lists_stay_short(heading: str, at_most: int) -> None:
+    section = README.read_text(encoding="utf-8").partition(f"## {heading}\n")[2].partition("\n#")[0]
+    assert 0 < section.count("\n* ") <= at_most
 
 
 def test_guides_and_concepts_stay_short() -> None:

@@ -50,7 +50,8 @@ def get_paths(port, context=None):
 def test_agent_serves_exactly_the_documented_endpoints(tmp_path):
     private, public = reserve_port(), reserve_port()
     with running(tmp_path, http={"port": private}, metrics={"port": public}):
-        assert get_paths(private) == documented("Agent", "GET")
+        assert documented("Health checks", "GET") == HEALTH
+        assert get_paths(private) == documented("Agent", "GET") | HEALTH
         assert get_paths(public) == {"/metrics", *HEALTH}
         assert request(private, "GET", "/explain?pod=default/missing")[0] == 404
         assert request(private, "POST", "/")[0] == 405
@@ -67,11 +68,11 @@ def test_accountant_and_webhook_serve_exactly_the_documented_endpoints(tmp_path)
     client = make_pair(ca, tmp_path, "client", "client")
     context = trusting(ca.certificate, (client.certificate, client.key))
     with ServingLoop() as loop, QueueServer(section, loop) as server:
-        assert get_paths(port, context) | {LEDGER_PATH} == documented("Queue accountant", "GET")
+        assert get_paths(port, context) | {LEDGER_PATH} == documented("Queue accountant", "GET") | HEALTH
         with closing(QueueAPI(QueueQueries(server.service), server.service, server.counters)) as api:
             posts = {*api.query_routes(), *api.write_routes()}
         assert posts | {REVIEW_PATH} == documented("Queue accountant", "POST")
         assert {request(port, "POST", path, context)[0] for path in posts} == {400}  # the body is empty
-        assert get_paths(webhook, context) == documented("Resize webhook", "GET")
+        assert get_paths(webhook, context) == documented("Resize webhook", "GET") | HEALTH
         assert documented("Resize webhook", "POST") == {WEBHOOK_PATH}
         assert request(webhook, "POST", WEBHOOK_PATH, context)[0] == 400

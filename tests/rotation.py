@@ -40,6 +40,7 @@ CLEANUP = ("agent/commands/cleanup.py", "charts/pinfold/templates/cleanup")
 DEVICE_PLUGIN = (
     "agent/daemon/publish/tokens.py",
     "agent/device_plugin/",
+    "agent/kube/active_pods.py",
     "agent/kube/token_withdrawal.py",
     "agent/policy/reconcile/tokens/cpu_tokens.py",
     "charts/pinfold/templates/device-plugin",

@@ -19,6 +19,7 @@ from agent.device_plugin.directory import PluginDirectory
 from agent.errors import AgentError, BadInputError
 from agent.installation.host import Host, delete
 from agent.kube.access import AccessError
+from agent.kube.active_pods import list_active_pods, list_containers, requests_tokens
 from agent.kube.cleanup import (
     AGENTS,
     CLEANUP,
@@ -35,7 +36,6 @@ from agent.kube.cleanup import (
 )
 from agent.kube.client import HTTPClient
 from agent.kube.paged_list import Object
-from agent.kube.token_withdrawal import list_active_pods, list_containers, requests_tokens
 from agent.migration.unpin import unpin_node
 from agent.model.plurals import format_count
 from agent.model.podresources import CPU_TOKENS

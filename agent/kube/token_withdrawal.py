@@ -9,12 +9,13 @@ after one of them.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from urllib.parse import quote
 
+from agent.kube.active_pods import list_active_pods, requests_tokens
 from agent.kube.client import HTTPClient
 from agent.kube.objects import decode_json
-from agent.kube.paged_list import Object, list_items
+from agent.kube.paged_list import Object
 from agent.kube.report_parts import MAX_ANSWER, MAX_LIST, encode_body
 from agent.model.podresources import CPU_TOKENS
 
@@ -55,23 +56,3 @@ def withdraw_tokens(
             break
     stop_plugin()
     hide_tokens()
-
-
-def list_active_pods(server: HTTPClient, node: str = "") -> Iterator[Object]:
-    """Yield the pods of a node, or of the cluster, that are not ending. Raises AccessError."""
-    selector = "status.phase!=Succeeded,status.phase!=Failed" + (node and f",spec.nodeName={node}")
-    for pod in list_items(server, "/api/v1/pods", {"fieldSelector": selector}):
-        if not pod["metadata"].get("deletionTimestamp"):
-            yield pod
-
-
-def list_containers(pod: Object) -> list[Object]:
-    """Return a pod's init and app containers."""
-    spec = pod.get("spec", {})
-    return [*spec.get("initContainers", ()), *spec.get("containers", ())]
-
-
-def requests_tokens(pod: Object) -> bool:
-    """Return whether any container of a pod requests CPU tokens."""
-    limits = (container.get("resources", {}).get("limits", {}) for container in list_containers(pod))
-    return any(amounts.get(CPU_TOKENS, "0") != "0" for amounts in limits)

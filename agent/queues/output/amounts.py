@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from agent.model.byte_sizes import format_bytes
-from agent.model.plurals import replace_cores_with_cpus
 from agent.model.queue import UNLIMITED, QueueShare, ResourceName, ResourceQuantities
 from agent.queues.rules.quantities import format_amount
 
 
-def format_rounded(resource: ResourceName, amount: float) -> str:
+def format_rounded(resource: ResourceName, amount: float, *, cpu_unit: str = "CPU", gpu_unit: str = "GPU") -> str:
     """Format an amount like `format_amount`, but with memory rounded, and in CPUs: "23.4 GiB", "4 CPUs"."""
     if resource is ResourceName.MEMORY and amount != UNLIMITED:
         return format_bytes(round(amount))
-    return replace_cores_with_cpus(format_amount(resource, amount))
+    return format_amount(resource, amount, cpu_unit=cpu_unit, gpu_unit=gpu_unit)
 
 
 def find_bar_scale(share: QueueShare, resource_index: int, total: ResourceQuantities, reserved: float = 0.0) -> float:

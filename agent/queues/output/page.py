@@ -7,7 +7,6 @@ The light or dark theme follows the browser's preference.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -22,7 +21,7 @@ from agent.model.state import ResizeState
 from agent.queues.accounting.activity import ActiveResize, Activity
 from agent.queues.accounting.view import AccountantView
 from agent.queues.output.amounts import find_bar_scale, format_rounded
-from agent.queues.output.text import remark_lines, time_of_day
+from agent.queues.output.text import sync_lines, time_of_day, trouble_lines
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory
 
 STYLE = """
@@ -96,8 +95,6 @@ _RESIZE_NOTE = (
 )
 _FAILED_RESIZES = (ResizeState.INFEASIBLE, ResizeState.ERROR)
 _NO_ACTIVITY = Activity()
-_NO_QUEUE = re.compile(r"uncharged: [0-9,]+ pods? in no queue")  # not a problem, so the summary counts them
-_UNIT_WORDS = re.compile(r" (CPUs?|GPUs?)$")
 
 
 def render_page(view: AccountantView, activity: Activity = _NO_ACTIVITY, node_page: str = "") -> str:
@@ -175,8 +172,13 @@ def _render_summary(view: AccountantView, activity: Activity) -> str:
 
 def _render_problems(view: AccountantView) -> str:
     warnings = (*view.capture.objects.unknown_keys, *view.capture.objects.warnings)
-    harmless = {f"note: {warning}" for warning in warnings if not warning.is_problem}
-    lines = [line for line in remark_lines(view) if line not in harmless and not _NO_QUEUE.fullmatch(line)]
+    harmless = {str(warning) for warning in warnings if not warning.is_problem}
+    snapshot = view.snapshot
+    remarks = tuple(remark for remark in snapshot.remarks if remark not in harmless)
+    # Pods in no queue are not a problem, so only the summary counts them.
+    unknown = {queue: totals for queue, totals in snapshot.unknown.items() if queue}
+    lines = list(trouble_lines(replace(snapshot, remarks=remarks, unknown=unknown), view.violations))
+    lines += sync_lines(view)
     if not lines:
         return ""
     more = len(lines) - _MAX_LISTED
@@ -291,7 +293,7 @@ def _render_bar(
 
 def _format_bar_caption(resource: ResourceName, allocated: float, quota: float, fair_share: float, limit: float) -> str:
     allocated_text, quota_text, fair_share_text, limit_text = (
-        "∞" if amount == UNLIMITED else safe(_UNIT_WORDS.sub("", format_rounded(resource, amount)))
+        "∞" if amount == UNLIMITED else safe(format_rounded(resource, amount, cpu_unit="", gpu_unit=""))
         for amount in (allocated, quota, fair_share, limit)
     )
     return f"{allocated_text} · quota {quota_text} · fair share {fair_share_text} · limit {limit_text}"

@@ -418,8 +418,13 @@ def accountant_lines(view: AccountantView, *, width: int | None = None) -> Itera
 
 def remark_lines(view: AccountantView) -> Iterator[str]:
     """Yield one line for each problem with a queue, an object or a node."""
-    taken = view.capture
     yield from trouble_lines(view.snapshot, view.violations)
+    yield from sync_lines(view)
+
+
+def sync_lines(view: AccountantView) -> Iterator[str]:
+    """Yield a line for each source whose data is missing or outdated, or differs from the accountant's."""
+    taken = view.capture
     if taken.outdated_since is not None:
         yield f"not in sync: the API server has been unreachable since {time_of_day(taken.outdated_since)}"
     for node in sorted(taken.missing):

@@ -102,11 +102,13 @@ def over_fair_share(share: QueueShare) -> bool:
     return all(fair < held for fair, held in zip(share.fair_share, share.allocated, strict=True))
 
 
-def format_amount(resource: ResourceName, amount: float) -> str:
+def format_amount(resource: ResourceName, amount: float, *, cpu_unit: str = "core", gpu_unit: str = "GPU") -> str:
     """Format an amount exactly, as in "1 core", "2.5 cores", "1536 Mi" or "unlimited" for -1.
 
     Raw bytes are followed by their rounded form. Nothing else is rounded ("0.30000000000000004 GPUs"),
     so that an amount that exceeds a bound never looks equal to it.
+
+    cpu_unit, gpu_unit: the singular noun that follows the number; "" for none.
     """
     if amount == UNLIMITED:
         return "unlimited"
@@ -114,9 +116,9 @@ def format_amount(resource: ResourceName, amount: float) -> str:
     if resource is ResourceName.CPU:
         if whole is None or whole % 10:
             return f"{amount if whole is None else whole}m"
-        return f"{_format_thousandths(whole)} {'core' if whole == 1000 else 'cores'}"
+        return _append_unit(_format_thousandths(whole), cpu_unit)
     if resource is ResourceName.GPU:
-        return f"{amount if whole is None else whole} {'GPU' if whole == 1 else 'GPUs'}"
+        return _append_unit(str(amount if whole is None else whole), gpu_unit)
     if whole is None:
         return f"{amount!r} bytes"
     for unit, size in _BINARY + _DECIMAL:
@@ -135,6 +137,12 @@ def format_together(resource: ResourceName, amounts: Iterable[float]) -> list[st
         if any(whole) and all(each % size == 0 for each in whole):
             return [f"{each // size} {unit}" for each in whole]
     return [f"{each // 10**9}{f'.{each % 10**9:09}'.rstrip('0') if each % 10**9 else ''} GB" for each in whole]
+
+
+def _append_unit(number: str, unit: str) -> str:
+    if not unit:
+        return number
+    return f"{number} {unit}" if number == "1" else f"{number} {unit}s"
 
 
 def _format_thousandths(number: int) -> str:

@@ -65,11 +65,13 @@ def find_running_kubelet(proc: Path, kubelet_root: Path) -> KubeletCommandLine |
     """
     of_host = None
     for process, name in _list_kubelet_processes(proc):
-        command_line, is_nested = _read_process_command_line(process, name), _is_in_nested_pid_namespace(process)
-        uses_it = _is_same_file(process / "root" / command_line.root_dir.lstrip("/"), kubelet_root)
-        if uses_it:
-            return command_line
-        if of_host is None and (is_nested is False or (is_nested is None and uses_it is None)):
+        command_line = _read_process_command_line(process, name)
+        has_other_root = False
+        with suppress(OSError):  # either directory may be inaccessible
+            if (process / "root" / command_line.root_dir.lstrip("/")).samefile(kubelet_root):
+                return command_line
+            has_other_root = True
+        if of_host is None and not _is_in_nested_pid_namespace(process, default=has_other_root):
             of_host = command_line
     return of_host
 
@@ -103,21 +105,21 @@ def _list_kubelet_processes(proc: Path) -> Iterator[tuple[Path, str]]:
             yield process, name
 
 
-def _is_in_nested_pid_namespace(process: Path) -> bool | None:
-    """Return whether a process is in a PID namespace nested below that of `/proc`, or None if this is unknown."""
+def _is_in_nested_pid_namespace(process: Path, *, default: bool) -> bool:
+    """Return whether a process is in a PID namespace nested below that of `/proc`, or `default` if this is unknown."""
     if found := _NESTED_PID_NAMESPACE.search(read_text(process / "status")):
         return found[1] is not None
     with suppress(OSError):
         return (process / "ns/pid").readlink() != (process.parent / "1/ns/pid").readlink()
-    return None
+    return default
 
 
-def _is_same_file(path: Path, other_path: Path) -> bool | None:
-    """Return whether two paths refer to the same file, or None if either path is inaccessible."""
+def _is_same_file(path: Path, other_path: Path) -> bool:
+    """Return whether two paths are accessible and refer to the same file."""
     try:
         return path.samefile(other_path)
     except OSError:
-        return None
+        return False
 
 
 def _read_process_command_line(process: Path, name: str) -> KubeletCommandLine:

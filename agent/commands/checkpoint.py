@@ -15,7 +15,7 @@ from agent.commands.group import CommandGroup
 from agent.commands.handover import import_command
 from agent.commands.handover_export import export_command
 from agent.commands.migrate import migrate_command
-from agent.commands.options import add_config_options, parse_config_overrides
+from agent.commands.options import add_config_options, add_sysroot_option, parse_config_overrides
 from agent.commands.output import join_paragraphs, print_document, print_line, print_lines
 from agent.config.load import load
 from agent.daemon.decide.rules import build_local_rules
@@ -146,12 +146,7 @@ def _check_checkpoint_consistency(directory: Path) -> tuple[str, ...]:
 @click.command("repair")
 @click.option("--plan", "plan_only", is_flag=True, help="List the repair steps without applying them (default).")
 @click.option("--apply", "apply_", is_flag=True, help="Apply all steps, including those that affect running pods.")
-@click.option(
-    "--sysroot",
-    "root",
-    type=click.Path(path_type=Path),
-    help="Read the machine topology from a sysfs capture (directory or archive).",
-)
+@add_sysroot_option
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 @add_config_options
 def repair_command(

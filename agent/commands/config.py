@@ -14,7 +14,7 @@ import yaml
 from agent.commands.agent_discovery import find_config
 from agent.commands.config_reload import reload
 from agent.commands.group import CommandGroup
-from agent.commands.options import add_config_options, add_sample_option, parse_config_overrides
+from agent.commands.options import add_config_options, add_sample_option, add_sysroot_option, parse_config_overrides
 from agent.commands.output import add_output_option, print_document, print_line, print_lines, print_result
 from agent.config.kubelet.locate import SETTINGS_HINT
 from agent.config.load import LoadedConfig, load
@@ -82,12 +82,7 @@ def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, outp
 
 @command.command()
 @add_config_options
-@click.option(
-    "--sysroot",
-    "root",
-    type=click.Path(path_type=Path),
-    help="Read the machine topology from a sysfs capture (directory or archive).",
-)
+@add_sysroot_option
 @add_sample_option
 def check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample: bool = False) -> int:
     """Check whether the agent would start with this configuration, on this machine or on a sysfs capture.

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from agent.commands.options import add_config_options, parse_config_overrides
+from agent.commands.options import add_config_options, add_sysroot_option, parse_config_overrides
 from agent.commands.output import print_line
 from agent.commands.undo import undo_on_failure
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
@@ -92,12 +92,7 @@ from agent.setup.kubelet.settings import discover_kubelet
 @click.option(
     "--apply", "apply_", is_flag=True, help="Perform the import. Without DIR, also replace the kubelet's checkpoints."
 )
-@click.option(
-    "--sysroot",
-    "root",
-    type=click.Path(path_type=Path),
-    help="Read the machine topology from a sysfs capture (directory or archive).",
-)
+@add_sysroot_option
 @add_config_options
 def import_command(
     directory: Path | None,

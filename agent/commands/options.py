@@ -44,6 +44,12 @@ def add_namespace_option(function: _F) -> _F:
     return click.option("-n", "--namespace", metavar="NAMESPACE", help="The namespace of the pods.")(function)
 
 
+def add_sysroot_option(function: _F) -> _F:
+    """Add the option `--sysroot` to a command, as the parameter `root`."""
+    text = "Read the machine topology from a sysfs capture (directory or archive)."
+    return click.option("--sysroot", "root", type=click.Path(path_type=Path), help=text)(function)
+
+
 def add_sample_option(function: _F) -> _F:
     """Add the option `--sample` to a command, as the parameter `sample`."""
     text = "Use a sample machine with 32 CPUs in two NUMA nodes, as `pinfold run --sample` does."

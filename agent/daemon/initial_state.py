@@ -52,7 +52,7 @@ def load_saved_state(
         loaded = store.load(datetime.now(UTC))
     except NewerStateFileError as newer:
         log_event(_log, logging.ERROR, "observe only: nothing is decided or written", why=newer, hint=newer.hint)
-        state = newer.state if newer.state is not None else State(_new_epoch(None))
+        state = newer.state if newer.state is not None else State(create_epoch(None))
         return StateManager(store, rules, state, record_write_duration, frozen=newer, calls=calls)
     for aside in loaded.set_aside:
         log_event(_log, logging.ERROR, "state file set aside", file=aside.path, kept_as=aside.kept_as, why=aside.why)
@@ -90,11 +90,11 @@ def _build_fallback_state(loaded: LoadedState, path: Path) -> State:
     if loaded.state is None:
         if loaded.origin is StateOrigin.LOST:
             log_event(_log, logging.ERROR, "the state is lost: running containers are taken over from their cgroups")
-        return State(_new_epoch(max(epochs, default=None)))
+        return State(create_epoch(max(epochs, default=None)))
     names = ", ".join(record.pod.namespaced_name for record in loaded.state.pods.values())
     generation = loaded.state.generation
     log_event(_log, logging.WARNING, "resumed from the previous generation", generation=generation, pods=names)
-    return replace(loaded.state, epoch=_new_epoch(max([loaded.state.epoch, *epochs])))
+    return replace(loaded.state, epoch=create_epoch(max([loaded.state.epoch, *epochs])))
 
 
 def _read_epoch_from_damaged_file(path: Path) -> Epoch | None:
@@ -110,7 +110,8 @@ def _read_epoch_from_damaged_file(path: Path) -> Epoch | None:
     return Epoch.parse(found[1].decode("ascii")) if found else None
 
 
-def _new_epoch(previous: Epoch | None) -> Epoch:
+def create_epoch(previous: Epoch | None) -> Epoch:
+    """Return a new epoch that sorts after `previous`."""
     return Epoch.after(previous, now_millis=time.time_ns() // 1_000_000, nonce=secrets.token_hex(8))
 
 

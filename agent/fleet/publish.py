@@ -27,7 +27,7 @@ from agent.model.problems import ProblemKind
 from agent.model.state import Grants, PodPhase, PodRecord, State, nodes_of
 from agent.policy.admission.placements import placements
 from agent.policy.admission.sharing import find_sharing_reasons, main_sharing_reason
-from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus
+from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, format_container_reasons
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.grants import holds
@@ -147,7 +147,7 @@ def _build_pod_status_if_needed(
         return None
     pod, verdicts = record.pod, agent_status.verification.by_pod.get(record.pod.uid, {})
     guaranteed = pod_qos(pod, pod_level_resources=managers.gates.pod_level_resources) is QOSClass.GUARANTEED
-    if not (guaranteed or holds(grants, pod.uid) or _format_container_reasons(verdicts, EnforcementStatus.NOT_APPLIED)):
+    if not (guaranteed or holds(grants, pod.uid) or format_container_reasons(verdicts, EnforcementStatus.NOT_APPLIED)):
         return None
     pinning = _build_pinning_status(record, grants, managers, agent_status)
     return replace(pinning, reason=pinning.reason[:_MAX_TEXT])
@@ -167,7 +167,7 @@ def _build_pinning_status(
     if record.unplaced is not None:
         return PodPinning(PodState.UNPLACED, record.unplaced.message)
     allocation = _describe_pod_allocation(pod, grants, managers, verdicts)
-    if not_applied := _format_container_reasons(verdicts, EnforcementStatus.NOT_APPLIED):
+    if not_applied := format_container_reasons(verdicts, EnforcementStatus.NOT_APPLIED):
         return replace(allocation, state=PodState.NOT_APPLIED, reason=not_applied)
     degraded = record.degraded.message if record.degraded is not None else ""
     no_cpus = ""
@@ -177,7 +177,7 @@ def _build_pinning_status(
             return replace(allocation, state=PodState.NOT_PINNED, reason=no_cpus)
         if not has_allocation:
             return PodPinning(PodState.SHARED, no_cpus)
-    if unknown := _format_container_reasons(verdicts, EnforcementStatus.UNKNOWN):
+    if unknown := format_container_reasons(verdicts, EnforcementStatus.UNKNOWN):
         return replace(allocation, state=PodState.UNVERIFIED, reason=unknown)
     if not any(each.enforcement and (each.cpus or each.memory_nodes) for each in allocation.containers):
         return replace(
@@ -215,7 +215,3 @@ def _describe_pod_allocation(
         [CPUSet(nodes_of(charged_blocks(grants.memory, pod.uid))), *(each.memory_nodes for each in containers)]
     )
     return PodPinning(PodState.UNKNOWN, "", cpus, CPUSet(cpu_nodes), memory_nodes, containers)
-
-
-def _format_container_reasons(verdicts: Mapping[str, ContainerVerdict], outcome: EnforcementStatus) -> str:
-    return "; ".join(f"container {name}: {each.reason}" for name, each in verdicts.items() if each.outcome is outcome)

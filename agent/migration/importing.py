@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,6 +11,7 @@ from pathlib import Path
 from agent.config.kubelet.locate import Kubelet
 from agent.config.schema import Config
 from agent.daemon.decide.state import NodeRules
+from agent.daemon.initial_state import create_epoch
 from agent.errors import AgentError, BadInputError
 from agent.file_types import is_file
 from agent.formats.stored.kubelet_files.handover import (
@@ -24,7 +23,7 @@ from agent.formats.stored.kubelet_files.handover import (
     switched_off,
 )
 from agent.formats.stored.kubelet_files.show import guess_manager, view
-from agent.model.state import Epoch, PodRecord, State
+from agent.model.state import PodRecord, State
 from agent.node.state import file_names
 from agent.node.state.direct_access import read_state, read_state_file
 from agent.node.state.files import FileOps, replace_file
@@ -140,10 +139,6 @@ def _delete_file(path: Path) -> None:
         raise AgentError(f"{path}: cannot delete: {error.strerror}", hint="delete it, and import again") from error
 
 
-def _create_state_epoch(previous: Epoch | None) -> Epoch:
-    return Epoch.after(previous, now_millis=time.time_ns() // 1_000_000, nonce=secrets.token_hex(8))
-
-
 def save_imported_state(
     store: StateStore,
     rules: NodeRules,
@@ -163,7 +158,7 @@ def save_imported_state(
     plan = plan_safe_steps(rules.managers, kubelet_state.imported.grants, kubelet_state.records, change)
     # Apply only the safe repair steps. Pods that need other steps are marked degraded until `repair --apply` runs.
     before = store.load(datetime.now(UTC)).state
-    epoch = _create_state_epoch(before.epoch if before is not None else None)
+    epoch = create_epoch(before.epoch if before is not None else None)
     state = State(epoch, 1, "", plan.policy_until_applied(change), plan.safe, plan.records, kubelet_state.uids)
     is_new = True
     if before is not None and not overwrite and (before.pods or Holders.of(before.grants, {}).order):

@@ -248,17 +248,12 @@ class OccupancyFeed:
         return self._text[1]
 
 
-def _report_position(report: Occupancy) -> v1.Position:
-    """Return the epoch and generation of a report as a Position message."""
-    return v1.Position(epoch=str(report.epoch), generation=report.generation)
-
-
 def _build_change_event(base: Occupancy, report: Occupancy) -> v1.OccupancyEvent:
     """Build the event that contains the delta from `base` to `report`."""
     return v1.OccupancyEvent(
         kind=v1.OccupancyEvent.CHANGE,
-        position=_report_position(report),
-        base=_report_position(base),
+        position=position_message(report),
+        base=position_message(base),
         report_json=encode_changes(base, report),
     )
 
@@ -421,7 +416,7 @@ class NodeService:
         report = self._occupancy.get_report(self._snapshots.read()[1])
         text = self._occupancy.full_state(report)
         return await self._serialize_response(
-            v1.GetOccupancyResponse(position=_report_position(report), report_json=text), context
+            v1.GetOccupancyResponse(position=position_message(report), report_json=text), context
         )
 
     async def _handle_watch_occupancy(self, data: bytes, context: Context) -> None:
@@ -437,7 +432,7 @@ class NodeService:
         if sent is None:
             kind, sent = v1.OccupancyEvent.WHOLE, report
             text = reports.full_state(report)
-            yield v1.OccupancyEvent(kind=kind, position=_report_position(report), report_json=text).SerializeToString()
+            yield v1.OccupancyEvent(kind=kind, position=position_message(report), report_json=text).SerializeToString()
         while True:
             report = reports.get_report(self._snapshots.read()[1])
             if report is not sent:
@@ -445,7 +440,7 @@ class NodeService:
                 sent = report
             elif not await feed.wait_for_change(at, beat):
                 kind = v1.OccupancyEvent.BEAT
-                yield v1.OccupancyEvent(kind=kind, position=_report_position(sent)).SerializeToString()
+                yield v1.OccupancyEvent(kind=kind, position=position_message(sent)).SerializeToString()
             at = feed.sequence_number
 
     async def _handle_explain(self, data: bytes, context: Context) -> bytes:

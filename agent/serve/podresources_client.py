@@ -21,7 +21,6 @@ from agent.process.own_pod import SEE_AGENT_LOG, hint_for_deployment
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
 
-PODRESOURCES_SOCKET = Path("/run/pinfold/pod-resources/kubelet.sock")
 RECEIVE_BYTES = 16 * 1024 * 1024  # the message size limit that kubelet clients commonly use
 
 T = TypeVar("T")

@@ -27,7 +27,12 @@ from agent.policy.admission.sharing import (
 )
 from agent.policy.cgroups.intents import Demands
 from agent.policy.cgroups.interference import NodeInterference
-from agent.policy.cgroups.verification import ContainerVerdict, EnforcementStatus, NodeVerification
+from agent.policy.cgroups.verification import (
+    ContainerVerdict,
+    EnforcementStatus,
+    NodeVerification,
+    format_container_reasons,
+)
 from agent.policy.cpumanager.isolated import describe_missing_load_balancing
 from agent.policy.grants import ResizeReservation
 from agent.policy.managers import Managers
@@ -238,11 +243,6 @@ def _add_enforcement_results(
     """
     verdicts = verification.verdicts_for_pod(record.pod)
 
-    def describe_containers_with_outcome(outcome: EnforcementStatus) -> str:
-        return "; ".join(
-            f"container {name}: {each.reason}" for name, each in verdicts.items() if each.outcome is outcome
-        )
-
     def encode_enforcement_fields(verdict: ContainerVerdict | None) -> dict[str, str | None]:
         return {
             "enforcement": str(verdict.outcome) if verdict else None,
@@ -251,8 +251,8 @@ def _add_enforcement_results(
 
     return {
         **pod_entry,
-        "notApplied": describe_containers_with_outcome(EnforcementStatus.NOT_APPLIED),
-        "unverified": "" if verification.disabled else describe_containers_with_outcome(EnforcementStatus.UNKNOWN),
+        "notApplied": format_container_reasons(verdicts, EnforcementStatus.NOT_APPLIED),
+        "unverified": "" if verification.disabled else format_container_reasons(verdicts, EnforcementStatus.UNKNOWN),
         "containers": [
             {**each, **encode_enforcement_fields(verdicts.get(each["name"]))} for each in pod_entry["containers"]
         ],

@@ -7,6 +7,7 @@ from typing import Any
 
 from agent.model.cpuset import node_ids
 from agent.model.isolation import Isolation
+from agent.model.occupancy import Occupancy
 from agent.model.state import Affinity, Blocks, Grants, PodProblem, PodRecord, State
 from agent.policy.admission.placements import placements
 from agent.policy.cgroups.verification import ContainerVerdict
@@ -21,7 +22,7 @@ _ISOLATION = {
 }
 
 
-def position_message(state: State) -> v1.Position:
+def position_message(state: State | Occupancy) -> v1.Position:
     """Return the gRPC Position message, which identifies a version of the node's state by epoch and generation."""
     return v1.Position(epoch=str(state.epoch), generation=state.generation)
 

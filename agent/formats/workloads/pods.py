@@ -40,7 +40,7 @@ JSONObject: TypeAlias = Mapping[str, object]
 _LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 # unlike in DNS, a part may be longer than 63 characters
 _SUBDOMAIN = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
-_UID = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,126}[A-Za-z0-9])?")
+UID_PATTERN = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,126}[A-Za-z0-9])?")
 _NAME_HINT = "lower case letters, digits and '-', starting and ending with a letter or digit (RFC 1123)"
 
 
@@ -227,7 +227,7 @@ def has_plain_names(uid: str, name: str, namespace: str) -> bool:
     return (
         len(name) <= 253
         and len(namespace) <= 63
-        and _UID.fullmatch(uid) is not None
+        and UID_PATTERN.fullmatch(uid) is not None
         and _SUBDOMAIN.fullmatch(name) is not None
         and _LABEL.fullmatch(namespace) is not None
     )
@@ -247,7 +247,7 @@ def _validate_name(field: Field, pattern: re.Pattern[str], max_length: int) -> s
 
 def _validate_uid(field: Field) -> str:
     text = field.text()
-    if text and not _UID.fullmatch(text):
+    if text and not UID_PATTERN.fullmatch(text):
         raise field.error(f"{text[:80]!r} is not a valid uid", hint="use at most 128 letters, digits, '-', '_' and '.'")
     return text
 

@@ -431,3 +431,8 @@ def apply_grace_period(
         if each.may_have_exited
     }
     return {**verdicts, **{key: _EXITED for key, at in since.items() if now - at < grace_seconds}}, since
+
+
+def format_container_reasons(verdicts: Mapping[str, ContainerVerdict], outcome: EnforcementStatus) -> str:
+    """Name each container that has this outcome, with its reason; "" if there is none."""
+    return "; ".join(f"container {name}: {each.reason}" for name, each in verdicts.items() if each.outcome is outcome)

@@ -38,7 +38,7 @@ def check_cpus(
     held = {uid: cpu.held_by(uid) for uid in holders.order if cpu.held_by(uid)}
     if manager is None:
         return _plan_repair_for_none_policy(cpu, change, holders, held)
-    steps = _report_config_changes(manager, cpu, change, held)
+    steps = _report_config_changes(manager, change, held)
     steps += _plan_shared_pool_repair(manager, cpu, change, holders, held, isolated)
     steps += find_invalid_cpus(manager, cpu, holders)
     pool = manager.managed - union(held.values())
@@ -74,7 +74,7 @@ def _plan_repair_for_none_policy(
 
 
 def _report_config_changes(
-    manager: CPUManager, cpu_state: CPUState, change: Change, allocated_cpus: Mapping[str, CPUSet]
+    manager: CPUManager, change: Change, allocated_cpus: Mapping[str, CPUSet]
 ) -> list[RepairStep]:
     """Return the repair steps that report configuration changes. The plan lists them before the repairs that they cause."""
     was, now = change.was, change.now

@@ -34,6 +34,7 @@ from agent.errors import BadInputError
 from agent.formats.parsing.fields import Field, FieldError
 from agent.formats.parsing.json_text import has_more_values
 from agent.formats.served.occupancy import PENDING_SCHEMA
+from agent.formats.workloads.pods import UID_PATTERN
 from agent.formats.workloads.resource_lists import decode_resources
 from agent.model.occupancy import GPUMemory, Occupancy, PendingPod, PodOccupancy
 from agent.model.pod import ResourceList
@@ -51,7 +52,6 @@ MAX_VALUES = 1_000_000  # an agent's report reaches MAX_BYTES first; a value tak
 MAX_PODS = 5000  # per node; Kubernetes supports 110, and some clusters run several hundred
 _MAX_COUNT = 10**18  # a pod annotation can specify a count this large, which must not invalidate the whole report
 _MAX_NAME = 253
-_UID = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,126}[A-Za-z0-9])?")
 _NODE = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
 
 _RESIZE_STATES = {str(state): state for state in ResizeState}
@@ -221,7 +221,7 @@ def _decode_report_version(report: Field) -> Stamp:
 
 
 def _validate_uid(uid: str, field: Field) -> str:
-    if not _UID.fullmatch(uid):
+    if not UID_PATTERN.fullmatch(uid):
         raise field.error(f"{uid[:80]!r} is not a valid pod UID")
     return uid
 

@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from functools import cache
 from pathlib import Path
 
 import click
@@ -59,6 +60,7 @@ from agent.policy.managers import isolcpus_warning, start
 from agent.policy.pod_sources import source_traits
 from agent.policy.pods.required_plugins import find_pods_that_do_not_wait
 from agent.process.own_pod import MIGRATE, hint_for_deployment, own_pod_name
+from agent.replay.snapshot import AdmissionSnapshot
 from agent.serve.control_client import ControlClient
 from agent.setup.ignored import find_ignored_settings
 from agent.setup.ineffective import find_ineffective_settings
@@ -82,6 +84,7 @@ from agent.setup.resource_claims import check_claimable_devices
 from agent.setup.sources import probe_sources
 
 _Locate = Callable[[AgentError], AgentError]  # see `LoadedConfig.locate`
+_GetNode = Callable[[], AdmissionSnapshot | AgentError]
 _TONES = {Severity.OK: Tone.GOOD, Severity.WARNING: Tone.WARNING, Severity.FAILURE: Tone.BAD}
 
 
@@ -153,9 +156,10 @@ def run_checks(
         yield from _check_kubelet(config, kubelet)
     for name, fault in probe_sources(config):
         yield _diagnose_pod_source(name, fault, kubelet)
-    yield from _check_devices(config, kubelet)
+    get_node = cache(lambda: read_node(config))  # only some configurations need it
+    yield from _check_devices(config, kubelet, get_node)
     if config.devicePlugin is not None:
-        yield from check_needless_tokens(config)
+        yield from check_needless_tokens(get_node())
     yield from doctor_checks.check_conflicting_services(
         root, [pid] if (pid := lock_holder_pid(Path(config.state.directory))) else []
     )
@@ -165,7 +169,7 @@ def run_checks(
     yield from queue_findings
     unit_findings = list(_check_host_units(config)) if section.backend_traits.enforces_allocations else []
     reported = [*ignored_settings, *map(_format_as_problem, (*queue_findings, *unit_findings))]
-    yield from _check_running_agent(config, [*reported, *(finding.text for finding in machine_findings)])
+    yield from _check_running_agent(config, get_node, [*reported, *(finding.text for finding in machine_findings)])
     yield from unit_findings
     state = Path(config.state.directory)
     yield from doctor_checks.check_system_clock(root, time.time(), [state / NAME])
@@ -209,7 +213,7 @@ def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
         yield CheckResult("kubelet", Severity.WARNING, warning)
 
 
-def _check_devices(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
+def _check_devices(config: Config, kubelet: Kubelet, get_node: _GetNode) -> Iterator[CheckResult]:
     """Check that the kubelet's devices can be read, and that CPUs are allocated beside them."""
     try:
         if not config.sources.has_kubelet_source or read_machine(config).numa_mask.bit_count() < 2:
@@ -225,11 +229,13 @@ def _check_devices(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
     else:
         local = [f"{len(masks)} {name}" for name, masks in allocatable.items() if any(masks)]
         yield CheckResult("devices", Severity.OK, f"NUMA-local devices: {', '.join(local) or 'none'}")
-    yield from _check_alignment(config, kubelet, allocatable)
+    yield from _check_alignment(config, kubelet, get_node, allocatable)
     yield from check_claimable_devices(config, read_machine(config))
 
 
-def _check_alignment(config: Config, kubelet: Kubelet, allocatable: DeviceNodes) -> Iterator[CheckResult]:
+def _check_alignment(
+    config: Config, kubelet: Kubelet, get_node: _GetNode, allocatable: DeviceNodes
+) -> Iterator[CheckResult]:
     """Name each missing part of the setup that keeps CPUs beside devices, or say that none is missing."""
     local = list_local_resources(allocatable)
     has_plugin = config.devicePlugin is not None
@@ -239,7 +245,7 @@ def _check_alignment(config: Config, kubelet: Kubelet, allocatable: DeviceNodes)
     warnings = [CheckResult("devices", Severity.WARNING, str(problem), problem.hint) for problem in problems]
     summary = "each device resource is on one NUMA node, so the device plugin is not needed"
     if local and (has_plugin or needs_device_plugin(allocatable)):
-        setup = read_token_setup(config, local)
+        setup = read_token_setup(config, get_node(), local)
         warnings += check_token_setup(setup, has_plugin=has_plugin)
         if not warnings:
             summary = (
@@ -359,7 +365,7 @@ def _format_as_problem(finding: CheckResult) -> str:
     return f"{finding.text} ({finding.hint})" if finding.hint else finding.text
 
 
-def _check_running_agent(config: Config, reported: Sequence[str]) -> Iterator[CheckResult]:
+def _check_running_agent(config: Config, get_node: _GetNode, reported: Sequence[str]) -> Iterator[CheckResult]:
     """Check that the running agent enforces its allocations, and that no host process can run on exclusive CPUs.
 
     reported: the problems that other checks list.
@@ -378,7 +384,7 @@ def _check_running_agent(config: Config, reported: Sequence[str]) -> Iterator[Ch
     yield from doctor_checks.check_container_enforcement(status)
     yield from doctor_checks.check_pods(status)
     if config.sources.has_kubelet_source and not status["notEnforced"]:
-        yield _check_reboot(config, status.get("nri", {}))
+        yield _check_reboot(config, get_node(), status.get("nri", {}))
     online, shared, reserved = (CPUSet.parse(status["cpus"][name]) for name in ("online", "shared", "reserved"))
     if section.backend_traits.enforces_allocations and (non_exclusive := shared | reserved):
         plain = parse_parent_cgroup_path(section.parent)
@@ -392,12 +398,11 @@ def _check_running_agent(config: Config, reported: Sequence[str]) -> Iterator[Ch
         )
 
 
-def _check_reboot(config: Config, nri: Mapping[str, str]) -> CheckResult:
+def _check_reboot(config: Config, node: AdmissionSnapshot | AgentError, nri: Mapping[str, str]) -> CheckResult:
     section = config.enforcement.nri
-    try:
-        pods = find_pods_that_do_not_wait(read_node(config).state)
-    except AgentError as error:
-        return CheckResult("reboot", Severity.WARNING, f"not checked: {error}", error.hint)
+    if isinstance(node, AgentError):
+        return CheckResult("reboot", Severity.WARNING, f"not checked: {node}", node.hint)
+    pods = find_pods_that_do_not_wait(node.state)
     unit_checks = doctor_checks.check_unit_enabled(Path(config.node.root))
     is_enabled_unit = own_pod_name() is None and any(check.level is Severity.OK for check in unit_checks)
     is_first = is_enabled_unit and section is not None and section.startupSeconds > 0

@@ -65,14 +65,27 @@ class TokenSetup:
         return bool(self.select_pods(TokenRequest.WRITTEN)) and not relies_on_policy
 
 
-def read_token_setup(config: Config, local_resources: Collection[str]) -> TokenSetup:
-    """Ask the running agent for its pods, and the API server for the policy and the labels."""
-    pods: Sequence[tuple[Pod, TokenRequest]] | AgentError
+def read_node(config: Config) -> AdmissionSnapshot | AgentError:
+    """Return the running agent's state, or why it cannot be read."""
     try:
-        node = read_node(config)
-        pods = list(classify_token_requests(node.managers, node.state, local_resources))
+        answer = ControlClient(Path(config.control.socket)).call("snapshot", {})
+        if answer["version"] != __version__:
+            return AgentError("the running agent is another version", hint="restart the agent")
+        return decode_snapshot(answer["snapshot"])
     except AgentError as error:
-        pods = error
+        return error
+
+
+def read_token_setup(
+    config: Config, node: AdmissionSnapshot | AgentError, local_resources: Collection[str]
+) -> TokenSetup:
+    """Classify the node's pods, and ask the API server for the policy and the labels."""
+    pods: Sequence[tuple[Pod, TokenRequest]] | AgentError
+    if isinstance(node, AgentError):
+        pods = node
+    else:
+        requests = classify_token_requests(node.managers, node.state, local_resources)
+        pods = list(requests)
     is_in_pod = own_pod_name() is not None
     if config.sources.apiserver is None and not is_in_pod:
         unset = AgentError("sources.apiserver is not set")
@@ -84,19 +97,9 @@ def read_token_setup(config: Config, local_resources: Collection[str]) -> TokenS
     return TokenSetup(pods, policy, labels, lacks_access)
 
 
-def read_node(config: Config) -> AdmissionSnapshot:
-    """Ask the running agent for its state. Raises AgentError."""
-    answer = ControlClient(Path(config.control.socket)).call("snapshot", {})
-    if answer["version"] != __version__:
-        raise AgentError("the running agent is another version", hint="restart the agent")
-    return decode_snapshot(answer["snapshot"])
-
-
-def check_needless_tokens(config: Config) -> Iterator[CheckResult]:
+def check_needless_tokens(node: AdmissionSnapshot | AgentError) -> Iterator[CheckResult]:
     """Name the extended resources for which pods have got tokens, although no device plugin provides them."""
-    try:
-        node = read_node(config)
-    except AgentError:
+    if isinstance(node, AgentError):
         return  # other checks report that
     for resource, pods in sorted(find_needless_tokens(node.state, node.devices).items()):
         yield _warn(

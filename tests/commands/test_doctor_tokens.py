@@ -15,6 +15,7 @@ from agent.commands.doctor import command
 from agent.device_plugin.directory import PluginDirectory
 from agent.model.podresources import CPU_TOKENS
 from agent.policy.reconcile.tokens.token_requests import ADDED_ANNOTATION, NAMESPACE_LABEL, POLICY_NAME
+from agent.serve.control_client import ControlClient
 from tests.kube.servers import pod_list, served
 from tests.serve.kubelets import device, holding, serving
 from tests.support.device_node import ALL, GPU, default_agent, has_exclusive_cpus, pod_with_device
@@ -293,3 +294,16 @@ def test_resource_without_a_plugin_is_named_if_it_alone_has_brought_a_pod_its_to
     assert line.startswith("warning no device plugin provides example.com/seat, ")
     assert "(default/seat)" in line
     assert "-> add example.com/seat to the chart's devicePlugin.ignoredResources" in line
+
+
+def test_all_checks_share_one_snapshot(doctor, monkeypatch):
+    methods = []
+    call = ControlClient.call
+
+    def record(client, method, *arguments, **options):
+        methods.append(method)
+        return call(client, method, *arguments, **options)
+
+    monkeypatch.setattr(ControlClient, "call", record)
+    doctor(Cluster())
+    assert methods.count("snapshot") == 1

@@ -17,6 +17,7 @@ import yaml
 from agent.accountant.client import QueueClient, ServerAddress
 from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore
+from agent.commands.status import format_node_status
 from agent.formats.queues.queue_objects import QueueObjects
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.node_report import ReportError, decode_report
@@ -276,3 +277,17 @@ def test_move_that_the_node_rejects_is_not_asked_for_and_so_frees_nothing(tmp_pa
         agent.manifest("next", queued_pod_text("next", "1", "prod"))
         agent.until_logged("exceeds limit")
         assert agent.log().count("AwaitingQueue") == 2, "once for each new pod"
+
+
+@pytest.mark.long
+def test_unrelated_problem_does_not_hide_that_a_running_pod_awaits_its_queue(tmp_path: Path) -> None:
+    with accountant(tmp_path) as server, host(tmp_path, "one") as agent:
+        agent.manifest("db", queued_pod_text("db", "2", ""))
+        agent.until_pod("db")
+        server.send_signal(signal.SIGSTOP)
+        agent.manifest("db", queued_pod_text("db", "2", "prod"))
+        agent.until(lambda status: status["refused"])
+        agent.manifest("second-copy", queued_pod_text("db", "2", "prod"))
+        status = agent.until(lambda status: any("second-copy" in problem for problem in status["problems"]))
+        server.send_signal(signal.SIGCONT)
+    assert "AwaitingQueue" in "\n".join(format_node_status(status))

@@ -14,6 +14,7 @@ _EARLIER_PROBLEMS = (  # the messages of 0.3.0; do not update them
     ("CPU conflict: ", ProblemKind.CPU_CONFLICT),
     (r".*pinfold\.dev/exclusive-cpus", ProblemKind.CPU_TOKENS),
 )
+_UNDECIDED = ("AwaitingQueue", "Waiting")  # the reasons in `refused` for an edit that only waits
 _GENERAL_REMEDY = "see `pinfold docs troubleshooting`"
 
 
@@ -54,4 +55,5 @@ def without_rejected_edits(status: Mapping[str, Any]) -> Mapping[str, Any]:
         return pod["uid"], f"{pod['namespace']}/{pod['name']}"
 
     edited = {(uid, name) for uid, name in map(identify, status["pods"]) if name in stated}
-    return {**status, "refused": [pod for pod in status["refused"] if identify(pod) not in edited]}
+    refused = [pod for pod in status["refused"] if identify(pod) not in edited or pod["reason"] in _UNDECIDED]
+    return {**status, "refused": refused}

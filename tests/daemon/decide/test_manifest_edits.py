@@ -143,3 +143,14 @@ def test_rejected_move_is_shown_once_and_advises_to_shrink_first(host):
     findings = [*check_agent_problems(status), *check_pods(status)]
     for text in ("\n".join(format_node_status(status)), str(findings)):
         assert (text.count("exceeds limit"), text.count("resize it first")) == (1, 1)
+
+
+def test_unrelated_problem_does_not_hide_that_a_pod_waits_for_its_predecessor(host):
+    host.put("db", "", 2, runs=True)
+    host.put("db", "", 2, second_cpu=1)
+    manifest = host.folder / "manifests/db.json"
+    manifest.with_name("second-copy.json").write_text(manifest.read_text())
+    host.run()
+    text = "\n".join(format_node_status(host.call("status")))
+    assert "second-copy.json" in text
+    assert "waiting for the previous pod" in text

@@ -10,8 +10,9 @@ export PYTEST_ADDOPTS="--durations=15 --maxprocesses=$WORKERS"
 stage_packages() {
     apt-get -qq update
     apt-get -qq install -y --no-install-recommends make python3-venv > /dev/null
-    if [ "$selected" = "packages lint" ]; then make venv; else make packages; fi
+    make venv
     .venv/bin/python -m tests.rotation select > "$work/rotation"
+    [ "$selected" = "packages lint" ] || rotating make packages
 }
 
 rotating() { PINFOLD_ROTATION=$(< "$work/rotation") "$@"; }
@@ -73,7 +74,7 @@ stage_slow() {
     unprivileged pinfold "PYTEST_ADDOPTS+=' ${WHEEL_TESTS[*]/#/--ignore=}' make test-long"
 }
 
-stage_root() { make test-root; }
+stage_root() { rotating make test-root; }
 
 stage_tools() {
     rotating weighted tests make test-tools
@@ -103,8 +104,9 @@ stage_wheel() {
 
 # A scenario that was asked for by name runs completely.
 stage_vm() {
-    local checks=all status=0
-    ((!is_full_run)) || checks=$(< "$work/rotation")
+    local checks status=0
+    checks=$(< "$work/rotation")
+    ((is_full_run)) || checks+=,all
     PINFOLD_ROTATION=$checks weighted vm .venv/bin/python -m pytest -q --long --basetemp="$work/vm" "tests/node_vm/test_$1.py" ||
         status=$?
     ((status != 0)) || PINFOLD_ROTATION=$checks .venv/bin/python -m tests.rotation passed "vm:$1"

@@ -136,7 +136,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _is_requested(item: pytest.Item, checks: set[str]) -> bool:
-    """Return whether the options select the test's tier, and the rotation its check."""
+    """Return whether the options select the test's tier, and the rotation its check and its platform."""
+    if rotation.current_group() == rotation.OLDEST_GROUP and item.get_closest_marker("kubernetes_1_34"):
+        return False
     if item.config.getoption("--exhaustive"):
         return True
     if mark := item.get_closest_marker("exhaustive"):

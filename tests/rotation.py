@@ -23,6 +23,9 @@ from tests.systemd.cache import REPOSITORY, cache_directory
 VARIABLE = "PINFOLD_ROTATION"
 BASE_VARIABLE = "PINFOLD_ROTATION_BASE"
 GROUPS = ("1", "2", "3", "4")
+OLDEST_GROUP = "3"  # its platform has Linux 5.10 and Kubernetes 1.33
+# These checks need Kubernetes 1.34, or run 0.4.0, which fails on Linux 5.10.
+NOT_ON_OLDEST = {"combined-rounds", "device-churn", "device-outages", "device-upgrade", "real-pages", "vm:kubelet"}
 
 
 @dataclass(frozen=True)
@@ -89,7 +92,6 @@ CHECKS = {
             "tests/node_vm/test_kubelet.py",
         ),
     ),
-    "chart-partition": Check("2", (*CLEANUP, "charts/pinfold/templates/NOTES.txt", "tests/e2e/test_lifecycle.py")),
     "chart-rollback": Check(
         "2",
         (
@@ -147,6 +149,7 @@ CHECKS = {
             "tests/node_vm/test_node.py",
         ),
     ),
+    "chart-partition": Check("3", (*CLEANUP, "charts/pinfold/templates/NOTES.txt", "tests/e2e/test_lifecycle.py")),
     "chart-policies": Check(
         "3",
         (
@@ -158,8 +161,28 @@ CHECKS = {
             "tests/e2e/test_dedicated_pools.py",
         ),
     ),
-    "device-churn": Check("3", (*DEVICE_PLUGIN, "tests/e2e/device_twins.py")),
+    "ipv6": Check(
+        "3",
+        (
+            "agent/kube/client.py",
+            "agent/serve/connections.py",
+            "agent/serve/http.py",
+            "charts/pinfold/templates/_accountant.tpl",
+            "charts/pinfold/templates/queues",
+            "tests/e2e/test_chart_accountant.py",
+        ),
+    ),
     "pythons": Check("3", ("release/deb", "requirements.lock", "tests/systemd/test_other_systems.py")),
+    "queue-handover": Check(
+        "3",
+        (
+            "agent/accountant/forwarding.py",
+            "agent/accountant/lease.py",
+            "agent/accountant/replica.py",
+            "agent/queues/accounting/election.py",
+            "examples/kubernetes/queues.yaml",
+        ),
+    ),
     "stalled-watch": Check(
         "3", ("agent/accountant/kind_watch.py", "agent/kube/list_watch.py", "tests/e2e/inside_queues.py")
     ),
@@ -182,27 +205,7 @@ CHECKS = {
         ),
     ),
     "combined-rounds": Check("4", ("tests/e2e/expected_totals.py", "tests/e2e/test_combined.py")),
-    "ipv6": Check(
-        "4",
-        (
-            "agent/kube/client.py",
-            "agent/serve/connections.py",
-            "agent/serve/http.py",
-            "charts/pinfold/templates/_accountant.tpl",
-            "charts/pinfold/templates/queues",
-            "tests/e2e/test_chart_accountant.py",
-        ),
-    ),
-    "queue-handover": Check(
-        "4",
-        (
-            "agent/accountant/forwarding.py",
-            "agent/accountant/lease.py",
-            "agent/accountant/replica.py",
-            "agent/queues/accounting/election.py",
-            "examples/kubernetes/queues.yaml",
-        ),
-    ),
+    "device-churn": Check("4", (*DEVICE_PLUGIN, "tests/e2e/device_twins.py")),
     "twin-shapes": Check("4", ("agent/policy/cgroups/", "tests/e2e/test_twin.py", "tests/twin/shapes.py")),
     "vm:interference": Check(
         "4",
@@ -254,7 +257,19 @@ def parse(value: str) -> set[str]:
         for name, check in CHECKS.items():
             if word in (name, check.group, "all"):
                 names.add(name)
-    return names
+    return names - NOT_ON_OLDEST if first_group(value) == OLDEST_GROUP else names
+
+
+def first_group(value: str) -> str:
+    """Return the group whose platform (`tests/e2e/packages.py`) a value of PINFOLD_ROTATION selects; group 1 if it names none."""
+    for word in value.replace(",", " ").split():
+        if word in GROUPS:
+            return word
+    return GROUPS[0]
+
+
+def current_group() -> str:
+    return first_group(os.environ.get(VARIABLE, ""))
 
 
 def selected_checks(config: pytest.Config) -> set[str]:
@@ -328,7 +343,7 @@ class Rotation:
             bases[name] = self._commit(later_passes[name]) or base
         covering = {commit: covering_checks(self._changed_since(commit)) for commit in set(bases.values())}
         for name, commit in bases.items():
-            if name in covering[commit] and name not in names:
+            if name in covering[commit] and name in parse(f"{value},{name}") - names:
                 value += f",{name}"
                 lines.append(f"rotation: also {name}, because {covering[commit][name]} has changed since {commit[:8]}")
         return value, lines

@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from tests.rotation import BASE_VARIABLE, CHECKS, GROUPS, VARIABLE, Rotation, RotationError, parse
+from tests.rotation import BASE_VARIABLE, CHECKS, GROUPS, VARIABLE, Rotation, RotationError, first_group, parse
 from tests.systemd.cache import REPOSITORY
 
 ROTATING = ("tests/e2e/*.py", "tests/node_vm/*.py", "tests/release/test_image.py", "tests/systemd/*.py")
@@ -141,6 +141,15 @@ def test_base_is_the_requested_commit_or_the_parent_without_a_usable_record(chec
 
 def test_unknown_base_selects_every_check(checkout):
     assert parse(checkout.select(**{BASE_VARIABLE: "0" * 40})[0]) == CHECKS.keys()
+
+
+@pytest.mark.parametrize(("value", "group"), [("2,ipv6", "2"), ("ipv6,4,1", "4"), ("all", "1"), ("", "1")])
+def test_first_group_selects_the_platform(value, group):
+    assert first_group(value) == group
+
+
+def test_oldest_platform_omits_the_checks_that_cannot_run_on_it():
+    assert "device-churn" in parse("2,all") - parse("3,all")
 
 
 def test_misspelled_group_is_rejected():

@@ -52,8 +52,7 @@ def measure(plan: Sequence[Series], directory: Path) -> Sequence[Record]:
         raise CannotRunError(f"needs {needs}")
     try:
         files = [
-            packages.kubernetes() / "kubelet",
-            *(packages.containerd() / name for name in ("containerd", "containerd-shim-runc-v2", "ctr")),
+            *packages.list_node_programs(),
             busybox_archive(directory / "busybox.tar", IMAGE, PAUSE),
             _pack_previous_release(directory),
             directory / "plan.json",

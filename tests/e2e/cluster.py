@@ -50,6 +50,7 @@ class Cluster(Node):
             "HOME": str(directory),
             "CLUSTER_DIR": str(directory),
             "CNI_BIN": str(packages.cni()),
+            "FEATURE_GATES": "PodLevelResources=true" if packages.IS_1_33 else "MutatingAdmissionPolicy=true",
             "BUILDAH_ISOLATION": "chroot",
             "STORAGE_DRIVER": "overlay",
             "GOGC": "400",  # the cluster is short of CPU time, not of memory

@@ -135,7 +135,7 @@ launch() {
         --listen-client-urls http://127.0.0.1:21379 --advertise-client-urls http://127.0.0.1:21379) ;;
     kube-apiserver) flags=("$gates" --etcd-servers http://127.0.0.1:21379 --service-cluster-ip-range "$services,$services6"
         --bind-address "$address" --advertise-address "$address" --secure-port "$port" --allow-privileged
-        --feature-gates MutatingAdmissionPolicy=true --runtime-config admissionregistration.k8s.io/v1beta1=true
+        --runtime-config admissionregistration.k8s.io/v1beta1=true
         --authorization-mode "Node,RBAC" --enable-admission-plugins NodeRestriction --client-ca-file "$pki/ca.crt"
         --tls-cert-file "$pki/apiserver.crt" --tls-private-key-file "$pki/apiserver.key"
         --kubelet-client-certificate "$pki/apiserver-kubelet-client.crt" --kubelet-client-key "$pki/apiserver-kubelet-client.key"

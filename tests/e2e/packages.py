@@ -1,6 +1,7 @@
 """The version-pinned programs of the test cluster. `python -m tests.e2e.packages` unpacks them into the test cache.
 
 Calling a package returns the directory of its programs, or skips the test if it is not installed.
+Each group of the rotation has its own platform: a kernel for the virtual machines, Kubernetes, containerd and runc.
 """
 
 from __future__ import annotations
@@ -16,10 +17,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.systemd.cache import REPOSITORY, cached_path, kept, run
+from tests import rotation
+from tests.systemd.cache import REPOSITORY, SUITE, cached_path, kept, run
 
 CONTAINERFILE = REPOSITORY / "examples/kubernetes/Containerfile"
 BASE_IMAGE, IMAGE_PYTHON = re.search(r"^ARG BASE=(python:([\d.]+).*)$", CONTAINERFILE.read_text(), re.M).groups()
+KERNEL = "linux-image-cloud-amd64"  # a metapackage, because the name of a kernel's package changes with each update
 
 
 @dataclass(frozen=True)
@@ -27,7 +30,7 @@ class Package:
     """A set of version-pinned packages that the test cluster needs.
 
     source: `conda-forge`, or a Debian suite.
-    pins: NAME=VERSION. For Debian this is the upstream version, because its mirrors drop superseded revisions.
+    pins: NAME=VERSION, or KERNEL. For Debian this is the start of the version, because its mirrors drop superseded ones.
     """
 
     name: str
@@ -47,7 +50,9 @@ class Package:
 
     def _from_conda(self, directory: Path) -> None:
         channel = ["--override-channels", "--channel", self.source]
-        run(["micromamba", "create", "--yes", "--quiet", "--prefix", str(directory), *channel, *self.pins])
+        # runc finds its libraries by an absolute path, and `kept` renames the directory
+        prefixes = ["--prefix", str(directory), "--relocate-prefix", str(directory.with_suffix(""))]
+        run(["micromamba", "create", "--yes", "--quiet", *prefixes, *channel, *self.pins])
 
     def _from_debian(self, directory: Path) -> None:
         """Download and unpack Debian packages without installing them.
@@ -57,15 +62,22 @@ class Package:
         with tempfile.TemporaryDirectory() as work, contextlib.chdir(work):
             Path("lists/partial").mkdir(parents=True)
             Path("sources.list").write_text(f"deb {_debian_mirror()} {self.source} main\n")
-            apt = [
-                *("apt-get", "-qq", f"-oDir::Etc::sourcelist={work}/sources.list", "-oDir::Etc::sourceparts=-"),
+            options = [
+                *("-qq", f"-oDir::Etc::sourcelist={work}/sources.list", "-oDir::Etc::sourceparts=-"),
                 *(f"-oDir::State::lists={work}/lists", f"-oDir::Cache={work}", "-oDir::State::status=/dev/null"),
                 *("-oAcquire::Languages=none", "-oAcquire::Retries=3", "-oAPT::Sandbox::User=root"),
             ]
-            run([*apt, "update"])
-            run([*apt, "download", *(f"{pin}*" for pin in self.pins)])
+            run(["apt-get", *options, "update"])
+            names = _list_kernel_packages(options) if KERNEL in self.pins else [f"{pin}*" for pin in self.pins]
+            run(["apt-get", *options, "download", *names])
             for archive in Path().glob("*.deb"):
                 run(["dpkg", "--extract", str(archive), str(directory)])
+
+
+def _list_kernel_packages(apt_options: list[str]) -> list[str]:
+    """Return the packages of the suite's current kernel. Newer suites have separate ones for the modules and the image."""
+    command = ["apt-cache", *apt_options, "-q=0", "depends", "--recurse", "--important", KERNEL]
+    return re.findall(r"^linux-\w+-\d\S+-cloud-amd64$", subprocess.check_output(command, text=True), re.M)
 
 
 def _debian_mirror() -> str:
@@ -76,17 +88,67 @@ def _debian_mirror() -> str:
     return mirrors[0]
 
 
-kubernetes = Package("kubernetes", "conda-forge", ("kubernetes-server=1.34.3", "kubernetes-client=1.34.3"), "bin")
+@dataclass(frozen=True)
+class Platform:
+    """The packages that differ between the groups of the rotation.
+
+    linux: None for the kernel of the virtual machine's own suite.
+    """
+
+    linux: Package | None
+    kubernetes: str
+    containerd: Package
+    runc: Package
+
+
+LINUX_5_10 = Package("linux", "bullseye", (KERNEL,), ".")
+LINUX_7 = Package("linux", "trixie-backports", (KERNEL,), ".")
+CONTAINERD_1_7 = Package("containerd", "trixie", ("containerd=1.7.24",))  # Debian 12's has no NRI
+CONTAINERD_2 = Package("containerd", "forky", ("containerd=2.",))
+RUNC_1_1 = Package("runc", "bookworm", ("runc=1.1.5",), "usr/sbin")
+RUNC_1_4 = Package("runc", "conda-forge", ("runc=1.4",), "bin")
+PLATFORMS = {
+    "1": Platform(None, "1.34.3", CONTAINERD_1_7, RUNC_1_1),
+    "2": Platform(LINUX_7, "1.34.3", CONTAINERD_2, RUNC_1_4),
+    "3": Platform(LINUX_5_10, "1.33.4", CONTAINERD_1_7, RUNC_1_1),
+    "4": Platform(None, "1.34.3", CONTAINERD_2, RUNC_1_4),
+}
+PLATFORM = PLATFORMS[rotation.current_group()]
+KUBERNETES_MINOR = PLATFORM.kubernetes.rpartition(".")[0]
+IS_1_33 = KUBERNETES_MINOR == "1.33"
+
+kubernetes = Package(
+    "kubernetes",
+    "conda-forge",
+    (f"kubernetes-server={PLATFORM.kubernetes}", f"kubernetes-client={PLATFORM.kubernetes}"),
+    "bin",
+)
+containerd = PLATFORM.containerd
+runc = PLATFORM.runc
 helm = Package("helm", "conda-forge", ("kubernetes-helm=4.2.0",), "bin")
 # Debian's build has no Kubernetes service discovery.
 prometheus = Package("prometheus", "conda-forge", ("prometheus=2.34.0",), "bin")
 python = Package("python", "conda-forge", (f"python={IMAGE_PYTHON}",), "bin")
 etcd = Package("etcd", "trixie", ("etcd-server=3.5.16",))
-containerd = Package("containerd", "trixie", ("containerd=1.7.24",))  # Debian 12's has no NRI
-runc = Package("runc", "bookworm", ("runc=1.1.5",), "usr/sbin")
 cni = Package("cni", "bookworm", ("containernetworking-plugins=1.1.1",), "usr/lib/cni")
 # Only for the benchmark `systemd`, which installs it. Debian 12's cannot count the instructions of several CPUs.
 qemu = Package("qemu", "bookworm-backports", ("qemu-system-x86=1:10.", "qemu-system-data=1:10."))
+
+
+def list_node_programs() -> list[Path]:
+    """Return the programs that make a virtual machine a Kubernetes node, and the library that conda-forge's runc needs."""
+    runtime = [containerd() / name for name in ("containerd", "containerd-shim-runc-v2", "ctr")]
+    return [kubernetes() / "kubelet", *runtime, runc() / "runc", *runc().parent.glob("lib/libseccomp.so.2")]
+
+
+def describe_platform() -> str:
+    """Return the versions that the installed programs report. Each virtual machine reports its own kernel."""
+    versions = [f"Linux from {PLATFORM.linux.source if PLATFORM.linux else SUITE}"]
+    for program in (kubernetes() / "kubelet", containerd() / "containerd", runc() / "runc"):
+        output = subprocess.check_output([program, "--version"], text=True)
+        version = re.search(r"\d+\.\d+\.\d+", output)[0]
+        versions.append(f"{program.name} {version}")
+    return ", ".join(versions)
 
 
 def main(names: list[str]) -> None:
@@ -97,6 +159,8 @@ def main(names: list[str]) -> None:
     packages = {each.name: each for each in (kubernetes, helm, prometheus, python, etcd, containerd, runc, cni)}
     for name in names or packages:
         print(packages[name].install())
+    if not names:
+        print(f"platform: {describe_platform()}")
 
 
 if __name__ == "__main__":

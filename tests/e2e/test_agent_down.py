@@ -100,6 +100,7 @@ def list_waiting_containers(cluster, manifest, *flags):
     return sorted(key.partition("/")[2] for key, value in annotations.items() if value == '["pinfold"]')
 
 
+@pytest.mark.kubernetes_1_34
 def test_policy_annotates_only_the_containers_that_will_be_pinned(cluster):
     def apply_policy(*settings):
         flags = [f"--set={setting}" for setting in ("requiredPlugin.enabled=true", *settings)]

@@ -10,6 +10,7 @@ import pytest
 from tests.e2e.claims import claim, with_claim
 from tests.e2e.cluster import NODE
 from tests.e2e.node import POLLING
+from tests.e2e.packages import IS_1_33
 from tests.e2e.prometheus import operator_crds, prometheus, scrape_config
 from tests.e2e.queue_objects import GROUP, SYSTEM, definition, member, pod_group, queue
 from tests.support.waiting import wait_for_value, wait_until
@@ -66,6 +67,8 @@ def test_accountant_enforces_limits_and_keeps_its_certificate_across_upgrades(cl
         wait_for_value(lambda: query("sum by (job, node) (up)"), [(labels, 2)], **POLLING)
         wait_for_value(lambda: query("sum(pinfold_queue_answers)"), [({}, 1)], **POLLING)
 
+        if IS_1_33:
+            return
         gpus = claim("gpus", 2)
         gpus["spec"]["devices"]["requests"][0]["exactly"]["deviceClassName"] = "gpu.example.com"
         cluster.apply(gpus, with_claim(member("pending", "job", "100m", node=""), resourceClaimName="gpus"))

@@ -34,7 +34,11 @@ from tests.e2e.queue_objects import GROUP, SERVICE, SYSTEM, definition, pod_grou
 from tests.e2e.workloads import pod
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.kubernetes_1_34,
+    pytest.mark.timeout(1200),
+]  # the first test builds the image
 
 SEEDS = [int(each) for each in os.environ.get("PINFOLD_COMBINED_SEEDS", "5").split(",")]
 WORKERS = ("node3", "node4")

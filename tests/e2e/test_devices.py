@@ -147,6 +147,7 @@ class TestWithoutThePlugin:
         wait_for_value(lambda: driver.outcome("second"), "aligned", **POLLING)
 
 
+@pytest.mark.kubernetes_1_34
 class TestWithThePlugin:
     @pytest.fixture(scope="class", autouse=True)
     @staticmethod

@@ -12,7 +12,7 @@ from tests.e2e.agent_token import AgentToken
 from tests.e2e.cluster import AGENT, NODE
 from tests.e2e.guide import snippet
 from tests.e2e.node import POLLING, allowed_cpus
-from tests.e2e.packages import IMAGE_PYTHON
+from tests.e2e.packages import IMAGE_PYTHON, KUBERNETES_MINOR
 from tests.e2e.workloads import assert_pinned, pod
 from tests.support.waiting import wait_for_value
 from tests.systemd.document import GUIDES, bash_blocks
@@ -146,5 +146,5 @@ def test_commands_suggested_by_hints_work_in_the_agent_pod(cluster, guide):
     assert "systemctl" not in hints
     assert "`pinfold host-services`" in hints
     assert "CPUAffinity=0" in cluster.in_agent("pinfold", "host-services")
-    for command in (["import"], ["export", "--kubelet-version=1.34"]):
+    for command in (["import"], ["export", f"--kubelet-version={KUBERNETES_MINOR}"]):
         assert "systemctl" not in cluster.in_agent("pinfold", "checkpoint", *command, "--apply", check=False)

@@ -11,6 +11,7 @@ import yaml
 
 from tests.e2e.cluster import NODE
 from tests.e2e.node import POLLING
+from tests.e2e.packages import KUBERNETES_MINOR
 from tests.e2e.workloads import ONE_CPU, assert_pinned, container, pod
 from tests.support.waiting import wait_for_value, wait_until
 
@@ -76,7 +77,9 @@ def test_kubelet_starts_with_exported_state_and_can_be_migrated_again(cluster, n
     with cluster.agent_down():
         cluster.node("stop", "kubelet")
         try:
-            printed = pinfold("export", "--kubelet-version=1.34").partition("then start the kubelet:\n")[2]
+            printed = pinfold("export", f"--kubelet-version={KUBERNETES_MINOR}").partition("then start the kubelet:\n")[
+                2
+            ]
             config.write_text(before + textwrap.dedent(printed))
             cluster.node("start", "kubelet")
             wait_until(lambda: "Cpus_allowed" in cluster.kubectl("logs", "db", check=False), "the kubelet", **POLLING)

@@ -161,6 +161,7 @@ def scheduler(cluster, guide, worker):
         cluster.upgrade({})
 
 
+@pytest.mark.kubernetes_1_34
 def test_scheduler_sends_pods_only_to_nodes_that_can_pin_them(cluster, worker, scheduler):
     """The worker's kubelet counts the reserved CPU too, so the default scheduler would send it another pod."""
     cpus = len(cluster.cpus) - 1

@@ -180,6 +180,7 @@ def test_benchmark_finds_no_rejected_or_overlooked_pod_in_a_burst(plane):
 
 
 @pytest.mark.parametrize("scheduler", [STOCK, PINFOLD])
+@pytest.mark.kubernetes_1_34
 def test_scheduler_that_stops_binds_no_pod_without_its_devices(plane, nodes, scheduler):
     """When it stops, the scheduler abandons its writes to the claims, but still asks an extender to bind their pods."""
     names = [f"{scheduler}-{number}" for number in range(100)]

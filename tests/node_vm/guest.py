@@ -139,7 +139,7 @@ def run_steps(first_boot: Sequence[Step], second_boot: Sequence[Step], *, with_p
     if boot == 1 and with_program:
         install_program()
     sys.path.insert(0, "/opt/pinfold/site")
-    seen, durations = {}, {f"boot {boot}": time.monotonic()}
+    seen, durations = {}, {f"boot {boot} of Linux {os.uname().release}": time.monotonic()}
     for step in first_boot if boot == 1 else second_boot:
         if step in _CHECKS and _CHECKS[step] not in (JOB / "checks").read_text().split():
             continue

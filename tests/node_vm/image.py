@@ -10,10 +10,11 @@ import shlex
 import shutil
 from pathlib import Path
 
+from tests.e2e.packages import KERNEL, PLATFORM
 from tests.systemd.cache import OPTIONS, SUITE, kept, run
 
 PACKAGES = (
-    *("systemd", "systemd-sysv", "udev", "dbus", "kmod", "linux-image-cloud-amd64", "initramfs-tools"),
+    *("systemd", "systemd-sysv", "udev", "dbus", "kmod", KERNEL, "initramfs-tools"),
     *("python3", "procps", "util-linux", "numactl", "runc", "crun"),
     *("irqbalance", "redis-server", "podman", "docker.io", "busybox-static"),
     *(() if SUITE == "bookworm" else ("docker-cli",)),  # part of docker.io in Debian 12
@@ -75,9 +76,28 @@ _SETUP = (
 )
 
 
+def _list_kernel_hooks(unpacked: Path) -> list[str]:
+    """Return the hooks that install the unpacked kernel of another suite, whose dependencies this suite may lack."""
+    (modules,) = unpacked.glob("**/lib/modules/*")
+    (image,) = [path for path in unpacked.rglob("vmlinuz*") if not path.is_symlink()]
+    version = modules.name
+    commands = (
+        f'mkdir -p "$1"/usr/lib/modules && cp -a {shlex.quote(str(modules))} "$1"/usr/lib/modules',
+        f'cp {shlex.quote(str(image))} "$1"/boot/vmlinuz',
+        f'echo CONFIG_RD_GZIP=y > "$1"/boot/config-{version}',
+        f'chroot "$1" sh -c "depmod {version} && mkinitramfs -c gzip -o /boot/initrd {version}"',
+    )
+    return [f"--customize-hook={command}" for command in commands]
+
+
 def base_image() -> Path:
     """Return the cached directory with disk.qcow2, vmlinuz and initrd. Callers must not modify it."""
-    recipe = (*OPTIONS, f"--include={','.join(PACKAGES)}", *_SETUP, SUITE)
+    packages = list(PACKAGES)
+    hooks = list(_SETUP)
+    if PLATFORM.linux is not None:
+        packages.remove(KERNEL)
+        hooks += _list_kernel_hooks(PLATFORM.linux.install())
+    recipe = (*OPTIONS, f"--include={','.join(packages)}", *hooks, SUITE)
 
     def build(directory: Path) -> None:
         directory.mkdir()

@@ -30,6 +30,7 @@ from tests.node_vm.guest import (
 )
 
 IMAGE = "localhost/busybox:1"  # also the sandbox image
+PROGRAMS = ("kubelet", "containerd", "containerd-shim-runc-v2", "runc")
 MANIFESTS = Path("/etc/kubernetes/manifests")
 KUBELET_CONFIG = Path("/var/lib/kubelet/config.yaml")
 # The timeouts here and in containerd's configuration are raised for emulated CPUs.
@@ -78,6 +79,7 @@ authentication: {{webhook: {{enabled: false}}}}
 authorization: {{mode: AlwaysAllow}}
 makeIPTablesUtilChains: false
 localStorageCapacityIsolation: false
+featureGates: {{PodLevelResources: true}}
 evictionHard: {{memory.available: 100Mi}}
 """,
     "/etc/systemd/system/containerd.service": f"""\
@@ -231,9 +233,16 @@ def raise_timeouts(site: str = "/opt/pinfold/site") -> None:
         module.write_text(text)
 
 
-def start() -> Any:
-    for program in ("kubelet", "containerd", "containerd-shim-runc-v2"):
+def install_node_programs() -> None:
+    for program in PROGRAMS:
         shutil.copy(JOB / program, "/usr/local/bin")
+    for library in JOB.glob("lib*.so.*"):
+        shutil.copy(library, "/usr/local/lib")
+        run("ldconfig")
+
+
+def start() -> Any:
+    install_node_programs()
     for name, text in FILES.items():
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text(text)
@@ -540,10 +549,11 @@ def after_reboot() -> Any:
 
 if __name__ == "__main__":
     from tests.node_vm.inside_memory import memory_with_pinfold, memory_without_pinfold
+    from tests.node_vm.inside_rewrites import rewrites
     from tests.node_vm.inside_twin import twin_cri, twin_kubelet, twin_pinfold
 
     run_steps(
-        [start, pods, restarts, delete, own_cpusets, pod_pool, migration, earlier_release],
+        [start, pods, rewrites, restarts, delete, own_cpusets, pod_pool, migration, earlier_release],
         [
             after_reboot,
             daemonset,

@@ -21,6 +21,7 @@ from tests.node_vm.inside_kubelet import (
     describe_container,
     edit_kubelet_config,
     guaranteed,
+    install_node_programs,
     list_pods,
     raise_timeouts,
     run,
@@ -92,8 +93,7 @@ def count_since(before: Counter[str]) -> dict[str, float]:
 
 
 def start() -> Any:
-    for program in ("kubelet", "containerd", "containerd-shim-runc-v2"):
-        shutil.copy(JOB / program, "/usr/local/bin")
+    install_node_programs()
     for name, text in FILES.items():
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text(text.replace(QUIET_GO, "CPUAffinity=0"))  # a timer slack would add to the times

@@ -126,14 +126,14 @@ def wait_for_no_quota(subject: str) -> None:
     until(lambda: (group / "cpu.max").read_text().startswith("max"), f"no quota for {subject}", interval=0.5)
 
 
-def resize_memory() -> None:
+def resize_memory(*pods: str) -> None:
     """Make the runtime call of an in-place resize, which the kubelet does not offer for static pods."""
     from agent.node.cgroups.runtime import CRIClient, cri
     from agent.process.bounded_calls import BoundedCalls
 
     client = CRIClient(RUNTIME, 120, BoundedCalls(120))
     for subject, group in list_cgroups(list_pods()).items():
-        if is_container(subject):
+        if is_container(subject) and subject.partition("/")[0] in pods:
             smaller = int((group / "memory.max").read_text()) - (1 << 20)
             client.update(group.stem.rpartition("-")[2], cri.LinuxContainerResources(memory_limit_in_bytes=smaller))
     client.close()
@@ -198,7 +198,7 @@ def run_pod_events(*, has_pinfold: bool = True) -> Snapshots:
     run("systemctl", "daemon-reload")
     seen["daemon-reload"] = snapshot()
 
-    resize_memory()
+    resize_memory("burstable", "guaranteed")
     wait_for_no_quota("guaranteed/exclusive")
     seen["resize"] = snapshot()
     return seen

@@ -84,8 +84,7 @@ def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> S
         files = [
             twin_pods,
             twin_shape,
-            packages.kubernetes() / "kubelet",
-            *(packages.containerd() / name for name in ("containerd", "containerd-shim-runc-v2", "ctr")),
+            *packages.list_node_programs(),
             busybox_archive(directory / "busybox.tar", IMAGE, PAUSE),
             write_static_pod(directory / "pinfold.json"),
             pack_earlier_release(directory),
@@ -96,7 +95,7 @@ def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> S
         raise
     (roll_back,) = bash_blocks("migration.md", "Roll back without the chart")
     guides = {
-        "roll back": [roll_back.replace("--kubelet-version 1.36", "--kubelet-version 1.34")],
+        "roll back": [roll_back.replace("--kubelet-version 1.36", f"--kubelet-version {packages.KUBERNETES_MINOR}")],
         "migrate": bash_blocks("migration.md", "Migrate a node without the chart"),
     }
     return run_scenario("inside_kubelet", pinfold_job, directory, files, guides=guides)
@@ -139,6 +138,11 @@ def test_container_with_only_pinned_memory_starts_in_the_shared_pool(everything:
 @pytest.mark.parametrize("event", ["daemon-reload without the agent", "restart of the kubelet", "restart of the agent"])
 def test_component_restart_does_not_move_or_restart_containers(everything: Seen, event: str) -> None:
     assert step(everything, "restarts")[event] == step(everything, "pods")["running"]
+
+
+@pytest.mark.parametrize("event", ["resize", "daemon-reload"])
+def test_no_container_leaves_its_cpuset_even_for_a_moment(everything: Seen, event: str) -> None:
+    assert step(everything, "rewrites")[event] == {}
 
 
 def test_cpus_of_a_deleted_pod_return_to_the_shared_pool(everything: Seen) -> None:

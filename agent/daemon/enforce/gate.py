@@ -70,7 +70,8 @@ class GateOptions:
     unplaced: str = SHARE
     # pin during CreateContainer, because the runtime writes the cgroups and must not be called from an NRI event
     in_creation: bool = False
-    # also pin shared containers again after an update by the runtime, because systemd then applies the cpuset that it last loaded
+    # In an update by the runtime, systemd applies the cpuset that it last loaded, or clears it (Linux 7.0 and later). So add the
+    # cpuset to the updates of pinned pods, and pin every container again afterwards.
     after_update: bool = False
     sandboxed_handlers: Collection[str] = ()  # the patterns of `enforcement.sandboxedHandlers`
     # whether `agent.daemon.enforce.sandboxes` updates the specs when the shared pool changes
@@ -270,7 +271,7 @@ class StartGate:
 
     @property
     def _keeps_cpuset_on_update(self) -> bool:
-        return self._sets_cpuset_in_spec and not self.options.in_creation
+        return (self._sets_cpuset_in_spec or self.options.after_update) and not self.options.in_creation
 
     def _is_sandboxed(self, container: NRIContainer) -> bool:
         return is_sandboxed_handler(container.runtime_handler, self.options.sandboxed_handlers)
@@ -297,7 +298,8 @@ class StartGate:
                 return settings
             return keep_newer_quota(settings, record, container.name, container.quota_us)
         key = _to_container_cgroup(container)
-        if not self._keeps_cpuset_on_update or (settings := exclusive_cgroup_settings(snapshot, key)) is None:
+        settings = exclusive_cgroup_settings(snapshot, key, include_shared=self.options.after_update)
+        if settings is None or not self._keeps_cpuset_on_update:
             return None
         mems = settings.mems
         if mems and (kept := self.postponed.get(key)):

@@ -53,6 +53,18 @@ def test_container_is_pinned_again_after_the_runtime_has_updated_it(tmp_path):
         assert (node.kernel.read(group / "cpuset.cpus"), node.started()) == ("1", {"pinned": 1})
 
 
+@pytest.mark.parametrize(
+    ("uid", "name", "expected"), [("db", "app", ["1"]), ("db", "side", ["0,2-7"]), ("small", "app", [])]
+)
+def test_update_through_systemd_carries_the_cpuset_that_systemd_would_clear(tmp_path, uid, name, expected):
+    with gated(tmp_path, after_update=True) as node:
+        assert node.runtime.events & 1 << (Event.UPDATE_CONTAINER - 1)
+        update = request(uid)
+        update.container.name = name
+        response = nri.UpdateContainerResponse.FromString(node.runtime.call("UpdateContainer", update).payload)
+        assert [entry.linux.resources.cpu.cpus for entry in response.update] == expected
+
+
 def test_shared_containers_start_without_waiting_if_no_cpu_is_exclusive(node: Node) -> None:
     del node.kubelet.pods[0]
     node.daemon.call("look", {})

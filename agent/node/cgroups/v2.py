@@ -127,12 +127,13 @@ class CgroupV2:
 
     def children_block_parents(self) -> bool:
         if self._children_block is None:  # vendors backport, so the kernel's version does not tell
-            self._children_block = False
+            self._children_block = True  # unless the probe succeeds; on a newer kernel, that only costs more writes
             with suppress(CgroupError), ExitStack() as cleanup:
                 cleanup.callback(self.remove, _PROBE)
                 self.create(_PROBE / "child")
                 for group, name in ((_PROBE / "child", "cpuset.cpus"), (_PROBE, "cpuset.mems")):
                     self.store_set(group, name, self._read_set(_ROOT, f"{name}.effective"), levels=0)
+                self._children_block = False
         return self._children_block
 
     def partition_cpus(self) -> CPUSet:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from pathlib import PurePosixPath
 
 import pytest
@@ -32,6 +33,11 @@ def tree(request, tmp_path):
 def test_probe_detects_the_rule_and_leaves_no_cgroup(tree):
     assert tree.hierarchy.children_block_parents() == (tree.kernel.linux == (5, 10))
     assert tree.kernel.children(tree.kernel.root) == [SLICE.name]
+
+
+def test_failed_probe_assumes_the_rule(tree):
+    tree.kernel.fail["cpuset.cpus"] = errno.EIO
+    assert tree.hierarchy.children_block_parents()
 
 
 def test_slice_moves_to_another_numa_node_and_its_descendants_keep_their_settings(tree):

@@ -35,7 +35,7 @@ from agent.node.cgroups.tasks import TaskFinder
 from agent.node.cgroups.units import UnitWriter
 from agent.node.host.processes import AffinityReader
 from agent.policy.cgroups.drift import Drift
-from agent.policy.cgroups.inheritance import let_inherit
+from agent.policy.cgroups.inheritance import detach_pinned_pods, let_inherit
 from agent.policy.cgroups.intents import AddedCPUs, Demands, Intent, Intents
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, PoolChange, hold_back, limits_to_check, pins_of
@@ -329,6 +329,8 @@ class Enforcement:
     ) -> tuple[Intents, Mapping[CgroupKey, CgroupKey], Mapping[CgroupKey, Intent]]:
         """Return the settings to write, the ancestors from which cgroups inherit their CPUs, and the interim settings."""
         intents = adjust_settings_for_task_locations(self.get_intents(target), seen.groups, tasks)
+        if self.inheritance is not None and self.units is not None:  # each write of a pod's slice is a call to systemd
+            intents = detach_pinned_pods(intents, seen.paths, tasks)
         postponed: Mapping[CgroupKey, Intent] = {}
         if self.hierarchy is not None:
             postponed = postpone_narrowing(target, intents, seen, self.hierarchy, self.root)

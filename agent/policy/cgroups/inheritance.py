@@ -3,6 +3,8 @@
 On cgroup v2, a cgroup's tasks run on the intersection of its cpuset and its parent's. A cgroup whose cpuset is empty or has all
 CPUs therefore follows its parent. A narrower cpuset is extended instead of cleared, because Linux before 7.0 does not clear
 the cpuset of a cgroup with tasks.
+
+A pod whose containers all have exclusive CPUs need not be visited either, because it gets a cpuset without the pool.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from agent.model.pod import QOSClass
 from agent.policy.cgroups.intents import Intent, Intents
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup, parse_cgroup
 from agent.policy.cgroups.settings import Observed
+from agent.policy.cgroups.tasks import ContainerTaskLocation
 
 
 def find_inheriting_cgroups(
@@ -67,6 +70,23 @@ def let_inherit(intents: Intents, keys: Collection[CgroupKey], online: CPUSet) -
     for key in keys:
         wanted = intents.of(key)
         changes[key] = replace(wanted, settings=replace(wanted.settings, cpus=online, inherits=True))
+    return intents.with_overrides(changes)
+
+
+def detach_pinned_pods(
+    intents: Intents, observed: Collection[CgroupKey], tasks: Mapping[ContainerCgroup, ContainerTaskLocation]
+) -> Intents:
+    """Return the desired settings, in which pods lack the shared pool unless a container needs it.
+
+    A debug container is not in the pod's record, and the tasks of a sandboxed one run on the CPUs of its pod.
+    """
+    in_pool = {key.pod for key, location in tasks.items() if not location.is_managed}
+    in_pool.update(key.pod for key in observed if isinstance(key, ContainerCgroup) and intents.uses_shared_cpus(key))
+    changes: dict[CgroupKey, Intent] = {}
+    for key in observed:
+        if isinstance(key, PodCgroup) and key.pod not in in_pool and (cpus := intents.find_cpus_without_pool(key.pod)):
+            wanted = intents.of(key)
+            changes[key] = replace(wanted, settings=replace(wanted.settings, cpus=cpus))
     return intents.with_overrides(changes)
 
 

@@ -170,6 +170,25 @@ class Intents:
         """Return whether a container and its pod have no desired setting other than the CPUs of the shared pool."""
         return self.of(key).settings == self.of(PodCgroup(key.pod)).settings == Settings(self._grants.cpu.default)
 
+    def find_cpus_without_pool(self, uid: str) -> CPUSet | None:
+        """Return a cpuset that no change of the shared pool affects, for a kubelet's pod whose containers do not use the pool.
+
+        Its pause process and the runtime's monitor then run on the reserved CPUs, so these must belong to the pool.
+        """
+        pod = self._pods.get(uid)
+        wanted = self.of(PodCgroup(uid))
+        reserved = self._rules.reserved & (wanted.settings.cpus or CPUSet())
+        if pod is None or uid in self._rules.owned or not (wanted.own and reserved):
+            return None
+        if any(self.uses_shared_cpus(ContainerCgroup(uid, container.name)) for container in pod.containers):
+            return None
+        return wanted.own | reserved
+
+    def uses_shared_cpus(self, key: ContainerCgroup) -> bool:
+        """Return whether a container runs on any CPU that is not allocated to it."""
+        wanted = self.of(key)
+        return wanted.settings.cpus != wanted.own
+
     def with_overrides(self, changes: Mapping[CgroupKey, Intent]) -> Intents:
         """Return a copy in which `changes` override the desired settings of some cgroups."""
         if not changes:

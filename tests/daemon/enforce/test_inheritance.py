@@ -27,6 +27,7 @@ from tests.support.state_managers import rules
 
 ALL, POOL = "0-7", "0,2-7"
 OLD_LINUX = (5, 10)
+KERNELS = [OLD_LINUX, (6, 1), (7, 3)]
 BURSTABLE, BEST_EFFORT = QOSClass.BURSTABLE, QOSClass.BEST_EFFORT
 
 
@@ -116,6 +117,27 @@ def test_cost_of_a_pinned_pod_does_not_depend_on_its_neighbors(node, neighbors):
         assert (calls, written) == (4, {node.web.parents[1], node.batch.parents[1], own.parent, own})
         assert {node.effective(group) for (group,) in node.containers.values()} == {POOL}
         assert node.list_unapplied() == []
+
+
+@pytest.mark.parametrize("linux", KERNELS, ids=str)
+def test_pool_change_writes_no_pod_whose_containers_all_have_exclusive_cpus(node, linux):
+    node.kernel.linux = linux
+    neighbors = [node.start_pod(f"other{number}", app="1") for number in range(4)]
+    with node.running():
+        calls, written = pin_pod(node)
+        assert (calls, written & {group.parent for group in neighbors}) == (4, set())
+        for group in neighbors:
+            assert CPUSet.parse(node.effective(group.parent)) == CPUSet.parse(f"0,{node.effective(group)}")
+        assert node.list_unapplied() == []
+
+
+def test_debug_container_of_a_fully_pinned_pod_starts_in_the_shared_pool(node):
+    with node.running():
+        pin_pod(node)
+        target = node.manager.snapshot.enforcement_target
+    debug = node.cgroup(node.containers["pinned"][0].with_name(f"crio-{'d' * 64}.scope"), tasks=True)
+    node.enforcement.pin_container(target, "d" * 64, ContainerCgroup("pinned", "debug"))
+    assert node.effective(debug) == POOL
 
 
 def test_guaranteed_pod_in_the_shared_pool_is_written_but_not_its_containers(node):
@@ -299,7 +321,7 @@ def test_new_cpus_are_not_used_until_the_kubelet_adds_them_to_its_cgroup(node):
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 8))])
-@pytest.mark.parametrize("linux", [OLD_LINUX, (6, 1)], ids=["5.10", "6.1"])
+@pytest.mark.parametrize("linux", KERNELS, ids=str)
 def test_no_write_lets_a_shared_container_enter_exclusive_cpus(node, linux, seed, monkeypatch):
     """Pods come and go, runtimes set cpusets, and systemd fails. Afterwards, each container has exactly its CPUs."""
     node.kernel.linux = linux

@@ -3,7 +3,8 @@
     python -m agent.proto.generate            writes *_pb2.py, *_pb2_grpc.py and their .pyi beside the .proto files
     python -m agent.proto.generate --check    lists the outdated files, and exits with status 1 if there are any
 
-Requires the pinned versions of the dev dependencies, because generated code contains the compiler's version.
+Generated code requires the grpcio and protobuf of its compiler, or later ones. The compiler is therefore an old one, so that
+programs with older versions can import `pinfold.client`.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from pathlib import Path
 FOLDER = Path(__file__).resolve().parent
 ROOT = FOLDER.parent.parent
 PATTERNS = ("*_pb2.py", "*_pb2.pyi", "*_pb2_grpc.py", "*_pb2_grpc.pyi")
+_COMPILER_VERSION = "1.75.1"  # of grpcio-tools; the minimums in pyproject.toml follow from it
 
 
 def compile_protos(output: Path) -> None:
@@ -28,16 +30,21 @@ def compile_protos(output: Path) -> None:
     """
     sources = sorted(FOLDER.glob("*.proto"))
     services = [path for path in sources if "\nservice " in path.read_text(encoding="utf-8")]
-    _protoc(sources, f"--python_out={output}", f"--mypy_out=quiet:{output}")
-    _protoc(services, f"--grpc_python_out={output}", f"--mypy_grpc_out=quiet:{output}")
+    run_protoc(sources, f"--python_out={output}", f"--mypy_out=quiet:{output}")
+    run_protoc(services, f"--grpc_python_out={output}", f"--mypy_grpc_out=quiet:{output}")
 
 
-def _protoc(sources: Sequence[Path], *outputs: str) -> None:
+def run_protoc(sources: Sequence[Path], *outputs: str) -> None:
+    """Run the compiler. It is installed at the first use, apart from the other packages, whose protobuf it would lower."""
+    compiler = Path(sys.prefix, "share", f"grpcio-tools-{_COMPILER_VERSION}")
+    if not (compiler / "grpc_tools").is_dir():
+        install = [sys.executable, "-m", "pip", "install", "-qq", "--no-deps", f"--target={compiler}"]
+        subprocess.run([*install, f"grpcio-tools=={_COMPILER_VERSION}"], check=True)
     # protoc looks up the mypy plugins in PATH, and the virtual environment may not be activated.
     path = os.pathsep.join((str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)))
     names = [str(each.relative_to(ROOT)) for each in sources]
     command = [sys.executable, "-m", "grpc_tools.protoc", f"-I{ROOT}", *outputs, *names]
-    subprocess.run(command, check=True, cwd=ROOT, env={**os.environ, "PATH": path})
+    subprocess.run(command, check=True, cwd=ROOT, env={**os.environ, "PATH": path, "PYTHONPATH": str(compiler)})
 
 
 def generated(folder: Path) -> dict[str, bytes]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,6 +14,7 @@ from google.protobuf.descriptor_pb2 import (
     ServiceDescriptorProto,
 )
 
+from agent.proto.generate import run_protoc
 from release.reference import ROOT
 from release.reference.markdown import blocks, link_pages, table
 
@@ -33,8 +32,8 @@ def regions() -> dict[str, str]:
     """Return the generated regions of the page."""
     with tempfile.TemporaryDirectory() as directory:
         output = Path(directory) / "descriptors"
-        options = (f"-I{ROOT}", "--include_source_info", f"--descriptor_set_out={output}")
-        subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *options, *_FILES.values()], check=True, cwd=ROOT)
+        sources = [ROOT / name for name in _FILES.values()]
+        run_protoc(sources, "--include_source_info", f"--descriptor_set_out={output}")
         files = {each.name: each for each in FileDescriptorSet.FromString(output.read_bytes()).file}
     return {region: _describe(files[name]) for region, name in _FILES.items()}
 

@@ -18,7 +18,7 @@ import pytest
 from release.bundle import download
 from release.lock import locked
 from tests.e2e import packages
-from tests.systemd.cache import OPTIONS, SUITE, kept, memory_directory, run
+from tests.systemd.cache import MMDEBSTRAP, OPTIONS, SUITE, kept, memory_directory, run
 
 OMITTED = ("*.a", "*.pyc", "share")  # as in the official image
 PAUSE = ("sh", "-c", "trap exit TERM; sleep 2147483647 & wait")
@@ -58,7 +58,7 @@ def base_archive() -> Path:
 
     def build(directory: Path) -> None:
         with memory_directory() as root:
-            run(["mmdebstrap", *OPTIONS, SUITE, str(root)])
+            run([*MMDEBSTRAP, *OPTIONS, SUITE, str(root)])
             shutil.rmtree(root / "usr/local")
             shutil.copytree(python, root / "usr/local", symlinks=True, ignore=shutil.ignore_patterns(*OMITTED))
             download(requirements, root / "wheels", packages.IMAGE_PYTHON, platform.machine())

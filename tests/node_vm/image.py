@@ -11,7 +11,7 @@ import shutil
 from pathlib import Path
 
 from tests.e2e.packages import KERNEL, PLATFORM
-from tests.systemd.cache import OPTIONS, SUITE, kept, run
+from tests.systemd.cache import MMDEBSTRAP, OPTIONS, SUITE, kept, run
 
 PACKAGES = (
     *("systemd", "systemd-sysv", "udev", "dbus", "kmod", KERNEL, "initramfs-tools"),
@@ -102,7 +102,7 @@ def base_image() -> Path:
     def build(directory: Path) -> None:
         directory.mkdir()
         root, disk = directory / "root", directory / "disk.raw"
-        run(["mmdebstrap", *recipe, str(root)])
+        run([*MMDEBSTRAP, *recipe, str(root)])
         for name in ("vmlinuz", "initrd"):
             (installed,) = (root / "boot").glob(f"{name}*")
             installed.rename(directory / name)

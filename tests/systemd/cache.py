@@ -27,6 +27,8 @@ BUILD_SECONDS = 900.0  # on a busy machine with a slow mirror
 SUITE = os.environ.get("PINFOLD_TEST_SUITE", "bookworm")
 PYTHON = {"bookworm": "3.11", "trixie": "3.13"}[SUITE]
 PACKAGES = ("systemd", "systemd-sysv", "python3", "python3-venv", "curl")
+# A killed build must leave no mounts: it binds the host's /dev/shm, which the next build would empty.
+MMDEBSTRAP = ("unshare", "--mount", "mmdebstrap")
 OPTIONS = (
     "--variant=minbase",
     '--aptopt=Apt::Install-Recommends "false"',
@@ -45,7 +47,7 @@ def root_file_system() -> Path:
     recipe = (*OPTIONS, f"--include={','.join(PACKAGES)}", SUITE)
 
     def build(directory: Path) -> None:
-        run(["mmdebstrap", *recipe, str(directory)])
+        run([*MMDEBSTRAP, *recipe, str(directory)])
 
     return kept("rootfs", recipe, build)
 

@@ -216,7 +216,7 @@ CHECKS = {
             "agent/node/machine/activity.py",
             "agent/node/state/holds.py",
             "agent/policy/interference_causes.py",
-            "agent/policy/reconcile/reclaim.py",
+            "agent/queues/host/reclaim.py",
             "docs/guides/teams.md",
             "tests/node_vm/inside_interference.py",
             "tests/node_vm/inside_teams.py",

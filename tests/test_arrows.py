@@ -47,7 +47,7 @@ MAY_IMPORT = {
     "accountant": "proto process model formats display queues file_sizes file_types log config kube serve",
     "extender": "process formats fleet log kube serve",
     "daemon": """process model policy formats display replay fleet file_types log config node kube serve setup accountant
-        device_plugin""",
+        device_plugin queues""",
     "migration": "process model policy formats file_types log config node kube serve setup daemon",
     "installation": "model policy file_types config node setup device_plugin daemon migration",
     "commands": """version manual proto process model client policy formats queues replay file_sizes log config node kube

@@ -18,11 +18,10 @@ from agent.formats.queues.queue_objects import parse_rfc3339_time
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.token_policy import read_admission_policy, read_namespace_labels
-from agent.model.plurals import format_count
+from agent.model.plurals import format_count, join_names
 from agent.model.pod import Pod
 from agent.model.podresources import CPU_TOKENS
 from agent.node.doctor import CheckResult, Severity
-from agent.policy.reconcile.queueing.victims import join_names
 from agent.policy.reconcile.tokens.token_requests import (
     NAMESPACE_LABEL,
     POLICY_NAME,

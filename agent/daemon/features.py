@@ -16,6 +16,8 @@ from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.tasks import ContainerTaskLocation
 from agent.policy.reconcile.observation import Observation
+from agent.policy.reconcile.steps import Handlers
+from agent.policy.reconcile.suspension import SuspendedHandler
 from agent.serve.node_view import NodeView
 
 _log = logging.getLogger("pinfold")
@@ -35,6 +37,11 @@ class Feature:
     """An optional part of the agent. It overrides the hooks that it needs, and the loop's thread calls them."""
 
     name: str  # for messages
+
+    @property
+    def handlers(self) -> Handlers:
+        """Its admission handlers, which are suspended while `observe` fails. This must not read anything, or fail."""
+        return ()
 
     def refresh(self, query: Query | None) -> bool:
         """Look for what changes without notice, before a query or (with None) a resync. Return whether to reconcile now."""
@@ -76,7 +83,23 @@ class Features:
 
     def __init__(self, features: Sequence[Feature] = ()) -> None:
         self.all = features
-        self._failures: dict[tuple[str, str], Problem] = {}  # by the names of the feature and the hook
+        self._failures: dict[tuple[str, str], Exception] = {}  # by the names of the feature and the hook
+
+    @property
+    def handlers(self) -> Handlers:
+        handlers = []
+        for feature in self.all:
+            error = self._failures.get((feature.name, "observe"))
+            handlers += [handler if error is None else SuspendedHandler(handler, error) for handler in feature.handlers]
+        return handlers
+
+    def record_handler_failures(self, failures: Mapping[str, Exception]) -> None:
+        """Report the admission handlers that have failed in the last decision, by name, and no others."""
+        for name, hook in list(self._failures):
+            if hook == "handlers" and name not in failures:
+                self._record_recovery(name, hook)
+        for name, error in failures.items():
+            self._record_failure(name, "handlers", error)
 
     def refresh(self, query: Query | None) -> bool:
         answers = [self._call(feature, feature.refresh, query) for feature in self.all]
@@ -111,7 +134,11 @@ class Features:
         problems: list[str] = []
         for feature in self.all:
             problems += self._call(feature, feature.problems) or ()
-        return [*dict.fromkeys(self._failures.values()), *problems]
+        failures = []
+        for (name, _), error in self._failures.items():
+            message = f"{name}: internal error: {type(error).__name__}: {error}; pods that need this feature may wait"
+            failures.append(Problem(message, remedy=BUG_HINT).escaped())
+        return [*dict.fromkeys(failures), *problems]
 
     def _call(self, feature: Feature, hook: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T | None:
         """Return the result of a hook, or None if it fails."""
@@ -122,12 +149,14 @@ class Features:
         except Exception as error:  # noqa: BLE001 - a bug in one feature must not affect the other pods
             self._record_failure(feature.name, hook.__name__, error)
             return None
-        if self._failures.pop((feature.name, hook.__name__), None) is not None:
-            log_event(_log, logging.INFO, "feature recovered", feature=feature.name)
+        self._record_recovery(feature.name, hook.__name__)
         return result
+
+    def _record_recovery(self, name: str, hook: str) -> None:
+        if self._failures.pop((name, hook), None) is not None:
+            log_event(_log, logging.INFO, "feature recovered", feature=name)
 
     def _record_failure(self, name: str, hook: str, error: Exception) -> None:
         if (name, hook) not in self._failures:
             _log.error("the feature %r failed", name, exc_info=error)
-        message = f"{name}: internal error: {type(error).__name__}: {error}; pods that need this feature may wait"
-        self._failures[name, hook] = Problem(message, remedy=BUG_HINT).escaped()
+        self._failures[name, hook] = error

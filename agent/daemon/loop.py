@@ -303,7 +303,8 @@ class Daemon:
             if self._gate is not None:
                 self._gate.assume_added_cpus(to_adopt)
                 self._follow_added_cpus()
-        decisions = self._state_manager.reconcile(seen, to_adopt)
+        decisions = self._state_manager.reconcile(seen, to_adopt, self._observer.handlers)
+        self._features.record_handler_failures(self._state_manager.failures)
         if not seen.silent_sources:
             self._has_adopted = True
         self._problems.clear("decision")

@@ -24,7 +24,6 @@ from agent.node.host.settings import check_service_isolation_support
 from agent.node.state.store import check_directory
 from agent.policy.cpumanager.options import ALIGN_BY_SOCKET
 from agent.policy.feature_gates import known_gates, similar_gates_pattern
-from agent.policy.reconcile.queueing.queue_review import find_unknown_preemptibility
 from agent.serve.loop import ServingLoop
 from agent.serve.sockets import SocketFile
 from agent.setup.ineffective import find_ineffective_settings
@@ -98,6 +97,7 @@ def check_queue_input(config: Config) -> tuple[Sequence[AgentError], Sequence[st
         return (), ()
     # imported lazily: the accountant's rules are slow to load, and most agents run no accountant
     from agent.accountant.object_input import check_object_files
+    from agent.queues.host.review import find_unknown_preemptibility
 
     pods = []
     if section.enabled and config.sources.manifests is not None:

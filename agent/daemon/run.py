@@ -179,8 +179,7 @@ def run(
             if enforces and (config.queues.reclaim or _has_saved_evictions(state_manager.directory)):
                 from agent.daemon.host_queues.reclaim import HostReclaim
 
-                get_queues = access.read_for_reclaim if access is not None else lambda: None
-                yield HostReclaim(state_manager, enforcement, counters, get_queues)
+                yield HostReclaim(state_manager, enforcement, counters, access)
 
         features = tuple(start_features())
         host, units = _build_host_isolation(config, enforcement, watch, stack)

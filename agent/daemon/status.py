@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from dataclasses import replace
 
 from agent.daemon.connections import LoopInputs, LoopOutputs
 from agent.daemon.decide.state import StateManager
@@ -101,8 +100,11 @@ class NodeStatus:
     def build_view(self) -> NodeView:
         """Return the current view with the features' additions, but without problems."""
         manager = self._state_manager
-        seen = replace(self.seen, rejected=manager.rejected)
-        self._waiting = self._waiting.follow(manager.managers, manager.node_capacity, manager.state, seen)
+        handlers = self._features.handlers
+        waiting = WaitingPods(
+            manager.managers, manager.node_capacity, manager.state, self.seen, manager.rejected, handlers
+        )
+        self._waiting = self._waiting.follow(waiting)
         view = NodeView(
             state=manager.state,
             managers=manager.managers,

@@ -37,12 +37,12 @@ from agent.policy.dry_run.admission import (
     try_pod,
     try_template,
 )
+from agent.policy.dry_run.queue_finding import QueuePreview
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.preferences import find_idle_cpus
 from agent.policy.reconcile.observation import DesiredPod, Refused
-from agent.policy.reconcile.preview import QueuePreview
 from agent.policy.reconcile.queue_gate import AWAITING_QUEUE, ROOM_RESERVED
 from agent.policy.reconcile.tokens.device_choice import DeviceInventory
 

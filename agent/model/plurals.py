@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 
 from agent.model.cpuset import CPUSet, NodeMask, format_list
 
@@ -30,3 +31,8 @@ def format_numa_nodes(nodes: NodeMask) -> str:
 def replace_cores_with_cpus(text: str) -> str:
     """Write "4 CPUs" for "4 cores". Messages in JSON keep KAI-Scheduler's word, which elsewhere means a physical core."""
     return _CORES.sub(r"CPU\1", text) if " core" in text else text
+
+
+def join_names(names: Sequence[str], limit: int = 3) -> str:
+    """Return the first few of these names, and the number of the others."""
+    return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if names[limit:] else "")

@@ -23,7 +23,6 @@ from agent.model.occupancy import (
     Holdings,
     NodePolicies,
     Occupancy,
-    PendingPod,
     Pinning,
     PodOccupancy,
     ResizeReport,
@@ -34,7 +33,7 @@ from agent.model.pod import Pod, QOSClass, ResourceList, add
 from agent.model.podresources import NO_DEVICES, DeviceNodes, NodeDevices
 from agent.model.quantity import ZERO, Quantity
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
-from agent.model.state import PodPhase, PodRecord, ResizeState, State
+from agent.model.state import PodPhase, PodRecord, State
 from agent.model.versions import ResizeRule
 from agent.policy.available import available, unrequested
 from agent.policy.cgroups.intents import has_slice
@@ -55,8 +54,8 @@ from agent.policy.pods.qos import pod_qos
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.beside_kubelet import KUBELET_SOURCES, is_static_pod
 from agent.policy.reconcile.devices import is_awaiting
-from agent.policy.reconcile.observation import DesiredPod, Refused
-from agent.policy.reconcile.queue_gate import MAX_GROUP_NAME, OVER_QUEUE, charged_pod, describe_claim, grows, is_queued
+from agent.policy.reconcile.observation import DesiredPod
+from agent.policy.reconcile.queue_gate import MAX_GROUP_NAME
 from agent.policy.resize.state import as_status, effective_container_requests, effective_requests
 
 _SPEC = SizingOptions()
@@ -192,43 +191,6 @@ def _node_policy_names(managers: Managers) -> NodePolicies:
 def bound_pods(listed: Iterable[DesiredPod]) -> tuple[BoundPod, ...]:
     """Return the pods bound to this node, as reported by the Kubernetes pod sources. Includes terminated pods."""
     return tuple([each.bound for each in listed if each.source in KUBELET_SOURCES])
-
-
-def find_waiting_pods(state: State, rejected: Mapping[str, Refused]) -> list[Pod]:
-    """Return the rejected pods that could be admitted if there were room."""
-    return [each.pod for each in rejected.values() if each.pod.uid not in state.pods and each.claims_room]
-
-
-def find_pending_pods(
-    state: State,
-    rejected: Mapping[str, Refused],
-    queue_label: str,
-    rule: ResizeRule,
-    *,
-    asks_accountant: bool = False,
-    reclaims: bool = False,
-) -> dict[str, PendingPod]:
-    """Return the waiting manifest pods of queues.
-
-    asks_accountant: also return the resizes and moves that their queues have not allowed, and mark what awaits an answer.
-    reclaims: whether `queues.reclaim` is set.
-    """
-    found = {}
-    for uid, record in state.pods.items() if asks_accountant else ():
-        desired, resize = record.resize.desired, record.resize
-        if desired is None or record.source in KUBELET_SOURCES or not is_queued(desired, queue_label):
-            continue
-        claim = describe_claim(desired, charged_pod(record, rule), queue_label)
-        is_undecided = resize.state is ResizeState.PENDING or resize.reason == OVER_QUEUE
-        if is_undecided and grows(claim) and record.phase is not PodPhase.TERMINATING:
-            found[uid] = replace(claim, reason=resize.reason, message=resize.message, awaits_queue=True)
-    for each in rejected.values():
-        held, asks = state.pods.get(each.pod.uid), asks_accountant and each.awaits_queue
-        if is_queued(each.pod, queue_label) and (held is None or asks) and each.claims_room:
-            allowed = None if held is None else charged_pod(held, rule)
-            claim = describe_claim(each.pod, allowed, queue_label, needs_mark=reclaims)
-            found[each.pod.uid] = replace(claim, reason=each.reason, message=each.message, awaits_queue=asks)
-    return found
 
 
 def _pod_occupancy(

@@ -22,10 +22,10 @@ from agent.model.podresources import NO_DEVICES, NodeDevices
 from agent.model.queue import QUEUE_LABEL
 from agent.model.resource_claims import ClaimedDevice, PodClaims
 from agent.model.state import State
+from agent.policy.dry_run.queue_finding import QueuePreview
 from agent.policy.managers import Managers, start
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from agent.policy.node_fit import NodeCapacity
-from agent.policy.reconcile.preview import QueuePreview
 from agent.replay.node import decode_config
 from agent.replay.runner import JSONObject, decode_machine
 

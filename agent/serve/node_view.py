@@ -21,6 +21,7 @@ from agent.model.queue import QUEUE_LABEL
 from agent.model.state import Epoch, State
 from agent.policy.cgroups.intents import Demands
 from agent.policy.cgroups.interference import NodeInterference
+from agent.policy.dry_run.queue_finding import QueuePreview
 from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.shortage import Pool
@@ -29,7 +30,7 @@ from agent.policy.occupancy import OccupancyMaker
 from agent.policy.pods.cpu_limits import describe_lowered_limits
 from agent.policy.reconcile.devices import alignment_notes
 from agent.policy.reconcile.observation import Refused
-from agent.policy.reconcile.preview import LocalWait, QueuePreview
+from agent.policy.reconcile.preview import LocalWait
 from agent.policy.runtime_status import AgentRuntimeStatus
 
 
@@ -46,6 +47,7 @@ class NodeView(AgentRuntimeStatus):
     evictions: tuple[Eviction, ...] = ()
     stop_effects: Mapping[str, StopEffect] = field(default_factory=dict)  # as the last query or decision has read them
     preview_queues: Callable[[NodeView], QueuePreview | None] = lambda view: None  # may wait for an accountant
+    describe_wait: Callable[[str], LocalWait | None] = field(default=lambda name: None, compare=False)
     drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
     missing_memory: Mapping[Pool, int] = field(default_factory=dict, kw_only=True)  # allocated bytes that are taken
     cpu_demands: Demands = field(default_factory=dict, kw_only=True)  # of the pods whose CPU limit is shared
@@ -188,10 +190,10 @@ class NodeSnapshots:
             return self._number, self._view
 
     def describe_wait(self, name: str) -> LocalWait | None:
-        """Return the reclaim for a waiting pod in the newest snapshot; see `WaitingPods.describe`."""
+        """Return the reclaim for a waiting pod in the newest snapshot, by its "namespace/name"."""
         with self._lock:
             view = self._view
-        return None if view is None or view.waiting is None else view.waiting.describe(name)
+        return None if view is None else view.describe_wait(name)
 
     def list_evictions(self) -> tuple[Eviction, ...]:
         """Return the evictions in the newest snapshot."""

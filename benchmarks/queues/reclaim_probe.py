@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from agent.policy.reconcile.observation import Observation
-from agent.policy.reconcile.reclaim import decide_evictions
+from agent.queues.host.reclaim import decide_evictions
+from agent.queues.host.trial import QueueInputs, Trial
 from benchmarks.harness.disks import disks
 from tests.daemon.queued_host import LABEL, QueuedHost, queue
 from tests.node.machine.sysfs_tree import regular, write_tree
@@ -63,7 +64,8 @@ def measure_searches(machine: Path, candidates: int, rounds: int) -> dict[str, l
             host.service.apply_object_changes(QueueObjects(queues=queues))  # so that nothing is cached
             gate, waiting = host.service.host_queues(LABEL), [manager.rejected[f"default/{name}"].pod]
             began = time.process_time()
-            found = decide_evictions(manager.managers, manager.node_capacity, host.state, Observation(), gate, waiting)
+            trial = Trial(manager.managers, manager.node_capacity, Observation(), QueueInputs(reclaim=gate))
+            found = decide_evictions(trial, host.state, waiting)
             seconds.setdefault(name, []).append(time.process_time() - began)
             assert found or name == "cache", "no victims"
     return seconds

@@ -80,9 +80,10 @@ class ReclaimingHost(Host):
         enforcement = self.enforcement()
         with started(self.folder / "state", rules(None, options=LoopOptions(manifests=self.manifests))) as manager:
             self.state_manager = manager
-            self.reclaim = HostReclaim(manager, enforcement, Counters(), read)
+            access = QueueAccess(LABEL, read, read, read)
+            self.reclaim = HostReclaim(manager, enforcement, Counters(), access)
             with (
-                looping(manager, enforcement, features=[QueueAccess(LABEL, read, read, read), self.reclaim]) as daemon,
+                looping(manager, enforcement, features=[access, self.reclaim]) as daemon,
                 ControlServer(self.folder / "control.sock", daemon.call),
             ):
                 yield

@@ -132,7 +132,7 @@ class QueuedHost(Simulation):
         review = QueueReview(self.manager, "queues.objects")
         for_reclaim = read if self.reclaims else lambda: None
         self.access = QueueAccess(LABEL, read_reviewed, read_reviewed, for_reclaim, review=review)
-        self.reclaim = HostReclaim(self.manager, enforcement, self.counters, for_reclaim, self.workloads)
+        self.reclaim = HostReclaim(self.manager, enforcement, self.counters, self.access, self.workloads)
         return enforcement
 
     def build_features(self) -> list:

@@ -17,7 +17,7 @@ from agent.kube import accountant_client
 from agent.kube.access import ConnectionSettings
 from agent.kube.accountant_client import AccountantClient
 from agent.kube.client import HTTPClient
-from agent.policy.reconcile.queue_gate import QueueVerdict, describe_claim
+from agent.policy.reconcile.queue_gate import Answer, QueueVerdict, describe_claim
 from tests.formats.served.occupancy_reports import report_of, small_node
 from tests.policy.resizing import Node, sizes
 from tests.support.fake_accountant import Accountant, listening
@@ -145,7 +145,7 @@ def test_accountant_of_an_earlier_release_gets_the_report_without_its_pending_po
 
 def test_allowed_running_pod_is_not_checked_again_with_each_report() -> None:
     accountant, node = Accountant(), small_node()
-    accountant.more = {"answers": encode_queue_answers({"recheck-0": QueueVerdict(True, "prod")})}
+    accountant.more = {"answers": encode_queue_answers({"recheck-0": QueueVerdict(Answer.ALLOWED, "prod")})}
     with running_client(accountant) as (client, _):
         client.set_rechecks({"a": replace(describe_claim(burstable("a", "1"), None, "queue"), queue="prod")})
         for name in "abc":

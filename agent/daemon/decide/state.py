@@ -32,6 +32,7 @@ from agent.policy.reconcile.claim_admission import list_device_choices
 from agent.policy.reconcile.decide import decide, settle, start_container
 from agent.policy.reconcile.devices import are_devices_known
 from agent.policy.reconcile.observation import Decision, Observation, Refused
+from agent.policy.reconcile.steps import Handlers
 from agent.policy.repair.apply import (
     plan_repair,
     plan_safe_steps,
@@ -165,6 +166,7 @@ class StateManager:
         self.snapshot = Snapshot(state, rules, self._mode_file.mode)
         self.saved_mode: Mode | None = self.mode  # None if the content of the mode file is uncertain
         self.rejected: Mapping[str, Refused] = {}
+        self.failures: Mapping[str, Exception] = {}  # the admission handlers that the last decision has suspended
         self.misaligned: Mapping[str, PodProblem] = {}  # pods whose devices and CPUs are not NUMA-aligned, by UID
         self.bound: tuple[BoundPod, ...] = ()  # pods that an API server has bound to this node, as last observed
         self.devices = NO_DEVICES  # as last observed
@@ -224,7 +226,9 @@ class StateManager:
         """Whether a slow state write is still in progress. False once it has taken long enough to be reported as an error."""
         return self._write is not None and self._write.call.elapsed_seconds < _SLOW_WRITE_SECONDS
 
-    def reconcile(self, observation: Observation, running: Running | None = None) -> tuple[Decision, ...]:
+    def reconcile(
+        self, observation: Observation, running: Running | None = None, handlers: Handlers = ()
+    ) -> tuple[Decision, ...]:
         """Make the allocation decisions for the observed pods, and save the result.
 
         running: the cpusets of the running containers. Containers that are missing from the state are adopted with these
@@ -239,14 +243,17 @@ class StateManager:
         adopted: tuple[Decision, ...] = ()
         fitted = state.grants
         if running is not None:
-            state, adopted = recover(self.managers, self.node_capacity, state, observation, running, self.rejected)
+            state, adopted = recover(
+                self.managers, self.node_capacity, state, observation, running, self.rejected, handlers
+            )
         plan = decide(
             self.managers,
             self.node_capacity,
             state,
             observation,
             self.rejected,
-            retry=retry or bool(adopted),
+            retry=retry or bool(adopted or self.failures),  # a suspended handler's pods may have missed a release
+            handlers=handlers,
             amounts=self._amounts,
             tolerance_bytes=self.rules.tolerance_bytes,
         )
@@ -261,6 +268,7 @@ class StateManager:
         def on_commit() -> tuple[Decision, ...]:
             self._record_repairs(repair, steps)
             self.rejected, self.misaligned, self.devices = plan.refused, plan.misaligned, observation.devices
+            self.failures = plan.failures
             bound = bound_pods(observation.wanted)
             self.bound = self.bound if bound == self.bound else bound
             self._decided = self.snapshot

@@ -15,26 +15,23 @@ from agent.formats.served.occupancy import encode_occupancy
 from agent.kube.sources.manifests import ManifestListing
 from agent.model.pod import Pod
 from agent.model.problems import Problem, ProblemKind, limit_problems
+from agent.model.queue import POD_GROUP_ANNOTATION
 from agent.model.state import State
 from agent.policy.node_fit import NodeCapacity
-from agent.policy.occupancy import find_pending_pods
 from agent.policy.pods.priority_classes import PriorityClasses
 from agent.policy.reconcile.observation import Observation
-from agent.policy.reconcile.preview import QueuePreview
-from agent.policy.reconcile.queue_gate import (
-    OVER_QUEUE,
-    QueueGate,
-    QueueVerdict,
-    ReclaimingGate,
-    RemoteAnswers,
-    describe_claim,
-)
+from agent.policy.reconcile.queue_gate import OVER_QUEUE, Answer, QueueVerdict, describe_claim
+from agent.queues.host.advice import HostQueuePreview, describe_wait, find_pending_pods, update_messages
+from agent.queues.host.handler import QueueHandler
+from agent.queues.host.membership import QueueGate, RemoteAnswers
+from agent.queues.host.trial import QueueInputs
 from agent.serve.node_view import NodeView
 from agent.setup.sources import resolve_accountant_connection
 
 if TYPE_CHECKING:
     from agent.accountant.server import QueueServer
     from agent.daemon.publish.report import RemoteSink, Reporter
+    from agent.queues.host.gate import HostQueues
 
 _MAX_PROBLEMS = 50  # of the objects, and of the pods
 
@@ -50,13 +47,21 @@ class QueueAccess(Feature):
     label: str  # the pod label that names a pod's queue
     read: Callable[[], QueueGate]  # never blocks
     read_for_preview: Callable[[], QueueGate]  # its `check` may wait for a separate accountant
-    read_for_reclaim: Callable[[], ReclaimingGate | None] = lambda: None
+    read_for_reclaim: Callable[[], HostQueues | None] = lambda: None
     is_remote: bool = False  # the node's reports ask a separate accountant
     review: QueueReview | None = None
     get_object_problems: Callable[[], Sequence[str]] = lambda: ()  # the mistakes in `queues.objects`
     object_files: Sequence[str] = ()
+    accountant_label: str = ""  # the agent's own accountant also limits the pods with this label
+    add_evictions: Callable[[QueueInputs], QueueInputs] = lambda queues: queues  # set by `HostReclaim`
+    _reclaim: HostQueues | None = None  # of the last decision
     _gate: QueueGate | None = None  # of the last decision; None if there was no manifest
     _listing: ManifestListing | None = None  # of the last decision; None if the queues could not be read
+
+    @property
+    def handlers(self) -> tuple[QueueHandler]:
+        queues = self.add_evictions(QueueInputs(self._gate, self._reclaim))
+        return (QueueHandler(queues, (self.label, self.accountant_label, POD_GROUP_ANNOTATION)),)
 
     def has_changed(self, has_waiting_pods: bool) -> bool:
         return has_waiting_pods and self._gate is not None and self._gate != self.read()
@@ -64,15 +69,16 @@ class QueueAccess(Feature):
     def observe(self, snapshot: Snapshot, seen: Observation, listing: ManifestListing) -> Observation:
         self._listing = listing
         self._gate = self.read() if listing.pods else None
-        return seen if self._gate is None else replace(seen, queues=self._gate, reclaim=self.read_for_reclaim())
+        self._reclaim = self.read_for_reclaim() if listing.pods else None
+        return seen
 
     def suspend(self, seen: Observation) -> Observation:
         self._listing = None
-        return replace(seen, queues=RemoteAnswers(self.label))  # an accountant that answers nothing
+        return seen
 
     def after_decision(self, snapshot: Snapshot, seen: Observation) -> None:
         if self.review is not None and self._listing is not None:
-            self.review.update(self._gate, self._listing, reclaims=seen.reclaim is not None)
+            self.review.update(self._gate, self._listing, reclaims=self._reclaim is not None)
 
     def problems(self) -> list[Problem]:
         """Return the problems of the queue objects, and of the pods in queues."""
@@ -85,9 +91,10 @@ class QueueAccess(Feature):
 
     def add_to_view(self, view: NodeView) -> NodeView:
         assert view.waiting is not None
-        rejected = view.waiting.update_messages(self.label)
+        (handler,) = self.handlers
+        rejected = update_messages(view.waiting, handler, self.label)
         rule = view.managers.resize_rule
-        reclaims = view.waiting.seen.reclaim is not None
+        reclaims = self._reclaim is not None
         pending = find_pending_pods(
             view.state, rejected, self.label, rule, asks_accountant=self.is_remote, reclaims=reclaims
         )
@@ -95,14 +102,14 @@ class QueueAccess(Feature):
         for uid, pod in pending.items():
             if self.review is not None and pod.awaits_queue and f"{pod.namespace}/{pod.name}" in self.review.rejected:
                 pending[uid] = replace(pod, reason=OVER_QUEUE)
-        return replace(view, pending=pending, preview_queues=self._preview)
+        describe = partial(describe_wait, view.waiting, handler.queues)
+        return replace(view, pending=pending, preview_queues=self._preview, describe_wait=describe)
 
-    def _preview(self, view: NodeView) -> QueuePreview:
+    def _preview(self, view: NodeView) -> HostQueuePreview:
         """Return what `explain` needs to know about the queues."""
         assert view.waiting is not None
-        return QueuePreview(
-            self.read_for_preview(), partial(view.waiting.preview, self.read(), self.read_for_reclaim())
-        )
+        queues = QueueInputs(self.read(), self.read_for_reclaim(), view.evictions, view.stop_effects)
+        return HostQueuePreview(self.read_for_preview(), replace(self.handlers[0], queues=queues), view.waiting)
 
 
 def build_queue_access(
@@ -124,7 +131,7 @@ def build_queue_access(
             state_manager, ", ".join(config.queues.objects) or "queues.objects", is_read_only=is_read_only
         )
 
-        def read_unchanged() -> ReclaimingGate:
+        def read_unchanged() -> HostQueues:
             return embedded.service.host_queues(label, state_manager.managers.resize_rule)
 
         def read() -> QueueGate:
@@ -139,6 +146,7 @@ def build_queue_access(
             review=review,
             get_object_problems=embedded.object_problems,
             object_files=config.queues.objects,
+            accountant_label=config.queues.queueLabel,
         )
     assert config.reports.accountant is not None
     from agent.kube.accountant_client import AccountantClient
@@ -178,7 +186,7 @@ class _RemotePreview:
             self.reporter.report,
             self.config.reports.accountant,
         )
-        if verdict.allowed is not None or report is None or section is None:
+        if verdict.answer is not Answer.PENDING or report is None or section is None:
             return verdict
         # the earlier pods of the same manifest file count as admitted
         pending = {

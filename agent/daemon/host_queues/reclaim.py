@@ -1,6 +1,6 @@
 """Carries out reclaim: saves each decision, then stops its victims, and starts their units again at their return.
 
-`agent.policy.reconcile.reclaim` decides, and the reconciliation releases the victims. Each step compares the saved evictions
+`agent.queues.host.reclaim` decides, and the reconciliation releases the victims. Each step compares the saved evictions
 with the state, so an agent that is killed at any point continues where it was. Only SIGTERM, or the request to start the
 units, can then be sent twice. No unit is stopped before its name is saved.
 """
@@ -15,13 +15,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from agent.daemon.decide.state import Snapshot, StateManager
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.features import Feature, Query
+from agent.daemon.host_queues.access import QueueAccess
 from agent.daemon.host_queues.inhibitors import StartInhibitors
-from agent.kube.sources.manifests import ManifestListing
 from agent.log import log_event
 from agent.model.eviction import Eviction, EvictionPhase, StopEffect
 from agent.model.pod import Pod
@@ -30,18 +30,21 @@ from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.stopping import WorkloadStopper
 from agent.node.state.evictions import EvictionsFile, EvictionsFileError
 from agent.node.state.mode import Mode
-from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.host_units.unit_graph import StopPlan, hand_over
-from agent.policy.occupancy import find_waiting_pods
 from agent.policy.pods.host_workloads import is_host_workload, manifest_name, may_be_evicted, systemd_service_for_pod
 from agent.policy.reconcile.observation import Observation
-from agent.policy.reconcile.queue_gate import ReclaimingGate
-from agent.policy.reconcile.queueing.eviction_phases import follow_evictions
-from agent.policy.reconcile.queueing.victims import describe_harm, index_pods
-from agent.policy.reconcile.reclaim import decide_evictions
+from agent.policy.reconcile.steps import Handlers
 from agent.process.bounded_calls import BoundedCalls
+from agent.queues.host.candidates import describe_harm, index_pods
+from agent.queues.host.eviction_phases import follow_evictions
+from agent.queues.host.handler import QueueHandler
+from agent.queues.host.reclaim import decide_evictions
+from agent.queues.host.trial import QueueInputs, Trial, find_waiting_pods
 from agent.serve.node_view import NodeView
 from agent.serve.series import Counters
+
+if TYPE_CHECKING:
+    from agent.queues.host.gate import HostQueues
 
 _CHECK_SECONDS = 10.0  # how often to ask systemd about the units of waiting victims, and about obstacles
 _SLOW_SECONDS = 2.0  # after a longer reading of the units, queries and checks use its result for a while
@@ -53,7 +56,7 @@ _log = logging.getLogger("pinfold")
 class HostReclaim(Feature):
     """The evictions of this host. Used only by the reconcile loop, except for reading `evictions`.
 
-    get_queues: returns the queues if `queues.reclaim` is set. Without it, earlier evictions are still finished.
+    access: the queues, whose handler gets the evictions. Without `queues.reclaim`, earlier evictions are still finished.
     """
 
     name = "reclaim"
@@ -63,15 +66,17 @@ class HostReclaim(Feature):
         state_manager: StateManager,
         enforcement: Enforcement,
         counters: Counters,
-        get_queues: Callable[[], ReclaimingGate | None],
+        access: QueueAccess | None,
         stopper: WorkloadStopper | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._get_queues = get_queues
-        self._waiting: WaitingPods | None = None  # as last shown
+        self._access = access
+        self._get_queues = access.read_for_reclaim if access is not None else lambda: None
+        if access is not None:
+            access.add_evictions = self._add_evictions
         self._clock = clock
         self._rest_end = -math.inf
-        self._queues: ReclaimingGate | None = None  # of the current update
+        self._queues: HostQueues | None = None  # of the current update
         self._manager = state_manager
         self._enforcement = enforcement
         self._counters = counters
@@ -109,20 +114,16 @@ class HostReclaim(Feature):
             self._is_queried = any(eviction.saved_units for eviction in self.evictions)
         return self.is_busy()
 
-    def observe(self, snapshot: Snapshot, seen: Observation, listing: ManifestListing) -> Observation:
-        return self._add_evictions(seen)
-
-    def suspend(self, seen: Observation) -> Observation:
-        return self._add_evictions(seen)  # without them, a victim would be admitted again
+    @property
+    def handlers(self) -> Handlers:
+        label = self._manager.rules.options.queue_label
+        return [QueueHandler(self._add_evictions(QueueInputs()), (label,))] if self._access is None else ()
 
     def add_to_view(self, view: NodeView) -> NodeView:
-        assert view.waiting is not None
-        seen = self._add_evictions(view.waiting.seen)
-        self._waiting = (self._waiting or view.waiting).follow(view.managers, view.capacity, view.state, seen)
-        return replace(view, waiting=self._waiting, evictions=self.evictions, stop_effects=self.stop_effects)
+        return replace(view, evictions=self.evictions, stop_effects=self.stop_effects)
 
-    def _add_evictions(self, seen: Observation) -> Observation:
-        return replace(seen, evictions=self.evictions, stop_effects=self.stop_effects)
+    def _add_evictions(self, queues: QueueInputs) -> QueueInputs:
+        return replace(queues, evictions=self.evictions, stop_effects=self.stop_effects)
 
     def after_decision(self, snapshot: Snapshot, seen: Observation) -> None:
         """Begin the next reclaim, stop its victims, and start those that may return."""
@@ -139,11 +140,11 @@ class HostReclaim(Feature):
             self._checked_seconds = seen.now_seconds
             if self.evictions and not self._file.path.exists():
                 self._saved = None
-        seen = replace(seen, rejected=manager.rejected)
-        queues = self._queues = self._get_queues()
-        self.evictions = follow_evictions(manager.state, replace(seen, evictions=self.evictions), queues)
-        if queues is not None and seen.reclaim is not None:
-            self._decide(replace(seen, evictions=self.evictions), queues, waiting, errors, is_check_due=is_check_due)
+        self._queues = self._get_queues()
+        queues = QueueInputs(reclaim=self._queues)
+        self.evictions = follow_evictions(manager.state, seen, self._add_evictions(queues))
+        if self._queues is not None:
+            self._decide(seen, queues, waiting, errors, is_check_due=is_check_due)
         inhibited = self._find_inhibited(seen, errors)
         try:
             self._inhibitors.set(inhibited)
@@ -152,7 +153,7 @@ class HostReclaim(Feature):
         with self._resting_if_slow():
             self._stop_victims(inhibited, seen.now_seconds, errors, is_check_due=is_check_due)
         self._give_back(inhibited, errors)
-        self.evictions = follow_evictions(manager.state, replace(seen, evictions=self.evictions), queues)
+        self.evictions = follow_evictions(manager.state, seen, self._add_evictions(queues))
         self._save(self.evictions, errors)
         for problem in set(errors).difference(self._errors):
             log_event(_log, logging.ERROR, "reclaim", problem=problem)
@@ -174,21 +175,15 @@ class HostReclaim(Feature):
     # --- the decision ---
 
     def _decide(
-        self,
-        seen: Observation,
-        queues: ReclaimingGate,
-        waiting: Sequence[Pod],
-        errors: list[str],
-        *,
-        is_check_due: bool,
+        self, seen: Observation, queues: QueueInputs, waiting: Sequence[Pod], errors: list[str], *, is_check_due: bool
     ) -> None:
         """Begin the next reclaim. systemd is asked only if there are victims, or if its last answer may prevent them."""
         manager = self._manager
         known = self.stop_effects
 
         def decide() -> Sequence[Eviction]:
-            inputs = replace(seen, stop_effects=self.stop_effects)
-            return decide_evictions(manager.managers, manager.node_capacity, manager.state, inputs, queues, waiting)
+            trial = Trial(manager.managers, manager.node_capacity, seen, self._add_evictions(queues), manager.rejected)
+            return decide_evictions(trial, manager.state, waiting)
 
         new = decide()
         has_obstacles = any(effect.obstacle or effect.pins for effect in known.values())

@@ -13,8 +13,9 @@ from agent.log import log_event
 from agent.model.pod import Pod
 from agent.model.problems import Problem, ProblemKind
 from agent.node.state.queue_rejections import QueueRejectionsError, QueueRejectionsFile
-from agent.policy.reconcile.queue_gate import QueueGate
-from agent.policy.reconcile.queueing.queue_review import (
+from agent.process.bounded_calls import BoundedCalls
+from agent.queues.host.membership import QueueGate
+from agent.queues.host.review import (
     StandingRejections,
     check_waiting_pods,
     describe_running_pods,
@@ -24,7 +25,6 @@ from agent.policy.reconcile.queueing.queue_review import (
     group_running_pods,
     update_rejections,
 )
-from agent.process.bounded_calls import BoundedCalls
 
 _log = logging.getLogger("pinfold")
 

@@ -47,7 +47,9 @@ from agent.policy.pods.host_workloads import (
 )
 from agent.policy.reconcile.beside_kubelet import PAUSED_HINT, PAUSED_MESSAGE
 from agent.policy.reconcile.observation import Observation
+from agent.policy.reconcile.pin_changes import PINS
 from agent.policy.reconcile.preferences import needs_new_cpus
+from agent.policy.reconcile.steps import Handlers
 from agent.policy.resize.state import same_sizes
 from agent.serve.control_client import PinRejectedError
 
@@ -94,6 +96,10 @@ class PinWatch(Feature):
             self._enforcement.invalidate_pods(uids)
         self._checked = None
         return True
+
+    @property
+    def handlers(self) -> Handlers:
+        return PINS
 
     def observe(self, snapshot: Snapshot, seen: Observation, listing: ManifestListing) -> Observation:
         self.update(listing)

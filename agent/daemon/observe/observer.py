@@ -7,6 +7,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from agent.daemon.decide.state import StateManager
 from agent.daemon.enforce.enforcement import Enforcement
@@ -33,8 +34,11 @@ from agent.policy.reconcile.beside_kubelet import is_static_pod
 from agent.policy.reconcile.completeness import UnconfirmedPods
 from agent.policy.reconcile.desired import MissingPods, ending
 from agent.policy.reconcile.edits import describe_termination, keep_running
+from agent.policy.reconcile.handlers import ask
 from agent.policy.reconcile.observation import DesiredPod, Observation, ReconciliationScope
 from agent.policy.reconcile.steady import UnchangedPodTracker
+from agent.policy.reconcile.steps import Handlers
+from agent.policy.reconcile.suspension import contain_errors
 from agent.policy.resize.state import same_sizes
 from agent.process.bounded_calls import BoundedCalls
 from agent.serve.health import HealthCheckResult, HealthChecks, SourceHealth
@@ -248,6 +252,7 @@ class InputCollector:
         self._calls = calls
         self._get_runtime_containers = get_runtime_containers
         self._features = features or Features()
+        self.handlers: Handlers = ()  # those with which to decide on the last observation
         self.has_waiting_pods = False  # whether a pod, an edit or a resize was not accepted in the last iteration
         self._listing = ManifestListing()
         self._rejected_edits: tuple[str, ...] = ()  # rejected manifest edits; their pods keep running unchanged
@@ -334,20 +339,24 @@ class InputCollector:
         """Add the manifests' pods, select the pods that need a decision, and read what that decision needs."""
         managers = self._state_manager.managers
         state = self._state_manager.state
-        pods, self._rejected_edits = keep_running(
-            managers, self._state_manager.node_capacity, state, listing.pods, is_paused=seen.paused, queues=seen.queues
-        )
+        check_edits = partial(keep_running, managers, self._state_manager.node_capacity, state, listing.pods)
+
+        def ask_handlers(handlers: Handlers) -> tuple[list[DesiredPod], list[str]]:
+            pods, self._rejected_edits = check_edits(is_paused=seen.paused, handlers=handlers)
+            return pods, ask(handlers, lambda handler: handler.list_stopping(state)) or []
+
+        (pods, stopping), self.handlers = contain_errors(self._features.handlers, ask_handlers)
         self._report_manifest_problems(listing)
         wanted = [*listed.wanted, *pods]
         kept = self._pods_of_unreadable_manifests(listing, wanted)
         self._kept_unlisted = [desired.pod.namespaced_name for desired in kept]
         wanted += kept
         scope = self._steady.select_pods_to_reconcile(managers, state, wanted)
-        if victims := [eviction.uid for eviction in seen.evictions if eviction.is_in_progress(state)]:
+        if stopping:
             scope = ReconciliationScope.for_all_pods(managers, state, wanted)
         in_scope = replace(state, pods={uid: state.pods[uid] for uid in scope.uids})
-        self._terminating = ending(state, scope.wanted, seen.silent_sources, uids=scope.uids).union(victims)
-        self._terminations = tuple(self._describe_terminations(self._terminating.difference(victims)))
+        self._terminating = ending(state, scope.wanted, seen.silent_sources, uids=scope.uids).union(stopping)
+        self._terminations = tuple(self._describe_terminations(self._terminating.difference(stopping)))
         return replace(
             seen,
             wanted=wanted,

@@ -16,6 +16,7 @@ from agent.policy.admission.sharing import SharingReason
 from agent.policy.dry_run.queue_finding import QueueFinding
 from agent.policy.dry_run.replicas import ReplicaFit
 from agent.policy.feature_gates import FeatureGates
+from agent.policy.reconcile.queue_gate import Answer
 from agent.policy.topologymanager.hints import CapacityHints, Hint, ResourceHints
 
 
@@ -139,7 +140,7 @@ def encode_queue_finding(finding: QueueFinding) -> dict[str, Any]:
     victims = finding.wait.victims
     fields = {
         "name": verdict.queue,
-        "allowed": verdict.allowed,
+        "allowed": None if verdict.answer is Answer.PENDING else verdict.allowed,
         "unchecked": verdict.is_unchecked,
         "message": verdict.message,
         "victims": [finding.names[victim.uid] for victim in victims],

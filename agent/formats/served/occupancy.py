@@ -34,7 +34,7 @@ from agent.model.quantity import Quantity, QuantityFormat
 from agent.model.queue import PriorityClass
 from agent.model.state import Shortfall
 from agent.policy.pods.priority_classes import PriorityClasses
-from agent.policy.reconcile.queue_gate import QueueVerdict
+from agent.policy.reconcile.queue_gate import Answer, QueueVerdict
 
 SCHEMA = 1
 PENDING_SCHEMA = 2  # adds `pending`. Other reports keep schema 1, the only one that accountants before 0.4.0 accept.
@@ -151,7 +151,7 @@ def decode_queue_answers(answers: object) -> dict[str, QueueVerdict]:
     """Decode the output of `encode_queue_answers`; None stands for no answers. Raises FieldError."""
     return {
         each["uid"].text(): QueueVerdict(
-            bool(each["allowed"].boolean()),
+            Answer.ALLOWED if each["allowed"].boolean() else Answer.REJECTED,
             each.get("queue").text(),
             each.get("message").text(),
             each.get("hint").text(),

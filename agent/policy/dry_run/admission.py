@@ -21,7 +21,7 @@ from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, lint_pod
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.sharing import find_sharing_reasons
 from agent.policy.allocation.result import AdmissionResult
-from agent.policy.dry_run.queue_finding import QueueFinding
+from agent.policy.dry_run.queue_finding import QueueFinding, QueuePreview
 from agent.policy.dry_run.remedies import RemedyFinder
 from agent.policy.dry_run.replicas import ReplicaFit, count_replicas
 from agent.policy.eligibility import exclusive_requests
@@ -34,18 +34,13 @@ from agent.policy.pods.foreign_annotations import describe_ignored_annotations
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.preferences import with_whole_cores
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, reject_if_exclusive
-from agent.policy.reconcile.desired import stays_in_queue
 from agent.policy.reconcile.devices import devices_for_admission
-from agent.policy.reconcile.edits import describe_misspelled_fields, with_priority
+from agent.policy.reconcile.edits import describe_misspelled_fields
+from agent.policy.reconcile.handlers import ask
 from agent.policy.reconcile.observation import DesiredPod
-from agent.policy.reconcile.preview import (
-    QueuePreview,
-    ResizeOutcome,
-    changes_pin_preferences,
-    is_in_place_resize,
-    preview_resize,
-)
-from agent.policy.reconcile.queue_gate import OVER_QUEUE, ROOM_RESERVED, QueueGate, charged_pod
+from agent.policy.reconcile.preview import ResizeOutcome, changes_pin_preferences, is_in_place_resize, preview_resize
+from agent.policy.reconcile.queue_gate import OVER_QUEUE, ROOM_RESERVED, Answer
+from agent.policy.reconcile.steps import Handlers
 from agent.policy.reconcile.tokens.device_choice import NO_INVENTORY, DeviceInventory, predict_admission
 from agent.policy.resize.state import same_sizes
 from agent.policy.topologymanager.options import TopologyScope
@@ -78,8 +73,8 @@ class NodeSnapshot:
     queues: QueuePreview | None = None
 
     @property
-    def queue_gate(self) -> QueueGate | None:
-        return None if self.queues is None else self.queues.gate
+    def handlers(self) -> Handlers:
+        return () if self.queues is None else self.queues.handlers
 
 
 class Template(Protocol):
@@ -140,10 +135,9 @@ def try_manifest(node: NodeSnapshot, desired: DesiredPod) -> DryRun:
             _assume_unlimited_devices(node, desired.pod) if node.capacity.has_kubelet else node, desired, here
         )
     notes = format_lint_findings(desired.findings)
-    gate = node.queue_gate
-    desired = with_priority(desired, here, gate)
+    desired = ask(node.handlers, lambda handler: handler.amend(desired, here)) or desired
     keeps_cpus = same_sizes(here.pod, desired.pod) and not changes_pin_preferences(node.state, here, desired.pod)
-    keeps_queue = gate is None or stays_in_queue(here, desired, gate.label)
+    keeps_queue = node.queues is None or node.queues.keeps_queue(here, desired)
     if keeps_cpus and keeps_queue:
         return _review_admitted_pod(node, here, notes)
     managers = node.managers
@@ -154,7 +148,7 @@ def try_manifest(node: NodeSnapshot, desired: DesiredPod) -> DryRun:
         here,
         desired.pod,
         is_paused=node.is_paused,
-        queues=gate,
+        handlers=node.handlers,
         fingerprint=desired.fingerprint,
     )
     accepted, record = preview.outcome is ResizeOutcome.ACCEPTED, preview.state.pods[here.pod.uid]
@@ -174,9 +168,8 @@ def try_manifest(node: NodeSnapshot, desired: DesiredPod) -> DryRun:
     derivation = _with_remedies(replace(node, state=preview.state), derivation)
     verdict = replace(verdict, admitted=accepted, reason=preview.reason, message=preview.message, hint=derivation.hint)
     queue = QueueFinding()
-    if gate is not None and not admitted_by_kubelet(here.source):
-        held = charged_pod(here, managers.resize_rule) if keeps_queue else None
-        queue = QueueFinding(gate.check(node.state, replace(desired.pod, uid=here.pod.uid), held))
+    if node.queues is not None and not admitted_by_kubelet(here.source):
+        queue = node.queues.check_edit(node.state, here, desired)
     notes += [*queue.notes(), *_collect_pod_warnings(managers, pod)]
     return DryRun(verdict, derivation, notes, queue, record, resize=preview.outcome)
 
@@ -209,7 +202,7 @@ def _try_new_pod(
 
     replaced_pod: the running pod that the new one replaces.
     """
-    desired = with_priority(desired, replaced_pod, node.queue_gate)
+    desired = ask(node.handlers, lambda handler: handler.amend(desired, replaced_pod)) or desired
     managers, capacity, state, hugepages, pod = node.managers, node.capacity, node.state, node.hugepages, desired.pod
     notes: list[str] = []
     if replaced_pod is not None:
@@ -251,8 +244,10 @@ def _try_new_pod(
         rule = "the running pod is not replaced if its new manifest has a misspelt field"
         verdict = AdmissionResult(False, node.state.grants, verdict.claims, INVALID_POD, mistakes)
         derivation = replace(derivation, admitted=False, reason=INVALID_POD, message=mistakes, rule=rule, merges=())
-    queue = _check_queue(node, state, pod, verdict)
-    if queue.verdict.allowed is False:
+    queue = QueueFinding()
+    if node.queues is not None and verdict.reason != INVALID_POD:
+        queue = node.queues.check_new_pod(state, pod)
+    if queue.verdict.answer is Answer.REJECTED:
         notes += (
             [] if verdict.admitted else [f"the node would also reject the pod: {verdict.reason}: {verdict.message}"]
         )
@@ -284,7 +279,7 @@ def _try_new_pod(
         template is not None
         and (count := template.replicas or 0) > 1
         and not template.idle
-        and queue.verdict.allowed is not False
+        and queue.verdict.answer is not Answer.REJECTED
     ):
         replicas = count_replicas(managers, capacity, state, pod, count, inventory, hugepages, is_paused=node.is_paused)
     # cannot clash with a Pod's name
@@ -297,16 +292,6 @@ def _warn_about_device_preferences(managers: Managers, pod: Pod, template: Templ
     uncounted = find_uncounted_preferences(valid_preferences(pod), managers)
     findings = list(lint_device_preferences(pod, managers.gates, uncounted))
     return [*format_lint_findings(findings if template is None else template.prefix_finding_paths(findings))]
-
-
-def _check_queue(node: NodeSnapshot, state: State, pod: Pod, verdict: AdmissionResult) -> QueueFinding:
-    if node.queues is None or verdict.reason == INVALID_POD:
-        return QueueFinding()
-    queue = node.queues.gate.check(state, pod)
-    wait = node.queues.preview_wait(state, pod)
-    return QueueFinding(
-        queue, wait, {victim.uid: state.pods[victim.uid].pod.namespaced_name for victim in wait.victims}
-    )
 
 
 def _as_rejected(derivation: Derivation, verdict: AdmissionResult, rule: str) -> Derivation:

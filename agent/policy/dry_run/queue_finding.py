@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Protocol
 
+from agent.model.pod import Pod
+from agent.model.state import PodRecord, State
+from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.reconcile.preview import WaitPreview
 from agent.policy.reconcile.queue_gate import QueueVerdict
+from agent.policy.reconcile.steps import Handlers
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,3 +34,16 @@ class QueueFinding:
         if verdict.allowed and verdict.is_unchecked:
             return [f"warning: {verdict.message}", *notes]
         return [f"queue {verdict.queue} has room for the pod", *notes] if verdict.allowed and verdict.queue else notes
+
+
+class QueuePreview(Protocol):
+    """What the queues would do about a manifest."""
+
+    @property
+    def handlers(self) -> Handlers: ...
+
+    def keeps_queue(self, record: PodRecord, desired: DesiredPod) -> bool: ...
+
+    def check_edit(self, state: State, record: PodRecord, desired: DesiredPod) -> QueueFinding: ...
+
+    def check_new_pod(self, state: State, pod: Pod) -> QueueFinding: ...

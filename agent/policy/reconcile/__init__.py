@@ -5,12 +5,13 @@ runs these steps (steps.py) in order:
 
 1. `follow_known`: admitted pods. Their source may have resized them, terminated them, or stopped listing them.
 2. `release_unknown`: allocations of pods that have no record.
-3. `finish_reclaim`: pods that were evicted for a pod of another queue (reclaim.py), and that pod.
-4. `replace_lost`: pods whose CPUs or NUMA nodes did not come back after a reboot (../repair/replacement.py).
-5. `change_pins`: `pinfold pin` pods with new CPU preferences or a new queue (pin_changes.py).
-6. `try_resizes`: pending resizes, in the kubelet's order (../resize).
-7. `place`: unplaced pods, which a kubelet runs although their allocation did not fit.
-8. `admit_new`: desired pods that are not admitted yet (../admission), if their queues allow it (queue_gate.py).
+3. `replace_lost`: pods whose CPUs or NUMA nodes did not come back after a reboot (../repair/replacement.py).
+4. `try_resizes`: pending resizes, in the kubelet's order (../resize).
+5. `place`: unplaced pods, which a kubelet runs although their allocation did not fit.
+6. `admit_new`: desired pods that are not admitted yet (../admission).
+
+Pins (pin_changes.py) and host queues (`agent.queues.host`) take part through the hooks in handlers.py. If a hook fails, only
+the pods of that handler wait (suspension.py).
 
 Resources that one step releases are available to the next, so running pods take precedence over unplaced pods, and
 those over new pods.
@@ -40,7 +41,6 @@ Pod a terminates, and the list has b and c:
 Other files: desired.py decides which pods continue, completeness.py when a list proves that a pod is gone, steady.py
 which pods can be skipped, devices.py which wait for their devices, holding.py which containers wait for CPUs, and
 eviction.py which pods may be evicted. preferences.py tracks the CPU preferences that a pod was granted.
-deficits.py says what a reclaimer lacks, and queueing/ has the other rules for pods that wait in queues.
 events.py and resize_events.py define the messages of Kubernetes Events. adoption.py adopts the pods that run without a
 state, and late_starts.py tracks the containers that started unpinned. claimed_devices.py finds the devices of resource
 claims, and claim_admission.py admits a pod beside them. tokens/ guides the kubelet's choice of devices.

@@ -33,6 +33,7 @@ from agent.policy.preferences import is_met
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.desired import with_uids
 from agent.policy.reconcile.observation import Decision, DecisionKind, DesiredPod, Observation, Refused
+from agent.policy.reconcile.steps import Handlers
 from agent.policy.repair.plan import RepairRule, RepairStep
 from agent.policy.topologymanager.options import TopologyScope
 
@@ -69,6 +70,7 @@ def recover(
     seen: Observation,
     running: Running,
     refused: Mapping[str, Refused],
+    handlers: Handlers = (),
 ) -> tuple[State, tuple[Decision, ...]]:
     """Add the running pods that are missing from the state, and return the new state and the decisions.
 
@@ -84,7 +86,7 @@ def recover(
     # a state imported without the kubelet's pod list has allocations, but no pod records
     here = {*state.pods, *state.grants.holders}
     known = [each for each in with_uids(state, seen.wanted) if each.pod.uid in here]
-    before = decide(managers, node, state, replace(seen, wanted=known, fresh_uids=()), refused)
+    before = decide(managers, node, state, replace(seen, wanted=known, fresh_uids=()), refused, handlers=handlers)
     wanted = _match_desired_to_running_pods(before.state, seen.wanted, unknown, running.names)
     pods = {uid: record.pod for uid, record in before.state.pods.items()}
     pods.update((uid, each.pod) for uid, each in wanted.items())

@@ -6,19 +6,22 @@ record the results of cgroup writes and container starts.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
+from operator import methodcaller
 
 from agent.model.state import PodPhase, PodRecord, ResizeState, State
 from agent.policy.grants import container_started, init_containers_ended
 from agent.policy.managers import Managers
 from agent.policy.marks import awaits_replacement
 from agent.policy.node_fit import NodeCapacity, PodAmounts
-from agent.policy.reconcile import resize_events
+from agent.policy.reconcile import resize_events, steps
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.desired import with_uids
 from agent.policy.reconcile.devices import misaligned
+from agent.policy.reconcile.handlers import ask
 from agent.policy.reconcile.observation import (
     WAITING,
     Decision,
@@ -28,19 +31,9 @@ from agent.policy.reconcile.observation import (
     ReconciliationScope,
     Refused,
 )
-from agent.policy.reconcile.pin_changes import change_pins
-from agent.policy.reconcile.reclaim import finish_reclaim
-from agent.policy.reconcile.steps import (
-    Reconciliation,
-    admit_new,
-    follow_known,
-    place,
-    place_after_allocations,
-    release_unknown,
-    replace_lost,
-    try_resizes,
-    update_marks,
-)
+from agent.policy.reconcile.pin_changes import with_pins
+from agent.policy.reconcile.steps import Handlers, Reconciliation
+from agent.policy.reconcile.suspension import SuspendedHandler, contain_errors
 from agent.policy.repair.plan import DEFAULT_TOLERANCE_BYTES
 from agent.policy.repair.replacement import fewest_to_release
 from agent.policy.resize.state import Actuation, in_progress, settled
@@ -56,6 +49,7 @@ def decide(
     retry: bool = False,
     amounts: PodAmounts | None = None,
     tolerance_bytes: int = DEFAULT_TOLERANCE_BYTES,
+    handlers: Handlers = (),
 ) -> Plan:
     """Compute the node's next state. If nothing needs to change, the plan has the same state and no decisions.
 
@@ -63,32 +57,92 @@ def decide(
     retry: whether something outside the state, such as the configuration or the machine, may have changed.
     amounts: a cache of the pods' requests. Pass the same cache to every call, so that only new pods are computed.
     tolerance_bytes: by how much a NUMA node's allocations may exceed its memory (`state.memoryTolerance`).
+    handlers: those of the optional features. If one fails, its pods wait, and the plan has the error.
     """
     requests = amounts or PodAmounts()
-    if not (candidates := (*seen.abandoned, *seen.deleted)):
-        return _decide(managers, node, state, seen, refused, requests, tolerance_bytes, retry=retry)
 
-    @cache
-    def plan_without(*uids: str) -> Plan:
-        wanted = [each for each in seen.wanted if each.pod.uid not in uids]
-        alive = frozenset(each for each in seen.alive if each[0] not in uids or each[0] not in seen.deleted)
-        rest = replace(seen, wanted=wanted, alive=alive) if uids else seen
-        return _decide(managers, node, state, rest, refused, requests, tolerance_bytes, retry=retry or bool(uids))
+    def plan_without(handlers: Handlers, *released: str) -> Plan:
+        inputs = _without_pods(seen, released) if released else seen
+        run = Reconciliation(managers, node, state, inputs, state, requests, tolerance_bytes=tolerance_bytes)
+        run.handlers = [copy(handler) for handler in handlers]
+        run.rejected = refused
+        return _run_steps(run, retry=retry or bool(released))
+
+    def make_plan(handlers: Handlers) -> Plan:
+        if seen.abandoned or seen.deleted:
+            return _release_only_if_needed(seen, cache(partial(plan_without, handlers)))
+        return plan_without(handlers)
+
+    plan, used = contain_errors(with_pins(handlers), make_plan)
+    for handler in used:
+        if isinstance(handler, SuspendedHandler):
+            plan = replace(plan, failures={**plan.failures, handler.name: handler.error})
+    return plan
+
+
+def _run_steps(run: Reconciliation, *, retry: bool) -> Plan:
+    """Serve running pods, then unplaced pods, then new pods. What one step releases is available to the next."""
+    before = run.state
+    scope = run.seen.scope
+    if scope is None or not scope.is_valid_for_inputs(run.managers, before, run.seen.wanted):
+        scope = ReconciliationScope.for_all_pods(run.managers, before, run.seen.wanted)
+    run.uids = scope.uids
+
+    known = with_uids(before, scope.wanted)  # new pods do not need a UID yet
+    steps.follow_known(run, known)
+    steps.release_unknown(run, known)
+    # a pod that replaces a just-terminated one of the same name gets a new UID
+    waiting = {name: rejection.pod for name, rejection in run.rejected.items() if rejection.pod.uid not in before.pods}
+    run.wanted = with_uids(run.state, scope.wanted, run.seen.fresh_uids, waiting)
+    ask(run.handlers, lambda handler: handler.after_releases(run))
+
+    steps.replace_lost(run, retry=retry or run.released or run.resized)
+    grants = run.state.grants
+    for handler, desired in run.postponed:
+        ask([handler], methodcaller("change", run, desired))
+    steps.try_resizes(run, retry=retry)
+    while run.state.grants != grants:  # a resize and a pod that moves can each make room for the other
+        grants = run.state.grants
+        steps.replace_lost(run, retry=True)
+        if run.state.grants != grants:
+            steps.try_resizes(run, retry=retry)
+
+    may_have_room = retry or run.released or run.resized
+    steps.place(run, retry=may_have_room)
+    steps.admit_new(run, run.wanted, run.rejected, retry=may_have_room)
+    while run.state.grants != grants and run.managers.topology.name.is_strict:
+        grants = run.state.grants
+        steps.place_after_allocations(run)
+
+    steps.update_marks(run)
+    after = before if run.state == before else replace(run.state, generation=before.generation + 1)
+    return Plan(after, run.refused, tuple(run.decisions), misaligned(run.managers, after, run.seen.devices))
+
+
+def _release_only_if_needed(seen: Observation, plan_without: Callable[..., Plan]) -> Plan:
+    """Return the plan that serves the most waiting pods by releasing the fewest abandoned or force-deleted pods.
+
+    plan_without: returns the plan in which the pods with the given UIDs are gone.
+    """
+    candidates = (*seen.abandoned, *seen.deleted)
 
     def count_waiting_pods(released: Sequence[str]) -> int:
         plan = plan_without(*released)
-        # The predecessor for which a pod waits may be one of the candidates.
-        rejected = (each.pod.uid for each in plan.refused.values() if each.claims_room or each.reason == WAITING)
-        short = (uid for uid, record in plan.state.pods.items() if _lacks_room(record))
-        waiting = [uid for uid in (*rejected, *short) if uid not in candidates]
-        # A pin that has lost both its unit and its CPUs would keep the node from becoming ready.
-        return len(waiting) + sum(
-            awaits_replacement(plan.state.pods[uid]) for uid in seen.abandoned if uid in plan.state.pods
-        )
+        count = 0
+        for rejection in plan.refused.values():
+            # The predecessor for which a pod waits may be one of the candidates.
+            if rejection.pod.uid not in candidates and (rejection.claims_room or rejection.reason == WAITING):
+                count += 1
+        for uid, record in plan.state.pods.items():
+            if uid in seen.abandoned:  # without its CPUs, it would keep the node from becoming ready
+                count += awaits_replacement(record)
+            elif uid not in candidates:
+                count += _lacks_room(record)
+        return count
 
     if not count_waiting_pods(()):
         return plan_without()
-    # A released pin still has its manifest, so the next reconciliation admits or rejects it like a new pod.
+    # An abandoned pod still has its manifest, so the next reconciliation admits or rejects it like a new pod.
     return plan_without(*fewest_to_release(candidates, count_waiting_pods))
 
 
@@ -96,47 +150,11 @@ def _lacks_room(record: PodRecord) -> bool:
     return awaits_replacement(record) or record.unplaced is not None or record.resize.state is ResizeState.DEFERRED
 
 
-def _decide(
-    managers: Managers,
-    node: NodeCapacity,
-    state: State,
-    seen: Observation,
-    rejected: Mapping[str, Refused],
-    amounts: PodAmounts,
-    tolerance_bytes: int,
-    *,
-    retry: bool,
-) -> Plan:
-    scope = seen.scope
-    if scope is None or not scope.is_valid_for_inputs(managers, state, seen.wanted):
-        scope = ReconciliationScope.for_all_pods(managers, state, seen.wanted)
-    run = Reconciliation(
-        managers, node, state, seen, state, amounts, uids=scope.uids, rejected=rejected, tolerance_bytes=tolerance_bytes
-    )
-    waiting = {key: each.pod for key, each in rejected.items() if each.pod.uid not in state.pods}
-    known = with_uids(state, scope.wanted)  # new pods do not need a UID yet
-    follow_known(run, known)
-    release_unknown(run, known)
-    # a pod that replaces a just-terminated one of the same name gets a new UID
-    wanted = finish_reclaim(run, with_uids(run.state, scope.wanted, seen.fresh_uids, waiting))
-    replace_lost(run, retry=retry or run.released or run.resized)
-    grants = run.state.grants
-    change_pins(run)
-    try_resizes(run, retry=retry)
-    while run.state.grants != grants:  # a resize and a pod that moves can each make room for the other
-        grants = run.state.grants
-        replace_lost(run, retry=True)
-        if run.state.grants != grants:
-            try_resizes(run, retry=retry)
-    free = retry or run.released or run.resized
-    place(run, retry=free)
-    admit_new(run, wanted, rejected, retry=free)
-    while run.state.grants != grants and managers.topology.name.is_strict:
-        grants = run.state.grants
-        place_after_allocations(run)
-    update_marks(run)
-    after = replace(run.state, generation=state.generation + 1) if run.state != state else state
-    return Plan(after, run.refused, tuple(run.decisions), misaligned(managers, after, seen.devices))
+def _without_pods(seen: Observation, uids: Sequence[str]) -> Observation:
+    """Return the inputs in which these pods are not desired, and those that were deleted by force have stopped."""
+    wanted = [desired for desired in seen.wanted if desired.pod.uid not in uids]
+    stopped = {(uid, container) for uid, container in seen.alive if uid in uids and uid in seen.deleted}
+    return replace(seen, wanted=wanted, alive=seen.alive - stopped)
 
 
 def start_container(state: State, uid: str, container: str, managers: Managers | None = None) -> State:
@@ -166,7 +184,8 @@ def settle(state: State, done: Actuation) -> Plan:
     for uid in sorted(resizing):
         if admitted_by_kubelet(pods[uid].source):
             continue  # the pod's status reports when its resize is complete
-        before, after = pods[uid].resize, settled(pods[uid], done)
+        before = pods[uid].resize
+        after = settled(pods[uid], done)
         pods[uid] = after
         if after.resize.actual is None:
             text = resize_events.completed(after.pod, before.generation)

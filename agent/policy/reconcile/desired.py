@@ -14,7 +14,6 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.devices import may_have_devices
 from agent.policy.reconcile.fingerprints import changes_in_place
 from agent.policy.reconcile.observation import DesiredPod
-from agent.policy.reconcile.queue_gate import is_in_same_queue
 from agent.policy.resize.state import same_sizes
 
 MISSING_SECONDS = 20.0
@@ -127,16 +126,6 @@ def goes_on(record: PodRecord, wanted: DesiredPod | None) -> bool:
     ):
         return False
     return changes_in_place(record, wanted)
-
-
-def stays_in_queue(record: PodRecord, wanted: DesiredPod, label: str) -> bool:
-    """Return whether a manifest, with its priority resolved, asks for the limits and quotas of the admitted pod.
-
-    Another priority counts only after an edit: a running pod stays when its class appears or changes.
-    """
-    before, after = record.pod, wanted.pod
-    has_same_priority = (before.priority_class_name, before.priority) == (after.priority_class_name, after.priority)
-    return is_in_same_queue(before, after, label) and (has_same_priority or record.fingerprint == wanted.fingerprint)
 
 
 class MissingPods:

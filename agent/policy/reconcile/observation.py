@@ -7,12 +7,12 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
-from agent.model.eviction import DEFAULT_GRACE_SECONDS, Eviction, StopEffect
+from agent.model.eviction import DEFAULT_GRACE_SECONDS
 from agent.model.occupancy import BoundPod
 from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices, PodDevices
 from agent.model.resource_claims import ClaimedDevice, ClaimReference
-from agent.model.state import PodProblem, Resize, State
+from agent.model.state import PodProblem, PodRecord, Resize, State
 from agent.policy.admission.lint import LintFinding
 from agent.policy.admission.pod import INVALID_POD
 from agent.policy.cgroups.names import ContainerCgroup
@@ -20,13 +20,14 @@ from agent.policy.grants import ResizeReservation
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.pods.cpu_preferences import InvalidPreferenceError
-from agent.policy.reconcile.queue_gate import QueueGate, ReclaimingGate
 
 ContainerKey = tuple[str, str]  # pod UID, container name
 NO_RESIZE = Resize()
 DUPLICATE_UID = "DuplicateUID"
 INVALID_PREFERENCE = InvalidPreferenceError.reason
 WAITING = "Waiting"  # the reason for a pod whose predecessor has not terminated yet
+HANDLER_FAILED = "HandlerFailed"  # the reason for a pod whose admission handler has raised an exception
+_NOT_ABOUT_ROOM = (INVALID_POD, INVALID_PREFERENCE, DUPLICATE_UID, WAITING, HANDLER_FAILED)
 Admission = tuple[str, float]  # a pod's UID, and when it was admitted
 
 
@@ -67,9 +68,25 @@ class Decision:
     before: Pod | None = None  # the pod before the requested resize
     devices: PodDevices | None = None  # the pod's known devices when it was placed
     reserved: tuple[ResizeReservation, ...] = ()  # what waiting resizes had reserved at that time
-    failed_manager: str = ""  # of a rejection; see `AdmissionResult`
-    held_by: str = ""  # likewise
+    failed_manager: str = ""  # the resource manager that has rejected the pod
+    held_by: str = ""  # the end of `message`, if it names the resizes that hold what the pod lacks
     claimed: tuple[ClaimedDevice, ...] = ()  # of an admission; `devices` has them only if the pod fits beside them
+
+
+@dataclass(frozen=True, slots=True)
+class WaitDetail:
+    """What later reconciliations and the admission handlers need to know about a rejection."""
+
+    awaits_queue: bool = False  # the node has room for the pod, but its queue has not allowed it
+    lacks_unit: bool = False  # it is a `pinfold pin` pod whose unit is deleted or masked
+    is_from_handler: bool = field(default=False, compare=False)  # the pod is retried unless a handler renews it
+    # the admitted pods when the message was written; its amounts are current while the state has this same object
+    pods: Mapping[str, PodRecord] | None = field(default=None, compare=False, repr=False)
+    # while the pod keeps later ones waiting: the pods of its queue that ran when it began to do so
+    predecessors: frozenset[Admission] | None = field(default=None, compare=False)
+    behind: tuple[str, str] | None = None  # the name and the queue of the earlier pod whose room it would take
+    # if that is the node's room: the earlier pod's UID, and the UIDs of the pods whose end it awaits
+    reservation: tuple[str, frozenset[str]] | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,20 +99,12 @@ class Refused:
     hint: str = ""
     # Earlier rejection reasons of the same pod, possibly including this one; at most one per check and resource.
     earlier_reasons: frozenset[str] = field(default=frozenset(), compare=False)
-    awaits_queue: bool = False  # the node has room for the pod, but its queue has not allowed it
-    lacks_unit: bool = False  # see `Observation.without_unit`
-    # While the pod holds back later ones: the pods of its queue that ran before then (queueing/overtaking.py).
-    predecessors: frozenset[Admission] | None = field(default=None, compare=False)
-    # The state's pods when the message was written, or `Hold.key` if the node's room is kept for an earlier pod.
-    basis: object = field(default=None, compare=False, repr=False)
+    detail: WaitDetail = WaitDetail()
 
     @property
     def claims_room(self) -> bool:
-        """Whether the pod could run if it had room.
-
-        Only such a pod evicts others, displaces an abandoned pin, holds back later pods, and is requested from its queue.
-        """
-        return not self.lacks_unit and self.reason not in (INVALID_POD, INVALID_PREFERENCE, DUPLICATE_UID, WAITING)
+        """Whether the pod could run if it had room. Other pods are evicted or kept waiting only for such a pod."""
+        return not self.detail.lacks_unit and self.reason not in _NOT_ABOUT_ROOM
 
     def after(self, last: Refused | None) -> Refused:
         """Return a copy of this rejection that also records the reasons of the previous rejection, `last`.
@@ -104,7 +113,10 @@ class Refused:
         """
         if last is None or last.pod.as_asked != self.pod.as_asked:
             return self
-        return replace(self, earlier_reasons=last.earlier_reasons | {last.reason}, predecessors=last.predecessors)
+        detail = self.detail
+        if last.detail.predecessors is not None:
+            detail = replace(detail, predecessors=last.detail.predecessors)
+        return replace(self, earlier_reasons=last.earlier_reasons | {last.reason}, detail=detail)
 
     @property
     def is_news(self) -> bool:
@@ -173,7 +185,7 @@ class Observation:
 
     wanted: Sequence[DesiredPod] = ()  # the desired pods, in the order of their sources
     silent_sources: frozenset[str] = frozenset()  # unreachable sources; their pods still count as desired
-    # containers with running tasks; only those of the pods in `ending`, or that await a replacement, are required
+    # containers with running tasks; required only for pods that are deleted, replaced, or have lost their CPUs
     alive: frozenset[ContainerKey] = frozenset()
     fresh_uids: Sequence[str] = ()  # random UIDs, one for each pod that has none
     now_seconds: float = 0.0  # Unix time
@@ -184,7 +196,7 @@ class Observation:
     # whether `alive` was read from cgroups; if so, an unlisted pod is gone once none of its containers is alive
     cgroups_seen: bool = False
     devices: NodeDevices = NO_DEVICES  # the devices that a kubelet has allocated to pods
-    # "namespace/name" -> why the pod's resize is rejected, whatever `queues` decides
+    # "namespace/name" -> why the pod's resize is rejected, whatever the admission handlers decide
     over_queue: Mapping[str, str] = field(default_factory=dict)
     scope: ReconciliationScope | None = field(default=None, compare=False, repr=False)  # None: process every pod
     # UIDs of `pinfold pin` pods whose unit is deleted or masked; they keep their allocations only while no pod waits
@@ -192,13 +204,6 @@ class Observation:
     without_unit: frozenset[str] = frozenset()  # the same, and those that still run or are in their grace period
     # UIDs of pods that were deleted by force and still run; they too keep their allocations only while no pod waits
     deleted: tuple[str, ...] = ()
-    queues: QueueGate | None = None  # None if no accountant limits the manifest pods
-    reclaim: ReclaimingGate | None = None  # the queues, if `queues.reclaim` is set
-    # the result of the reconciliation, in queue order; set only for a search for victims and for advice
-    rejected: Mapping[str, Refused] = field(default_factory=dict)
-    evictions: Sequence[Eviction] = ()  # the saved reclaim decisions, oldest first
-    # by the UID of an admitted pin; read only for a search for victims. The stop of any other pod reaches nothing.
-    stop_effects: Mapping[str, StopEffect] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,3 +214,4 @@ class Plan:
     refused: Mapping[str, Refused] = field(default_factory=dict)  # desired but not admitted, by "namespace/name"
     decisions: tuple[Decision, ...] = ()
     misaligned: Mapping[str, PodProblem] = field(default_factory=dict)  # UID -> why its devices may not be aligned
+    failures: Mapping[str, Exception] = field(default_factory=dict)  # the suspended admission handlers, by name

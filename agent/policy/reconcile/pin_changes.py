@@ -1,82 +1,121 @@
-"""Changes the queue of an admitted manifest pod, or the CPU preferences of a `pinfold pin` pod, together with its size.
+"""The admission handler for `pinfold pin` pods, and the edits that take effect as a whole.
 
-It also gives exclusive CPUs to a pin in the shared pool that has never started.
-
-The change is a resize, with all of its checks. Unlike other resizes, it is never deferred: it takes effect as a whole, or the
-pod stays as it is and the change is tried again in the next reconciliation.
+Such an edit changes a pin's CPU preferences or a pod's queue together with its size. It is a resize, with all of its checks,
+but is never deferred: if it is rejected, the pod stays as it is, and the next reconciliation tries again.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from agent.model.pod import Pod
-from agent.model.queue import Preemptibility
-from agent.model.state import PodRecord, ResizeState
+from agent.model.pod import Pod, QOSClass
+from agent.model.state import PodPhase, PodRecord, ResizeState
 from agent.policy.grants import holds
 from agent.policy.marks import to_affinities, with_new_allocation
-from agent.policy.pods.charge import combine_sizes
-from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
+from agent.policy.pods.host_workloads import is_host_workload
+from agent.policy.pods.qos import pod_qos
+from agent.policy.reconcile import steps
 from agent.policy.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE
+from agent.policy.reconcile.handlers import AdmissionHandler, ask
 from agent.policy.reconcile.observation import DesiredPod, Refused
 from agent.policy.reconcile.preferences import follow_preferences, leaves_shared_pool, needs_new_cpus
-from agent.policy.reconcile.queue_gate import ROOM_RESERVED, charged_pod, is_in_same_queue
-from agent.policy.reconcile.steps import (
-    Reconciliation,
-    decide_in_place,
-    record_manifest_resize,
-    reject_for_queue,
-    resize_takes_reclaimed_room,
-    start_resize,
-    update_manifest_metadata,
-)
+from agent.policy.reconcile.steps import Handlers, Reconciliation
 from agent.policy.resize.decide import ResizeResult, check_resize
 from agent.policy.resize.pinned import PinnedResizeRefusal, check_pin_resize
 from agent.policy.resize.state import answered, same_sizes
 
 
-def change_pins(run: Reconciliation) -> None:
-    """Apply or reject each change that `follow_known` has found."""
-    for desired in run.changed_pins:
-        pod = desired.pod
-        record = run.state.pods[pod.uid]
-        claim = pod
-        held: Pod | None = charged_pod(record, run.managers.resize_rule)
-        if run.changes_queue(record, desired) and not _only_becomes_preemptible(run, record.pod, pod):
-            # The new queue takes the pod as a new one, and with what it still holds.
-            claim, held = combine_sizes(held, pod, run.managers.resize_rule), None
-        queue = run.ask_queue(claim, held)
-        trial = replace(run, decisions=[])
-        rejection = _change_pin(trial, record, desired)
-        # A separate accountant frees the old queue's room when it answers, so it is asked only if the node agrees.
-        if queue.allowed is False or (queue.allowed is None and rejection is None):
-            if queue.allowed is False and not same_sizes(claim, pod):
-                queue = replace(queue, hint=f"the pod counts with its present size, so resize it first; {queue.hint}")
-            reject_for_queue(run, claim, queue, has_room=rejection is None)
-            continue
-        if rejection is not None:
-            run.refused[pod.namespaced_name] = rejection
-            continue
-        run.state = trial.state
-        run.resized = True
-        run.decisions += trial.decisions
-        run.note_unchecked(pod, queue)
+class PinHandler(AdmissionHandler[Reconciliation]):
+    """Lets a pin move to other CPUs, and gives one without a unit only the room that no other pod takes."""
+
+    name = "pins"
+    uid_prefixes = ("pin.",)
+
+    def takes_over(self, run: Reconciliation, record: PodRecord, desired: DesiredPod | None) -> bool:
+        if desired is None or not is_host_workload(record.pod.uid):
+            return False
+        if needs_new_cpus(run.managers, run.state.grants, record, desired.pod):
+            run.postponed.append((self, desired))
+        else:
+            steps.follow_manifest(run, _update_pin_status(run, record, desired), desired)
+        return True
+
+    def change(self, run: Reconciliation, desired: DesiredPod) -> None:
+        change_as_a_whole(run, desired)
+
+    def order(self, run: Reconciliation, wanted: Iterable[DesiredPod]) -> Iterator[DesiredPod]:
+        last = []
+        for desired in wanted:
+            if desired.pod.uid in run.seen.without_unit and desired.pod.uid not in run.state.pods:
+                last.append(desired)
+            else:
+                yield desired
+        yield from last
+
+    def finish(self, run: Reconciliation) -> None:
+        for name, rejection in run.refused.items():
+            lacks_unit = rejection.pod.uid in run.seen.without_unit
+            if lacks_unit != rejection.detail.lacks_unit:
+                run.refused[name] = replace(rejection, detail=replace(rejection.detail, lacks_unit=lacks_unit))
+
+    def advise(self, run: Reconciliation) -> None:
+        hint = "the pod claims no room, because its unit is deleted or masked; restore the unit, or unpin it"
+        for name, rejection in run.refused.items():
+            if rejection.detail.lacks_unit:
+                run.refused[name] = replace(rejection, hint=hint)
 
 
-def _only_becomes_preemptible(run: Reconciliation, before: Pod, after: Pod) -> bool:
-    assert run.seen.queues is not None
-    relabeled = replace(before, labels={**before.labels, PREEMPTIBILITY_LABEL: Preemptibility.PREEMPTIBLE})
-    return is_in_same_queue(relabeled, after, run.seen.queues.label)
+PINS: Handlers = (PinHandler(),)
 
 
-def _change_pin(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> Refused | None:
+def with_pins(handlers: Handlers) -> Handlers:
+    """Return the handlers with that of the pins, which needs no configuration. It comes last, because a pin can be evicted."""
+    others = [handler for handler in handlers if handler.name != PinHandler.name]
+    pins = [handler for handler in handlers if handler.name == PinHandler.name]
+    return [*others, *(pins or PINS)]
+
+
+def _update_pin_status(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> PodRecord:
+    """Update and return the record of a `pinfold pin` pod. One that was terminating has been pinned again."""
+    phase = PodPhase.RUNNING if record.phase is PodPhase.TERMINATING else record.phase
+    # A resize keeps the pod's status, so a pod that gives up its memory limit needs its manifest's QoS class beforehand.
+    status = record.pod.status
+    if desired.pod.status.qos_class == QOSClass.GUARANTEED and not status.qos_class:
+        has_exclusive_cpus = bool(run.state.grants.cpu.held_by(record.pod.uid))
+        if has_exclusive_cpus or pod_qos(record.pod, pod_level_resources=False) is QOSClass.GUARANTEED:
+            status = replace(status, qos_class=desired.pod.status.qos_class)
+    after = replace(record, pod=replace(record.pod, status=status), phase=phase, fingerprint=desired.fingerprint)
+    if after == record:
+        return record
+    run.put(after)
+    return after
+
+
+def change_as_a_whole(run: Reconciliation, desired: DesiredPod) -> None:
+    """Apply an edit of an admitted manifest pod if the node and all handlers allow it. Otherwise record the rejection."""
+    changed = replace(run, decisions=[])
+    rejection = _apply_change(changed, run.state.pods[desired.pod.uid], desired)
+    if ask(run.handlers, lambda handler: handler.blocks_change(run, desired, None if rejection else changed)):
+        return
+    if rejection is not None:
+        run.refused[desired.pod.namespaced_name] = rejection
+        return
+    run.state = changed.state
+    run.resized = True
+    run.decisions += changed.decisions
+
+
+def _apply_change(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> Refused | None:
     """Apply one change. If it is rejected, return the reason; `run` must then be discarded."""
     uid = record.pod.uid
     is_moved = needs_new_cpus(run.managers, run.state.grants, record, desired.pod)
     if not is_moved:
         record, desired = follow_preferences(record, desired)
+    if is_host_workload(uid):
+        record = _update_pin_status(run, record, desired)
     pod = desired.pod
-    record_manifest_resize(run, update_manifest_metadata(run, record, desired), pod)
+    steps.record_manifest_resize(run, steps.update_manifest_metadata(run, record, desired), pod)
     record = run.state.pods[uid]
     if not is_moved and record.resize.desired is None:
         return None
@@ -84,15 +123,13 @@ def _change_pin(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> 
         return Refused(pod, PAUSED, PAUSED_MESSAGE, PAUSED_HINT)
     record = replace(record, resize=replace(record.resize, desired=pod))
     free = run.state.grants if is_moved else run.free_for(record)
-    verdict = _decide_on_new_cpus(run, record, pod) if is_moved else decide_in_place(run, record, pod, free)
+    verdict = _decide_on_new_cpus(run, record, pod) if is_moved else steps.decide_in_place(run, record, pod, free)
     if verdict.state is not ResizeState.IN_PROGRESS:
         return Refused(pod, verdict.reason, verdict.message, verdict.hint)
     after = answered(record, verdict)
     if is_moved:
         after = with_new_allocation(run.managers, verdict.grants, after, verdict.affinities)
-    if resize_takes_reclaimed_room(run, after, verdict, free):
-        return Refused(pod, ROOM_RESERVED, "the pod would take the room that is being reclaimed for another pod")
-    start_resize(run, after, verdict, free)
+    steps.start_resize(run, after, verdict, free)
     return None
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import partial
@@ -18,7 +18,8 @@ from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.desired import goes_on
 from agent.policy.reconcile.observation import DesiredPod, Observation, ReconciliationScope
 from agent.policy.reconcile.preferences import has_new_preferences
-from agent.policy.reconcile.queue_gate import QueueGate, Victim
+from agent.policy.reconcile.queue_gate import Victim
+from agent.policy.reconcile.steps import Handlers
 from agent.policy.resize.decide import decide_resize
 from agent.policy.resize.state import answered, edited
 
@@ -63,14 +64,6 @@ class LocalWait:
     reason: str  # why it waits
 
 
-@dataclass(frozen=True, slots=True)
-class QueuePreview:
-    """What the queues would do about a manifest."""
-
-    gate: QueueGate
-    preview_wait: Callable[[State, Pod], WaitPreview] = lambda state, pod: WaitPreview()
-
-
 def is_in_place_resize(record: PodRecord, desired: DesiredPod) -> bool:
     """Return whether an edited manifest resizes the running pod in place, rather than replacing it."""
     if admitted_by_kubelet(record.source):  # there is no manifest to compare with
@@ -95,7 +88,7 @@ def preview_resize(
     pod: Pod,
     *,
     is_paused: bool = False,
-    queues: QueueGate | None = None,
+    handlers: Handlers = (),
     fingerprint: str = "",
 ) -> ResizePreview:
     """Simulate an in-place resize of a running pod to the resources of `pod`.
@@ -118,10 +111,8 @@ def preview_resize(
     wanted = [
         DesiredPod(desired, record.source, fingerprint if fingerprint and is_host_workload(uid) else record.fingerprint)
     ]
-    seen = Observation(
-        wanted, paused=is_paused, scope=ReconciliationScope(managers, state, wanted, wanted, [uid]), queues=queues
-    )
-    plan = decide(managers, node, state, seen, {}, retry=True)
+    seen = Observation(wanted, paused=is_paused, scope=ReconciliationScope(managers, state, wanted, wanted, [uid]))
+    plan = decide(managers, node, state, seen, {}, retry=True, handlers=handlers)
     after = plan.state
     for rejected in plan.refused.values():
         return ResizePreview(ResizeOutcome.INFEASIBLE, after, rejected.reason, rejected.message, rejected.hint)

@@ -14,7 +14,9 @@ from agent.model.state import PodPhase, PodRecord, State
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.reconcile.desired import goes_on, with_uids
+from agent.policy.reconcile.handlers import HandlerError
 from agent.policy.reconcile.observation import DesiredPod, Observation, ReconciliationScope
+from agent.policy.reconcile.pin_changes import PINS
 from agent.policy.reconcile.steps import Reconciliation, follow_known
 
 _ANY_NODE = NodeCapacity({}, {})  # a placeholder: `follow_known` admits no pods, so node capacity is unused
@@ -68,6 +70,9 @@ def _can_skip_pod(managers: Managers, state: State, record: PodRecord, desired: 
     if waits or not same or not goes_on(record, desired):
         return False
     alone = replace(state, pods={record.pod.uid: record})
-    trial = Reconciliation(managers, _ANY_NODE, alone, Observation(), alone, PodAmounts())
-    follow_known(trial, with_uids(state, [desired]))
-    return trial.state is alone and not trial.changed_pins
+    trial = Reconciliation(managers, _ANY_NODE, alone, Observation(), alone, PodAmounts(), handlers=PINS)
+    try:
+        follow_known(trial, with_uids(state, [desired]))
+    except HandlerError:
+        return False  # the reconciliation contains and reports the error
+    return trial.state is alone and not trial.postponed

@@ -12,7 +12,7 @@ from math import gcd, inf
 from typing import NamedTuple
 
 from agent.model.queue import UNLIMITED, ResourceQuantities
-from agent.policy.reconcile.deficits import Holdings
+from agent.queues.host.deficits import Holdings
 from agent.queues.rules.options import QueueOptions
 from agent.queues.rules.quantities import allocatable_share
 from agent.queues.rules.reclaim import QueueLevel

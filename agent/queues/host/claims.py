@@ -12,6 +12,7 @@ from operator import ge
 
 from agent.model.occupancy import PendingPod
 from agent.model.queue import ResourceQuantities
+from agent.policy.reconcile.queue_gate import Answer
 from agent.policy.reconcile.queue_gate import QueueVerdict as QueueVerdict
 from agent.queues.accounting.accountant import Accountant
 from agent.queues.accounting.mistakes import advise_on_unknown_queue, describe_wrong_queue
@@ -104,10 +105,10 @@ def to_verdict(
         )
     if answer.allowed:
         return QueueVerdict(
-            True, queue, answer.message, describe_wrong_queue(queue, tree) if queue in tree.queues else ""
+            Answer.ALLOWED, queue, answer.message, describe_wrong_queue(queue, tree) if queue in tree.queues else ""
         )
     message = f"{answer.message}; also, {doubt}" if doubt else answer.message
-    return QueueVerdict(False, queue, message, _advise_on_rejection(basis, answer), is_unchecked=bool(doubt))
+    return QueueVerdict(Answer.REJECTED, queue, message, _advise_on_rejection(basis, answer), is_unchecked=bool(doubt))
 
 
 def _describe_doubt(basis: CheckBasis, pod: PendingPod | ReportedPod, answer: ResizeAnswer, queue: str) -> str:

@@ -25,8 +25,8 @@ from agent.queues.accounting.accountant import Accountant
 from agent.queues.accounting.node_report import charge_of_reported, to_claim
 from agent.queues.accounting.resize_check import CheckBasis, check_claim, manifest_growth
 from agent.queues.host.branches import Candidate
+from agent.queues.host.cache import PodCache
 from agent.queues.host.claims import capacity_without, to_verdict, totals_without
-from agent.queues.host.memory import PodMemory
 from agent.queues.host.reclaim_rules import HostReclaimRules
 from agent.queues.rules.capacity import job_over_capacity, non_preemptible_over_quota
 from agent.queues.rules.charge import PodCharge, Totals, quantities_of
@@ -55,8 +55,8 @@ class HostQueues:
     # the pods of the last calls, newest first, and the totals with them; most calls differ by one pod
     _last: list[tuple[Mapping[str, PodRecord], Totals]] = field(default_factory=list)
     _usage: dict[str, tuple[Totals, Hashable]] = field(default_factory=dict)  # by queue, for the last totals
-    _charges: PodMemory[PodCharge] = field(default_factory=PodMemory)
-    _verdicts: PodMemory[QueueVerdict] = field(default_factory=PodMemory)  # on pods that are not admitted
+    _charges: PodCache[PodCharge] = field(default_factory=PodCache)
+    _verdicts: PodCache[QueueVerdict] = field(default_factory=PodCache)  # on pods that are not admitted
 
     @classmethod
     def of(
@@ -74,7 +74,7 @@ class HostQueues:
         """Return these queues with the results of an earlier copy, as far as they are still valid."""
         if self.label != earlier.label or not _has_same_objects(self.basis, earlier.basis):
             return self
-        return replace(self, _charges=PodMemory(earlier._charges), _verdicts=PodMemory(earlier._verdicts))
+        return replace(self, _charges=PodCache(earlier._charges), _verdicts=PodCache(earlier._verdicts))
 
     @property
     def priority_classes(self) -> PriorityClasses:
@@ -83,7 +83,7 @@ class HostQueues:
 
     @property
     def rules(self) -> str:
-        """See `ReclaimingGate.rules`."""
+        """A text that changes whenever a queue or a setting of the reclaim rules does."""
         queues = self.basis.totals.tree.queues.values()
         bounds = [
             (each.name, each.parent, each.priority, each.deserved, each.limit, each.over_quota_weight)
@@ -159,7 +159,7 @@ class HostQueues:
         return jobs_in_order(jobs, shares, total, self.options)
 
     def explain_not_preemptible(self, pod: Pod) -> str:
-        """See `ReclaimingGate.explain_not_preemptible`."""
+        """Return why a manifest pod is never a victim, as in "it is in no queue"; "" if it is preemptible."""
         charge = self._charge(pod, is_admitted=True)
         if not charge.queue:
             return "it is in no queue"
@@ -179,7 +179,11 @@ class HostQueues:
     def prepare_reclaim(
         self, node: NodeCapacity, state: State, waiting: Sequence[Pod], candidates: Collection[str]
     ) -> HostReclaimRules:
-        """See `ReclaimingGate.prepare_reclaim`. Within a queue, the lowest priority goes first, and then the newest pod."""
+        """Return the reclaim rules for a state. Within a queue, the lowest priority goes first, and then the newest pod.
+
+        waiting: the pods whose requests count for the fair shares.
+        candidates: the UIDs of the pods that the node is able to evict.
+        """
         shares, total = self._divide(node, state, waiting)
         records = [state.pods[uid] for uid in candidates]
         records.sort(key=lambda record: (-self._priority(record.pod), record.admitted_seconds))

@@ -10,8 +10,8 @@ from math import inf
 from typing import Any
 
 from agent.model.queue import ZERO, QueueShares, ResourceQuantities
-from agent.policy.reconcile.deficits import Deficit
 from agent.queues.host.branches import ROUNDING, Branch, Candidate
+from agent.queues.host.deficits import Deficit
 from agent.queues.rules.charge import charge_shares
 from agent.queues.rules.options import QueueOptions
 from agent.queues.rules.order import Contender, standing

@@ -1,4 +1,4 @@
-"""The reclaim rules for the waiting pods of one host (`ReclaimRules`). What does not depend on the pod is computed once."""
+"""The reclaim rules for the waiting pods of one host. What does not depend on the pod is computed once."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 
 from agent.model.pod import CPU, MEMORY, Pod
 from agent.model.queue import UNLIMITED, QueueShares, ResourceQuantities
-from agent.policy.reconcile.deficits import Deficit, Holdings, RoomNeeded
-from agent.policy.reconcile.queue_gate import Victim, VictimChoice
+from agent.policy.reconcile.queue_gate import Victim
 from agent.queues.host.branches import ROUNDING, Branch, Candidate
+from agent.queues.host.deficits import Deficit, Holdings, RoomNeeded, VictimChoice
 from agent.queues.host.judge import ReclaimJudge
 from agent.queues.host.victims import SEARCH_EFFORT, VictimSearch
 from agent.queues.rules.charge import charge_shares
@@ -46,7 +46,7 @@ class _Reach:
 
 
 class HostReclaimRules:
-    """See `ReclaimRules`.
+    """The reclaim rules for one state of the node and the queues. Not thread-safe.
 
     total: the capacity that the queues share.
     candidates: the preemptible pods of valid queues, each with the Unix time of its admission.
@@ -76,7 +76,7 @@ class HostReclaimRules:
         self._below: dict[tuple[str, int], Holdings] = {}
 
     def find_obstacle(self, reclaimer: Pod, beside: Sequence[Pod] = ()) -> str:
-        """See `ReclaimRules.find_obstacle`."""
+        """Return why a waiting pod may not reclaim at all, or "". The pods in `beside` count as admitted to its queue."""
         own, shares = self._as_reclaimer(reclaimer), self._shares
         if own.queue not in shares:
             return f"its queue {own.queue} is unknown or invalid" if own.queue else "it is in no queue"
@@ -89,7 +89,7 @@ class HostReclaimRules:
         return "" if refusal is None else _describe_failure(refusal)
 
     def explain_protection(self, reclaimer: Pod) -> Mapping[str, str]:
-        """See `ReclaimRules.explain_protection`."""
+        """Return why the rules keep each candidate of another queue from being a victim, by UID."""
         own = self._as_reclaimer(reclaimer)
         reach = self._get_reach(own.queue)
         reasons = dict(reach.protected)
@@ -101,7 +101,7 @@ class HostReclaimRules:
         return reasons
 
     def choose_victims(self, room: RoomNeeded, spared: Collection[str] = ()) -> VictimChoice:
-        """See `ReclaimRules.choose_victims`."""
+        """Choose the victims for a pod that may reclaim, among the candidates whose UIDs are not in `spared`."""
         own, branches = self._as_reclaimer(room.pod), []
         for name in self._get_reach(own.queue).candidates:
             branch = self._find_branch(own, name)
@@ -118,8 +118,8 @@ class HostReclaimRules:
         places = [place._replace(deficits=(*place.deficits, *limits)) for place in room.holdings.list_places(room.pod)]
         if not any(all(map(judge.could_cover, place.deficits)) for place in places):
             return VictimChoice(obstacle=_TOO_LITTLE)
-        if hold := room.find_hold():
-            return VictimChoice(obstacle=hold)
+        if reservation := room.find_reservation():
+            return VictimChoice(obstacle=reservation)
         effort = min(self._effort, SEARCH_EFFORT if room.count_reclaims is not None else _LOOKAHEAD_EFFORT)
         search = VictimSearch(judge, room, places, effort)
         choice = search.run()

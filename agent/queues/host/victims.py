@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from heapq import nlargest
 from typing import Any, NamedTuple
 
-from agent.policy.reconcile.deficits import Deficit, Holders, Place, RoomNeeded
 from agent.queues.host.branches import ROUNDING, Branch, Candidate
+from agent.queues.host.deficits import Deficit, Holders, Place, RoomNeeded
 from agent.queues.host.judge import Choice, ReclaimJudge
 
 # Effort is counted in candidates that are looked at, each of which takes a few microseconds.

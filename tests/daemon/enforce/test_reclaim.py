@@ -15,8 +15,9 @@ from agent.model.state import PodPhase, ResizeState
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.evictions import EvictionsFile
 from agent.policy.reconcile.observation import Observation
-from agent.policy.reconcile.reclaim import decide_evictions
 from agent.queues.accounting.activity import Activity
+from agent.queues.host.reclaim import decide_evictions
+from agent.queues.host.trial import QueueInputs, Trial
 from agent.queues.output.page import render_page
 from agent.queues.output.text import accountant_lines
 from tests.daemon.queued_host import LABEL, QueuedHost, queue
@@ -329,9 +330,8 @@ def test_kubernetes_pod_is_never_a_victim(start):
     found = {}
     for source in ("manifests", "kubelet", "apiserver"):
         state = replace(host.state, pods={"batch": replace(host.state.pods["batch"], source=source)})
-        found[source] = len(
-            decide_evictions(manager.managers, manager.node_capacity, state, Observation(), queues, [refused.pod])
-        )
+        trial = Trial(manager.managers, manager.node_capacity, Observation(), QueueInputs(reclaim=queues))
+        found[source] = len(decide_evictions(trial, state, [refused.pod]))
     assert found == {"manifests": 1, "kubelet": 0, "apiserver": 0}
 
 

@@ -14,13 +14,13 @@ _V = TypeVar("_V")
 _Entries = dict[tuple[int, Hashable], tuple[Pod, _V]]
 
 
-class PodMemory(Generic[_V]):
+class PodCache(Generic[_V]):
     """Results by the identity of a pod. Thread-safe: a result may be computed twice, but is then the same.
 
-    earlier: the memory whose results are still valid. Those that are not used are forgotten by the next one.
+    earlier: the cache whose results are still valid. Those that are not used are forgotten by the next one.
     """
 
-    def __init__(self, earlier: PodMemory[_V] | None = None) -> None:
+    def __init__(self, earlier: PodCache[_V] | None = None) -> None:
         self._entries: _Entries[_V] = {}
         self._inherited: _Entries[_V] = {}
         if earlier is not None:

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, partial
+from typing import TYPE_CHECKING
 
 from agent.model.eviction import StopEffect
+from agent.model.plurals import join_names
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, PodRecord, State
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
-from agent.policy.reconcile.deficits import NodeHoldings, RoomNeeded
-from agent.policy.reconcile.queue_gate import ReclaimingGate, ReclaimRules, VictimChoice
-from agent.policy.reconcile.queueing.eviction_phases import hash_inputs
-from agent.policy.reconcile.queueing.trial import Trial
+from agent.queues.host.deficits import NodeHoldings, RoomNeeded, VictimChoice
+from agent.queues.host.eviction_phases import hash_inputs
+from agent.queues.host.trial import Trial
+
+if TYPE_CHECKING:  # an agent with a separate accountant does not load these rules
+    from agent.queues.host.gate import HostQueues
+    from agent.queues.host.reclaim_rules import HostReclaimRules
 
 _NO_EFFECT = StopEffect()
 _MAX_REASONS = 4  # for pods that are no victims, in one message
-_MAX_NAMES = 3  # for each reason
 
 
 class VictimFinder:
@@ -27,7 +31,7 @@ class VictimFinder:
     """
 
     def __init__(
-        self, trial: Trial, queues: ReclaimingGate, state: State, waiting: Sequence[Pod], reclaimer: str | None = None
+        self, trial: Trial, queues: HostQueues, state: State, waiting: Sequence[Pod], reclaimer: str | None = None
     ) -> None:
         self._reclaimer = reclaimer
         self._trial = trial
@@ -39,15 +43,17 @@ class VictimFinder:
         self._states: dict[frozenset[str], State] = {}
 
     @cached_property
-    def rules(self) -> ReclaimRules:
+    def rules(self) -> HostReclaimRules:
         """The reclaim rules for this state."""
         candidates = [uid for uid in self._manifest_pods if uid not in self._unstoppable and uid != self._reclaimer]
         return self._queues.prepare_reclaim(self._trial.node, self._state, self._waiting, candidates)
 
-    def find(self, pod: Pod, find_hold: Callable[[], str] = str, *, explains: bool = False) -> VictimChoice:
+    def find(
+        self, pod: Pod, find_reservation: Callable[[], str] = lambda: "", *, explains: bool = False
+    ) -> VictimChoice:
         """Return the pods to evict for a waiting pod, or why there are none.
 
-        find_hold: see `RoomNeeded`.
+        find_reservation: returns why the pod must leave the room to an earlier pod of its queue, or "".
         explains: whether the obstacle should also name the pods that are no victims.
         """
         if obstacle := self.rules.find_obstacle(pod):
@@ -55,7 +61,7 @@ class VictimFinder:
         name = pod.namespaced_name
         reaching = {uid: self._describe_harm(uid, name) for uid in self._reaching.get(name, ())}
         count_reclaims = partial(self._count_reclaims, pod) if self._reclaimer is None else None
-        room = RoomNeeded(pod, self._holdings, partial(self._fits_without, pod), find_hold, count_reclaims)
+        room = RoomNeeded(pod, self._holdings, partial(self._fits_without, pod), find_reservation, count_reclaims)
         choice = self.rules.choose_victims(room, reaching)
         # The pod may even fit now, if a decrease was applied after it was last rejected.
         if (choice.victims or explains) and self._fits_without(pod, self._ending):
@@ -64,7 +70,7 @@ class VictimFinder:
             protected = {**self._unstoppable, **reaching}
             protected |= self.rules.explain_protection(pod)
             return VictimChoice(obstacle="; ".join((choice.obstacle, *self._describe_protected(protected))))
-        effects = self._seen.stop_effects
+        effects = self._trial.queues.stop_effects
         return choice._replace(
             victims=[victim._replace(units=effects.get(victim.uid, _NO_EFFECT).units) for victim in choice.victims]
         )
@@ -93,7 +99,7 @@ class VictimFinder:
         return index_pods((record.pod for record in self._manifest_pods.values()), waiting)
 
     def _describe_harm(self, uid: str, reclaimer: str = "") -> str:
-        effect = self._seen.stop_effects.get(uid, _NO_EFFECT)
+        effect = self._trial.queues.stop_effects.get(uid, _NO_EFFECT)
         return describe_harm(effect, self._pods_by_name, self._queues, reclaimer)
 
     @cached_property
@@ -106,7 +112,7 @@ class VictimFinder:
     def _reaching(self) -> Mapping[str, Sequence[str]]:
         """By the name of a pin: the UIDs of the pods whose stop would reach it."""
         found: dict[str, list[str]] = {}
-        for uid, effect in self._seen.stop_effects.items():
+        for uid, effect in self._trial.queues.stop_effects.items():
             for name in effect.pins if uid in self._manifest_pods else ():
                 found.setdefault(name, []).append(uid)
         return found
@@ -114,13 +120,14 @@ class VictimFinder:
     @cached_property
     def _unstoppable(self) -> Mapping[str, str]:
         """By UID: why a manifest pod is no victim, whatever the reclaim rules say."""
-        seen, found = self._seen, {}
-        inputs = hash_inputs(seen, self._queues) if seen.evictions else ""
-        reclaimers = {eviction.reclaimer for eviction in seen.evictions if eviction.inputs == inputs}
+        queues = self._trial.queues
+        found = {}
+        inputs = hash_inputs(self._seen, queues) if queues.evictions else ""
+        reclaimers = {eviction.reclaimer for eviction in queues.evictions if eviction.inputs == inputs}
         for uid, record in self._manifest_pods.items():
             if record.pod.namespaced_name in reclaimers:
                 found[uid] = "it has reclaimed, and no manifest or queue has changed since"
-            elif record.source in seen.silent_sources:
+            elif record.source in self._seen.silent_sources:
                 found[uid] = "the manifests cannot be read"
             elif record.phase is PodPhase.TERMINATING and is_host_workload(uid):
                 found[uid] = "it is no longer pinned"
@@ -139,7 +146,7 @@ class VictimFinder:
         return sentences if omitted <= 0 else [*sentences[:_MAX_REASONS], f"and {omitted} more reasons"]
 
 
-def describe_harm(effect: StopEffect, pods: Mapping[str, Pod], queues: ReclaimingGate | None, reclaimer: str) -> str:
+def describe_harm(effect: StopEffect, pods: Mapping[str, Pod], queues: HostQueues | None, reclaimer: str) -> str:
     """Return why a stop with this effect must not be carried out; "" if it may.
 
     pods: the result of `index_pods`. An unknown pin counts as not preemptible.
@@ -159,8 +166,3 @@ def describe_harm(effect: StopEffect, pods: Mapping[str, Pod], queues: Reclaimin
 def index_pods(admitted: Iterable[Pod], waiting: Iterable[Pod]) -> dict[str, Pod]:
     """Return the pods by "namespace/name". A pod counts as it was admitted, not as an edit that waits would make it."""
     return {pod.namespaced_name: pod for pod in (*waiting, *admitted)}
-
-
-def join_names(names: Sequence[str]) -> str:
-    """Return the first few of these pod names, and the number of the others."""
-    return ", ".join(names[:_MAX_NAMES]) + (f" and {len(names) - _MAX_NAMES} more" if names[_MAX_NAMES:] else "")

@@ -25,9 +25,10 @@ from agent.policy.grants import fresh, remove_all
 from agent.policy.managers import ManagerConfig, start
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.observation import Observation
-from agent.policy.reconcile.reclaim import decide_evictions
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
 from agent.queues.host.gate import HostQueues
+from agent.queues.host.reclaim import decide_evictions
+from agent.queues.host.trial import QueueInputs, Trial
 from agent.queues.rules.options import QueueOptions
 from tests.daemon.queued_host import LABEL, PREEMPTIBILITY
 from tests.support.nodes import GIB, machine, named
@@ -208,7 +209,8 @@ class Case:
     def compare(self) -> str:
         if self.fits(()):
             return "none"
-        evictions = decide_evictions(self.managers, self.node, self.state, Observation(), self.gate, [self.pod])
+        trial = Trial(self.managers, self.node, Observation(), QueueInputs(reclaim=self.gate))
+        evictions = decide_evictions(trial, self.state, [self.pod])
         order, rules = [eviction.uid for eviction in evictions], [eviction.rule for eviction in evictions]
         if order:
             assert all(self.sizes[uid][2] for uid in order)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from agent.model.plurals import join_names
 from agent.model.pod import Pod
 from agent.model.problems import Problem, ProblemKind, advise
 from agent.model.queue import Preemptibility
@@ -19,18 +20,19 @@ from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.kai import PREEMPTIBILITY_LABEL
 from agent.policy.pods.priority_classes import PriorityClasses, describe_ignored_priority
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
-from agent.policy.reconcile.desired import goes_on, stays_in_queue
-from agent.policy.reconcile.observation import DesiredPod, Refused
+from agent.policy.reconcile.desired import goes_on
+from agent.policy.reconcile.observation import HANDLER_FAILED, DesiredPod, Refused
 from agent.policy.reconcile.queue_gate import (
+    FAIL_OPEN_HINT,
     ROOM_RESERVED,
-    QueueGate,
+    Answer,
     QueueVerdict,
     charged_pod,
     describe_claim,
     grows,
     is_queued,
-    resolve_priority,
 )
+from agent.queues.host.membership import QueueGate, resolve_priority, stays_in_queue
 
 _MAX_NAMED = 5  # pods that one message names; `Problem.pods` has all
 _STANDS = "its queue has rejected it before, and that stands until a valid queue allows it"
@@ -59,7 +61,7 @@ class StandingRejections:
         verdict = self.gate.check(state, pod, held)
         if not verdict.is_unchecked or not (self.is_record_lost or pod.namespaced_name in self.rejected):
             return verdict
-        return replace(verdict, allowed=False, message=f"{verdict.message}; {_STANDS}", hint=_advise(verdict))
+        return replace(verdict, answer=Answer.REJECTED, message=f"{verdict.message}; {_STANDS}", hint=_advise(verdict))
 
     def order(self, node: NodeCapacity, state: State, waiting: Sequence[Pod]) -> Iterator[Pod]:
         """See `QueueGate.order`."""
@@ -78,12 +80,12 @@ def check_waiting_pods(
         pod = resolve_priority(manifest.pod, gate) if rejection is None else rejection.pod
         if not is_queued(pod, gate.label):
             continue
-        if rejection is not None and rejection.reason == INVALID_POD:
-            verdicts[name] = QueueVerdict(None)
+        if rejection is not None and rejection.reason in (INVALID_POD, HANDLER_FAILED):
+            verdicts[name] = QueueVerdict(Answer.PENDING)
         elif record is None and rejection is not None and rejection.reason == ROOM_RESERVED:
             # Each held pod fits its queue, but all together may not. A rejection that already stands needs no check.
             stands = isinstance(gate, StandingRejections) and name in gate.rejected
-            verdicts[name] = QueueVerdict(False) if stands else replace(gate.check(state, pod), allowed=False)
+            verdicts[name] = replace(QueueVerdict() if stands else gate.check(state, pod), answer=Answer.REJECTED)
         elif record is None:
             verdicts[name] = gate.check(state, pod)
         elif not (goes_on(record, manifest) and stays_in_queue(record, replace(manifest, pod=pod), gate.label)):
@@ -105,7 +107,7 @@ def update_rejections(
     """
     standing = set(before & verdicts.keys() if is_complete else before)
     for name, verdict in verdicts.items():
-        if verdict.allowed is None or verdict.is_unchecked:
+        if verdict.answer is Answer.PENDING or verdict.is_unchecked:
             continue
         if verdict.allowed:
             standing.discard(name)
@@ -143,17 +145,15 @@ def describe_running_pods(pods: Sequence[Pod], verdict: QueueVerdict, source: st
     advice = _advise(verdict)
     if verdict.is_unchecked:
         message = f"running unchecked: {verdict.message} ({advice}; the queues are those of {source})"
-    elif verdict.allowed is False:
+    elif verdict.answer is Answer.REJECTED:
         advice = "no pod is evicted for this: delete pods of the queue, or raise its limit or quota"
         message = f"running beyond a queue's limit or quota: {verdict.message.removeprefix('admission rejected: ')} ({advice})"
     elif verdict.hint:
         message = f"pod {names[-1]}: {verdict.hint}"
     else:
         return
-    others = names[:-1]
-    if others:
-        more = f" and {len(others) - _MAX_NAMED} more" if len(others) > _MAX_NAMED else ""
-        message += f"; this also concerns {', '.join(others[:_MAX_NAMED])}{more}"
+    if others := names[:-1]:
+        message += f"; this also concerns {join_names(others, _MAX_NAMED)}"
     yield Problem(message, ProblemKind.QUEUES, names, remedy=advice)
 
 
@@ -167,7 +167,7 @@ def describe_waiting_pods(verdicts: Mapping[str, QueueVerdict], source: str) -> 
 
 def _advise(verdict: QueueVerdict) -> str:
     """Return the hint of an unchecked verdict, for a pod that `queues.failOpen` would not help."""
-    return verdict.hint if verdict.hint and "queues.failOpen" not in verdict.hint else "fix the cause"
+    return "fix the cause" if verdict.hint in ("", FAIL_OPEN_HINT) else verdict.hint
 
 
 def find_unknown_preemptibility(pods: Iterable[Pod]) -> Iterator[Problem]:

@@ -24,6 +24,7 @@ from agent.policy.pods.charge import pod_with_admission_requests
 from agent.policy.pods.cpu_preferences import CPUPreferences, valid_preferences
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.preferences import find_accepted_cpus
+from agent.policy.reconcile.queue_gate import Victim
 from agent.policy.refusal import Refusal
 from agent.policy.topologymanager.options import TopologyPolicyName
 
@@ -250,12 +251,17 @@ class RoomNeeded:
 
     pod: Pod
     holdings: NodeHoldings
-    fits_without: Callable[
-        [Collection[str]], bool
-    ]  # whether the pod would be admitted without the pods with these UIDs
-    find_hold: Callable[[], str]  # why it must leave the room to an earlier pod of its queue, or ""; can be slow
+    fits_without: Callable[[Collection[str]], bool]  # whether the pod would be admitted without these UIDs
+    find_reservation: Callable[[], str]  # why it must leave the room to an earlier pod of its queue, or ""; can be slow
     # Given all victims and some of them: how many of the latter would then reclaim. None within that look ahead.
     count_reclaims: Callable[[Collection[str], Collection[str]], int] | None
+
+
+class VictimChoice(NamedTuple):
+    """The result of a search for victims."""
+
+    victims: Sequence[Victim] = ()  # in an order in which the rules allow them
+    obstacle: str = ""  # why there are none
 
 
 def _count_requests(pod: Pod) -> dict[str, int]:

@@ -25,9 +25,10 @@ from agent.policy.grants import fresh, remove
 from agent.policy.managers import ManagerConfig, start
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.observation import Observation
-from agent.policy.reconcile.reclaim import decide_evictions
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
 from agent.queues.host.gate import HostQueues
+from agent.queues.host.reclaim import decide_evictions
+from agent.queues.host.trial import QueueInputs, Trial
 from agent.queues.rules.fair_share import with_fair_shares
 from agent.queues.rules.options import QueueOptions
 from tests.daemon.queued_host import LABEL, PREEMPTIBILITY, queue
@@ -246,7 +247,8 @@ class Case:
     def compare(self) -> str:
         """Check the agent's choice, and return its kind. A choice that is allowed but not the best is no error here."""
         allowed = self.list_reclaims(self.state, self.pod)
-        evictions = decide_evictions(self.managers, self.node, self.state, Observation(), self.gate, [self.pod])
+        trial = Trial(self.managers, self.node, Observation(), QueueInputs(reclaim=self.gate))
+        evictions = decide_evictions(trial, self.state, [self.pod])
         order = [eviction.uid for eviction in evictions]
         if not order:
             return "missed" if allowed else "none"

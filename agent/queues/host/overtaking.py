@@ -13,6 +13,7 @@ from collections.abc import Collection, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from agent.model.plurals import join_names
 from agent.model.pod import Pod, ResourceList
 from agent.model.quantity import ZERO
 from agent.model.queue import POD_GROUP_ANNOTATION
@@ -21,13 +22,14 @@ from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.observation import Admission, Refused
-from agent.policy.reconcile.queue_gate import ROOM_RESERVED, QueueGate, ReclaimRules, is_queued
-from agent.policy.reconcile.queueing.trial import Trial
-from agent.policy.reconcile.queueing.victims import VictimFinder, join_names
+from agent.policy.reconcile.queue_gate import ROOM_RESERVED, Answer, is_queued
+from agent.queues.host.candidates import VictimFinder
+from agent.queues.host.membership import QueueGate
+from agent.queues.host.trial import Trial
 
 
 @dataclass(frozen=True, slots=True)
-class Hold:
+class QueueReservation:
     """The room that the first waiting pod of a queue keeps from the later ones."""
 
     first: Pod
@@ -36,12 +38,12 @@ class Hold:
     future: State  # the state without them
     awaited: Sequence[str]  # the names of those predecessors; none if it waits for its reclaim or a resume instead
     overtakers: tuple[Pod, ...]  # the queue's other pods
-    rules: ReclaimRules | None  # those for the node without the queue's pods, if it needs victims
+    finder: VictimFinder | None  # for the node without the queue's pods, if it needs victims
     # later pods that take too much of the queue, with their requests; larger ones need no check
     too_large: list[tuple[Pod, ResourceList]] = field(default_factory=list)
 
     @property
-    def key(self) -> Hashable:
+    def key(self) -> tuple[str, frozenset[str]]:
         """A value that changes if the node may have more room beside the first pod, although no pod was released."""
         return self.first.uid, self.ending
 
@@ -84,7 +86,7 @@ class WaitingLines:
         self._lines: dict[str, list[Refused]] = {}
         self._names: dict[Hashable, str] = {}
         # by queue and whether the later pod is preemptible, for the last state
-        self._holds: dict[tuple[str, bool], tuple[State, Hold]] = {}
+        self._reservations: dict[tuple[str, bool], tuple[State, QueueReservation]] = {}
         self._emptied: dict[str, _EmptiedQueue] = {}  # by queue, for the last state
         self.predecessors: dict[str, frozenset[Admission] | None] = {}  # by name: new values for `Refused`
 
@@ -93,8 +95,8 @@ class WaitingLines:
         if rejection.claims_room and is_queued(rejection.pod, self._queues.label):
             self._unsorted.append(rejection)
 
-    def find_hold(self, state: State, pod: Pod) -> Hold | None:
-        """Return the hold of the pods that are ahead of this one in its queue, if there is one."""
+    def find_reservation(self, state: State, pod: Pod) -> QueueReservation | None:
+        """Return the reservation of the pods that are ahead of this one in its queue, if there is one."""
         if not (self._unsorted or self._lines) or not (queue := self._find_queue(state, pod)):
             return None
         for rejection in self._unsorted:
@@ -103,14 +105,14 @@ class WaitingLines:
         if not (line := self._lines.get(queue)):
             return None
         is_preemptible = self._queues.check(state, pod).is_preemptible
-        if (known := self._holds.get((queue, is_preemptible))) is not None and known[0] is state:
+        if (known := self._reservations.get((queue, is_preemptible))) is not None and known[0] is state:
             return known[1]
         for first in tuple(line):
             if is_preemptible and self._queues.check(state, first.pod).exceeds_quota:
                 continue
-            if (hold := self._build_hold(state, queue, first)) is not None:
-                self._holds[queue, is_preemptible] = state, hold
-                return hold
+            if (reservation := self._build_reservation(state, queue, first)) is not None:
+                self._reservations[queue, is_preemptible] = state, reservation
+                return reservation
             line.remove(first)
         return None
 
@@ -121,54 +123,59 @@ class WaitingLines:
             return
         for first in line:
             name = first.pod.namespaced_name
-            earlier = self.predecessors.get(name, first.predecessors)
+            earlier = self.predecessors.get(name, first.detail.predecessors)
             if earlier is not None and self._queues.check(before, first.pod).exceeds_quota:
                 self.predecessors[name] = earlier | {(record.pod.uid, record.admitted_seconds)}
 
-    def find_violated_hold(self, state: State, pod: Pod, admitted: State | None = None) -> Hold | None:
-        """Return the hold that keeps this pod waiting, if there is one.
+    def find_violated_reservation(
+        self, state: State, pod: Pod, admitted: State | None = None
+    ) -> QueueReservation | None:
+        """Return the reservation that keeps this pod waiting, if there is one.
 
         admitted: the state with the pod; None if it has no room yet, and would reclaim.
         """
-        hold = self.find_hold(state, pod)
-        if hold is None or not any(pod_requests(pod, SizingOptions()).values()):
+        reservation = self.find_reservation(state, pod)
+        if reservation is None or not any(pod_requests(pod, SizingOptions()).values()):
             return None
         if self.takes_queue_room(state, pod):
-            return hold
+            return reservation
         trial = self._trial
-        future = trial.admit(hold.future, pod) if admitted is None else trial.release(admitted, hold.ending)
-        return hold if future is None or trial.admit(future, hold.first) is None else None
+        future = (
+            trial.admit(reservation.future, pod) if admitted is None else trial.release(admitted, reservation.ending)
+        )
+        return reservation if future is None or trial.admit(future, reservation.first) is None else None
 
-    def describe_violated_hold(self, state: State, pod: Pod) -> str:
+    def describe_violated_reservation(self, state: State, pod: Pod) -> str:
         """Return why a pod that has no room may not reclaim before another pod of its queue; "" if it may."""
-        if reason := self.describe_known_hold(pod):
+        if reason := self.describe_known_reservation(pod):
             return reason
-        hold = self.find_violated_hold(state, pod)
-        return "" if hold is None else hold.message
+        reservation = self.find_violated_reservation(state, pod)
+        return "" if reservation is None else reservation.message
 
-    def describe_known_hold(self, pod: Pod) -> str:
+    def describe_known_reservation(self, pod: Pod) -> str:
         """Return why the last reconciliation has held this pod back; "" if it has not."""
-        known = self._trial.seen.rejected.get(pod.namespaced_name)
+        known = self._trial.rejected.get(pod.namespaced_name)
         return known.message if known is not None and known.reason == ROOM_RESERVED and known.pod is pod else ""
 
     def takes_queue_room(self, state: State, pod: Pod) -> bool:
         """Return whether a pod would take what the first one needs of its queue's limit, quota or fair share."""
-        if (hold := self.find_hold(state, pod)) is None:
+        if (reservation := self.find_reservation(state, pod)) is None:
             return False
         requests = pod_requests(pod, SizingOptions())
-        for other, amounts in hold.too_large:
+        for other, amounts in reservation.too_large:
             is_alike = (other.labels, other.annotations) == (pod.labels, pod.annotations)
             if is_alike and all(requests.get(name, ZERO) >= amount for name, amount in amounts.items()):
                 return True
-        future = replace(hold.future, pods={**hold.future.pods, pod.uid: PodRecord(pod)})
-        is_too_large = self._queues.check(future, hold.first).allowed is False or bool(
-            hold.rules is not None and hold.rules.find_obstacle(hold.first, (*hold.overtakers, pod))
+        future = replace(reservation.future, pods={**reservation.future.pods, pod.uid: PodRecord(pod)})
+        is_too_large = self._queues.check(future, reservation.first).answer is Answer.REJECTED or bool(
+            reservation.finder is not None
+            and reservation.finder.rules.find_obstacle(reservation.first, (*reservation.overtakers, pod))
         )
         if is_too_large:
-            hold.too_large.append((pod, requests))
+            reservation.too_large.append((pod, requests))
         return is_too_large
 
-    def _build_hold(self, state: State, queue: str, first: Refused) -> Hold | None:
+    def _build_reservation(self, state: State, queue: str, first: Refused) -> QueueReservation | None:
         """Return the room that a waiting pod keeps; None if it could not start without the queue's running pods either."""
         trial = self._trial
         name = first.pod.namespaced_name
@@ -181,13 +188,13 @@ class WaitingLines:
         if victims is None:
             self.predecessors[name] = None
             return None
-        earlier = self.predecessors.get(name, first.predecessors)
+        earlier = self.predecessors.get(name, first.detail.predecessors)
         predecessors = self.predecessors[name] = own if earlier is None else earlier & own
         ending = frozenset((*victims, *(uid for uid, _ in predecessors)))
         overtakers = tuple(state.pods[uid].pod for uid, _ in sorted(own - predecessors))
-        rules = finder.rules if finder is not None and victims else None
+        future = trial.release(state, ending)
         awaited = self._name_awaited(state, first.pod, predecessors)
-        return Hold(first.pod, queue, ending, trial.release(state, ending), awaited, overtakers, rules)
+        return QueueReservation(first.pod, queue, ending, future, awaited, overtakers, finder if victims else None)
 
     def _empty_queue(self, state: State, queue: str) -> _EmptiedQueue:
         known = self._emptied.get(queue)
@@ -197,16 +204,15 @@ class WaitingLines:
         for uid, record in state.pods.items():
             if not admitted_by_kubelet(record.source) and self._find_queue(state, record.pod) == queue:
                 own.add((uid, record.admitted_seconds))
-        trial, reclaim = self._trial, self._trial.seen.reclaim
+        trial, reclaim = self._trial, self._trial.queues.reclaim
         emptied = trial.release(state, [uid for uid, _ in own])
         finder = None if reclaim is None else VictimFinder(trial, reclaim, emptied, self._waiting)
         self._emptied[queue] = _EmptiedQueue(state, frozenset(own), emptied, finder)
         return self._emptied[queue]
 
     def _name_awaited(self, state: State, first: Pod, predecessors: Collection[Admission]) -> list[str]:
-        seen = self._trial.seen
-        reclaimers = [eviction.reclaimer for eviction in seen.evictions if eviction.is_in_progress(state)]
-        if seen.paused or first.namespaced_name in reclaimers:
+        reclaimers = [eviction.reclaimer for eviction in self._trial.queues.list_stopping(state)]
+        if self._trial.seen.paused or first.namespaced_name in reclaimers:
             return []
         return sorted(state.pods[uid].pod.namespaced_name for uid, _ in predecessors)
 
@@ -228,5 +234,5 @@ def line_up(
     lines = WaitingLines(trial, queues, waiting)
     for pod in queues.order(trial.node, state, waiting):
         yield pod, lines
-        known = trial.seen.rejected.get(pod.namespaced_name)
+        known = trial.rejected.get(pod.namespaced_name)
         lines.add(Refused(pod, "", "") if known is None else known)

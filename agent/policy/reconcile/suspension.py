@@ -1,0 +1,79 @@
+"""Contains the errors of admission handlers. Decisions are pure, so a failed one is discarded and made again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from typing import TypeVar
+
+from agent.model.pod import Pod
+from agent.model.state import PodRecord, ResizeState, State
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+from agent.policy.reconcile.handlers import AdmissionHandler, HandlerError
+from agent.policy.reconcile.observation import HANDLER_FAILED, DecisionKind, DesiredPod, Refused
+from agent.policy.reconcile.steps import Handlers, Reconciliation
+from agent.policy.resize.decide import ResizeResult
+from agent.policy.resize.state import same_sizes
+
+_T = TypeVar("_T")
+_HINT = "the agent retries automatically; please report this bug with the output of `pinfold gather`"
+
+
+def contain_errors(handlers: Handlers, compute: Callable[[Handlers], _T]) -> tuple[_T, Handlers]:
+    """Return the result of a pure function, and the handlers that it has used. Each one that raised is suspended."""
+    handlers = list(handlers)
+    while True:
+        try:
+            return compute(handlers), handlers
+        except HandlerError as failure:
+            for index, handler in enumerate(handlers):
+                if handler.name == failure.name and not isinstance(handler, SuspendedHandler):
+                    handlers[index] = SuspendedHandler(handler, failure.error)
+                    break
+            else:
+                raise
+
+
+class SuspendedHandler(AdmissionHandler[Reconciliation]):
+    """Stands in for a handler that has failed. Its pods can be deleted, but are not admitted, resized or edited."""
+
+    def __init__(self, handler: AdmissionHandler[Reconciliation], error: Exception) -> None:
+        self.name = handler.name
+        self.error = error
+        self._handler = handler
+
+    def check_replacement(self, state: State, pod: Pod) -> Refused | None:
+        return self._build_rejection(pod) if self._owns(pod) else None
+
+    def takes_over(self, run: Reconciliation, record: PodRecord, desired: DesiredPod | None) -> bool:
+        if desired is None or not (self._owns(record.pod) or self._owns(desired.pod)):
+            return False
+        if desired.fingerprint != record.fingerprint or not same_sizes(record.pod, desired.pod):
+            run.reject(self._build_rejection(desired.pod), DecisionKind.WAITING)
+        return True
+
+    def check_resize(self, run: Reconciliation, record: PodRecord, result: ResizeResult) -> ResizeResult | None:
+        return ResizeResult(ResizeState.PENDING, run.state.grants) if self._owns(record.pod) else None
+
+    def order(self, run: Reconciliation, wanted: Iterable[DesiredPod]) -> Iterator[DesiredPod]:
+        for desired in wanted:
+            if admitted_by_kubelet(desired.source) or desired.pod.uid in run.state.pods or not self._owns(desired.pod):
+                yield desired
+            else:
+                run.reject(self._build_rejection(desired.pod), DecisionKind.WAITING)
+
+    def finish(self, run: Reconciliation) -> None:
+        earlier = {name: run.refused[name] for name in run.rejected if name in run.refused}
+        run.refused = earlier | run.refused  # no pod loses its place in line
+
+    def advise(self, run: Reconciliation) -> None:
+        for name, rejection in run.refused.items():
+            if self._owns(rejection.pod) and rejection.reason != HANDLER_FAILED:
+                run.refused[name] = replace(rejection, hint=f"{HandlerError(self.name, self.error)}; {_HINT}")
+
+    def _owns(self, pod: Pod) -> bool:
+        has_key = any(pod.labels.get(key) or pod.annotations.get(key) for key in self._handler.metadata_keys)
+        return has_key or pod.uid.startswith(self._handler.uid_prefixes)
+
+    def _build_rejection(self, pod: Pod) -> Refused:
+        return Refused(pod, HANDLER_FAILED, str(HandlerError(self.name, self.error)), _HINT)

@@ -1,0 +1,172 @@
+"""An exception in an admission handler affects only that handler's pods. The tests run the agent's whole loop."""
+
+from __future__ import annotations
+
+import inspect
+
+import pytest
+
+from agent.model.pod import CPU_PREFERENCES
+from agent.model.state import PodPhase, ResizeState
+from agent.policy.reconcile import steps
+from agent.policy.reconcile.handlers import AdmissionHandler
+from agent.policy.reconcile.observation import HANDLER_FAILED
+from agent.policy.reconcile.pin_changes import PinHandler
+from agent.queues.host.gate import HostQueues
+from agent.queues.host.handler import QueueHandler
+from agent.queues.host.overtaking import WaitingLines
+from tests.daemon.queued_host import QueuedHost, queue
+
+HOOKS = [name for name, member in vars(AdmissionHandler).items() if inspect.isfunction(member)]
+# These two hooks have their own tests, because they are not called while other pods change.
+DECIDING_HOOKS = [name for name in HOOKS if name not in ("renew", "advise")]
+FAULTS = [(handler, hook) for handler in (QueueHandler, PinHandler) for hook in DECIDING_HOOKS]
+FAULTS += [(HostQueues, "order"), (HostQueues, "check"), (WaitingLines, "add")]
+
+
+@pytest.fixture
+def host(tmp_path):
+    host = QueuedHost(tmp_path, queue("a", 3, 3), queue("b", 0), queue("c", 4))
+    host.expects_bugs = True
+    host.start()
+    yield host
+    host.kill()
+
+
+def inject(monkeypatch, owner, name: str) -> None:
+    """Make a function raise after it has done its work, which must then be discarded."""
+    original = getattr(owner, name)
+
+    def fail(*arguments, **keywords):
+        original(*arguments, **keywords)
+        raise RuntimeError("injected")
+
+    monkeypatch.setattr(owner, name, fail)
+
+
+def is_reported(host) -> bool:
+    return "RuntimeError: injected" in str(host.call("status")["problems"])
+
+
+@pytest.mark.parametrize(("owner", "hook"), FAULTS)
+def test_only_the_pods_of_a_failed_handler_wait_and_they_continue_once_it_works(host, monkeypatch, owner, hook):
+    # Each handler must keep serving the pods of the other one.
+    own, own_queue, other, other_queue = ("pin.", "", "", "a") if owner is PinHandler else ("", "a", "pin.", "")
+    grown, changed, deleted, new, large = (own + name for name in ("grown", "changed", "deleted", "new", "large"))
+    for name in (grown, changed, deleted):
+        host.write(name, own_queue, 1 if name == changed else 0.25)
+    for name in ("resized", "released", "recreated"):
+        host.write(name, "", 0.25)
+    host.run()
+    before = host.state
+    host.kill()  # so that one reconciliation sees all edits
+    host.write(grown, own_queue, 0.5)
+    if owner is PinHandler:
+        host.write(changed, "", 1, metadata={"annotations": {CPU_PREFERENCES: "numa-node=1"}})
+    else:
+        host.write(changed, "c", 1)
+    host.write(new, own_queue, 0.25)
+    host.write(large, "a", 4)
+    host.write(f"{other}other", other_queue, 0.25)
+    host.write("resized", "", 0.5)
+    host.write("recreated", "", 0.25, second_cpu=0.25)
+    for name in (deleted, "released"):
+        (host.folder / "manifests" / f"{name}.json").unlink()
+
+    with monkeypatch.context() as patch:
+        inject(patch, owner, hook)
+        patch.setattr(host, "run", lambda: None)  # stop after the first iteration
+        host.start()
+        assert "RuntimeError: injected" in str(host.views.read()[1].status()["problems"])
+        assert host.health.is_ready()
+        assert host.sizes() == {grown: 0.25, changed: 1, "resized": 0.5, "recreated": 0.25, f"{other}other": 0.25}
+        assert len(host.state.pods["recreated"].pod.containers) == 2
+        assert host.reasons() == dict.fromkeys((grown, changed, new, large), HANDLER_FAILED)
+        for uid in (grown, changed):
+            assert host.state.pods[uid] == before.pods[uid]
+            assert host.state.grants.cpu.held_by(uid) == before.grants.cpu.held_by(uid)
+
+    host.run()
+    assert not is_reported(host)
+    assert host.reasons() == {large: "OverQueue"}
+    assert host.sizes().items() >= {grown: 0.5, new: 0.25}.items()
+    assert host.state.pods[changed].pod != before.pods[changed].pod
+
+
+@pytest.mark.parametrize(("owner", "reason"), [(QueueHandler, HANDLER_FAILED), (PinHandler, None)])
+def test_a_rejection_that_cannot_be_renewed_affects_no_other_pod(host, monkeypatch, owner, reason):
+    host.put("large", "a", 4)
+    inject(monkeypatch, owner, "renew")
+    host.write("plain", "", 1)
+    monkeypatch.setattr(host, "run", host.daemon.run_once)
+    host.set_queues(queue("a"))
+    assert list(host.manager.failures) == [owner.name]
+    assert "plain" in host.state.pods
+    assert host.reasons().get("large") == reason
+
+
+@pytest.mark.parametrize("owner", [QueueHandler, PinHandler])
+def test_the_status_shows_an_error_in_place_of_the_advice(host, monkeypatch, owner):
+    inject(monkeypatch, owner, "advise")
+    host.put("pin.large", "a", 4)
+    host.put("plain", "", 9)
+    advised = host.views.read()[1].advised_rejections
+    assert [name for name, rejection in advised.items() if "injected" in rejection.hint] == ["default/large"]
+    assert "injected" in str(host.call("status"))
+
+
+def test_an_edit_that_cannot_be_checked_does_not_terminate_the_pod(host, monkeypatch):
+    host.put("web", "a", 1, runs=True)
+    before = host.state.pods["web"]
+    inject(monkeypatch, HostQueues, "check")
+    host.put("web", "a", 1, second_cpu=3)
+    assert host.state.pods["web"] == before
+    assert is_reported(host)
+
+
+def test_a_deferred_resize_gets_the_room_that_was_released_during_a_failure(host, monkeypatch):
+    host.put("web", "a", 1)
+    host.put("plain", "", 6)
+    host.put("web", "a", 2)
+    with monkeypatch.context() as patch:
+        inject(patch, QueueHandler, "finish")
+        host.delete("plain")
+        host.run()
+        assert "plain" not in host.state.pods
+        assert host.state.pods["web"].resize.state is ResizeState.DEFERRED
+    host.run()
+    assert host.sizes() == {"web": 2}
+
+
+def test_waiting_pods_keep_their_order_through_a_failure(host, monkeypatch):
+    for name in ("running", "older", "newer"):
+        host.put(name, "a", 3)
+    with monkeypatch.context() as patch:
+        inject(patch, HostQueues, "order")
+        host.delete("running")
+        host.run()
+        assert not host.state.pods
+    host.run()
+    assert list(host.state.pods) == ["older"]
+
+
+def test_a_reclaim_is_neither_begun_nor_finished_during_a_failure(host, monkeypatch):
+    host.put("batch", "b", 6, "preemptible", runs=True)
+    with monkeypatch.context() as patch:
+        inject(patch, QueueHandler, "after_releases")
+        host.put("web", "a", 3)
+        assert not host.evicted()
+    host.run()
+    with monkeypatch.context() as patch:
+        inject(patch, QueueHandler, "after_releases")
+        host.wait(31)
+        assert {uid: record.phase for uid, record in host.state.pods.items()} == {"batch": PodPhase.TERMINATING}
+    host.run()
+    assert host.sizes() == {"web": 3}
+
+
+def test_an_error_outside_the_hooks_is_not_blamed_on_a_handler(host, monkeypatch):
+    inject(monkeypatch, steps, "try_admit")
+    host.put("web", "a", 1)
+    assert not host.manager.failures
+    assert not host.health.is_ready()

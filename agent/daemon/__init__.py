@@ -6,19 +6,20 @@ Each iteration of `loop` has four steps, and each step has a package:
 | --- | --- |
 | observe | collect the pods, containers and devices |
 | decide | compute the next state, and save it |
-| enforce | write the cgroups, evict, and verify the result |
+| enforce | write the cgroups, and verify the result |
 | publish | update the servers' view, the reports and the log |
 
-The other modules start the agent (`preflight`, `initial_state`, `servers`), pass requests to the loop
-(`inbox`, `control`, `queries`), or report the agent's own errors (`problems`, `config_watch`). docs/architecture.md lists
-the other threads, and what each one owns.
+Optional parts, such as `host_queues`, take part through `features`. `status` builds the view that is published.
+At startup, `preflight` checks the environment, `initial_state` adapts the stored state to the machine, and `run` builds the
+`servers` and the loop's `connections`. `inbox`, `control` and `queries` handle requests, and `problems` and `config_watch`
+report the agent's own errors. docs/architecture.md lists the features and the threads.
 
-Where to add a feature:
+Where to add:
 
 * a reloadable key: a field of `NodeRules` or `LoopOptions`, set and listed in `decide.rules`
 * new data to persist: a method of `StateManager` that ends in `_commit`
 * an input of the cgroup settings: `EnforcementTarget`
-* a fact for the status: a field of `AgentRuntimeStatus`, set in `Daemon._publish`
+* a fact for the status: a field of `AgentRuntimeStatus`, set in `NodeStatus.build_view`
 * an input of the reports: `NodeView.build_report` and `has_same_report_as`
 * a backend: its `BackendTraits` in `agent.config.schema`, and `enforce.backends.build_backend`
 * a thread: an `agent.process.worker.Worker` that is given the `inbox`

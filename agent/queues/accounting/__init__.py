@@ -5,4 +5,5 @@
 `ledger_watch` releases the reservations, and `ledger_file` is their on-disk format. `resize_check` admits or rejects
 a resize, `unchecked` decides whether that result can be relied on, and `view` is a snapshot for queries. `election`
 chooses the leader among replicas, and `permissions` defines who may call the accountant's API.
+`activity` finds the pending jobs and resizes for its page.
 """

@@ -98,6 +98,17 @@ LAYERS = {
     "queues": ["rules", "scheduler", "accounting", "host", "output"],
 }
 
+# The optional features, and the only modules of daemon/ that may import them. The loop uses their hooks.
+FEATURES = {
+    "agent.queues.": "host_queues/ preflight.py",
+    "agent.policy.reconcile.queue_gate.": "host_queues/ control.py",
+    "agent.daemon.host_queues.": "host_queues/ run.py",
+    "agent.daemon.observe.host_workloads.": "control.py run.py",
+    "agent.daemon.observe.resource_claims.": "run.py",
+    "agent.daemon.enforce.sandboxes.": "enforce/gate.py run.py",
+    "agent.daemon.enforce.unplaced_pods.": "run.py",
+}
+
 # modules with side effects: files, processes, clocks, randomness, environment, logging, network
 IMPURE = {
     "os", "io", "sys", "time", "random", "secrets", "socket", "subprocess", "threading", "asyncio", "logging", "pathlib",
@@ -174,6 +185,14 @@ def test_members_of_a_layered_package_import_only_lower_layers(package: str) -> 
     assert members.keys() == layer.keys(), "every subpackage and module needs a layer"
     upward = [where for name in members for other, where in members[name].items() if layer[other] >= layer[name]]
     assert upward == []
+
+
+@pytest.mark.parametrize("feature", FEATURES)
+def test_core_of_the_daemon_imports_no_feature(feature: str) -> None:
+    allowed = tuple(FEATURES[feature].split())
+    for path in modules("daemon"):
+        if not str(path.relative_to(AGENT / "daemon")).startswith(allowed):
+            assert [name for name in imports(path) if f"{name}.".startswith(feature)] == [], path
 
 
 def test_no_package_has_an_import_cycle_at_any_depth() -> None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import TypeVar, TypeVarTuple
 
 from agent.daemon.decide.state import Snapshot
@@ -22,7 +24,7 @@ from agent.serve.node_view import NodeView
 
 _log = logging.getLogger("pinfold")
 _T = TypeVar("_T")
-_Arguments = TypeVarTuple("_Arguments")
+_Args = TypeVarTuple("_Args")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,7 +42,7 @@ class Feature:
 
     @property
     def handlers(self) -> Handlers:
-        """Its admission handlers, which are suspended while `observe` fails. This must not read anything, or fail."""
+        """Its admission handlers, which are suspended while `observe` fails."""
         return ()
 
     def refresh(self, query: Query | None) -> bool:
@@ -60,7 +62,7 @@ class Feature:
         return seen
 
     def suspend(self, seen: Observation) -> Observation:
-        """Replace an `observe` that has failed: make the feature's own pods wait. This must not read anything, or fail."""
+        """Replace an `observe` that has failed: add safe inputs, without reading anything."""
         return seen
 
     def after_cgroup_writes(self, snapshot: Snapshot, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]) -> None:
@@ -84,72 +86,81 @@ class Features:
     def __init__(self, features: Sequence[Feature] = ()) -> None:
         self.all = features
         self._failures: dict[tuple[str, str], Exception] = {}  # by the names of the feature and the hook
+        self._handlers = {feature.name: feature.handlers for feature in features}  # the last known ones
 
     @property
     def handlers(self) -> Handlers:
+        """The handlers for a decision. Those of a feature whose inputs are unknown only make its pods wait."""
         handlers = []
         for feature in self.all:
-            error = self._failures.get((feature.name, "observe"))
-            handlers += [handler if error is None else SuspendedHandler(handler, error) for handler in feature.handlers]
+            current = self._call(feature, "handlers", attrgetter("handlers"), feature)
+            if current is not None:
+                self._handlers[feature.name] = current
+            error = self._failures.get((feature.name, "handlers")) or self._failures.get((feature.name, "observe"))
+            known = self._handlers[feature.name]
+            handlers += [handler if error is None else SuspendedHandler(handler, error) for handler in known]
         return handlers
 
     def record_handler_failures(self, failures: Mapping[str, Exception]) -> None:
         """Report the admission handlers that have failed in the last decision, by name, and no others."""
         for name, hook in list(self._failures):
-            if hook == "handlers" and name not in failures:
+            if hook == "decision" and name not in failures:
                 self._record_recovery(name, hook)
         for name, error in failures.items():
-            self._record_failure(name, "handlers", error)
+            self._record_failure(name, "decision", error)
 
     def refresh(self, query: Query | None) -> bool:
-        answers = [self._call(feature, feature.refresh, query) for feature in self.all]
+        answers = [self._call(feature, "refresh", feature.refresh, query) for feature in self.all]
         return any(answers)
 
     def is_busy(self) -> bool:
-        return any(self._call(feature, feature.is_busy) for feature in self.all)
+        return any(self._call(feature, "is_busy", feature.is_busy) for feature in self.all)
 
     def needs_iteration(self, has_waiting_pods: bool) -> bool:
-        has_changed = any(self._call(feature, feature.has_changed, has_waiting_pods) for feature in self.all)
-        return has_changed or self.is_busy() or bool(self._failures)
+        has_failed = bool(self._failures)  # read first, so that a recovery is published too
+        changes = [self._call(feature, "has_changed", feature.has_changed, has_waiting_pods) for feature in self.all]
+        return has_failed or any(changes) or self.is_busy()
 
     def observe(self, snapshot: Snapshot, seen: Observation, listing: ManifestListing) -> Observation:
         for feature in self.all:
-            seen = self._call(feature, feature.observe, snapshot, seen, listing) or feature.suspend(seen)
+            observed = self._call(feature, "observe", feature.observe, snapshot, seen, listing)
+            with suppress(Exception):  # the feature is already reported, and its handlers are suspended
+                seen = observed or feature.suspend(seen)
         return seen
 
     def after_cgroup_writes(self, snapshot: Snapshot, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]) -> None:
         for feature in self.all:
-            self._call(feature, feature.after_cgroup_writes, snapshot, tasks)
+            self._call(feature, "after_cgroup_writes", feature.after_cgroup_writes, snapshot, tasks)
 
     def after_decision(self, snapshot: Snapshot, seen: Observation) -> None:
         for feature in self.all:
-            self._call(feature, feature.after_decision, snapshot, seen)
+            self._call(feature, "after_decision", feature.after_decision, snapshot, seen)
 
     def add_to_view(self, view: NodeView) -> NodeView:
         for feature in self.all:
-            view = self._call(feature, feature.add_to_view, view) or view
+            view = self._call(feature, "add_to_view", feature.add_to_view, view) or view
         return view
 
     def problems(self) -> list[str]:
         problems: list[str] = []
         for feature in self.all:
-            problems += self._call(feature, feature.problems) or ()
+            problems += self._call(feature, "problems", feature.problems) or ()
         failures = []
         for (name, _), error in self._failures.items():
             message = f"{name}: internal error: {type(error).__name__}: {error}; pods that need this feature may wait"
             failures.append(Problem(message, remedy=BUG_HINT).escaped())
         return [*dict.fromkeys(failures), *problems]
 
-    def _call(self, feature: Feature, hook: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T | None:
+    def _call(self, feature: Feature, hook: str, method: Callable[[*_Args], _T], *args: *_Args) -> _T | None:
         """Return the result of a hook, or None if it fails."""
         try:
-            result = hook(*arguments)
+            result = method(*args)
         except StateWriteError:
             raise  # the disk has failed, not the feature
         except Exception as error:  # noqa: BLE001 - a bug in one feature must not affect the other pods
-            self._record_failure(feature.name, hook.__name__, error)
+            self._record_failure(feature.name, hook, error)
             return None
-        self._record_recovery(feature.name, hook.__name__)
+        self._record_recovery(feature.name, hook)
         return result
 
     def _record_recovery(self, name: str, hook: str) -> None:
@@ -157,6 +168,6 @@ class Features:
             log_event(_log, logging.INFO, "feature recovered", feature=name)
 
     def _record_failure(self, name: str, hook: str, error: Exception) -> None:
-        if (name, hook) not in self._failures:
+        if (name, hook) not in self._failures and error not in self._failures.values():
             _log.error("the feature %r failed", name, exc_info=error)
         self._failures[name, hook] = error

@@ -111,7 +111,7 @@ class NodeView(AgentRuntimeStatus):
             self.devices,
             is_paused=self.paused and pod.uid in self.state.pods,
             enforcement=(*notes, *misaligned, *stops),
-            queues=self.preview_queues(self),
+            queues=None if pod.uid in self.state.pods and name not in self.rejected else self.preview_queues(self),
         )
         return with_queue_history(
             with_warnings(found, warnings),
@@ -152,7 +152,8 @@ class NodeView(AgentRuntimeStatus):
         return self.has_same_report_as(other) and all(own is theirs or own == theirs for own, theirs in pairs)
 
 
-_SMALL_FIELDS = [each.name for each in fields(NodeView) if each.name not in ("state", "managers", "capacity")]
+_LARGE_FIELDS = ("state", "managers", "capacity")
+_SMALL_FIELDS = [member.name for member in fields(NodeView) if member.compare and member.name not in _LARGE_FIELDS]
 
 
 def find_pod(view: NodeView, name: str) -> Pod | None:

@@ -77,8 +77,13 @@ class QueueAccess(Feature):
         return seen
 
     def after_decision(self, snapshot: Snapshot, seen: Observation) -> None:
-        if self.review is not None and self._listing is not None:
+        if self.review is None or self._listing is None:
+            return
+        try:
             self.review.update(self._gate, self._listing, reclaims=self._reclaim is not None)
+        except Exception:
+            self.review.is_record_lost = True  # or `failOpen` could admit a pod whose rejection was not recorded
+            raise
 
     def problems(self) -> list[Problem]:
         """Return the problems of the queue objects, and of the pods in queues."""

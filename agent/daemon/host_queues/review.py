@@ -53,19 +53,19 @@ class QueueReview:
         self._file = QueueRejectionsFile(state_manager.directory, state_manager.file_ops)
         self._saved: frozenset[str] | None = None  # None if the file's content is uncertain
         self._load_error = ""  # set while the unusable file is still in place
-        self._is_record_lost = False  # until all pods that may have been rejected are known
+        self.is_record_lost = False  # until all pods that may have been rejected are known
         self.problems: tuple[Problem, ...] = ()
         try:
             self._saved = self._file.load()
         except QueueRejectionsError as error:
             self._load_error = Problem.from_error(error, ProblemKind.QUEUES, [self._file.path])
-            self._is_record_lost = True
+            self.is_record_lost = True
             log_event(_log, logging.ERROR, "queue rejections not read", error=error, hint=error.hint)
         self.rejected = self._saved or frozenset()  # by "namespace/name"
 
     def apply_to(self, gate: QueueGate) -> QueueGate:
         """Wrap the gate so that `failOpen` cannot admit a pod that was rejected before."""
-        return StandingRejections(gate, self.rejected, self._is_record_lost)
+        return StandingRejections(gate, self.rejected, self.is_record_lost)
 
     def update(self, gate: QueueGate | None, listing: ManifestListing, *, reclaims: bool = False) -> None:
         """Review the result of a reconciliation.
@@ -89,10 +89,10 @@ class QueueReview:
             assert gate is not None
             problems += describe_running_pods(pods, gate.check(state, pods[-1]), self._source)
         problems += describe_waiting_pods(waiting, self._source)
-        before = self.rejected.union(waiting) if self._is_record_lost else self.rejected
+        before = self.rejected.union(waiting) if self.is_record_lost else self.rejected
         self.rejected = update_rejections(before, waiting, is_complete=not listing.problems)
         if not listing.problems:
-            self._is_record_lost = False
+            self.is_record_lost = False
         save_error = self._save()
         found = (self._describe_damage(), save_error, *problems)
         self.problems = tuple(Problem.of(problem).escaped() for problem in found if problem)

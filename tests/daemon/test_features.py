@@ -19,10 +19,12 @@ from agent.daemon.observe.host_workloads import PinWatch
 from agent.daemon.observe.resource_claims import ClaimWatch
 from agent.kube.sources.source import SourceView
 from agent.model.resource_claims import ClaimReference
-from agent.node.state.holds import list_inhibitors
+from agent.node.state.files import FileOps
+from agent.node.state.holds import list_inhibitors, set_inhibitors
 from agent.policy.reconcile.eviction import EvictionRule
 from agent.policy.reconcile.observation import DesiredPod
 from tests.daemon.queued_host import QueuedHost, queue
+from tests.support.agents import running
 from tests.support.nodes import named
 from tests.support.pods import guaranteed
 
@@ -209,6 +211,15 @@ def test_failure_is_logged_once(host, caplog):
     with host.failing(path_of(PinWatch, "update")):
         host.put("plain", "", 1)
     assert len([record for record in caplog.records if record.exc_info]) == 1
+
+
+def test_agent_without_queues_lets_the_services_of_earlier_evictions_start(tmp_path):
+    state = tmp_path / "state"
+    state.mkdir(0o700)
+    set_inhibitors(state, ["pin.batch"], FileOps())
+    assert list_inhibitors(state) == {"pin.batch"}
+    with running(tmp_path):
+        assert list_inhibitors(state) == set()
 
 
 @pytest.mark.long

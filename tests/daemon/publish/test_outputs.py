@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import threading
-from types import SimpleNamespace
 
 import pytest
 
+from agent.daemon.enforce.unplaced_pods import EvictionScheduler
 from agent.daemon.inbox import ChangedInput, ControlRequest
 from agent.errors import AgentError
 from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.store import NAME, NewerStateFileError
+from agent.policy.reconcile.eviction import EvictionRule
 from agent.proto import podresources_v1_pb2 as v1
 from tests.daemon.state_files import newer_copy
 
@@ -68,7 +69,15 @@ def test_decision_is_logged_only_after_state_is_saved(node):
 
 def test_eviction_controller_is_notified_when_agent_is_not_ready(node):
     seen = []
-    node.outputs = {"evictions": SimpleNamespace(update=lambda *_, ready, managers: seen.append(ready))}
+
+    def build_features():
+        scheduler = EvictionScheduler(
+            EvictionRule(60, 60), pytest.fail, node.counters, pytest.fail, is_ready=node.health.is_ready
+        )
+        scheduler.update = lambda *_, ready, managers: seen.append(ready)
+        return [scheduler]
+
+    node.build_features = build_features
     node.restart()
     node.hotplug(1)
     assert (seen[0], seen[-1]) == (True, False)

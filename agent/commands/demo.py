@@ -93,6 +93,7 @@ spec:
 NEXT_STEPS = """\
 What to try next:
   pinfold run --directory ./try --sample  # run your own agent, without root
+  pinfold docs try                        # take the ten-minute tour
   pinfold docs occupancy                  # follow a resize to its queue
   pinfold docs                            # list the manual's pages"""
 

@@ -182,7 +182,7 @@ def test_leader_steps_down_until_renewal_succeeds_again(
         assert "not renewed within 10 s" in candidate.standby_reason()
         wrong.clear()
         wait_until(lambda: candidate.leadership_term() == 2)
-        assert len(terms) == 2
+        wait_until(lambda: len(terms) == 2)
 
 
 def test_request_timeout_is_shorter_than_renew_deadline(store: LeaseStore) -> None:

@@ -325,6 +325,7 @@ def migration() -> Any:
     process, agent = Path("/proc", sh("pgrep", "-x", "dd")["said"].strip()), properties("pinfold", "MainPID")["MainPID"]
     scope = (process / "cgroup").read_text().strip().rpartition("/")[2]
     waiting: Counter[str] = Counter()  # samples
+    migrates = not os.uname().release.startswith("5.10.")  # cgroup v2 moves pages since Linux 5.15
 
     def pages(node: int) -> int:
         return sum(map(int, re.findall(rf" N{node}=(\d+)", (process / "numa_maps").read_text())))
@@ -335,7 +336,9 @@ def migration() -> Any:
                 if "flush_workqueue" in (task / "stack").read_text():
                     waiting[{"1": "systemd", agent: "loop"}.get(task.name, "worker")] += 1
         has_moved = pages(1) < before / 10
-        return has_moved and any(Path(f"/run/systemd/transient/{scope}.d").glob("*AllowedMemoryNodes*"))
+        return (has_moved or not migrates) and any(
+            Path(f"/run/systemd/transient/{scope}.d").glob("*AllowedMemoryNodes*")
+        )
 
     before = pages(1)
     run("systemctl", "kill", "--signal=STOP", "kubelet")  # or its periodic update of the slices could make systemd wait
@@ -344,7 +347,7 @@ def migration() -> Any:
     until(is_bound, "the migration", interval=0.02)
     resume.join()
     run("systemctl", "kill", "--signal=CONT", "kubelet")
-    seen = {"waiting": waiting, "on node 1 before": before, "on node 0 after": pages(0)}
+    seen = {"migrates": migrates, "waiting": waiting, "on node 1 before": before, "on node 0 after": pages(0)}
     seen["running"] = running_when(lambda now: now["late"]["cpus"] != "0-7", "the pinned container")["late"]
     remove_pod("late")
     return seen

@@ -248,10 +248,12 @@ def test_non_exclusive_container_starts_in_the_pod_shared_pool(everything: Seen)
 
 def test_memory_page_migration_blocks_neither_systemd_nor_the_agent_loop(everything: Seen) -> None:
     seen = step(everything, "migration")
-    assert min(seen["on node 1 before"], seen["on node 0 after"]) > 50_000
+    assert seen["on node 1 before"] > 50_000
+    assert (seen["on node 0 after"] > 50_000) == seen["migrates"]
     assert placement(seen["running"]) == EXCLUSIVE["db"]
     waiting = Counter(seen["waiting"])  # any write to a cpuset can be sampled once
-    assert waiting["worker"] > 1 >= max(waiting["systemd"], waiting["loop"])
+    assert waiting["worker"] > 1 or not seen["migrates"]
+    assert max(waiting["systemd"], waiting["loop"]) <= 1
 
 
 def test_cpuset_changes_apply_to_nested_crun_cgroups(everything: Seen) -> None:

@@ -12,6 +12,7 @@ from agent.model.versions import ResizeRule
 from agent.policy.dry_run.queue_finding import QueueFinding
 from agent.policy.dry_run.waiting import WaitingPods, repeat_admission
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+from agent.policy.reconcile.handlers import HandlerError
 from agent.policy.reconcile.observation import DesiredPod, Refused
 from agent.policy.reconcile.preview import LocalWait, WaitPreview
 from agent.policy.reconcile.queue_gate import OVER_QUEUE, charged_pod, describe_claim, grows, is_queued
@@ -42,9 +43,15 @@ class HostQueuePreview:
         return QueueFinding(self.gate.check(state, replace(desired.pod, uid=record.pod.uid), held))
 
     def check_new_pod(self, state: State, pod: Pod) -> QueueFinding:
-        wait = _preview_wait(self.waiting, self.handler.queues, state, pod)
+        try:
+            verdict = self.gate.check(state, pod)
+            wait = _preview_wait(self.waiting, self.handler.queues, state, pod)
+        except Exception as error:
+            if is_queued(pod, self.gate.label):
+                raise
+            return QueueFinding(wait=WaitPreview(obstacle=str(HandlerError(self.handler.name, error))))
         names = {victim.uid: state.pods[victim.uid].pod.namespaced_name for victim in wait.victims}
-        return QueueFinding(self.gate.check(state, pod), wait, names)
+        return QueueFinding(verdict, wait, names)
 
 
 def _preview_wait(waiting: WaitingPods, queues: QueueInputs, state: State, pod: Pod) -> WaitPreview:

@@ -115,6 +115,13 @@ def test_the_status_shows_an_error_in_place_of_the_advice(host, monkeypatch, own
     assert "injected" in str(host.call("status"))
 
 
+def test_a_pod_in_no_queue_is_explained_while_the_queues_fail(host, monkeypatch):
+    host.put("plain", "", 9)
+    inject(monkeypatch, HostQueues, "order")
+    pod = host.manager.rejected["default/plain"].pod
+    assert host.views.read()[1].explain(pod).verdict.reason == host.reasons()["plain"]
+
+
 def test_an_edit_that_cannot_be_checked_does_not_terminate_the_pod(host, monkeypatch):
     host.put("web", "a", 1, runs=True)
     before = host.state.pods["web"]

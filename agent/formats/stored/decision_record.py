@@ -36,8 +36,8 @@ from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.charge import pod_with_admission_requests
 from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet
 from agent.policy.reconcile.devices import DEVICES_AWAITED
-from agent.policy.reconcile.observation import Decision, DecisionKind
-from agent.policy.reconcile.steps import DUPLICATE_UID, OVER_QUEUE, WAITING
+from agent.policy.reconcile.observation import DUPLICATE_UID, WAITING, Decision, DecisionKind
+from agent.policy.reconcile.queue_gate import OVER_QUEUE
 
 # Decisions that change no allocation, or that can be replayed. After any other kind of decision, the next record
 # includes the full state.

@@ -60,7 +60,7 @@ def systemd_service_for_pod(pod: Pod) -> str:
 def may_be_evicted(pod: Pod) -> bool:
     """Return False if no queue or PodGroup can make this pod preemptible.
 
-    This only saves work and words. True allows no stop; `ReclaimingGate.explain_not_preemptible` decides that.
+    This only saves work and words. True allows no stop; `HostQueues.explain_not_preemptible` decides that.
     """
     label = pod.labels.get(PREEMPTIBILITY_LABEL)
     if label is None:

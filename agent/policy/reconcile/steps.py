@@ -53,9 +53,10 @@ from agent.policy.reconcile.devices import (
     requests_extended_resources,
 )
 from agent.policy.reconcile.handlers import AdmissionHandler, ask, in_order_of
-from agent.policy.reconcile.observation import DUPLICATE_UID as DUPLICATE_UID
 from agent.policy.reconcile.observation import (
+    DUPLICATE_UID,
     HANDLER_FAILED,
+    WAITING,
     Decision,
     DecisionKind,
     DesiredPod,
@@ -63,9 +64,8 @@ from agent.policy.reconcile.observation import (
     Refused,
     WaitDetail,
 )
-from agent.policy.reconcile.observation import WAITING as WAITING
 from agent.policy.reconcile.preferences import follow_preferences
-from agent.policy.reconcile.queue_gate import OVER_QUEUE as OVER_QUEUE
+from agent.policy.reconcile.queue_gate import OVER_QUEUE
 from agent.policy.reconcile.resize_events import resize_decisions
 from agent.policy.repair.apply import find_losses
 from agent.policy.repair.plan import DEFAULT_TOLERANCE_BYTES
@@ -426,21 +426,6 @@ def _in_serving_order(run: Reconciliation, uids: Collection[str]) -> list[str]:
     return sorted(uids, key=rank)
 
 
-def update_marks(run: Reconciliation) -> None:
-    """Update the marks of the pods that have changed, and report those whose lost CPUs or memory were replaced."""
-    if run.state is run.before:
-        return
-    changed = [uid for uid, record in run.state.pods.items() if record is not run.before.pods.get(uid)]
-    run.update_marks(changed)
-    for uid in changed:
-        before = run.before.pods.get(uid)
-        if before is not None and awaits_replacement(before) and run.state.pods[uid].degraded is None:
-            cpus = run.state.grants.cpu.held_by(uid)
-            allocation = format_cpus(cpus) if cpus else "no exclusive CPUs"
-            message = f"the allocation is complete again; the pod now has {allocation}"
-            run.say(DecisionKind.REPLACED, before.pod, before.degraded_reason, message)
-
-
 def try_resizes(run: Reconciliation, *, retry: bool) -> None:
     """Process new resize requests, and retry deferred resizes if resources may have been released.
 
@@ -739,3 +724,18 @@ def _build_unplaced_decision(run: Reconciliation, pod: Pod, reason: str, result:
 
 def _with_rejection_details(decision: Decision, result: AdmissionResult) -> Decision:
     return replace(decision, reserved=result.reserved, failed_manager=result.failed_manager, held_by=result.held_by)
+
+
+def update_marks(run: Reconciliation) -> None:
+    """Update the marks of the pods that have changed, and report those whose lost CPUs or memory were replaced."""
+    if run.state is run.before:
+        return
+    changed = [uid for uid, record in run.state.pods.items() if record is not run.before.pods.get(uid)]
+    run.update_marks(changed)
+    for uid in changed:
+        before = run.before.pods.get(uid)
+        if before is not None and awaits_replacement(before) and run.state.pods[uid].degraded is None:
+            cpus = run.state.grants.cpu.held_by(uid)
+            allocation = format_cpus(cpus) if cpus else "no exclusive CPUs"
+            message = f"the allocation is complete again; the pod now has {allocation}"
+            run.say(DecisionKind.REPLACED, before.pod, before.degraded_reason, message)

@@ -256,14 +256,14 @@ def _explain_missing_request(setup: TokenSetup, pod: Pod) -> tuple[str, str]:
         "check that the API server runs the admission plugin MutatingAdmissionPolicy and that the device is not in "
         f"{_IGNORED}, or {_BY_HAND}"
     )
-    is_older = predates_policy(parse_rfc3339_time(pod.creation_timestamp), policy, label)
-    if is_older is None:
+    created = parse_rfc3339_time(pod.creation_timestamp)
+    if created is not None and predates_policy(created, policy, label):
+        return "created before the label or the admission policy", "recreate the pods"
+    if None in (created, policy.created_seconds, label.set_seconds):
         return (
             "possibly created before the label or the admission policy",
             f"recreate the pods; if that fails, {inspect}",
         )
-    if is_older:
-        return "created before the label or the admission policy", "recreate the pods"
     return "the admission policy had no effect, although the namespace had the label", inspect
 
 

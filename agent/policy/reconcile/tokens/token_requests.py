@@ -129,11 +129,7 @@ def find_needless_tokens(state: State, devices: NodeDevices) -> dict[str, list[P
     return pods
 
 
-def predates_policy(created_seconds: float | None, policy: AdmissionPolicy, label: NamespaceLabel) -> bool | None:
-    """Return whether a pod may have been created before the policy applied to its namespace; None if a time is unknown."""
-    if created_seconds is None:
-        return None
+def predates_policy(created_seconds: float, policy: AdmissionPolicy, label: NamespaceLabel) -> bool:
+    """Return whether the known times show that a pod may be older than the policy's effect on its namespace."""
     times = (policy.created_seconds, label.set_seconds)
-    if any(seconds is not None and created_seconds <= seconds + _SETTLING_SECONDS for seconds in times):
-        return True
-    return None if None in times else False
+    return any(seconds is not None and created_seconds <= seconds + _SETTLING_SECONDS for seconds in times)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from operator import attrgetter
 
 from agent.model.derived import without_key
 from agent.model.plurals import format_cpus
@@ -78,6 +79,7 @@ from agent.policy.resize.state import answered, edited, same_sizes
 from agent.policy.room import waiting_target
 
 Handlers = Sequence[AdmissionHandler["Reconciliation"]]
+_get_metadata = attrgetter("labels", "annotations", "priority", "priority_class_name")
 
 
 @dataclass(slots=True)
@@ -291,7 +293,7 @@ def _update_preferences(run: Reconciliation, record: PodRecord, desired: Desired
 
 def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> PodRecord:
     """Update the source, name and phase in the record of a kubelet-managed pod, and return the record."""
-    after = replace(record, source=desired.source)
+    after = record if record.source == desired.source else replace(record, source=desired.source)
     if record.pod.namespaced_name != desired.pod.namespaced_name:  # the UID identifies the pod, so it is renamed
         after = replace(after, pod=replace(record.pod, namespace=desired.pod.namespace, name=desired.pod.name))
         names = {name: uid for name, uid in run.state.manifest_uids.items() if uid != record.pod.uid}
@@ -311,11 +313,13 @@ def update_manifest_metadata(run: Reconciliation, record: PodRecord, desired: De
     """Copy a manifest's labels, annotations and priority to the pod's record, and return the record."""
 
     def with_metadata(pod: Pod) -> Pod:
+        if _get_metadata(pod) == _get_metadata(desired.pod):
+            return pod
         pod = replace(pod, labels=desired.pod.labels, annotations=desired.pod.annotations)
         return replace(pod, priority=desired.pod.priority, priority_class_name=desired.pod.priority_class_name)
 
     after = change_record(record, with_metadata)
-    if record.fingerprint:  # without one, the rest of the manifest may differ too
+    if record.fingerprint not in ("", desired.fingerprint):  # without one, the rest of the manifest may differ too
         after = replace(after, fingerprint=desired.fingerprint)
     if after == record:
         return record
@@ -501,7 +505,8 @@ def _adjust_allocation(run: Reconciliation, record: PodRecord) -> None:
             run.obstacles[pod.uid] = Difference(Reason.PINS_KEPT, text)
     if not grants.cpu.held_by(pod.uid):
         after = grant_preferences(after, run.state.grants)
-    after = replace(after, first=record.first.within(run.state.grants, pod.uid))
+    if (first := record.first.within(run.state.grants, pod.uid)) != after.first:
+        after = replace(after, first=first)
     if after != record:
         run.put(after)
 

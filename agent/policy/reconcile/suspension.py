@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from agent.model.pod import Pod
-from agent.model.state import PodRecord, ResizeState, State
+from agent.model.state import PodPhase, PodRecord, ResizeState, State
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.handlers import AdmissionHandler, HandlerError
 from agent.policy.reconcile.observation import HANDLER_FAILED, DecisionKind, DesiredPod, Refused
@@ -46,7 +46,9 @@ class SuspendedHandler(AdmissionHandler[Reconciliation]):
         return self._build_rejection(pod) if self._owns(pod) else None
 
     def takes_over(self, run: Reconciliation, record: PodRecord, desired: DesiredPod | None) -> bool:
-        if desired is None or not (self._owns(record.pod) or self._owns(desired.pod)):
+        if desired is None:
+            return self._postpone_replacement(run, record)
+        if not (self._owns(record.pod) or self._owns(desired.pod)):
             return False
         if desired.fingerprint != record.fingerprint or not same_sizes(record.pod, desired.pod):
             run.reject(self._build_rejection(desired.pod), DecisionKind.WAITING)
@@ -59,7 +61,7 @@ class SuspendedHandler(AdmissionHandler[Reconciliation]):
         for desired in wanted:
             if admitted_by_kubelet(desired.source) or desired.pod.uid in run.state.pods or not self._owns(desired.pod):
                 yield desired
-            else:
+            elif desired.pod.namespaced_name not in run.refused:
                 run.reject(self._build_rejection(desired.pod), DecisionKind.WAITING)
 
     def finish(self, run: Reconciliation) -> None:
@@ -70,6 +72,17 @@ class SuspendedHandler(AdmissionHandler[Reconciliation]):
         for name, rejection in run.refused.items():
             if self._owns(rejection.pod) and rejection.reason != HANDLER_FAILED:
                 run.refused[name] = replace(rejection, hint=f"{HandlerError(self.name, self.error)}; {_HINT}")
+
+    def _postpone_replacement(self, run: Reconciliation, record: PodRecord) -> bool:
+        """Reject an edit that would recreate a running pod as one that must wait, and return whether there is one."""
+        if record.phase is PodPhase.TERMINATING or admitted_by_kubelet(record.source):
+            return False
+        for desired in run.seen.wanted:
+            is_edit = desired.source == record.source and desired.pod.namespaced_name == record.pod.namespaced_name
+            if is_edit and not desired.terminal and self._owns(desired.pod):
+                run.reject(self._build_rejection(replace(desired.pod, uid=record.pod.uid)), DecisionKind.WAITING)
+                return True
+        return False
 
     def _owns(self, pod: Pod) -> bool:
         has_key = any(pod.labels.get(key) or pod.annotations.get(key) for key in self._handler.metadata_keys)

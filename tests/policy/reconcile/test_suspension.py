@@ -131,6 +131,20 @@ def test_an_edit_that_cannot_be_checked_does_not_terminate_the_pod(host, monkeyp
     assert is_reported(host)
 
 
+@pytest.mark.parametrize(("old_uid", "new_uid"), [("web", "web"), ("web", "other"), ("", "")])
+def test_a_pod_is_not_released_for_a_replacement_that_would_wait(host, monkeypatch, old_uid, new_uid):
+    host.put("web", "a", 1, metadata={"uid": old_uid})
+    before = host.state
+    with monkeypatch.context() as patch:
+        inject(patch, QueueHandler, "finish")  # the check of the edit still succeeds
+        host.put("web", "a", 1, second_cpu=1, metadata={"uid": new_uid})
+        assert list(host.state.pods) == list(before.pods)
+        assert (host.state.pods, host.state.grants) == (before.pods, before.grants)
+        assert list(host.reasons().values()) == [HANDLER_FAILED]
+    host.run()
+    assert [len(record.pod.containers) for record in host.state.pods.values()] == [2]
+
+
 def test_a_deferred_resize_gets_the_room_that_was_released_during_a_failure(host, monkeypatch):
     host.put("web", "a", 1)
     host.put("plain", "", 6)

@@ -83,8 +83,7 @@ class QueueHandler(AdmissionHandler[Reconciliation]):
             verdict = replace(verdict, hint=f"the pod counts with its present size, so resize it first; {verdict.hint}")
         if changed is None:
             return _reject_unless_allowed(run, claim, verdict, has_room=False)
-        is_resized = any(decision.event is DecisionKind.RESIZE_STARTED for decision in changed.decisions)
-        is_reserved = is_resized and self._takes_reclaimed_room(run, changed.state)
+        is_reserved = self._takes_reclaimed_room(run, changed.state)
         if _reject_unless_allowed(run, claim, verdict, has_room=not is_reserved):
             return True
         if is_reserved:

@@ -124,6 +124,19 @@ def test_pin_with_new_preferences_does_not_grow_into_the_room_of_the_reclaimer(s
     assert (host.sizes(), host.reasons()["pin.db"]) == ({"pin.db": 1, "batch": 4}, "RoomReserved")
 
 
+@pytest.mark.parametrize("cpu", [2, 1], ids=["with a resize", "alone"])
+def test_edit_of_the_queue_does_not_use_up_the_limit_of_the_reclaimer(start, cpu):
+    host = start(queue("prod", 4, 4, priority=200), TEAMS[1])
+    host.put("mover", "", 1)
+    host.put("batch", "research", 5, MARKED, runs=True)
+    host.put("urgent", "prod", 4)
+    before = host.state.pods["mover"]
+    host.put("mover", "prod", cpu)  # the new queue alone would already keep `urgent` from fitting
+    assert (host.state.pods["mover"], host.reasons().get("mover")) == (before, "RoomReserved")
+    host.wait(60)
+    assert host.sizes() == {"mover": 1, "urgent": 4}
+
+
 def test_new_pod_waits_if_the_reclaimer_needs_the_free_cpus(start):
     host = start()
     host.put("fixed", "research", 3)

@@ -24,8 +24,16 @@ VARIABLE = "PINFOLD_ROTATION"
 BASE_VARIABLE = "PINFOLD_ROTATION_BASE"
 GROUPS = ("1", "2", "3", "4")
 OLDEST_GROUP = "3"  # its platform has Linux 5.10 and Kubernetes 1.33
-# These checks need Kubernetes 1.34, or run 0.4.0, which fails on Linux 5.10.
-NOT_ON_OLDEST = {"combined-rounds", "device-churn", "device-outages", "device-upgrade", "real-pages", "vm:kubelet"}
+# These checks need Kubernetes 1.34 or Linux 5.13, or run 0.4.0, which fails on Linux 5.10.
+NOT_ON_OLDEST = {
+    "combined-rounds",
+    "device-churn",
+    "device-outages",
+    "device-upgrade",
+    "real-pages",
+    "vm:interference",
+    "vm:kubelet",
+}
 
 
 @dataclass(frozen=True)

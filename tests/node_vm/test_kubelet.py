@@ -48,6 +48,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
 EXCLUSIVE = {"db": {"cpus": "2-3", "mems": "0", "quota": "max"}, "cache": {"cpus": "4-5", "mems": "1", "quota": "max"}}
 SHARED = ("web", "proxy", "batch")
+IS_OLD_LINUX = packages.PLATFORM.linux == packages.LINUX_5_10
 SHARED_POOL = "0-1,6-7"
 AGENT_STEPS = ("agent start", "pinning", "drift repair", "release", "release without an agent", "uninstall")
 # a pod-level allocation that fits one NUMA node, and leaves whole CPUs beside `main`
@@ -206,7 +207,8 @@ def test_agent_pod_applies_and_reverts_host_isolation(everything: Seen) -> None:
 def test_agent_pod_measures_interference(everything: Seen) -> None:
     reading = step(everything, "daemonset")["interference"][0]
     assert reading["cpus"] == "2-3"
-    assert None not in (reading["lost"], reading["others"])
+    assert reading["others"] is not None
+    assert (reading["lost"] is None) == IS_OLD_LINUX  # it needs Linux 5.13
 
 
 @pytest.mark.exhaustive("vm:kubelet")
@@ -272,6 +274,8 @@ def test_cpuset_changes_apply_to_nested_crun_cgroups(everything: Seen) -> None:
 def test_cgroups_equal_those_of_the_static_kubelet(everything: Seen, event: str) -> None:
     kubelet, pinfold = (step(everything, side)[event] for side in ("twin_kubelet", "twin_pinfold"))
     allowed = [*ALLOWED, *SETTINGS_STAY, allow_inherited_cpus("0-7"), *exact_quota(everything, event)]
+    if IS_OLD_LINUX:
+        allowed.append(Allowed("parent-cpusets", "guaranteed", "cpuset.mems", lambda each: each.pinfold == "0-1"))
     assert unexplained(event, kubelet, pinfold, allowed) == []
 
 

@@ -157,7 +157,6 @@ CHECKS = {
             "tests/node_vm/test_node.py",
         ),
     ),
-    "chart-partition": Check("3", (*CLEANUP, "charts/pinfold/templates/NOTES.txt", "tests/e2e/test_lifecycle.py")),
     "chart-policies": Check(
         "3",
         (
@@ -169,28 +168,7 @@ CHECKS = {
             "tests/e2e/test_dedicated_pools.py",
         ),
     ),
-    "ipv6": Check(
-        "3",
-        (
-            "agent/kube/client.py",
-            "agent/serve/connections.py",
-            "agent/serve/http.py",
-            "charts/pinfold/templates/_accountant.tpl",
-            "charts/pinfold/templates/queues",
-            "tests/e2e/test_chart_accountant.py",
-        ),
-    ),
     "pythons": Check("3", ("release/deb", "requirements.lock", "tests/systemd/test_other_systems.py")),
-    "queue-handover": Check(
-        "3",
-        (
-            "agent/accountant/forwarding.py",
-            "agent/accountant/lease.py",
-            "agent/accountant/replica.py",
-            "agent/queues/accounting/election.py",
-            "examples/kubernetes/queues.yaml",
-        ),
-    ),
     "stalled-watch": Check(
         "3", ("agent/accountant/kind_watch.py", "agent/kube/list_watch.py", "tests/e2e/inside_queues.py")
     ),
@@ -212,8 +190,30 @@ CHECKS = {
             "tests/twin/host.py",
         ),
     ),
+    "chart-partition": Check("4", (*CLEANUP, "charts/pinfold/templates/NOTES.txt", "tests/e2e/test_lifecycle.py")),
     "combined-rounds": Check("4", ("tests/e2e/expected_totals.py", "tests/e2e/test_combined.py")),
     "device-churn": Check("4", (*DEVICE_PLUGIN, "tests/e2e/device_twins.py")),
+    "ipv6": Check(
+        "4",
+        (
+            "agent/kube/client.py",
+            "agent/serve/connections.py",
+            "agent/serve/http.py",
+            "charts/pinfold/templates/_accountant.tpl",
+            "charts/pinfold/templates/queues",
+            "tests/e2e/test_chart_accountant.py",
+        ),
+    ),
+    "queue-handover": Check(
+        "4",
+        (
+            "agent/accountant/forwarding.py",
+            "agent/accountant/lease.py",
+            "agent/accountant/replica.py",
+            "agent/queues/accounting/election.py",
+            "examples/kubernetes/queues.yaml",
+        ),
+    ),
     "twin-shapes": Check("4", ("agent/policy/cgroups/", "tests/e2e/test_twin.py", "tests/twin/shapes.py")),
     "vm:interference": Check(
         "4",

@@ -25,7 +25,7 @@ stage_lint() {
 # Runs a command in a cgroup with a CPU weight. A nice value would not protect a stage from the cluster's nodes, which have
 # cgroups of their own. The cluster's stage is the longest, but needs less than one core, in bursts. It therefore goes first.
 # A starved virtual machine needs more CPU time in total, because its timers fire at the same rate.
-declare -A WEIGHTS=([cluster]=15360 [vm]=5120 [tests]=1536)
+declare -A WEIGHTS=([cluster]=15360 [vm]=10240 [tests]=2048)
 weighted() { # a key of WEIGHTS, the command
     local group
     group=/sys/fs/cgroup/cpu$(awk -F: '$2 ~ /(^|,)cpu(,|$)/ { print $3 }' /proc/self/cgroup)

@@ -1,6 +1,6 @@
 """Measures reclaim on a simulated host with 256 CPUs, and prints the CPU seconds of each case as JSON.
 
-`bench_reclaim` runs this file in the directory of each release, so it uses only what 0.4.0 has.
+`bench_reclaim` runs this file in the directory of each release, so it must also work with 0.4.0.
 The arguments are the numbers of candidates, waiting pods and rounds, and then the obstacles for `measure_new_pods`.
 """
 
@@ -18,9 +18,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from agent import __version__
 from agent.policy.reconcile.observation import Observation
-from agent.queues.host.reclaim import decide_evictions
-from agent.queues.host.trial import QueueInputs, Trial
 from benchmarks.harness.disks import disks
 from tests.daemon.queued_host import LABEL, QueuedHost, queue
 from tests.node.machine.sysfs_tree import regular, write_tree
@@ -49,6 +48,18 @@ def _start_host(machine: Path, running: int, *queues: Any) -> Iterator[QueuedHos
             host.kill()
 
 
+def _search_victims(host: QueuedHost, gate: Any, waiting: list[Any]) -> Any:
+    managers = host.manager.managers
+    node = host.manager.node_capacity
+    if __version__ == "0.4.0":
+        earlier = importlib.import_module("agent.policy.reconcile.reclaim")
+        return earlier.decide_evictions(managers, node, host.state, Observation(), gate, waiting)
+    from agent.queues.host.reclaim import decide_evictions
+    from agent.queues.host.trial import QueueInputs, Trial
+
+    return decide_evictions(Trial(managers, node, Observation(), QueueInputs(reclaim=gate)), host.state, waiting)
+
+
 def measure_searches(machine: Path, candidates: int, rounds: int) -> dict[str, list[float]]:
     """Time the search for a pod that needs half of the candidates, and for one with CPU preferences."""
     queues = queue("prod", 200, priority=200), queue("a", candidates // 3), queue("b", candidates // 3)
@@ -64,8 +75,7 @@ def measure_searches(machine: Path, candidates: int, rounds: int) -> dict[str, l
             host.service.apply_object_changes(QueueObjects(queues=queues))  # so that nothing is cached
             gate, waiting = host.service.host_queues(LABEL), [manager.rejected[f"default/{name}"].pod]
             began = time.process_time()
-            trial = Trial(manager.managers, manager.node_capacity, Observation(), QueueInputs(reclaim=gate))
-            found = decide_evictions(trial, host.state, waiting)
+            found = _search_victims(host, gate, waiting)
             seconds.setdefault(name, []).append(time.process_time() - began)
             assert found or name == "cache", "no victims"
     return seconds

@@ -169,5 +169,5 @@ class Features:
 
     def _record_failure(self, name: str, hook: str, error: Exception) -> None:
         if (name, hook) not in self._failures and error not in self._failures.values():
-            _log.error("the feature %r failed", name, exc_info=error)
+            _log.error("a feature failed", exc_info=error, extra={"facts": {"feature": name}})
         self._failures[name, hook] = error

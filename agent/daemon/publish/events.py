@@ -34,6 +34,7 @@ from agent.serve.counts import ResizeMetrics, count_decision
 from agent.serve.series import Counters
 
 _log = logging.getLogger("pinfold")
+_LOG_WRITE = "decision log"
 WARNINGS = (
     DecisionKind.REFUSED,
     DecisionKind.UNPLACED,
@@ -175,23 +176,17 @@ class EventRecorder:
             self._counters.observe("kubelet_topology_manager_admission_duration_ms", 1000 * total_seconds / pods)
 
     def _write_decision_log(self, previous_state: State, decisions: tuple[Decision, ...]) -> None:
-        """Save the decisions for `pinfold replay`. A failed write only causes a warning."""
-        state_manager, log = self._state_manager, self._decision_log
-        if log is None or not decisions:
+        """Save the decisions for `pinfold replay`. A failed write only causes a warning, and a slow one while it lasts."""
+        manager, log = self._state_manager, self._decision_log
+        if log is None or (not decisions and _LOG_WRITE in self._calls.running_call_names()):
             return
-        record = partial(
-            log.record,
-            previous_state,
-            state_manager.state,
-            decisions,
-            state_manager.managers,
-            state_manager.node_capacity,
-        )
+        record = partial(log.record, previous_state, manager.state, decisions, manager.managers, manager.node_capacity)
         try:
-            self._calls.run("decision log", record)
+            if decisions:
+                self._calls.run(_LOG_WRITE, record)
             problem = log.problem
         except TimeoutError as error:
-            problem = f"{state_manager.directory}: {error.strerror}"
+            problem = f"{manager.directory}: {error.strerror}"
         self._problems.warn("decisions", problem, "decisions are not recorded")
 
     def _log_decision(self, decision: Decision) -> None:

@@ -11,6 +11,7 @@ from agent.daemon.inbox import ChangedInput, ControlRequest
 from agent.errors import AgentError
 from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
+from agent.node.state.files import FileOps
 from agent.node.state.store import NAME, NewerStateFileError
 from agent.policy.reconcile.eviction import EvictionRule
 from agent.proto import podresources_v1_pb2 as v1
@@ -65,6 +66,23 @@ def test_decision_is_logged_only_after_state_is_saved(node):
     assert list(log.iterdir()) == []
     node.heal()
     assert any('"web"' in path.read_text() for path in log.iterdir())
+
+
+def test_slow_decision_log_is_a_problem_only_until_its_write_completes(node, monkeypatch):
+    class SlowFiles(FileOps):
+        def write(self, fd, data):
+            node.disk.blocked.append(unblocked := threading.Event())
+            unblocked.wait()
+            return super().write(fd, data)
+
+    node.outputs = {"decision_log": DecisionLog(node.folder, 1 << 20)}
+    node.restart()
+    monkeypatch.setattr("agent.node.state.decision_log.FileOps", SlowFiles)
+    node.apply("web")
+    node.notify()
+    assert "decisions are not recorded" in node.views.read()[1].problems[0]
+    node.heal()
+    assert not node.views.read()[1].problems
 
 
 def test_eviction_controller_is_notified_when_agent_is_not_ready(node):

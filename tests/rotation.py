@@ -351,9 +351,14 @@ class Rotation:
             bases[name] = self._commit(later_passes[name]) or base
         covering = {commit: covering_checks(self._changed_since(commit)) for commit in set(bases.values())}
         for name, commit in bases.items():
-            if name in covering[commit] and name in parse(f"{value},{name}") - names:
+            if name not in covering[commit] or name in names:
+                continue
+            change = f"{covering[commit][name]} has changed since {commit[:8]}"
+            if name in parse(f"{value},{name}"):
                 value += f",{name}"
-                lines.append(f"rotation: also {name}, because {covering[commit][name]} has changed since {commit[:8]}")
+                lines.append(f"rotation: also {name}, because {change}")
+            else:
+                lines.append(f"rotation: this platform cannot run {name}, although {change}")
         return value, lines
 
     def record_pass(self) -> None:

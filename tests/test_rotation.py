@@ -148,8 +148,12 @@ def test_first_group_selects_the_platform(value, group):
     assert first_group(value) == group
 
 
-def test_oldest_platform_omits_the_checks_that_cannot_run_on_it():
+def test_oldest_platform_omits_the_checks_that_cannot_run_on_it(checkout):
     assert "device-churn" in parse("2,all") - parse("3,all")
+    checkout.commit("tests/e2e/device_twins.py")
+    value, lines = checkout.select(PINFOLD_ROTATION="3")
+    assert value == "3"
+    assert "cannot run device-churn, although tests/e2e/device_twins.py has changed" in lines[-1]
 
 
 def test_misspelled_group_is_rejected():

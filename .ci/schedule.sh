@@ -1,5 +1,5 @@
 # Runs the stages of .ci/run in the background, each in its own process group, and prints their output and durations.
-# Reads `selected`, `follows` and `work`. Calls stage_NAME for the stage NAME, and `stage_NAME PART` for NAME:PART.
+# Reads `selected`, `follows`, `cores` and `work`. Calls stage_NAME for the stage NAME, and `stage_NAME PART` for NAME:PART.
 # shellcheck shell=bash disable=SC2154
 
 declare -A result started ended # by stage
@@ -11,7 +11,7 @@ clock() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
 
 is_ready() {
     local other
-    [ "${result[$1]}" = "not run" ] || return 1
+    [ "${result[$1]}" = "not run" ] && ((${#running[@]} < cores)) || return 1
     for other in ${follows[$1]:-}; do [[ ${result[$other]:-passed} =~ passed|skipped ]] || return 1; done
 }
 

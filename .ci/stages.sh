@@ -3,7 +3,7 @@
 
 # The slow tests in these directories run against the wheel, and all others against the source.
 WHEEL_TESTS=(tests/{accountant,commands,config,daemon,formats,kube,model,policy,queues,replay,serve,setup})
-WORKERS=3 # of the unprivileged tests, which share half a core for most of a full run
+WORKERS=3 # of the unprivileged tests, which spend much of their time waiting
 NO_TESTS=5 # the exit status of pytest
 export PYTEST_ADDOPTS="--durations=15 --maxprocesses=$WORKERS"
 
@@ -23,9 +23,9 @@ stage_lint() {
 }
 
 # Runs a command in a cgroup with a CPU weight. A nice value would not protect a stage from the cluster's nodes, which have
-# cgroups of their own. The cluster's stage is the longest, but needs less than one core, in bursts. It therefore goes first.
+# cgroups of their own. The cluster needs less than one core, but in bursts.
 # A starved virtual machine needs more CPU time in total, because its timers fire at the same rate.
-declare -A WEIGHTS=([cluster]=15360 [vm]=10240 [tests]=2048)
+declare -A WEIGHTS=([cluster]=15360 [vm]=20480 [tests]=10240)
 weighted() { # a key of WEIGHTS, the command
     local group
     group=/sys/fs/cgroup/cpu$(awk -F: '$2 ~ /(^|,)cpu(,|$)/ { print $3 }' /proc/self/cgroup)
@@ -102,7 +102,7 @@ stage_wheel() {
         pytest --long -m 'long and not real' ${WHEEL_TESTS[*]}"
 }
 
-# A scenario that was asked for by name runs completely.
+# A scenario that was asked for by name runs all the steps that its platform supports.
 stage_vm() {
     local checks status=0
     checks=$(< "$work/rotation")

@@ -23,7 +23,7 @@ def schedule(directory, selected, stages):
     script = f"""
         set -euo pipefail
         declare -A follows=([last]="first")
-        selected="{selected}" work=$(mktemp -d)
+        selected="{selected}" cores=2 work=$(mktemp -d)
         {stages}
         source {ROOT}/.ci/schedule.sh
         STOP_SECONDS=1
@@ -64,6 +64,11 @@ def test_stage_starts_after_those_that_it_follows(tmp_path):
     assert run.returncode == 0
     assert results(output) == dict.fromkeys(["first", "last", "vm:node", "total"], "passed")
     assert {"made", "node"} <= set(output.splitlines())
+
+
+def test_stage_waits_for_a_free_core(tmp_path):
+    run = schedule(tmp_path, "vm:a vm:b third", "stage_vm() { sleep 1; touch ended; }; stage_third() { ls ended; }")
+    assert results(run.communicate(timeout=60)[0])["third"] == "passed"
 
 
 def test_stage_with_nothing_to_do_is_not_called_passed_and_delays_no_other(tmp_path):

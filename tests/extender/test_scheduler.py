@@ -11,12 +11,11 @@ from benchmarks.scheduling.bench_placement import SCENARIOS, compare
 from benchmarks.scheduling.placement.control_plane import APPLY, MERGE, PINFOLD, PODS, STOCK, running_control_plane
 from benchmarks.scheduling.placement.nodes import NodeSettings, pod_manifest, simulated_nodes
 from benchmarks.scheduling.placement.side_effects import count_resizes, start_pod
-from tests.e2e import claims, packages
+from tests.e2e import claims
 from tests.support.waiting import wait_for_value, wait_until
 
 pytestmark = pytest.mark.real
 CLAIMS = "/api/v1/namespaces/default/persistentvolumeclaims"
-LATE_ON_1_33 = pytest.mark.xfail(packages.IS_1_33, reason="the pod is not retried in time; the cause is unknown")
 DEVICE_CLASSES = f"/apis/{claims.VERSION}/deviceclasses"
 
 
@@ -63,7 +62,7 @@ def test_pod_waits_with_a_reason_until_a_pod_of_another_scheduler_ends(plane, no
     wait_until(lambda: is_bound(nodes, "large"))
 
 
-@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=LATE_ON_1_33)], ids=["running", "restarted"])
+@pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarted"])
 def test_pod_is_bound_when_the_agent_resumes(plane, nodes, restarts):
     """No event of the cluster makes the scheduler retry, and its own retry comes after five minutes."""
     nodes.agents["node-00"].is_paused = True
@@ -74,12 +73,20 @@ def test_pod_is_bound_when_the_agent_resumes(plane, nodes, restarts):
     if restarts:
         plane.processes["extender"].kill()
         plane.processes["extender"].wait()
-        start(plane, nodes, "unaffected", 1, STOCK)
     nodes.agents["node-00"].is_paused = False
     nodes.publish("node-00")
     if restarts:
         plane.start_extender()
     wait_until(lambda: is_bound(nodes, "a"))
+
+
+def test_stock_scheduler_works_without_the_extender(plane, nodes):
+    plane.processes["extender"].kill()
+    plane.processes["extender"].wait()
+    try:
+        assert start(plane, nodes, "unaffected", 1, STOCK) == "node-00"
+    finally:
+        plane.start_extender()
 
 
 def test_pods_are_preempted_only_if_that_makes_room(plane, nodes):

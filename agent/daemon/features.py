@@ -11,6 +11,7 @@ from typing import TypeVar, TypeVarTuple
 
 from agent.daemon.decide.state import Snapshot
 from agent.daemon.problems import BUG_HINT
+from agent.errors import AgentError
 from agent.kube.sources.manifests import ManifestListing
 from agent.log import log_event
 from agent.model.problems import Problem
@@ -145,10 +146,7 @@ class Features:
         problems: list[str] = []
         for feature in self.all:
             problems += self._call(feature, "problems", feature.problems) or ()
-        failures = []
-        for (name, _), error in self._failures.items():
-            message = f"{name}: internal error: {type(error).__name__}: {error}; pods that need this feature may wait"
-            failures.append(Problem(message, remedy=BUG_HINT).escaped())
+        failures = [_describe_failure(name, error).escaped() for (name, _), error in self._failures.items()]
         return [*dict.fromkeys(failures), *problems]
 
     def _call(self, feature: Feature, hook: str, method: Callable[[*_Args], _T], *args: *_Args) -> _T | None:
@@ -169,5 +167,15 @@ class Features:
 
     def _record_failure(self, name: str, hook: str, error: Exception) -> None:
         if (name, hook) not in self._failures and error not in self._failures.values():
-            _log.error("a feature failed", exc_info=error, extra={"facts": {"feature": name}})
+            if isinstance(error, AgentError):
+                log_event(_log, logging.ERROR, "a feature failed", feature=name, error=error, hint=error.hint)
+            else:
+                _log.error("a feature failed", exc_info=error, extra={"facts": {"feature": name}})
         self._failures[name, hook] = error
+
+
+def _describe_failure(name: str, error: Exception) -> Problem:
+    if isinstance(error, AgentError):
+        return Problem(f"{name}: {error}", remedy=error.hint)
+    message = f"{name}: internal error: {type(error).__name__}: {error}; pods that need this feature may wait"
+    return Problem(message, remedy=BUG_HINT)

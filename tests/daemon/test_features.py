@@ -19,6 +19,7 @@ from agent.daemon.observe.host_workloads import PinWatch
 from agent.daemon.observe.resource_claims import ClaimWatch
 from agent.kube.sources.source import SourceView
 from agent.model.resource_claims import ClaimReference
+from agent.node.cgroups.errors import CgroupError
 from agent.node.state.files import FileOps
 from agent.node.state.holds import list_inhibitors, set_inhibitors
 from agent.policy.reconcile.eviction import EvictionRule
@@ -205,6 +206,23 @@ def test_features_publish_no_new_view_while_nothing_changes(host):
     number = host.views.read()[0]
     host.call("look")
     assert host.views.read()[0] == number
+
+
+@pytest.mark.parametrize(("hook", "waiting"), [("after_cgroup_writes", 0), ("observe", 1)])
+def test_expected_error_is_shown_with_its_own_hint(host, monkeypatch, caplog, hook, waiting):
+    def fail_to_read(*_):
+        raise CgroupError("db.slice", "cannot read", hint="mount it")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(PinWatch, hook, fail_to_read)
+        host.put("pin.db", "", 1)
+        status = host.call("status")
+    assert status["problems"] == ["pins: db.slice: cannot read (mount it)"]
+    rejections = [(pod["message"], pod["hint"]) for pod in status["refused"]]
+    assert rejections == [("pins: db.slice: cannot read", "mount it")] * waiting
+    assert not any(record.exc_info for record in caplog.records)
+    host.call("look")
+    assert host.call("status")["problems"] == []
 
 
 def test_failure_is_logged_once(host, caplog):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import TypeVar
 
+from agent.errors import AgentError
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, PodRecord, ResizeState, State
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
@@ -71,7 +72,8 @@ class SuspendedHandler(AdmissionHandler[Reconciliation]):
     def advise(self, run: Reconciliation) -> None:
         for name, rejection in run.refused.items():
             if self._owns(rejection.pod) and rejection.reason != HANDLER_FAILED:
-                run.refused[name] = replace(rejection, hint=f"{HandlerError(self.name, self.error)}; {_HINT}")
+                failure = self._build_rejection(rejection.pod)
+                run.refused[name] = replace(rejection, hint="; ".join(filter(None, (failure.message, failure.hint))))
 
     def _postpone_replacement(self, run: Reconciliation, record: PodRecord) -> bool:
         """Reject an edit that would recreate a running pod as one that must wait, and return whether there is one."""
@@ -89,4 +91,6 @@ class SuspendedHandler(AdmissionHandler[Reconciliation]):
         return has_key or pod.uid.startswith(self._handler.uid_prefixes)
 
     def _build_rejection(self, pod: Pod) -> Refused:
+        if isinstance(self.error, AgentError):
+            return Refused(pod, HANDLER_FAILED, f"{self.name}: {self.error}", self.error.hint)
         return Refused(pod, HANDLER_FAILED, str(HandlerError(self.name, self.error)), _HINT)

@@ -39,16 +39,12 @@ from agent.policy.reconcile.edits import describe_misspelled_fields
 from agent.policy.reconcile.handlers import ask
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.reconcile.preview import ResizeOutcome, changes_pin_preferences, is_in_place_resize, preview_resize
-from agent.policy.reconcile.queue_gate import OVER_QUEUE, ROOM_RESERVED, Answer
+from agent.policy.reconcile.queue_gate import Answer
 from agent.policy.reconcile.steps import Handlers
 from agent.policy.reconcile.tokens.device_choice import NO_INVENTORY, DeviceInventory, predict_admission
 from agent.policy.resize.state import same_sizes
 from agent.policy.topologymanager.options import TopologyScope
 
-_QUEUE_RULE = (
-    "the pod must fit the limits of its queue and the queue's ancestors, and their quotas unless it is preemptible"
-)
-_ORDER_RULE = "a pod must leave the first waiting pod of its queue the room that it needs"
 _UNLIMITED = Quantity.of(2**62)
 
 
@@ -246,18 +242,14 @@ def _try_new_pod(
         derivation = replace(derivation, admitted=False, reason=INVALID_POD, message=mistakes, rule=rule, merges=())
     queue = QueueFinding()
     if node.queues is not None and verdict.reason != INVALID_POD:
-        queue = node.queues.check_new_pod(state, pod)
-    if queue.verdict.answer is Answer.REJECTED:
-        notes += (
-            [] if verdict.admitted else [f"the node would also reject the pod: {verdict.reason}: {verdict.message}"]
-        )
+        queue = node.queues.check_new_pod(state, pod, has_room=verdict.admitted)
+    if (rejection := queue.rejection) is not None:
+        if not verdict.admitted:
+            notes.append(f"the node would also reject the pod: {verdict.reason}: {verdict.message}")
         verdict = AdmissionResult(
-            False, node.state.grants, verdict.claims, OVER_QUEUE, queue.verdict.message, queue.verdict.hint
+            False, node.state.grants, verdict.claims, rejection.reason, rejection.message, rejection.hint
         )
-        derivation = _as_rejected(derivation, verdict, _QUEUE_RULE)
-    elif queue.wait.held_back and verdict.admitted:
-        verdict = AdmissionResult(False, node.state.grants, verdict.claims, ROOM_RESERVED, queue.wait.held_back)
-        derivation = _as_rejected(derivation, verdict, _ORDER_RULE)
+        derivation = _as_rejected(derivation, verdict, queue.rule)
     if queue.wait.advice and not verdict.admitted:
         verdict = replace(verdict, hint=queue.wait.advice)
         derivation = replace(derivation, hint=queue.wait.advice, nearest=None)

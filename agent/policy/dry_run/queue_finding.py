@@ -8,7 +8,7 @@ from typing import Protocol
 
 from agent.model.pod import Pod
 from agent.model.state import PodRecord, State
-from agent.policy.reconcile.observation import DesiredPod
+from agent.policy.reconcile.observation import DesiredPod, Refused
 from agent.policy.reconcile.preview import WaitPreview
 from agent.policy.reconcile.queue_gate import QueueVerdict
 from agent.policy.reconcile.steps import Handlers
@@ -21,6 +21,8 @@ class QueueFinding:
     verdict: QueueVerdict = field(default_factory=QueueVerdict)
     wait: WaitPreview = field(default_factory=WaitPreview)
     names: Mapping[str, str] = field(default_factory=dict)  # "namespace/name" of each victim, by UID
+    rejection: Refused | None = None  # of a new pod; it replaces the node's result
+    rule: str = ""  # the rule behind that rejection
 
     def notes(self) -> list[str]:
         """Return the notes of the explanation. A rejection is its result, and not a note."""
@@ -46,4 +48,4 @@ class QueuePreview(Protocol):
 
     def check_edit(self, state: State, record: PodRecord, desired: DesiredPod) -> QueueFinding: ...
 
-    def check_new_pod(self, state: State, pod: Pod) -> QueueFinding: ...
+    def check_new_pod(self, state: State, pod: Pod, *, has_room: bool) -> QueueFinding: ...

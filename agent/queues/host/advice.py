@@ -15,12 +15,25 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.handlers import HandlerError
 from agent.policy.reconcile.observation import DesiredPod, Refused
 from agent.policy.reconcile.preview import LocalWait, WaitPreview
-from agent.policy.reconcile.queue_gate import OVER_QUEUE, charged_pod, describe_claim, grows, is_queued
+from agent.policy.reconcile.queue_gate import (
+    OVER_QUEUE,
+    ROOM_RESERVED,
+    Answer,
+    charged_pod,
+    describe_claim,
+    grows,
+    is_queued,
+)
 from agent.policy.reconcile.steps import Handlers
 from agent.queues.host.handler import QueueHandler
 from agent.queues.host.membership import QueueGate, stays_in_queue
 from agent.queues.host.reclaim import NO_RECLAIM, preview_waits
 from agent.queues.host.trial import QueueInputs, Trial, find_waiting_pods
+
+_QUEUE_RULE = (
+    "the pod must fit the limits of its queue and the queue's ancestors, and their quotas unless it is preemptible"
+)
+_ORDER_RULE = "a pod must leave the first waiting pod of its queue the room that it needs"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +55,7 @@ class HostQueuePreview:
         held = charged_pod(record, self.waiting.managers.resize_rule) if self.keeps_queue(record, desired) else None
         return QueueFinding(self.gate.check(state, replace(desired.pod, uid=record.pod.uid), held))
 
-    def check_new_pod(self, state: State, pod: Pod) -> QueueFinding:
+    def check_new_pod(self, state: State, pod: Pod, *, has_room: bool) -> QueueFinding:
         try:
             verdict = self.gate.check(state, pod)
             wait = _preview_wait(self.waiting, self.handler.queues, state, pod)
@@ -51,6 +64,11 @@ class HostQueuePreview:
                 raise
             return QueueFinding(wait=WaitPreview(obstacle=str(HandlerError(self.handler.name, error))))
         names = {victim.uid: state.pods[victim.uid].pod.namespaced_name for victim in wait.victims}
+        if verdict.answer is Answer.REJECTED:
+            rejection = Refused(pod, OVER_QUEUE, verdict.message, verdict.hint)
+            return QueueFinding(verdict, wait, names, rejection, _QUEUE_RULE)
+        if wait.held_back and has_room:
+            return QueueFinding(verdict, wait, names, Refused(pod, ROOM_RESERVED, wait.held_back), _ORDER_RULE)
         return QueueFinding(verdict, wait, names)
 
 

@@ -21,7 +21,13 @@ from agent.policy.node_fit import NodeCapacity
 from agent.policy.pods.priority_classes import PriorityClasses
 from agent.policy.reconcile.observation import Observation
 from agent.policy.reconcile.queue_gate import OVER_QUEUE, Answer, QueueVerdict, describe_claim
-from agent.queues.host.advice import HostQueuePreview, describe_wait, find_pending_pods, update_messages
+from agent.queues.host.advice import (
+    HostQueuePreview,
+    SuspendedPreview,
+    describe_wait,
+    find_pending_pods,
+    update_messages,
+)
 from agent.queues.host.handler import QueueHandler
 from agent.queues.host.membership import QueueGate, RemoteAnswers
 from agent.queues.host.trial import QueueInputs
@@ -110,11 +116,15 @@ class QueueAccess(Feature):
         describe = partial(describe_wait, view.waiting, handler.queues)
         return replace(view, pending=pending, preview_queues=self._preview, describe_wait=describe)
 
-    def _preview(self, view: NodeView) -> HostQueuePreview:
+    def _preview(self, view: NodeView) -> HostQueuePreview | SuspendedPreview:
         """Return what `explain` needs to know about the queues."""
         assert view.waiting is not None
-        queues = QueueInputs(self.read(), self.read_for_reclaim(), view.evictions, view.stop_effects)
-        return HostQueuePreview(self.read_for_preview(), replace(self.handlers[0], queues=queues), view.waiting)
+        (handler,) = self.handlers
+        try:
+            queues = QueueInputs(self.read(), self.read_for_reclaim(), view.evictions, view.stop_effects)
+            return HostQueuePreview(self.read_for_preview(), replace(handler, queues=queues), view.waiting)
+        except Exception as error:  # noqa: BLE001 - a pod in no queue is still explained
+            return SuspendedPreview(handler, error)
 
 
 def build_queue_access(

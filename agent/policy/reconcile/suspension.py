@@ -44,26 +44,27 @@ class SuspendedHandler(AdmissionHandler[Reconciliation]):
         self._handler = handler
 
     def check_replacement(self, state: State, pod: Pod) -> Refused | None:
-        return self._build_rejection(pod) if self._owns(pod) else None
+        return self.build_rejection(pod) if self.owns(pod) else None
 
     def takes_over(self, run: Reconciliation, record: PodRecord, desired: DesiredPod | None) -> bool:
         if desired is None:
             return self._postpone_replacement(run, record)
-        if not (self._owns(record.pod) or self._owns(desired.pod)):
+        if not (self.owns(record.pod) or self.owns(desired.pod)):
             return False
-        if desired.fingerprint != record.fingerprint or not same_sizes(record.pod, desired.pod):
-            run.reject(self._build_rejection(desired.pod), DecisionKind.WAITING)
+        is_edited = desired.fingerprint != record.fingerprint or desired.pod.labels != record.pod.labels
+        if is_edited or not same_sizes(record.pod, desired.pod):
+            run.reject(self.build_rejection(desired.pod), DecisionKind.WAITING)
         return True
 
     def check_resize(self, run: Reconciliation, record: PodRecord, result: ResizeResult) -> ResizeResult | None:
-        return ResizeResult(ResizeState.PENDING, run.state.grants) if self._owns(record.pod) else None
+        return ResizeResult(ResizeState.PENDING, run.state.grants) if self.owns(record.pod) else None
 
     def order(self, run: Reconciliation, wanted: Iterable[DesiredPod]) -> Iterator[DesiredPod]:
         for desired in wanted:
-            if admitted_by_kubelet(desired.source) or desired.pod.uid in run.state.pods or not self._owns(desired.pod):
+            if admitted_by_kubelet(desired.source) or desired.pod.uid in run.state.pods or not self.owns(desired.pod):
                 yield desired
             elif desired.pod.namespaced_name not in run.refused:
-                run.reject(self._build_rejection(desired.pod), DecisionKind.WAITING)
+                run.reject(self.build_rejection(desired.pod), DecisionKind.WAITING)
 
     def finish(self, run: Reconciliation) -> None:
         earlier = {name: run.refused[name] for name in run.rejected if name in run.refused}
@@ -71,8 +72,8 @@ class SuspendedHandler(AdmissionHandler[Reconciliation]):
 
     def advise(self, run: Reconciliation) -> None:
         for name, rejection in run.refused.items():
-            if self._owns(rejection.pod) and rejection.reason != HANDLER_FAILED:
-                failure = self._build_rejection(rejection.pod)
+            if self.owns(rejection.pod) and rejection.reason != HANDLER_FAILED:
+                failure = self.build_rejection(rejection.pod)
                 run.refused[name] = replace(rejection, hint="; ".join(filter(None, (failure.message, failure.hint))))
 
     def _postpone_replacement(self, run: Reconciliation, record: PodRecord) -> bool:
@@ -81,16 +82,16 @@ class SuspendedHandler(AdmissionHandler[Reconciliation]):
             return False
         for desired in run.seen.wanted:
             is_edit = desired.source == record.source and desired.pod.namespaced_name == record.pod.namespaced_name
-            if is_edit and not desired.terminal and self._owns(desired.pod):
-                run.reject(self._build_rejection(replace(desired.pod, uid=record.pod.uid)), DecisionKind.WAITING)
+            if is_edit and not desired.terminal and self.owns(desired.pod):
+                run.reject(self.build_rejection(replace(desired.pod, uid=record.pod.uid)), DecisionKind.WAITING)
                 return True
         return False
 
-    def _owns(self, pod: Pod) -> bool:
+    def owns(self, pod: Pod) -> bool:
         has_key = any(pod.labels.get(key) or pod.annotations.get(key) for key in self._handler.metadata_keys)
         return has_key or pod.uid.startswith(self._handler.uid_prefixes)
 
-    def _build_rejection(self, pod: Pod) -> Refused:
+    def build_rejection(self, pod: Pod) -> Refused:
         if isinstance(self.error, AgentError):
             return Refused(pod, HANDLER_FAILED, f"{self.name}: {self.error}", self.error.hint)
         return Refused(pod, HANDLER_FAILED, str(HandlerError(self.name, self.error)), _HINT)

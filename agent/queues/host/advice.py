@@ -19,12 +19,14 @@ from agent.policy.reconcile.queue_gate import (
     OVER_QUEUE,
     ROOM_RESERVED,
     Answer,
+    QueueVerdict,
     charged_pod,
     describe_claim,
     grows,
     is_queued,
 )
 from agent.policy.reconcile.steps import Handlers
+from agent.policy.reconcile.suspension import SuspendedHandler
 from agent.queues.host.handler import QueueHandler
 from agent.queues.host.membership import QueueGate, stays_in_queue
 from agent.queues.host.reclaim import NO_RECLAIM, preview_waits
@@ -53,16 +55,17 @@ class HostQueuePreview:
 
     def check_edit(self, state: State, record: PodRecord, desired: DesiredPod) -> QueueFinding:
         held = charged_pod(record, self.waiting.managers.resize_rule) if self.keeps_queue(record, desired) else None
-        return QueueFinding(self.gate.check(state, replace(desired.pod, uid=record.pod.uid), held))
+        try:
+            return QueueFinding(self.gate.check(state, replace(desired.pod, uid=record.pod.uid), held))
+        except Exception as error:  # noqa: BLE001 - a pod in no queue is still explained
+            return SuspendedPreview(self.handler, error).check_edit(state, record, desired)
 
     def check_new_pod(self, state: State, pod: Pod, *, has_room: bool) -> QueueFinding:
         try:
             verdict = self.gate.check(state, pod)
             wait = _preview_wait(self.waiting, self.handler.queues, state, pod)
-        except Exception as error:
-            if is_queued(pod, self.gate.label):
-                raise
-            return QueueFinding(wait=WaitPreview(obstacle=str(HandlerError(self.handler.name, error))))
+        except Exception as error:  # noqa: BLE001 - a pod in no queue is still explained
+            return SuspendedPreview(self.handler, error).check_new_pod(state, pod, has_room=has_room)
         names = {victim.uid: state.pods[victim.uid].pod.namespaced_name for victim in wait.victims}
         if verdict.answer is Answer.REJECTED:
             rejection = Refused(pod, OVER_QUEUE, verdict.message, verdict.hint)
@@ -70,6 +73,27 @@ class HostQueuePreview:
         if wait.held_back and has_room:
             return QueueFinding(verdict, wait, names, Refused(pod, ROOM_RESERVED, wait.held_back), _ORDER_RULE)
         return QueueFinding(verdict, wait, names)
+
+
+class SuspendedPreview:
+    """The `QueuePreview` while the queues fail. As in a decision, their pods wait, and the node alone decides on the others."""
+
+    def __init__(self, handler: QueueHandler, error: Exception) -> None:
+        self.handlers = (SuspendedHandler(handler, error),)
+        self._note = QueueFinding(wait=WaitPreview(obstacle=str(HandlerError(handler.name, error))))
+
+    def keeps_queue(self, record: PodRecord, desired: DesiredPod) -> bool:
+        (handler,) = self.handlers
+        return record.fingerprint == desired.fingerprint or not (handler.owns(record.pod) or handler.owns(desired.pod))
+
+    def check_edit(self, state: State, record: PodRecord, desired: DesiredPod) -> QueueFinding:
+        return self._note
+
+    def check_new_pod(self, state: State, pod: Pod, *, has_room: bool) -> QueueFinding:
+        (handler,) = self.handlers
+        if not handler.owns(pod):
+            return self._note
+        return QueueFinding(QueueVerdict(Answer.REJECTED), rejection=handler.build_rejection(pod), rule=_QUEUE_RULE)
 
 
 def _preview_wait(waiting: WaitingPods, queues: QueueInputs, state: State, pod: Pod) -> WaitPreview:

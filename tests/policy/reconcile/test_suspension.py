@@ -6,6 +6,7 @@ import inspect
 
 import pytest
 
+from agent.accountant.service import AccountantService
 from agent.model.pod import CPU_PREFERENCES
 from agent.model.state import PodPhase, ResizeState
 from agent.policy.reconcile import steps
@@ -120,6 +121,28 @@ def test_a_pod_in_no_queue_is_explained_while_the_queues_fail(host, monkeypatch)
     inject(monkeypatch, HostQueues, "order")
     pod = host.manager.rejected["default/plain"].pod
     assert host.views.read()[1].explain(pod).verdict.reason == host.reasons()["plain"]
+
+
+@pytest.mark.parametrize(("owner", "name"), [(AccountantService, "host_queues"), (HostQueues, "check")])
+def test_explain_predicts_the_decisions_while_the_queues_fail(host, monkeypatch, owner, name):
+    def explain(pod, in_queue, cpu):
+        host.write(pod, in_queue, cpu)
+        manifest = (host.folder / "manifests" / f"{pod}.json").read_text()
+        return host.call("explain", manifest=manifest, cached=True)["pods"][0]["json"]
+
+    host.put("plain", "", 1)
+    host.put("job", "a", 1)
+    inject(monkeypatch, owner, name)
+    host.put("large", "", 9)
+    assert host.call("snapshot")["queueLabel"]
+    assert host.call("explain", pod="large")["pods"][0]["json"]["reason"] == host.reasons()["large"]
+    assert explain("new", "", 1)["admitted"]
+    assert explain("plain", "", 2)["resize"] == "accepted"
+    for manifest in (("job", "c", 1), ("job", "a", 2), ("new-job", "a", 1)):
+        explanation = explain(*manifest)
+        assert (explanation["admitted"], explanation["reason"]) == (False, HANDLER_FAILED)
+    host.run()
+    assert host.sizes() == {"plain": 2, "job": 1, "new": 1}
 
 
 def test_an_edit_that_cannot_be_checked_does_not_terminate_the_pod(host, monkeypatch):

@@ -52,7 +52,6 @@ from agent.policy.pods.host_workloads import (
     is_host_workload,
     is_template,
     manifest_name,
-    may_be_evicted,
     pod_name,
     pod_uid,
     systemd_service_for_pod,
@@ -65,10 +64,6 @@ _RECLAIM_SECONDS, _RECLAIM_POLL_SECONDS = 300.0, 0.5  # for a large page cache t
 # systemd 252 disables the controllers of a slice that no unit is configured to use, even if a service still runs in it.
 _KEEPS_LIMITS_VERSION = 257
 _MIN_MEMORY_BYTES = 6 << 20  # Docker's minimum memory limit; a smaller value usually lacks its unit suffix
-_NO_PREEMPTIBLE_HINT = (
-    "the pin stays preemptible; all that it holds must fit the quota, "
-    "so first shrink it with --cpu or --memory in a separate command, or raise the quota"
-)
 _LABEL_VALUE = re.compile(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")
 
 
@@ -299,12 +294,7 @@ def pin_workload(
             _apply_manifest(clients, pod, path, text, undo)
         is_reloaded = set_slice(undo)
         if is_admitted:
-            try:
-                _apply_manifest(clients, pod, path, text, undo)
-            except AgentError as error:
-                if preemptible is False and before is not None and may_be_evicted(before) and "quota" in str(error):
-                    error.hint = _NO_PREEMPTIBLE_HINT
-                raise
+            _apply_manifest(clients, pod, path, text, undo)
         elif is_reloaded:
             _wait_for_agent(clients, pod, "pin-confirm", {"manifest": text})
         status = _fetch_pod_status(clients, pod)

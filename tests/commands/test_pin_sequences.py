@@ -247,3 +247,12 @@ def test_a_pin_that_cannot_become_non_preemptible_is_told_how_it_could(host):
         assert "first shrink it" in raised.value.hint
         host.pin("db", cpu="1")
         host.pin("db", preemptible=False)
+
+
+def test_the_hint_names_the_exceeded_bound_whatever_the_queue_is_called(host):
+    host.set_queues(queue("no-quota", limit=2))
+    with host.running():
+        host.pin("db", cpu="2", queue="no-quota", preemptible=True)
+        with pytest.raises(AgentError, match="exceeds limit") as raised:
+            host.pin("db", cpu="3", preemptible=False)
+        assert "raise its limit" in raised.value.hint

@@ -80,7 +80,10 @@ class QueueHandler(AdmissionHandler[Reconciliation]):
         claim = combine_sizes(held, pod, run.managers.resize_rule) if is_new else pod
         verdict = self._check(run.state, claim, None if is_new else held)
         if verdict.answer is Answer.REJECTED and not same_sizes(claim, pod):
-            verdict = replace(verdict, hint=f"the pod counts with its present size, so resize it first; {verdict.hint}")
+            remedy = "resize it first"
+            if is_host_workload(pod.uid):
+                remedy = "first shrink it with --cpu or --memory in a separate command"
+            verdict = replace(verdict, hint=f"the pod counts with its present size, so {remedy}; {verdict.hint}")
         if changed is None:
             return _reject_unless_allowed(run, claim, verdict, has_room=False)
         is_reserved = self._takes_reclaimed_room(run, changed.state)

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 
 from agent.model.cpuset import CPUSet, NodeMask, format_list
 
-_CORES = re.compile(r"(?<=[0-9] )core(s?)\b")
+# An amount stands alone. Within a name, a path or quotes, the words are the user's.
+_CORES = re.compile(r"(?<![^\s(])(-?[0-9.]+) core(s?)(?=[.,;:)]*(?:\s|$))")
 
 
 def format_count(count: int, singular: str, plural: str = "") -> str:
@@ -30,7 +31,7 @@ def format_numa_nodes(nodes: NodeMask) -> str:
 
 def replace_cores_with_cpus(text: str) -> str:
     """Write "4 CPUs" for "4 cores". Messages in JSON keep KAI-Scheduler's word, which elsewhere means a physical core."""
-    return _CORES.sub(r"CPU\1", text) if " core" in text else text
+    return _CORES.sub(r"\1 CPU\2", text) if " core" in text else text
 
 
 def join_names(names: Sequence[str], limit: int = 3) -> str:

@@ -85,9 +85,11 @@ LAYERS = {
         "decide",
         "features",
         "enforce",
-        "inbox initial_state preflight",
+        "inbox initial_state",
         "observe publish",
-        "config_watch connections host_queues",
+        "connections host_queues",
+        "preflight",
+        "config_watch",
         "status",
         "control",
         "queries",
@@ -100,9 +102,9 @@ LAYERS = {
 
 # The optional features, and the only modules of daemon/ that may import them. The loop uses their hooks.
 FEATURES = {
-    "agent.queues.": "host_queues/ preflight.py",
+    "agent.queues.": "host_queues/",
     "agent.policy.reconcile.queue_gate.": "host_queues/ control.py",
-    "agent.daemon.host_queues.": "host_queues/ run.py",
+    "agent.daemon.host_queues.": "host_queues/ preflight.py run.py",
     "agent.daemon.observe.host_workloads.": "control.py run.py",
     "agent.daemon.observe.resource_claims.": "run.py",
     "agent.daemon.enforce.sandboxes.": "enforce/gate.py run.py",

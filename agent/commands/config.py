@@ -20,7 +20,8 @@ from agent.config.kubelet.locate import SETTINGS_HINT
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Section
 from agent.config.yaml_file import ConfigError
-from agent.daemon.preflight import check_nri_support, check_queue_input, config_errors, config_warnings
+from agent.daemon.host_queues.input_check import check_queue_input
+from agent.daemon.preflight import check_nri_support, config_errors, config_warnings
 from agent.display.terminal_text import unwrapped
 from agent.errors import AgentError
 from agent.model.byte_sizes import format_bytes

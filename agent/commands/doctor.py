@@ -28,8 +28,9 @@ from agent.config.schema import Config, EnforcementSection
 from agent.daemon.decide.rules import read_machine
 from agent.daemon.enforce.backends import parse_parent_cgroup_path, probe_systemd
 from agent.daemon.enforce.sandboxes import list_sandboxed_containers
+from agent.daemon.host_queues.input_check import check_queue_input
 from agent.daemon.observe.confined_units import read_confined_units
-from agent.daemon.preflight import check_nri_support, check_queue_input, is_start_gate_enabled
+from agent.daemon.preflight import check_nri_support, is_start_gate_enabled
 from agent.display.table import Tone, toned
 from agent.display.terminal_text import labelled
 from agent.errors import AgentError

@@ -18,7 +18,6 @@ from agent.config.load import ConfigError, LoadedConfig
 from agent.config.schema import Config
 from agent.daemon.enforce.backends import Backend, build_backend
 from agent.errors import AgentError
-from agent.kube.sources.manifests import ManifestDirectory
 from agent.model.versions import NEWEST_MINOR, is_version_at_least
 from agent.node.host.settings import check_service_isolation_support
 from agent.node.state.store import check_directory
@@ -72,6 +71,8 @@ def config_errors(config: Config) -> Iterator[AgentError]:
             except AgentError as error:
                 yield error
     if config.queues.enabled:
+        from agent.daemon.host_queues.input_check import check_queue_input
+
         yield from check_queue_input(config)[0]
 
 
@@ -90,27 +91,10 @@ def _startup_checks(config: Config) -> Iterator[Callable[[], object]]:
         yield SocketFile(socket).check_path
 
 
-def check_queue_input(config: Config) -> tuple[Sequence[AgentError], Sequence[str]]:
-    """Read `queues.objects` and the manifests, and return the errors and the warnings that concern queues."""
-    section, label = config.queues, config.reports.queueLabel
-    if not (section.enabled or section.objects):
-        return (), ()
-    # imported lazily: the accountant's rules are slow to load, and most agents run no accountant
-    from agent.accountant.object_input import check_object_files
-    from agent.queues.host.review import find_unknown_preemptibility
-
-    pods = []
-    if section.enabled and config.sources.manifests is not None:
-        pods = [manifest.pod for manifest in ManifestDirectory(Path(config.sources.manifests.path)).list_pods().pods]
-    names = {
-        f"the label {label} of pod {pod.namespaced_name}": pod.labels[label] for pod in pods if pod.labels.get(label)
-    }
-    mistakes = check_object_files(section, names)
-    return mistakes.errors, [*map(str, mistakes.warnings), *find_unknown_preemptibility(pods)]
-
-
 def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
     """Yield the warnings of `pinfold config check`: those about the settings, and those about the queue objects."""
+    from agent.daemon.host_queues.input_check import check_queue_input  # a running agent does not load it
+
     yield from setting_warnings(loaded)
     errors, warnings = check_queue_input(loaded.config)
     if not loaded.config.queues.enabled:  # the files may be on the machine of a separate accountant

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from agent.accountant.queries import NotInSyncError, QueueQueries
-from agent.daemon.preflight import check_queue_input
+from agent.daemon.host_queues.input_check import check_queue_input
 from agent.formats.queues.queue_objects import decode_objects
 from agent.queues.output.text import remark_lines
 from tests.mistakes import inputs

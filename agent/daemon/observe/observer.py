@@ -256,7 +256,7 @@ class InputCollector:
         self.has_waiting_pods = False  # whether a pod, an edit or a resize was not accepted in the last iteration
         self._listing = ManifestListing()
         self._rejected_edits: tuple[str, ...] = ()  # rejected manifest edits; their pods keep running unchanged
-        self._terminations: tuple[Problem, ...] = ()
+        self._terminations: Mapping[str, Problem] = {}  # by UID, of the pods that the next decision may terminate
         self._kept_unlisted: Sequence[str] = ()  # the pods that any invalid manifest may define
         self._manifests_read: float | None = None
         self._logged = ""  # the manifest problems that were last logged
@@ -356,7 +356,7 @@ class InputCollector:
             scope = ReconciliationScope.for_all_pods(managers, state, wanted)
         in_scope = replace(state, pods={uid: state.pods[uid] for uid in scope.uids})
         self._terminating = ending(state, scope.wanted, seen.silent_sources, uids=scope.uids).union(stopping)
-        self._terminations = tuple(self._describe_terminations(self._terminating.difference(stopping)))
+        self._terminations = dict(self._describe_terminations(self._terminating.difference(stopping)))
         return replace(
             seen,
             wanted=wanted,
@@ -379,7 +379,11 @@ class InputCollector:
         manifests: list[str] = []
         if listing.readable:
             manifests += (Problem.of(problem).with_pods(self._kept_unlisted) for problem in listing.problems)
-            manifests += (*listing.notes, *self._rejected_edits, *self._terminations)
+            manifests += (*listing.notes, *self._rejected_edits)
+            for uid, problem in self._terminations.items():
+                record = self._state_manager.state.pods.get(uid)
+                if record is not None and record.phase is PodPhase.TERMINATING:  # a failed handler postpones that
+                    manifests.append(problem)
         return (*manifests, *self._sources.problems(), *self._devices.problems())
 
     def add_manifest_files(self, problem: Problem) -> Problem:
@@ -388,7 +392,7 @@ class InputCollector:
         files = problem.files or dict.fromkeys(paths[pod] for pod in problem.pods if pod in paths)
         return Problem(problem, problem.kind, problem.pods, files=files, remedy=problem.remedy)
 
-    def _describe_terminations(self, uids: Iterable[str]) -> Iterator[Problem]:
+    def _describe_terminations(self, uids: Iterable[str]) -> Iterator[tuple[str, Problem]]:
         """Name the processes of `pinfold exec` for which these pods wait. Raises CgroupError."""
         cgroups = self._enforcement.exec_cgroups
         for uid in sorted(uids):
@@ -402,7 +406,7 @@ class InputCollector:
                 )  # 0 is in another PID namespace
             name = record.pod.namespaced_name
             if pids:
-                yield describe_termination(name, pids, is_recreated=name in self._listing.files)
+                yield uid, describe_termination(name, pids, is_recreated=name in self._listing.files)
 
     def health(self) -> Mapping[str, SourceHealth]:
         """Return the health of each pod source by name."""

@@ -9,6 +9,8 @@ import pytest
 from agent.accountant.service import AccountantService
 from agent.model.pod import CPU_PREFERENCES
 from agent.model.state import PodPhase, ResizeState
+from agent.node.cgroups.exec import ExecCgroups
+from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile import steps
 from agent.policy.reconcile.handlers import AdmissionHandler
 from agent.policy.reconcile.observation import HANDLER_FAILED
@@ -16,13 +18,19 @@ from agent.policy.reconcile.pin_changes import PinHandler
 from agent.queues.host.gate import HostQueues
 from agent.queues.host.handler import QueueHandler
 from agent.queues.host.overtaking import WaitingLines
+from tests.commands.pinned_host import Host
 from tests.daemon.queued_host import QueuedHost, queue
+from tests.support.service_node import PID
 
 HOOKS = [name for name, member in vars(AdmissionHandler).items() if inspect.isfunction(member)]
 # These two hooks have their own tests, because they are not called while other pods change.
 DECIDING_HOOKS = [name for name in HOOKS if name not in ("renew", "advise")]
 FAULTS = [(handler, hook) for handler in (QueueHandler, PinHandler) for hook in DECIDING_HOOKS]
 FAULTS += [(HostQueues, "order"), (HostQueues, "check"), (WaitingLines, "add")]
+QUEUED_POD = """\
+{apiVersion: v1, kind: Pod, metadata: {name: web, uid: web, labels: {kai.scheduler/queue: large}},
+ spec: {containers: [{name: app, image: %s}]}}
+"""
 
 
 @pytest.fixture
@@ -166,6 +174,28 @@ def test_a_pod_is_not_released_for_a_replacement_that_would_wait(host, monkeypat
         assert list(host.reasons().values()) == [HANDLER_FAILED]
     host.run()
     assert [len(record.pod.containers) for record in host.state.pods.values()] == [2]
+
+
+def test_nobody_is_told_to_stop_the_processes_of_a_pod_whose_replacement_is_postponed(tmp_path, monkeypatch):
+    host = Host(tmp_path)
+
+    def apply(image):
+        (host.manifests / "web.yaml").write_text(QUEUED_POD % image)
+        host.look()
+        host.look()  # an edit counts once it has been read twice
+        return host.host.agent.call("status", {})
+
+    with host.manager.listening(), host.running():
+        apply("old")
+        group = ExecCgroups(host.hierarchy).container_cgroup_path(ContainerCgroup("web", "app"))
+        host.hierarchy.create(group)
+        host.kernel.run(group, PID)
+        with monkeypatch.context() as patch:
+            inject(patch, QueueHandler, "finish")
+            status = apply("new")
+        assert [pod["reason"] for pod in status["refused"]] == [HANDLER_FAILED]
+        assert "waits for its processes" not in str(status["problems"])
+        assert f"`kill {PID}`" in str(apply("new")["problems"])
 
 
 def test_a_deferred_resize_gets_the_room_that_was_released_during_a_failure(host, monkeypatch):

@@ -103,7 +103,7 @@ LAYERS = {
 # The optional features, and the only modules of daemon/ that may import them. The loop uses their hooks.
 FEATURES = {
     "agent.queues.": "host_queues/",
-    "agent.policy.reconcile.queue_gate.": "host_queues/ control.py",
+    "agent.policy.reconcile.queue_gate.": "host_queues/",
     "agent.daemon.host_queues.": "host_queues/ preflight.py run.py",
     "agent.daemon.observe.host_workloads.": "control.py run.py",
     "agent.daemon.observe.resource_claims.": "run.py",

@@ -41,8 +41,10 @@ from agent.policy.cgroups.intents import has_slice
 from agent.policy.cgroups.names import ContainerCgroup, QOSCgroup
 from agent.policy.cgroups.pins import RECLAIM_IN_PROGRESS, Pin
 from agent.policy.pods.host_workloads import is_host_workload
+from agent.policy.reconcile.handlers import ask
 from agent.policy.reconcile.observation import Refused
-from agent.policy.reconcile.queue_gate import AWAITING_QUEUE
+from agent.policy.reconcile.steps import Handlers
+from agent.policy.reconcile.suspension import contain_errors
 from agent.serve.control import ControlRequestError
 from agent.serve.control_client import FINISHED, PREPARE, ExecFinished, ExecGrant, ExecRequest, PinRejectedError
 from agent.serve.health import HealthChecks
@@ -245,7 +247,7 @@ class ControlMethods:
             raise found.problems[0]
         for each in found.pods:
             record = self.state_manager.state.pods.get(each.pod.uid)
-            if (record is not None and record.resize.error == RECLAIM_IN_PROGRESS) or self._awaits_queue(each.pod):
+            if (record is not None and record.resize.error == RECLAIM_IN_PROGRESS) or self._is_undecided(each.pod):
                 return False
             if (name := each.pod.namespaced_name) in self.state_manager.rejected:
                 rejected = self.status.build_view().advised_rejections[name]
@@ -260,14 +262,18 @@ class ControlMethods:
             )
         return True
 
-    def _awaits_queue(self, pod: Pod) -> bool:
+    def _is_undecided(self, pod: Pod) -> bool:
+        """Return whether an admission handler has yet to give its final answer about a pod or its resize."""
         manager = self.state_manager
-        record, rejected = manager.state.pods.get(pod.uid), manager.rejected.get(pod.namespaced_name)
-        if rejected is None:
+        rejection = manager.rejected.get(pod.namespaced_name)
+        if rejection is None:
+            record = manager.state.pods.get(pod.uid)
             return record is not None and record.resize.state is ResizeState.PENDING and manager.mode is Mode.RUNNING
-        return rejected.reason == AWAITING_QUEUE or any(
-            each.is_in_progress(manager.state) for each in self.status.build_view().evictions
-        )
+
+        def is_provisional(handlers: Handlers) -> bool:
+            return bool(ask(handlers, lambda handler: handler.is_provisional(manager.state, rejection)))
+
+        return contain_errors(self.features.handlers, is_provisional)[0]
 
     # --- exec ---
 

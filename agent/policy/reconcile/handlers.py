@@ -70,6 +70,10 @@ class AdmissionHandler(Generic[Run]):
     def advise(self, run: Run) -> None:
         """Update the messages and hints in `run.refused` for display. This run decides nothing."""
 
+    def is_provisional(self, state: State, rejection: Refused) -> bool:
+        """Return whether work in progress may soon end a rejection, so that a client should wait for it."""
+        return False
+
 
 class HandlerError(Exception):
     """A hook has raised `error`. If one hook has called another, `name` is the handler of the inner one."""

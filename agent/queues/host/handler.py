@@ -187,6 +187,9 @@ class QueueHandler(AdmissionHandler[Reconciliation]):
                 rejection = replace(rejection, hint="; ".join(filter(None, (rejection.hint, preview.obstacle))))
             run.refused[name] = rejection
 
+    def is_provisional(self, state: State, rejection: Refused) -> bool:
+        return rejection.reason == AWAITING_QUEUE or bool(self.list_stopping(state))
+
     def repeat_check(self, state: State, rejection: Refused) -> Refused:
         """Return the rejection that a waiting pod would get from its queue now; the same one if it would get none."""
         verdict = self._check(state, rejection.pod)

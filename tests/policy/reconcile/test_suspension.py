@@ -7,6 +7,8 @@ import inspect
 import pytest
 
 from agent.accountant.service import AccountantService
+from agent.daemon.host_queues.access import QueueAccess
+from agent.errors import AgentError
 from agent.model.pod import CPU_PREFERENCES
 from agent.model.state import PodPhase, ResizeState
 from agent.node.cgroups.exec import ExecCgroups
@@ -17,19 +19,20 @@ from agent.policy.reconcile.observation import HANDLER_FAILED
 from agent.policy.reconcile.pin_changes import PinHandler
 from agent.queues.host.gate import HostQueues
 from agent.queues.host.handler import QueueHandler
+from agent.queues.host.membership import RemoteAnswers
 from agent.queues.host.overtaking import WaitingLines
 from tests.commands.pinned_host import Host
-from tests.daemon.queued_host import QueuedHost, queue
+from tests.daemon.queued_host import LABEL, QueuedHost, queue
 from tests.support.service_node import PID
 
 HOOKS = [name for name, member in vars(AdmissionHandler).items() if inspect.isfunction(member)]
-# These two hooks have their own tests, because they are not called while other pods change.
-DECIDING_HOOKS = [name for name in HOOKS if name not in ("renew", "advise")]
+# These hooks have their own tests, because they are not called while other pods change.
+DECIDING_HOOKS = [name for name in HOOKS if name not in ("renew", "advise", "is_provisional")]
 FAULTS = [(handler, hook) for handler in (QueueHandler, PinHandler) for hook in DECIDING_HOOKS]
 FAULTS += [(HostQueues, "order"), (HostQueues, "check"), (WaitingLines, "add")]
 QUEUED_POD = """\
 {apiVersion: v1, kind: Pod, metadata: {name: web, uid: web, labels: {kai.scheduler/queue: large}},
- spec: {containers: [{name: app, image: %s}]}}
+ spec: {containers: [{name: app, image: %s, resources: {requests: {cpu: 500m}}}]}}
 """
 
 
@@ -122,6 +125,26 @@ def test_the_status_shows_an_error_in_place_of_the_advice(host, monkeypatch, own
     advised = host.views.read()[1].advised_rejections
     assert [name for name, rejection in advised.items() if "injected" in rejection.hint] == ["default/large"]
     assert "injected" in str(host.call("status"))
+
+
+def test_a_pin_awaits_the_accountant_unless_the_handler_fails(tmp_path, monkeypatch):
+    host = Host(tmp_path)
+    gate = RemoteAnswers(LABEL)
+    manifest = (QUEUED_POD % "example").replace("uid: web", "uid: pin.web")
+    with host.manager.listening(), host.agent(features=[QueueAccess(LABEL, lambda: gate, lambda: gate)]):
+        (host.manifests / "pin-web.yaml").write_text(manifest)
+        assert host.host.agent.call("pin-confirm", {"manifest": manifest}) == {"reclaiming": True}
+        inject(monkeypatch, QueueHandler, "is_provisional")
+        with pytest.raises(AgentError, match="was rejected: waiting for the accountant"):
+            host.host.agent.call("pin-confirm", {"manifest": manifest})
+
+
+def test_a_rejection_is_provisional_while_victims_are_stopping(host):
+    host.put("batch", "b", 5, "preemptible", runs=True)
+    host.put("large", "", 9)
+    assert not host.access.handlers[0].is_provisional(host.state, host.manager.rejected["default/large"])
+    host.put("pin.urgent", "c", 4)
+    assert host.access.handlers[0].is_provisional(host.state, host.manager.rejected["default/urgent"])
 
 
 def test_a_pod_in_no_queue_is_explained_while_the_queues_fail(host, monkeypatch):

@@ -98,7 +98,7 @@ class PodAmounts:
         if _is_changing(record):
             census.changing[record.pod.uid] = record
         elif census.requests is not None:
-            census.requests.update(_pod_requests_as_integers(record.pod))
+            census.requests.update(pod_requests_as_integers(record.pod))
 
     def sum_requests(
         self, pods: Mapping[str, PodRecord], pod_with_counted_requests: Callable[[PodRecord], Pod]
@@ -109,7 +109,7 @@ class PodAmounts:
             census.requests = _sum(
                 self.of(each.pod for uid, each in pods.items() if uid not in census.changing) if pods else ()
             )
-        changing = (_pod_requests_as_integers(pod_with_counted_requests(each)) for each in census.changing.values())
+        changing = (pod_requests_as_integers(pod_with_counted_requests(each)) for each in census.changing.values())
         return _sum((census.requests, *changing))
 
     def of(self, pods: Iterable[Pod]) -> list[Mapping[str, int]]:
@@ -118,7 +118,7 @@ class PodAmounts:
         for pod in pods:
             known = before.get(pod.uid)
             if known is None or known[0] is not pod:
-                known = pod, _pod_requests_as_integers(pod)
+                known = pod, pod_requests_as_integers(pod)
             self._cache[pod.uid] = known
             found.append(known[1])
         return found
@@ -153,8 +153,8 @@ def check_room_beside(
     allocatable = node.allocatable
     if allocated is None and "pods" in allocatable and pod_count + 1 > allocatable["pods"].value():
         raise OutOfResource("pods", 1, pod_count, allocatable["pods"].value())
-    asked = _pod_requests_as_integers(pod)
-    had = {} if allocated is None else _pod_requests_as_integers(allocated)
+    asked = pod_requests_as_integers(pod)
+    had = {} if allocated is None else pod_requests_as_integers(allocated)
     for resource in sorted(asked):
         requested, held = asked[resource], requests.get(resource, 0)
         total = amount(resource, allocatable.get(resource, ZERO))
@@ -181,7 +181,7 @@ def describe_resize_reservations(
             continue
         deferred = record.resize.desired if record.resize.state is ResizeState.DEFERRED else None
         most, *sizes = (
-            _pod_requests_as_integers(each).get(resource, 0) for each in (counted, record.pod, deferred or record.pod)
+            pod_requests_as_integers(each).get(resource, 0) for each in (counted, record.pod, deferred or record.pod)
         )
         if (held := most - min(sizes)) > 0:
             kind = "deferred" if deferred else "unfinished"
@@ -202,7 +202,7 @@ def _sum(requests: Iterable[Mapping[str, int]]) -> Counter[str]:
     return total
 
 
-def _pod_requests_as_integers(pod: Pod) -> Mapping[str, int]:
+def pod_requests_as_integers(pod: Pod) -> dict[str, int]:
     return {name: amount(name, quantity) for name, quantity in pod_requests(pod, SizingOptions()).items()}
 
 

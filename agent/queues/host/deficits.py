@@ -19,10 +19,9 @@ from agent.model.state import State
 from agent.policy.admission.explain import asked_amounts
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
-from agent.policy.node_fit import NodeCapacity, amount
+from agent.policy.node_fit import NodeCapacity, amount, pod_requests_as_integers
 from agent.policy.pods.charge import pod_with_admission_requests
 from agent.policy.pods.cpu_preferences import CPUPreferences, valid_preferences
-from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.preferences import find_accepted_cpus
 from agent.policy.reconcile.queue_gate import Victim
 from agent.policy.refusal import Refusal
@@ -165,7 +164,7 @@ class NodeHoldings:
         manager = self._managers.cpu
         if exclusive_cpus and manager is not None and not manager.isolated:
             needs.append((exclusive_cpus + self._managers.min_shared_cpus, self._shared_pool))
-        return _to_deficits(needs) + self.list_request_deficits(_count_requests(pod) | {"pods": 1})
+        return _to_deficits(needs) + self.list_request_deficits(pod_requests_as_integers(pod) | {"pods": 1})
 
     def _cpus_on(self, nodes: NodeMask) -> CPUSet:
         masks = self._managers.machine.topology.numa_masks
@@ -184,7 +183,7 @@ class NodeHoldings:
     def _requests(self) -> Mapping[str, Mapping[str, int]]:
         rule = self._managers.resize_rule
         return {
-            uid: _count_requests(pod_with_admission_requests(record, rule)) | {"pods": 1}
+            uid: pod_requests_as_integers(pod_with_admission_requests(record, rule)) | {"pods": 1}
             for uid, record in self._state.pods.items()
         }
 
@@ -262,10 +261,6 @@ class VictimChoice(NamedTuple):
 
     victims: Sequence[Victim] = ()  # in an order in which the rules allow them
     obstacle: str = ""  # why there are none
-
-
-def _count_requests(pod: Pod) -> dict[str, int]:
-    return {name: amount(name, size) for name, size in pod_requests(pod, SizingOptions()).items()}
 
 
 def _to_deficits(needs: Sequence[tuple[int, Holdings]]) -> list[Deficit]:

@@ -16,7 +16,7 @@ import json
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 from typing import TypeVar
@@ -77,9 +77,9 @@ class NodeFeed:
     name: the node's name.
     """
 
-    def __init__(self, name: str, max_changes: int = KEPT_CHANGES) -> None:
+    def __init__(self, name: str) -> None:
         self._name = name
-        self._changes: deque[_BufferedChange] = deque(maxlen=max_changes)
+        self._changes: deque[_BufferedChange] = deque(maxlen=KEPT_CHANGES)
         self._bytes = 0  # total size of the retained events
         self._pods: dict[str, _CachedPod] = {}
         self._node = v1.NodeState()
@@ -213,18 +213,12 @@ KEPT_REPORTS = 32  # a full report of 250 pods uses about 400 kB of memory
 
 
 class OccupancyFeed:
-    """Builds occupancy reports and retains recent ones to compute deltas. Not thread-safe.
+    """Builds occupancy reports and retains recent ones to compute deltas. Not thread-safe."""
 
-    now: returns Unix time in seconds.
-    """
-
-    def __init__(
-        self, identity: NodeIdentity, max_reports: int = KEPT_REPORTS, now: Callable[[], float] = time.time
-    ) -> None:
+    def __init__(self, identity: NodeIdentity) -> None:
         self._maker = OccupancyMaker(identity)
         self._encoder = OccupancyEncoder()
-        self._now = now
-        self._reports: deque[Occupancy] = deque(maxlen=max_reports)
+        self._reports: deque[Occupancy] = deque(maxlen=KEPT_REPORTS)
         self._last_view: NodeView | None = None
         self._text: tuple[Occupancy, str] | None = None
 
@@ -232,7 +226,7 @@ class OccupancyFeed:
         """Return the occupancy report for a node snapshot, building it only if its inputs have changed."""
         before = self._last_view
         if before is None or before.report_stamp != view.report_stamp or not view.has_same_report_as(before):
-            self._reports.append(view.build_report(self._maker, self._now()))
+            self._reports.append(view.build_report(self._maker, time.time()))
             self._last_view = view
         return self._reports[-1]
 

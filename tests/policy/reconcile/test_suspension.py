@@ -6,22 +6,34 @@ import inspect
 
 import pytest
 
+from agent.accountant.service import AccountantService
+from agent.daemon.host_queues.access import QueueAccess
+from agent.errors import AgentError
 from agent.model.pod import CPU_PREFERENCES
 from agent.model.state import PodPhase, ResizeState
+from agent.node.cgroups.exec import ExecCgroups
+from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile import steps
 from agent.policy.reconcile.handlers import AdmissionHandler
 from agent.policy.reconcile.observation import HANDLER_FAILED
 from agent.policy.reconcile.pin_changes import PinHandler
 from agent.queues.host.gate import HostQueues
 from agent.queues.host.handler import QueueHandler
+from agent.queues.host.membership import RemoteAnswers
 from agent.queues.host.overtaking import WaitingLines
-from tests.daemon.queued_host import QueuedHost, queue
+from tests.commands.pinned_host import Host
+from tests.daemon.queued_host import LABEL, QueuedHost, queue
+from tests.support.service_node import PID
 
 HOOKS = [name for name, member in vars(AdmissionHandler).items() if inspect.isfunction(member)]
-# These two hooks have their own tests, because they are not called while other pods change.
-DECIDING_HOOKS = [name for name in HOOKS if name not in ("renew", "advise")]
+# These hooks have their own tests, because they are not called while other pods change.
+DECIDING_HOOKS = [name for name in HOOKS if name not in ("renew", "advise", "is_provisional")]
 FAULTS = [(handler, hook) for handler in (QueueHandler, PinHandler) for hook in DECIDING_HOOKS]
 FAULTS += [(HostQueues, "order"), (HostQueues, "check"), (WaitingLines, "add")]
+QUEUED_POD = """\
+{apiVersion: v1, kind: Pod, metadata: {name: web, uid: web, labels: {kai.scheduler/queue: large}},
+ spec: {containers: [{name: app, image: %s, resources: {requests: {cpu: 500m}}}]}}
+"""
 
 
 @pytest.fixture
@@ -115,11 +127,53 @@ def test_the_status_shows_an_error_in_place_of_the_advice(host, monkeypatch, own
     assert "injected" in str(host.call("status"))
 
 
+def test_a_pin_awaits_the_accountant_unless_the_handler_fails(tmp_path, monkeypatch):
+    host = Host(tmp_path)
+    gate = RemoteAnswers(LABEL)
+    manifest = (QUEUED_POD % "example").replace("uid: web", "uid: pin.web")
+    with host.manager.listening(), host.agent(features=[QueueAccess(LABEL, lambda: gate, lambda: gate)]):
+        (host.manifests / "pin-web.yaml").write_text(manifest)
+        assert host.host.agent.call("pin-confirm", {"manifest": manifest}) == {"reclaiming": True}
+        inject(monkeypatch, QueueHandler, "is_provisional")
+        with pytest.raises(AgentError, match="was rejected: waiting for the accountant"):
+            host.host.agent.call("pin-confirm", {"manifest": manifest})
+
+
+def test_a_rejection_is_provisional_while_victims_are_stopping(host):
+    host.put("batch", "b", 5, "preemptible", runs=True)
+    host.put("large", "", 9)
+    assert not host.access.handlers[0].is_provisional(host.state, host.manager.rejected["default/large"])
+    host.put("pin.urgent", "c", 4)
+    assert host.access.handlers[0].is_provisional(host.state, host.manager.rejected["default/urgent"])
+
+
 def test_a_pod_in_no_queue_is_explained_while_the_queues_fail(host, monkeypatch):
     host.put("plain", "", 9)
     inject(monkeypatch, HostQueues, "order")
     pod = host.manager.rejected["default/plain"].pod
     assert host.views.read()[1].explain(pod).verdict.reason == host.reasons()["plain"]
+
+
+@pytest.mark.parametrize(("owner", "name"), [(AccountantService, "host_queues"), (HostQueues, "check")])
+def test_explain_predicts_the_decisions_while_the_queues_fail(host, monkeypatch, owner, name):
+    def explain(pod, in_queue, cpu):
+        host.write(pod, in_queue, cpu)
+        manifest = (host.folder / "manifests" / f"{pod}.json").read_text()
+        return host.call("explain", manifest=manifest, cached=True)["pods"][0]["json"]
+
+    host.put("plain", "", 1)
+    host.put("job", "a", 1)
+    inject(monkeypatch, owner, name)
+    host.put("large", "", 9)
+    assert host.call("snapshot")["queueLabel"]
+    assert host.call("explain", pod="large")["pods"][0]["json"]["reason"] == host.reasons()["large"]
+    assert explain("new", "", 1)["admitted"]
+    assert explain("plain", "", 2)["resize"] == "accepted"
+    for manifest in (("job", "c", 1), ("job", "a", 2), ("new-job", "a", 1)):
+        explanation = explain(*manifest)
+        assert (explanation["admitted"], explanation["reason"]) == (False, HANDLER_FAILED)
+    host.run()
+    assert host.sizes() == {"plain": 2, "job": 1, "new": 1}
 
 
 def test_an_edit_that_cannot_be_checked_does_not_terminate_the_pod(host, monkeypatch):
@@ -143,6 +197,28 @@ def test_a_pod_is_not_released_for_a_replacement_that_would_wait(host, monkeypat
         assert list(host.reasons().values()) == [HANDLER_FAILED]
     host.run()
     assert [len(record.pod.containers) for record in host.state.pods.values()] == [2]
+
+
+def test_nobody_is_told_to_stop_the_processes_of_a_pod_whose_replacement_is_postponed(tmp_path, monkeypatch):
+    host = Host(tmp_path)
+
+    def apply(image):
+        (host.manifests / "web.yaml").write_text(QUEUED_POD % image)
+        host.look()
+        host.look()  # an edit counts once it has been read twice
+        return host.host.agent.call("status", {})
+
+    with host.manager.listening(), host.running():
+        apply("old")
+        group = ExecCgroups(host.hierarchy).container_cgroup_path(ContainerCgroup("web", "app"))
+        host.hierarchy.create(group)
+        host.kernel.run(group, PID)
+        with monkeypatch.context() as patch:
+            inject(patch, QueueHandler, "finish")
+            status = apply("new")
+        assert [pod["reason"] for pod in status["refused"]] == [HANDLER_FAILED]
+        assert "waits for its processes" not in str(status["problems"])
+        assert f"`kill {PID}`" in str(apply("new")["problems"])
 
 
 def test_a_deferred_resize_gets_the_room_that_was_released_during_a_failure(host, monkeypatch):

@@ -365,7 +365,9 @@ def _build_start_gate(
         sandboxed_handlers=tuple(section.sandboxedHandlers),
         updates_sandboxes=bool(section.runtimeEndpoint),
     )
-    return StartGate(options, get_snapshot, counters, inbox.submit, on_containers_changed, sources.find_pod)
+    return StartGate(
+        options, get_snapshot, counters, inbox.submit, on_containers_changed, sources.refresh, sources.find_pod
+    )
 
 
 def _build_device_watch(

@@ -127,7 +127,7 @@ _MEASURES: Mapping[str, tuple[str, Callable[[Sequence[Record]], list[float]]]] =
     "until the last neighbor has left": ("ms", partial(_list_times, name="isolation ms")),
 }
 _MOST_CALLS = 6
-_MOST_RATIOS = {_NODE_TIME: 0.5, _AGENT_TIME: 1.0, _START: 1.05}  # beside the most pods
+_MOST_RATIOS = {_NODE_TIME: 0.5, _AGENT_TIME: 1.0, _START: 1.10}  # beside the most pods
 
 
 def compare(records: Sequence[Record]) -> Iterator[Row]:

@@ -88,7 +88,9 @@ class Node:
         self.woken, self.events = 0, []
         settings = GateOptions(socket=self.runtime.path, wait_seconds=wait, **options)
         find = PodSources([self.kubelet], HealthChecks()).find_pod
-        self.gate = StartGate(settings, lambda: state_manager.snapshot, self.counters, self.submit, self.wake, find)
+        self.gate = StartGate(
+            settings, lambda: state_manager.snapshot, self.counters, self.submit, self.wake, self.kubelet.refresh, find
+        )
 
     def submit(self, start: StartRequest) -> None:
         self.requests.append(start)

@@ -86,6 +86,7 @@ class StartGate:
     get_snapshot: returns the applied state, rules and mode.
     submit_request: queues a container start request for the reconcile loop.
     wake: triggers a poll of the pod sources and a reconcile iteration.
+    poll: triggers only the poll. An iteration follows if the pods have changed.
     find_pod: looks up a pod in the pod sources by UID.
     """
 
@@ -96,6 +97,7 @@ class StartGate:
         counters: Counters,
         submit_request: Callable[[StartRequest], None],
         wake: Callable[[], None],
+        poll: Callable[[], None],
         find_pod: Callable[[str], DesiredPod | None],
     ) -> None:
         self.options = options
@@ -103,6 +105,7 @@ class StartGate:
         self._counters = counters
         self._submit = submit_request
         self._wake = wake
+        self._poll = poll
         self._find_pod = find_pod
         self._wait = options.wait_seconds
         self._runtime: Runtime | None = None  # the runtime of the current connection attempt
@@ -208,7 +211,7 @@ class StartGate:
                 raise_own_cpu_weight()
                 # poll now, so that the pod is known before its containers start
                 if event.qos is QOSClass.GUARANTEED and event.pod_uid not in self._get_snapshot().state.pods:
-                    self._wake()
+                    self._poll()
             case Event.CREATE_CONTAINER if container is not None:
                 return self._handle_create_container(container)
             case Event.START_CONTAINER if container is not None:
@@ -297,9 +300,11 @@ class StartGate:
             if settings is None or (len(record.pod.containers) > 1 and not self.options.updates_sandboxes):
                 return settings
             return keep_newer_quota(settings, record, container.name, container.quota_us)
+        if not self._keeps_cpuset_on_update:
+            return None
         key = _to_container_cgroup(container)
         settings = exclusive_cgroup_settings(snapshot, key, include_shared=self.options.after_update)
-        if settings is None or not self._keeps_cpuset_on_update:
+        if settings is None:
             return None
         mems = settings.mems
         if mems and (kept := self.postponed.get(key)):

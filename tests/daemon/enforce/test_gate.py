@@ -195,9 +195,10 @@ def test_new_guaranteed_pod_triggers_source_poll_before_containers_start(node: N
     before = node.woken
     node.runtime.call("RunPodSandbox", request("db"))
     node.runtime.call("RunPodSandbox", request("web", 0, "/kubepods/besteffort/pod{uid}"))
-    assert node.woken == before
+    assert not node.kubelet.refreshed.is_set()
     node.runtime.call("RunPodSandbox", request("new"))
-    assert node.woken == before + 1
+    assert node.kubelet.refreshed.is_set()
+    assert node.woken == before, "an iteration before the poll's result would only delay the start"
 
 
 def test_cri_o_receives_cpuset_on_container_create_and_update(tmp_path: Path) -> None:

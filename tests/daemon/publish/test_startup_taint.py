@@ -29,7 +29,7 @@ def state_manager(tmp_path):
 
 def test_taint_stays_until_nri_is_connected(tmp_path, state_manager):
     node, options = TaintedNode([STARTUP]), GateOptions(socket=tmp_path / "nri.sock", wait_seconds=1)
-    gate = StartGate(options, lambda: state_manager.snapshot, Counters(), print, lambda: None, lambda _: None)
+    gate = StartGate(options, lambda: state_manager.snapshot, Counters(), print, print, print, lambda _: None)
     with served(node.answer) as server, ExitStack() as stack:
         sources = {"apiserver": {"url": server.url}}
         config = Config.model_validate({"node": {"name": "n1"}, "sources": sources, "reports": {"kubernetes": {}}})

@@ -43,8 +43,7 @@ class AffinityReader:
         threads = [pid]
         with suppress(OSError):
             threads = [int(each) for each in self._files.children(f"{self._proc}/{pid}/task")]
-        distinct = {frozenset(self._read_ids(thread)) for thread in threads}
-        return {CPUSet.of(ids) for ids in distinct if ids}
+        return {cpus for thread in threads if (cpus := self.read_thread(thread))}
 
     def read_allowed_cpus(self, cgroup: str) -> CPUSet:
         """Return the effective CPUs of a cgroup, or of the host for ""; empty if they cannot be read."""

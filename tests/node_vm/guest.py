@@ -24,7 +24,8 @@ CGROUP = Path("/sys/fs/cgroup")
 TIMEOUT_SECONDS = 240.0  # emulated CPUs on a busy machine
 _LONGEST_PAUSE_SECONDS = 1.5
 # Unit settings for a Go program and its children. Go wakes up every 20 microseconds while it works, and its idle threads spin.
-# All emulated CPUs share one host thread, so that takes more time than the work itself. Joining a cpuset resets the affinity.
+# All emulated CPUs share one host thread, so that takes more time than the work itself.
+# A container loses the affinity when it joins its cpuset. Since Linux 6.2, the OCI runtime must reset it instead.
 QUIET_GO = "CPUAffinity=0\nTimerSlackNSec=10ms"
 
 Step = Callable[[], Any]

@@ -106,14 +106,15 @@ WantedBy=multi-user.target
 """,
 }
 CRUN = Path("/usr/local/bin/crun")
-# crun 1.8 rejects a bundle that declares OCI 1.2, although it has no field that is new there.
+# crun 1.8 rejects a bundle that declares OCI 1.2, although it has no field that is new there. Unlike runc 1.4, it keeps
+# the affinity of QUIET_GO.
 CRUN_WRAPPER = """\
 #!/bin/sh
 for word; do
   [ "$previous" != --bundle ] || sed -i 's/"ociVersion":"[^"]*"/"ociVersion":"1.0.2"/' "$word/config.json"
   previous=$word
 done
-exec /usr/bin/crun "$@"
+exec taskset -c 0-7 /usr/bin/crun "$@"
 """
 # Shell builtins only, so that the first process reads its own affinity before anything else happens.
 PROGRAM = """\

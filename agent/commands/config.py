@@ -21,7 +21,7 @@ from agent.config.load import LoadedConfig, load
 from agent.config.schema import Section
 from agent.config.yaml_file import ConfigError
 from agent.daemon.host_queues.input_check import check_queue_input
-from agent.daemon.preflight import check_nri_support, config_errors, config_warnings
+from agent.daemon.preflight import check_nri_support, check_queue_settings, config_errors, config_warnings
 from agent.display.terminal_text import unwrapped
 from agent.errors import AgentError
 from agent.model.byte_sizes import format_bytes
@@ -116,6 +116,10 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample
     if ignored := find_ignored_settings(loaded):
         found.append(ConfigError(*ignored))
     if not is_local and loaded.config.queues.enabled:
+        try:
+            check_queue_settings(loaded.config)
+        except AgentError as error:
+            found.append(error)
         queue_errors = check_queue_input(loaded.config)[0]
         if sample or all(map(os.path.exists, loaded.config.queues.objects)):
             found += queue_errors

@@ -83,7 +83,7 @@ def _startup_checks(config: Config) -> Iterator[Callable[[], object]]:
         _check_report_targets,
         _check_eviction,
         _check_certificate,
-        _check_queues,
+        check_queue_settings,
         _check_distinct_sockets,
     ):
         yield partial(check, config)
@@ -204,7 +204,8 @@ def _check_certificate(config: Config) -> None:
         tls.context()
 
 
-def _check_queues(config: Config) -> None:
+def check_queue_settings(config: Config) -> None:
+    """Raise ConfigError if the agent's accountant could not start with these settings on any machine."""
     if config.queues.enabled:
         from agent.accountant.server import (
             # imported lazily: the accountant's rules are slow to load, and most agents run no accountant

@@ -124,11 +124,12 @@ def test_reload_and_start_name_the_line(tmp_path: Path) -> None:
         ({"http": {"port": 9558}}, {"enabled": False}, False),
     ],
 )
-def test_two_listeners_cannot_share_a_port(tmp_path, capsys, settings, queues, collides) -> None:
+@pytest.mark.parametrize("flags", [(), ("--sample",)])
+def test_two_listeners_cannot_share_a_port(tmp_path, capsys, settings, queues, collides, flags) -> None:
     (objects := tmp_path / "queues.yaml").write_text(yaml.safe_dump(clusters.queue("team")))
     queues = {"enabled": True, "objects": [str(objects)], **queues}
     config = Agent(tmp_path, {"node": {"root": str(TWO_SOCKETS)}, "queues": queues, **settings}).write_config()
-    status, output = run(capsys, "config", "check", "--config", config)
+    status, output = run(capsys, "config", "check", "--config", config, *flags)
     assert (status, "are 9558" in output) == (2 if collides else 0, collides)
 
 

@@ -65,6 +65,16 @@ def test_status_and_resource_quota_follow_each_resize_without_a_restart(
         cluster.kubectl("delete", "pod", "app", "--grace-period=1")
 
 
+def test_resize_does_not_return_a_container_to_a_cpu_that_it_has_given_up(cluster):
+    with cluster.configured(nri={"required": True}):
+        cluster.start(pod("app", ONE_CPU))
+        resize(cluster, "500m")
+        cluster.wait_for_affinity(cluster.pid("app"), cluster.cpus)
+        cluster.start(pod("next", ONE_CPU))
+        resize(cluster, "600m")
+        assert cluster.affinity(cluster.pid("app")) == cluster.cpus - assert_pinned(cluster.first_cpus("next"))
+
+
 def test_container_that_restarts_for_a_resize_starts_on_its_new_cpus(cluster):
     policy = [{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]
     cluster.start(pod("app", containers=[container("main", ONE_CPU, resizePolicy=policy)]))

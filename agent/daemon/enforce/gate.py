@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from agent.daemon.decide.state import Snapshot
+from agent.daemon.decide.target import compute_cgroup_intents
 from agent.daemon.enforce.sandboxes import sandbox_settings
 from agent.daemon.enforce.starts import (
     StartOutcome,
@@ -305,7 +306,10 @@ class StartGate:
         key = _to_container_cgroup(container)
         settings = exclusive_cgroup_settings(snapshot, key, include_shared=self.options.after_update)
         if settings is None:
-            return None
+            if not container.cpus or snapshot.mode is Mode.RELEASED:
+                return None
+            # The runtime would reapply the CPUs of an earlier allocation, which may be another pod's by now.
+            return Settings(compute_cgroup_intents(snapshot.enforcement_target).of(key).settings.cpus)
         mems = settings.mems
         if mems and (kept := self.postponed.get(key)):
             mems |= kept.settings.mems or 0

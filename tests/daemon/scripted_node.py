@@ -87,7 +87,8 @@ class Node:
 
     @contextmanager
     def agent(self, *, enforcement=None, root="/", gates=None, managers=None, features=(), source=None, **options):
-        groups, under = KubeletCgroups(self.hierarchy, root), rules()
+        groups = KubeletCgroups(self.hierarchy, root)
+        under = rules() if source is None else source.rules
         batch = partial(write_cpus_in_batch, self.hierarchy, TimeLimitedCgroupFiles(BoundedCalls(60), self.kernel))
         enforcer = CgroupEnforcer(self.hierarchy, groups.find, time.monotonic, write_batch=batch)
         enforcement = enforcement or Enforcement(

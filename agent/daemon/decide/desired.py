@@ -37,6 +37,9 @@ class RulesSource(Protocol):
     def has_machine_changed(self) -> bool:
         """Return whether the online CPUs or NUMA nodes have changed. Polled to detect missed hotplug events."""
 
+    def hide_cpus(self, cpus: CPUSet) -> None:
+        """Omit these CPUs from the topology that is read next, unless they are reserved."""
+
 
 class ChangePendingError(AgentError):
     """A change was accepted but is not applied yet."""
@@ -51,7 +54,7 @@ class DesiredSettings:
     """The configuration (`NodeRules`) and mode that the agent should apply. Used only by the reconcile loop.
 
     source: provides the `NodeRules`; None if they never change.
-    find_unusable_cpus: returns the online CPUs that pods cannot use. A topology that only adds CPUs waits until they can.
+    find_unusable_cpus: returns the online CPUs that pods cannot use, apart from the given ones.
     """
 
     def __init__(
@@ -59,10 +62,10 @@ class DesiredSettings:
         state_manager: StateManager,
         source: RulesSource | None,
         problems: ProblemReporter,
-        find_unusable_cpus: Callable[[], CPUSet] = CPUSet,
+        find_unusable_cpus: Callable[[CPUSet], CPUSet] = lambda known: CPUSet(),
     ) -> None:
         self._find_unusable_cpus = find_unusable_cpus
-        self._postponed_cpus = CPUSet()
+        self._hidden_cpus = CPUSet()
         self._state_manager = state_manager
         self._source = source
         self._problems = problems
@@ -76,6 +79,7 @@ class DesiredSettings:
             return
         try:
             with self._problems.notify_reloading():
+                self._hide_unusable_cpus()
                 self._rules = self._source.reload()
                 self._problems.clear("configuration")
         except AgentError as error:
@@ -92,9 +96,23 @@ class DesiredSettings:
 
     def poll_machine(self) -> None:
         """Poll for hotplug changes, because kernel uevents are not delivered to every container."""
-        are_usable = self._postponed_cpus and not self._postponed_cpus & self._find_unusable_cpus()
-        if are_usable or (self._source is not None and self._source.has_machine_changed()):
+        if self._source is None:
+            return
+        unsaved_cpus = self._rules.policy.online - self._state_manager.state.policy.online  # as after a restart
+        has_changed = bool(self._hidden_cpus or unsaved_cpus) and self._hide_unusable_cpus()
+        if has_changed or self._source.has_machine_changed():
             self.invalidate_machine()
+
+    def _hide_unusable_cpus(self) -> bool:
+        """Keep CPUs that have come online out of the topology until pods can use them. Return whether that set has changed."""
+        assert self._source is not None
+        known = self._state_manager.state.policy.online
+        unusable = self._find_unusable_cpus(known) if known else CPUSet()  # a new state may adopt pins on any CPU
+        if unusable == self._hidden_cpus:
+            return False
+        self._hidden_cpus = unusable
+        self._source.hide_cpus(unusable)
+        return True
 
     def avoid(self, confinements: Iterable[Confinement]) -> None:
         """Make new allocations avoid the CPUs of these host units. Does nothing while another change is pending."""
@@ -150,15 +168,11 @@ class DesiredSettings:
 
     def _rediscover_machine(self) -> None:
         assert self._source is not None
+        self._hide_unusable_cpus()
         try:
-            rules = self._source.rediscover()
+            self._rules = self._source.rediscover()
         except AgentError as error:
             self._problems.report("machine", error)
         else:
-            before = self._rules.managers.machine.topology.all
-            after = rules.managers.machine.topology.all
-            self._postponed_cpus = (after - before) & self._find_unusable_cpus() if before <= after else CPUSet()
-            if not self._postponed_cpus:
-                self._rules = rules
             self._machine_stale = False
             self._problems.clear("machine")

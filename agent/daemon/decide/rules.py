@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from agent.config.compare import find_differing_keys
 from agent.config.schema import Config
 from agent.daemon.decide.state import LoopOptions, NodeRules
 from agent.log import log_event
+from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
 from agent.model.quantity import Quantity
 from agent.node.machine.capture import open_sysroot
@@ -70,6 +72,7 @@ class ConfiguredRules:
         self._locating_errors = locating_errors
         self._list_remarks = list_remarks
         self._applied_keys: Sequence[str] = ()
+        self._hidden_cpus = CPUSet()
         self.loaded, self._config = config, apply_defaults(config)
         self._load = load_config
         self._apply_defaults = apply_defaults
@@ -83,7 +86,7 @@ class ConfiguredRules:
         config = _merge_reloadable_settings(self._config, wanted)
         fingerprint = _read_machine_fingerprint(config)
         with self._locating_errors():
-            self.rules = build_rules(read_machine(config), config)
+            self.rules = build_rules(read_machine(config, self._hidden_cpus), config)
         self._applied_keys = find_differing_keys(self._config, config)
         self.loaded, self._config, self._fingerprint = loaded, config, fingerprint
         for section in RELOADABLE_KEYS:
@@ -105,13 +108,16 @@ class ConfiguredRules:
     def rediscover(self) -> NodeRules:
         config = self.running_config()
         self._fingerprint = _read_machine_fingerprint(config)
-        machine = read_machine(config)
+        machine = read_machine(config, self._hidden_cpus)
         if machine != self.rules.managers.machine or config.model_dump() != self._config.model_dump():
             self.rules, self._config = build_rules(machine, config), config
         return self.rules
 
     def has_machine_changed(self) -> bool:
         return _read_machine_fingerprint(self._config) != self._fingerprint
+
+    def hide_cpus(self, cpus: CPUSet) -> None:
+        self._hidden_cpus = cpus
 
 
 def _merge_reloadable_settings(running: Config, loaded: Config) -> Config:
@@ -137,9 +143,17 @@ def _read_machine_fingerprint(config: Config) -> list[bytes]:
     return lists
 
 
-def read_machine(config: Config) -> Machine:
-    """Read the machine topology under `node.root`, the directory or archive that contains sys/ and proc/."""
-    return policy_machine(read_topology(Path(config.node.root)))
+def read_machine(config: Config, hidden_cpus: CPUSet | None = None) -> Machine:
+    """Read the machine topology under `node.root`, the directory or archive that contains sys/ and proc/.
+
+    hidden_cpus: these are omitted like the CPUs of an offline NUMA node, unless they are reserved.
+    """
+    topology = read_topology(Path(config.node.root))
+    if hidden_cpus:
+        omitted = hidden_cpus - CPUSet.parse(config.reservedSystemCPUs)
+        cpus = tuple(replace(cpu, node=None) if cpu.id in omitted else cpu for cpu in topology.cpus)
+        topology = replace(topology, cpus=cpus)
+    return policy_machine(topology)
 
 
 def build_local_rules(config: Config, snapshot_path: Path | None) -> NodeRules:

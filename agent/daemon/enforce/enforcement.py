@@ -28,7 +28,7 @@ from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CpusetLocked
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.hugetlb import restore_hugetlb_limit
-from agent.node.cgroups.kubepods import Instances, KubeletCgroups, list_pod_pids
+from agent.node.cgroups.kubepods import Instances, KubeletCgroups, list_pod_pids, locate_kubepods
 from agent.node.cgroups.recording import RecordingCgroupFiles
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.tasks import TaskFinder
@@ -174,7 +174,7 @@ class Enforcement:
         """
         first = self._run_pass(target, only_changes=only_changes)
         if first.faults or self._kubepods_problems:
-            self.check_kubepods_cpuset()
+            self.check_kubepods_cpuset(CPUSet())
         paths = self.located.seen.paths
         # If an ancestor cannot pass on the right CPUs, its containers need their own cpusets at once.
         needs_second = self.inheritance is not None and self.inheritance.check_sources(paths, first.faults)
@@ -484,13 +484,14 @@ class Enforcement:
         top = self.kubelet.top if self.kubelet is not None else None
         return bool(list_pod_pids(self.hierarchy, uid, self.kubelet_root, top))
 
-    def check_kubepods_cpuset(self) -> CPUSet:
-        """Return the online CPUs that kubepods lacks on cgroup v2, and list them in `problems`."""
+    def check_kubepods_cpuset(self, ignored: CPUSet) -> CPUSet:
+        """Return the other online CPUs that kubepods lacks on cgroup v2, and list them in `problems`."""
         missing = CPUSet()
-        if self.hierarchy is not None and self.hierarchy.version == 2 and self.kubelet and self.kubelet.top:
+        if self.hierarchy is not None and self.hierarchy.version == 2 and self.kubelet is not None:
             with suppress(CgroupError):
-                if configured := self.hierarchy.observe(self.kubelet.top.path, Settings()).cpus:
-                    missing = self.hierarchy.read_effective_cpuset(PurePosixPath())[0] - configured
+                top = self.kubelet.top or locate_kubepods(self.hierarchy, self.kubelet_root)  # before the first pass
+                if top is not None and (configured := self.hierarchy.observe(top.path, Settings()).cpus):
+                    missing = self.hierarchy.read_effective_cpuset(PurePosixPath())[0] - configured - ignored
         finding = f"pods cannot use CPUs {missing}, which the kubepods cgroup lacks"
         self._kubepods_problems = (advise(finding, "restart the kubelet to add them"),) if missing else ()
         return missing

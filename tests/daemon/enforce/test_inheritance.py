@@ -6,12 +6,13 @@ import errno
 import os
 import random
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import PurePosixPath
-from types import SimpleNamespace
 
 import pytest
 
+from agent.config.schema import Config
+from agent.daemon.decide.rules import ConfiguredRules
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.inheritance import Inheritance
 from agent.model.cpuset import CPUSet
@@ -22,8 +23,8 @@ from agent.node.cgroups.units import UnitWriter
 from agent.policy.cgroups.names import ContainerCgroup, Driver, KubepodsCgroup
 from tests.daemon.scripted_node import Node, iterate
 from tests.node.cgroups.scripted_units import Subtree
+from tests.node.machine.sysfs_tree import regular, write_tree
 from tests.policy.nodes import machine, managers
-from tests.support.state_managers import rules
 
 ALL, POOL = "0-7", "0,2-7"
 OLD_LINUX = (5, 10)
@@ -304,13 +305,30 @@ def test_inheritance_adds_no_writes_to_a_pool_change_on_an_old_kernel(node):
     assert node.kernel.children(node.kernel.root) == ["kubepods.slice"]
 
 
-def test_new_cpus_are_not_used_until_the_kubelet_adds_them_to_its_cgroup(node):
-    larger = rules(managers(machine({0: ALL})))
-    events = []
-    source = SimpleNamespace(rediscover=lambda: larger, has_machine_changed=lambda: events and events.pop())
+def boot_with_four_cpus(node):
+    """Return the agent's settings, and a function that brings CPUs 4-7 online without a restart of the kubelet."""
+    root = write_tree(node.folder / "machine", regular(cores=4))
     node.cgroup(node.top.path, cpus="0-3")
-    with node.running(managers=managers(machine({0: "0-3"})), source=source):
-        events.append("CPUs 4-7 are online")
+    settings = {"cpuManagerPolicy": "static", "reservedSystemCPUs": "0", "node": {"root": str(root)}}
+    return settings | {"sources": {"manifests": None}}, lambda: write_tree(root, regular(cores=8))
+
+
+def running_with(node, settings):
+    source = ConfiguredRules(Config.model_validate(settings), lambda: Config.model_validate(settings))
+    return node.running(managers=source.rules.managers, source=source)
+
+
+@pytest.mark.parametrize("event", ["hotplug", "reload", "restart"])
+def test_new_cpus_are_not_used_until_the_kubelet_adds_them_to_its_cgroup(node, event):
+    settings, add_cpus = boot_with_four_cpus(node)
+    with ExitStack() as agent:
+        agent.enter_context(running_with(node, settings))
+        add_cpus()
+        if event == "reload":
+            node.daemon.call("reload", {})
+        elif event == "restart":
+            agent.close()
+            agent.enter_context(running_with(node, settings))
         node.look()
         assert (str(node.manager.state.grants.cpu.default), node.list_unapplied()) == ("0-3", [])
         (problem,) = node.daemon.call("status", {})["problems"]
@@ -318,6 +336,15 @@ def test_new_cpus_are_not_used_until_the_kubelet_adds_them_to_its_cgroup(node):
         node.cgroup(node.top.path, cpus=ALL)
         node.look()
         assert (node.effective(node.web), node.daemon.call("status", {})["problems"]) == (ALL, [])
+
+
+def test_new_cpus_can_be_reserved_before_the_kubelet_adds_them(node):
+    settings, add_cpus = boot_with_four_cpus(node)
+    with running_with(node, settings):
+        add_cpus()
+        settings["reservedSystemCPUs"] = "0,7"
+        node.daemon.call("reload", {})
+        assert str(node.manager.state.policy.online) == "0-3,7"
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 8))])

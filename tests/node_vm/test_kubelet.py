@@ -61,12 +61,15 @@ SETTINGS_STAY = [
 
 
 def exact_quota(everything: Seen, event: str) -> list[Allowed]:
-    """The agent may have repaired the rounded quota already. If it calls the runtime, that restores the OOM group too."""
-    before = step(everything, "twin_kubelet")["pinning"]["guaranteed/fraction"]
+    """The kubelet's quota is rounded up by a daemon-reload, or from the start by runc 1.4. The agent may have repaired that."""
+    limit_millis = int(seeded_pods()["guaranteed"]["fraction"]["limits"]["cpu"].removesuffix("m"))
+    expected = {"cpu.max": f"{limit_millis * 100} 100000"}
+    if event == "daemon-reload":  # if the agent calls the runtime, that restores the OOM group too
+        before = step(everything, "twin_kubelet")["pinning"]["guaranteed/fraction"]
+        expected["memory.oom.group"] = before["memory.oom.group"]
     return [
-        Allowed("exact-quota", "guaranteed/fraction", setting, lambda each: each.pinfold == before[each.setting])
-        for setting in ("cpu.max", "memory.oom.group")
-        if event == "daemon-reload"
+        Allowed("exact-quota", "guaranteed/fraction", setting, lambda each: each.pinfold == expected[each.setting])
+        for setting in expected
     ]
 
 

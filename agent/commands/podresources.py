@@ -17,6 +17,7 @@ from agent.commands.output import add_output_option, print_result, terminal_widt
 from agent.display.table import TableLayout, table_lines
 from agent.formats.workloads.pod_names import full_names
 from agent.model.byte_sizes import format_bytes
+from agent.model.plurals import join_names
 from agent.proto import podresources_v1_pb2 as v1
 from agent.serve.podresources_client import (
     PodNotFoundError,
@@ -146,8 +147,7 @@ def _explain_empty_fields(responses: PodResourcesResponses) -> Iterator[str]:
                 if reason:
                     reasons.setdefault(reason, []).append(f"{pod.namespace}/{pod.name} {container.name}")
     for reason, names in reasons.items():
-        more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
-        yield f"{', '.join(names[:_MAX_LISTED])}{more}: {reason}"
+        yield f"{join_names(names, _MAX_LISTED)}: {reason}"
 
 
 def _format_memory_block(memory: v1.ContainerMemory) -> str:

@@ -43,7 +43,7 @@ from agent.formats.workloads.resource_claims import describe_claimed_devices
 from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import CPUSet, union
 from agent.model.isolation import Isolation
-from agent.model.plurals import format_count, format_cpus, replace_cores_with_cpus
+from agent.model.plurals import format_count, format_cpus, join_names, replace_cores_with_cpus
 from agent.model.problems import UNKNOWN_POD, select_for_pods
 from agent.model.verdicts import format_cause
 from agent.policy.differences import SHORTAGE_REASONS
@@ -259,17 +259,13 @@ def _format_agent_summary(agent: Mapping[str, Any], now: float) -> str:
     return f"agent  PID {agent['pid']}, up {format_age(now - agent['startedSeconds'])}{page}"
 
 
-def _format_first_names(names: Sequence[str]) -> str:
-    return ", ".join(names[:2]) + (f" and {len(names) - 2} more" if names[2:] else "")
-
-
 def _format_host_isolation(isolation: Mapping[str, Any]) -> str:
     cpus = format_cpus(CPUSet.parse(isolation["cpus"])) if isolation["cpus"] else "no exclusive CPUs"
     line = f"host isolation ({cpus}): "
     for index, (name, part) in enumerate(isolation["parts"].items()):
         state = toned(part["state"], Tone.GOOD if part["state"] == "isolated" else Tone.WARNING)
-        pending = f" [waiting for {_format_first_names(names)}]" if (names := part.get("pending")) else ""
-        exempt = f" except {_format_first_names(part['exempt'])}" if part["exempt"] else ""
+        pending = f" [waiting for {join_names(names, 2)}]" if (names := part.get("pending")) else ""
+        exempt = f" except {join_names(part['exempt'], 2)}" if part["exempt"] else ""
         line += f"{'; ' if index else ''}{name} " + state + pending + exempt
     return line
 

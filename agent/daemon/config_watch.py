@@ -22,6 +22,7 @@ from agent.daemon.decide.rules import ConfiguredRules, is_reloadable
 from agent.daemon.preflight import setting_warnings
 from agent.errors import AgentError
 from agent.log import log_event
+from agent.model.plurals import join_names
 from agent.model.problems import Problem, ProblemKind
 from agent.model.safe_text import visible
 from agent.process.bounded_calls import BoundedCalls
@@ -142,7 +143,7 @@ def _stamp_files(path: Path | None) -> tuple[object, ...] | None:
 def _format_difference(keys: Sequence[str], files: Sequence[Path]) -> str:
     if not keys:
         return ""
-    names = ", ".join(keys[:_MAX_KEYS]) + (f" and {len(keys) - _MAX_KEYS} more" if len(keys) > _MAX_KEYS else "")
+    names = join_names(keys, _MAX_KEYS)
     on_host = (
         "run `pinfold config reload`"
         if all(map(is_reloadable, keys))

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from agent.display.table import format_core_types
 from agent.model.byte_sizes import format_bytes
 from agent.model.cpuset import union_of
-from agent.model.plurals import format_count, format_cpus, replace_cores_with_cpus
+from agent.model.plurals import format_count, format_cpus, join_names, replace_cores_with_cpus
 from agent.model.state import Grants
 from agent.model.verdicts import format_cause
 from agent.policy.admission.explain import Derivation, NUMAReport, aligned_nodes
@@ -92,7 +92,7 @@ def _render_what_would_fit(derivation: Derivation, *, brief: bool) -> Iterator[s
         )
         yield f"  would fit: {near.resource} {fits} instead of {asked} for {who}"
     if pods := derivation.pods_in_the_way:
-        yield f"  would fit after deleting any one of: {_join_first(pods, _LISTED_PODS if brief else len(pods))}"
+        yield f"  would fit after deleting any one of: {join_names(pods, _LISTED_PODS if brief else len(pods))}"
     if derivation.all_in_the_way:
         yield f"  would fit after deleting all of: {', '.join(derivation.all_in_the_way)}"
 
@@ -197,9 +197,4 @@ def _describe_extra_topology_hints(hints: CapacityHints) -> str:
 
 
 def _join_hints(hints: Sequence[str]) -> str:
-    return _join_first(hints, _LISTED_HINTS)
-
-
-def _join_first(items: Sequence[str], count: int) -> str:
-    omitted = len(items) - count
-    return ", ".join(items[:count]) + (f" and {omitted} more" if omitted > 0 else "")
+    return join_names(hints, _LISTED_HINTS)

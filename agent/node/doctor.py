@@ -23,7 +23,7 @@ from agent.file_types import exists
 from agent.formats.results.problems import decode_problems, without_rejected_edits
 from agent.model.cpuset import CPUSet, union
 from agent.model.machine import CPUTopology
-from agent.model.plurals import format_count, format_cpus
+from agent.model.plurals import format_count, format_cpus, join_names
 from agent.model.problems import ProblemKind
 from agent.model.state import State
 from agent.model.verdicts import format_cause
@@ -386,8 +386,7 @@ def check_host_units(confinements: Sequence[Confinement], units: UnitSettings, s
         for each in confinements
         if is_narrow(each.cpus, online) and (taken := each.cpus & exclusive) and taken != each.cpus
     ]
-    more = f" and {len(confinements) - _LISTED_UNITS} more" if confinements[_LISTED_UNITS:] else ""
-    names = ", ".join(map(str, confinements[:_LISTED_UNITS])) + more
+    names = join_names(list(map(str, confinements)), _LISTED_UNITS)
     text = f"no conflict with exclusive CPUs: {names}" if names else "no unit sets CPUAffinity= or AllowedCPUs="
     yield from found or [CheckResult("host-units", Severity.OK, text)]
 

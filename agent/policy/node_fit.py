@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
+from agent.model.plurals import join_names
 from agent.model.pod import Pod, is_memory
 from agent.model.quantity import ZERO, Quantity
 from agent.model.state import PodPhase, PodRecord, ResizeState
@@ -190,8 +191,7 @@ def describe_resize_reservations(
             )
     if not holders:
         return ""
-    more = f" and {len(holders) - _MAX_LISTED_RESIZES} more" if holders[_MAX_LISTED_RESIZES:] else ""
-    return HELD_BY + ", ".join(text for _, text in sorted(holders)[:_MAX_LISTED_RESIZES]) + more
+    return HELD_BY + join_names([text for _, text in sorted(holders)], _MAX_LISTED_RESIZES)
 
 
 def _sum(requests: Iterable[Mapping[str, int]]) -> Counter[str]:

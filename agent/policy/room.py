@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from itertools import islice
 
 from agent.model.cpuset import CPUSet, NodeMask, format_list, node_ids, node_mask, union, union_of
+from agent.model.plurals import join_names
 from agent.model.pod import MEMORY, ContainerKind, Pod, most_at_once
 from agent.model.state import Blocks, Grants, PodPhase, PodRecord, ResizeState, State, nodes_of
 from agent.policy.cpumanager.growth import grow
@@ -150,7 +151,7 @@ def describe_reservations(managers: Managers, state: State, reservations: Sequen
     for reservation in reservations:
         holder = "the incomplete allocation" if reservation.pod in short else "the deferred resize"
         texts.append(f"{holder} of {reservation.pod} ({', '.join(_describe(managers, reservation))})")
-    return HELD_BY + _first(texts)
+    return HELD_BY + join_names(texts, _MAX_LISTED)
 
 
 def _describe(managers: Managers, reservation: ResizeReservation) -> Iterator[str]:
@@ -301,9 +302,6 @@ def describe_blocking_pods(managers: Managers, state: State, record: PodRecord) 
             if uid != target.uid and nodes_of(charged_blocks(state.grants.memory, uid)) & group
         ]
         if names and fits_alone(managers, state.grants, record, target):
-            return f"; its memory can span NUMA nodes {format_list(group)} once these pods have left: {_first(names)}"
+            listed = join_names(names, _MAX_LISTED)
+            return f"; its memory can span NUMA nodes {format_list(group)} once these pods have left: {listed}"
     return ""
-
-
-def _first(texts: Sequence[str]) -> str:
-    return ", ".join(texts[:_MAX_LISTED]) + (f" and {len(texts) - _MAX_LISTED} more" if texts[_MAX_LISTED:] else "")

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from agent.daemon.decide.state import LoopOptions, Snapshot
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.model.cpuset import union_of
+from agent.model.plurals import join_names
 from agent.model.pod import MEMORY
 from agent.model.problems import Problem, ProblemKind
 from agent.model.state import State
@@ -119,5 +120,4 @@ def _list_names(state: State, uids: Iterable[str]) -> list[str]:
 
 
 def _format_pods(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _MAX_NAMED_PODS} more" if len(names) > _MAX_NAMED_PODS else ""
-    return f"pod{'s' if len(names) > 1 else ''} {', '.join(names[:_MAX_NAMED_PODS])}{more}"
+    return f"pod{'s' if len(names) > 1 else ''} {join_names(names, _MAX_NAMED_PODS)}"

@@ -40,6 +40,7 @@ from agent.formats.queues.workload_manifests import (
     pods_of_workload,
 )
 from agent.formats.workloads.resource_lists import decode_reported
+from agent.model.plurals import join_names
 from agent.model.pod import Pod, Taint
 from agent.model.queue import (
     DEFAULT_QUEUE_PRIORITY,
@@ -363,8 +364,7 @@ def _describe_other_scheduler_objects(kind: str, scheduler: str, names: Sequence
     """Return a message saying that these objects are ignored because they belong to another scheduler."""
     if len(names) == 1:
         return f"{kind} {visible(names[0])} belongs to {scheduler} and is ignored"
-    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-    return f"{kind} {', '.join(map(visible, names[:3]))}{more} belong to {scheduler} and are ignored"
+    return f"{kind} {join_names(list(map(visible, names)))} belong to {scheduler} and are ignored"
 
 
 _KINDS = {

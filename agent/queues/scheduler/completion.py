@@ -19,6 +19,7 @@ from agent.formats.queues.workload_manifests import (
     Workload,
     parse_min_member,
 )
+from agent.model.plurals import join_names
 from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, PriorityClass
 from agent.model.safe_text import visible
@@ -264,6 +265,4 @@ def _defaults_by_workload_kind(objects: QueueObjects, shard: Part) -> tuple[Mapp
 
 
 def _format_names(names: Iterable[str]) -> str:
-    ordered = sorted(names)
-    more = f" and {len(ordered) - 3} more" if len(ordered) > 3 else ""
-    return f"{', '.join(ordered[:3])}{more}"
+    return join_names(sorted(names))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 
+from agent.model.plurals import join_names
 from agent.model.queue import UncheckedConstraint
 from agent.queues.rules.options import QueueOptions
 from agent.queues.scheduler.jobs import Job
@@ -34,9 +35,8 @@ class IgnoredConstraint:
     def __str__(self) -> str:
         if self.settings:
             return f"{self.constraint} {', '.join(self.settings)}: the scheduler may decide differently"
-        more = f" and {len(self.jobs) - 3} more" if len(self.jobs) > 3 else ""
         effect = _EFFECTS.get(self.constraint, "the scheduler may choose other nodes, or find none")
-        return f"{self.constraint} of {', '.join(self.jobs[:3])}{more}: {effect}"
+        return f"{self.constraint} of {join_names(self.jobs)}: {effect}"
 
 
 def find_ignored_constraints(

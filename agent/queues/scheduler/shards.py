@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from agent.errors import BadInputError
 from agent.formats.queues.kai_settings import DEFAULTS_CONFIG_MAP, NODE_POOL_LABEL, Shard
 from agent.formats.queues.queue_objects import QueueObjects
+from agent.model.plurals import join_names
 from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL, PodGroup
 from agent.model.safe_text import visible
@@ -131,8 +132,7 @@ class Part:
             for kind, objects in (("node", self.whole.nodes), ("queue", self.whole.queues)):
                 lost = [each.name for each in objects if not any(part.has(each.labels) for part in shards)]
                 if lost:
-                    more = f" and {len(lost) - 3} more" if len(lost) > 3 else ""
-                    yield f"no SchedulingShard selects {kind} {', '.join(lost[:3])}{more}: correct the label {self.label}"
+                    yield f"no SchedulingShard selects {kind} {join_names(lost)}: correct the label {self.label}"
         owner = f"SchedulingShard {self.name}" if self.name else "Config"
         for key in self._find_non_default_settings():
             if key not in READ_SETTINGS:

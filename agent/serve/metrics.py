@@ -15,7 +15,6 @@ from dataclasses import dataclass, field
 
 from prometheus_client.core import GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
-from prometheus_client.samples import Sample
 
 from agent import __version__
 from agent.model.cpuset import CPUSet, format_list, union
@@ -450,16 +449,15 @@ def format_metrics(families: Iterable[Metric]) -> str:
 
     prometheus-client's own writer appends `_total` to every counter, but several of the kubelet's counters lack that suffix.
     """
-    return "".join(line + "\n" for family in families for line in _format_family_lines(family))
+    return "".join(line for family in families for line in _format_family_lines(family))
 
 
 def _format_family_lines(family: Metric) -> Iterator[str]:
     name = family.samples[0].name if family.type == "counter" and family.samples else family.name
-    yield f"# HELP {name} {_escape_text(family.documentation)}"
-    yield f"# TYPE {name} {family.type}"
+    yield format_family_header(name, family.type, family.documentation)
     for sample in family.samples:
         if not sample.name.endswith("_created"):  # an OpenMetrics sample that prometheus-client's own collectors add
-            yield f"{sample.name}{_format_sample_labels(sample)} {_format_number(sample.value)}"
+            yield format_sample_line(sample.name, format_label_set(sample.labels), sample.value)
 
 
 def format_metric_family(name: str, metric_type: str, help_text: str, samples: Iterable[tuple[str, float]]) -> str:
@@ -477,10 +475,6 @@ def format_family_header(name: str, metric_type: str, help_text: str) -> str:
 def format_sample_line(name: str, labels: str, value: float) -> str:
     """Format one sample line, given its formatted labels."""
     return f"{name}{labels} {_format_number(value)}\n"
-
-
-def _format_sample_labels(sample: Sample) -> str:
-    return format_label_set(sample.labels)
 
 
 def format_label_set(labels: Mapping[str, str]) -> str:

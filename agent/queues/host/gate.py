@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import Generic, TypeVar
 
 from agent.model.derived import find_changed_keys
 from agent.model.occupancy import PendingPod
@@ -25,7 +26,6 @@ from agent.queues.accounting.accountant import Accountant
 from agent.queues.accounting.node_report import charge_of_reported, to_claim
 from agent.queues.accounting.resize_check import CheckBasis, check_claim, manifest_growth
 from agent.queues.host.branches import Candidate
-from agent.queues.host.cache import PodCache
 from agent.queues.host.claims import capacity_without, to_verdict, totals_without
 from agent.queues.host.reclaim_rules import HostReclaimRules
 from agent.queues.rules.capacity import job_over_capacity, non_preemptible_over_quota
@@ -39,6 +39,32 @@ from agent.queues.rules.resize_admission import BoundKind
 from agent.queues.rules.workloads import is_preemptible, pod_group_of, priority_of
 
 _RECENT_STATES = 4  # a search alternates between the real state and a few trials
+_V = TypeVar("_V")
+_Entries = dict[tuple[int, Hashable], tuple[Pod, _V]]
+
+
+class PodCache(Generic[_V]):
+    """Results by the identity of a pod. Thread-safe: a result may be computed twice, but is then the same.
+
+    The accountant changes after every report, but rarely in a way that matters to a waiting pod. So each copy of the queues
+    passes its results on to the next.
+
+    earlier: the cache whose results are still valid. Those that are not used are forgotten by the next one.
+    """
+
+    def __init__(self, earlier: PodCache[_V] | None = None) -> None:
+        self._entries: _Entries[_V] = {}
+        self._inherited: _Entries[_V] = {}
+        if earlier is not None:
+            self._inherited = earlier._entries or earlier._inherited
+
+    def get(self, pod: Pod, inputs: Hashable, compute: Callable[[], _V]) -> _V:
+        """Return the result for a pod and the other inputs of `compute`."""
+        key = (id(pod), inputs)  # keeping the pod prevents the reuse of its ID
+        entry = self._entries.get(key)
+        if entry is None:
+            entry = self._entries[key] = self._inherited.get(key) or (pod, compute())
+        return entry[1]
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -100,7 +100,7 @@ class HTTPClient:
         self._certificates: object = None  # the certificates that the connection was opened with
 
     def __del__(self) -> None:
-        self._close()
+        self.disconnect()
 
     def get(self, path: str, query: Mapping[str, str] | None = None, *, limit: int) -> bytes:
         """Send a GET request and return the response body. Raises AccessError if it fails or exceeds `limit` bytes."""
@@ -193,7 +193,9 @@ class HTTPClient:
 
     def disconnect(self) -> None:
         """Close the connection between two requests, so that the next one may reach another server."""
-        self._close()
+        connection, self._open, self._socket = self._open, None, None
+        if connection is not None:
+            connection.close()
 
     def abort(self) -> None:
         """Interrupt the request in progress, which then raises AccessError."""
@@ -225,7 +227,7 @@ class HTTPClient:
         try:
             response = self._send_request(target, current_timeout, request_body)
             if response.status == HTTPStatus.UNAUTHORIZED and self._credentials.invalidate():
-                self._close()
+                self.disconnect()
                 response = self._send_request(target, current_timeout, request_body)
             if not allow_error_status and response.status not in (HTTPStatus.OK, HTTPStatus.CREATED):
                 failure = _build_status_error(where, response)
@@ -242,7 +244,7 @@ class HTTPClient:
             raise self._to_access_error(error, where, current_timeout) from error
         finally:
             if not complete:
-                self._close()
+                self.disconnect()
 
     def _send_request(self, target: str, timeout: float, request_body: _RequestBody | None) -> HTTPResponse:
         """Send a request and read the response headers, reconnecting if the cached connection is closed."""
@@ -257,7 +259,7 @@ class HTTPClient:
                 return self._write_request(kept, target, headers, request_body)
             if self._aborted:
                 raise ConnectionAbortedError
-        self._close()
+        self.disconnect()
         self._certificates = certificates
         return self._write_request(self._connect(timeout), target, headers, request_body)
 
@@ -366,11 +368,6 @@ class HTTPClient:
             context.verify_mode = ssl.CERT_NONE
         self._credentials.load_certificate(context)
         return context
-
-    def _close(self) -> None:
-        connection, self._open, self._socket = self._open, None, None
-        if connection is not None:
-            connection.close()
 
     def _to_access_error(self, error: Exception, url: str, timeout_seconds: float) -> AccessError:
         """Convert a connection error to an AccessError with a readable message.

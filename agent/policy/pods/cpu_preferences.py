@@ -179,7 +179,11 @@ def with_granted(pod: Pod, preferences: CPUPreferences) -> Pod:
 
 def with_requests_of(pod: Pod, other: Pod) -> Pod:
     """Return the pod with the annotations for the preferences and claims of `other`; the same object if they are equal."""
-    prefixes = (CPU_PREFERENCES[:-1], HIDE_HYPERTHREADS, DEVICE_NUMA_NODE, CLAIMED_CPU)
+    return with_annotations_of(pod, other, (CPU_PREFERENCES[:-1], HIDE_HYPERTHREADS, DEVICE_NUMA_NODE, CLAIMED_CPU))
+
+
+def with_annotations_of(pod: Pod, other: Pod, prefixes: tuple[str, ...]) -> Pod:
+    """Return the pod with the annotations of `other` that have these prefixes; the same object if they are equal."""
     annotations = {key: value for key, value in pod.annotations.items() if not key.startswith(prefixes)}
     annotations |= {key: value for key, value in other.annotations.items() if key.startswith(prefixes)}
     return pod if annotations == pod.annotations else replace(pod, annotations=annotations)

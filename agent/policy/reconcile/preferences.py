@@ -12,6 +12,7 @@ from agent.policy.pods.cpu_preferences import (
     change_resize,
     granted_preferences,
     has_other_request,
+    with_annotations_of,
     with_granted,
     with_requests_of,
 )
@@ -19,7 +20,7 @@ from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.preferences import count_exclusive_cpus
 from agent.policy.reconcile.observation import DesiredPod
 
-_POOL_ANNOTATIONS = (PREFER_ISOLATED, LOAD_BALANCING)
+_POOL_ANNOTATIONS = (PREFER_ISOLATED, LOAD_BALANCING)  # they choose between ordinary and isolated CPUs
 
 
 def follow_preferences(record: PodRecord, desired: DesiredPod) -> tuple[PodRecord, DesiredPod]:
@@ -36,15 +37,8 @@ def follow_preferences(record: PodRecord, desired: DesiredPod) -> tuple[PodRecor
             desired, pod=pod, resize=change_resize(desired.resize, lambda each: with_granted(each, granted))
         )
     if record.unplaced is not None:
-        record = change_record(record, lambda each: _with_pool_annotations_of(each, pod))
+        record = change_record(record, lambda each: with_annotations_of(each, pod, _POOL_ANNOTATIONS))
     return change_record(record, lambda each: with_requests_of(each, pod)), desired
-
-
-def _with_pool_annotations_of(pod: Pod, other: Pod) -> Pod:
-    """Return the pod with the choice of `other` between ordinary and isolated CPUs; the same object if it is equal."""
-    annotations = {key: value for key, value in pod.annotations.items() if not key.startswith(_POOL_ANNOTATIONS)}
-    annotations |= {key: value for key, value in other.annotations.items() if key.startswith(_POOL_ANNOTATIONS)}
-    return pod if annotations == pod.annotations else replace(pod, annotations=annotations)
 
 
 def needs_new_cpus(managers: Managers, grants: Grants, record: PodRecord, desired: Pod) -> bool:

@@ -182,25 +182,6 @@ def parse_server_options(parameters: Mapping[str, Any]) -> tuple[ServerAddress |
     return None if server is None else ServerAddress(server, *files), left
 
 
-def print_server_response(text: str, output: str) -> dict[str, Any]:
-    """Print an accountant's response in the requested output format, and return its JSON document.
-
-    text: the response to a request with `output=both`, which contains both a text and a JSON result.
-
-    Raises QueueServerError if the response is malformed.
-    """
-    try:
-        document = json.loads(text)
-        answer, shown = document["answer"], document["text"]
-    except (ValueError, KeyError, TypeError) as error:
-        raise QueueServerError(
-            "unexpected response: the server is not a queue accountant of the same pinfold version"
-        ) from error
-    lines = str(shown).removesuffix("\n").split("\n") if shown else []
-    print_result(output, answer, map(unwrapped, lines) if output == "wide" else lines)
-    return answer if isinstance(answer, dict) else {}
-
-
 @dataclass(frozen=True, slots=True)
 class QueueCommandContext:
     """The inputs, options and output format that all queue commands share."""
@@ -281,8 +262,22 @@ class QueueCommandContext:
         print_result(self.output, {**encode_part(shard), **document} if isinstance(document, dict) else document, ())
 
     def print_server_response(self, text: str) -> dict[str, Any]:
-        """Print an accountant's response in the requested output format, and return its JSON document."""
-        return print_server_response(text, self.output)
+        """Print an accountant's response in the requested output format, and return its JSON document.
+
+        text: the response to a request with `output=both`, which contains both a text and a JSON result.
+
+        Raises QueueServerError if the response is malformed.
+        """
+        try:
+            document = json.loads(text)
+            answer, shown = document["answer"], document["text"]
+        except (ValueError, KeyError, TypeError) as error:
+            raise QueueServerError(
+                "unexpected response: the server is not a queue accountant of the same pinfold version"
+            ) from error
+        lines = str(shown).removesuffix("\n").split("\n") if shown else []
+        print_result(self.output, answer, map(unwrapped, lines) if self.output == "wide" else lines)
+        return answer if isinstance(answer, dict) else {}
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,8 +66,8 @@ _COLUMNS = (
     "UID",
     *_INTERFERENCE_COLUMNS,
 )
-# columns that are omitted if they are empty
 _MAX_EVICTIONS = 10  # the newest are shown, and those with units to start; -o json has all
+# columns that are omitted if they are empty
 _OPTIONAL_COLUMNS = ("CORES", "MEMORY", "KERNEL", "AGE", *_INTERFERENCE_COLUMNS)
 _WIDE_COLUMNS = ("UID", "LOST", "OTHERS", "STEAL")
 _NAME_COLUMNS = ("POD", "CONTAINER")

@@ -37,6 +37,7 @@ from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient
 from agent.kube.events import EventWriter
 from agent.kube.sources.source import SourceView
+from agent.model.cpuset import CPUSet
 from agent.model.occupancy import Occupancy
 from agent.model.pod import Pod
 from agent.node.cgroups.enforcer import CgroupEnforcer
@@ -168,6 +169,10 @@ class World:
     def has_machine_changed(self) -> bool:
         """Return False, because the simulation never misses a hotplug event."""
         return False
+
+    def hide_cpus(self, cpus: CPUSet) -> None:
+        """Accept only the empty set, because the simulation has no kubepods cgroup that could lack a CPU."""
+        assert not cpus
 
     @contextmanager
     def living(self) -> Iterator[RunningAgent]:

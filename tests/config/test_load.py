@@ -113,7 +113,7 @@ def alias_bomb(link: str) -> str:
         ("node: [\n", [], "invalid YAML"),
         ("node: &n {a: *n}\n", [], "undefined or recursive"),
         ("node: &n [*n]\n", [], "undefined or recursive"),
-        (f"a: {'[' * 2000}\n", [], "invalid YAML"),
+        (f"a: {'[' * 2000}\n", [], "nest"),  # libyaml's limit, or else pinfold's
         ("a: \0\n", [], "NUL characters"),
         (alias_bomb("a{1}: &a{1} [{0}]"), [], "more than 10000 values"),
         (alias_bomb("a{1}: &a{1} {{<<: [{0}]}}"), [], "more than 10000 values"),

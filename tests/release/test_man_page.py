@@ -39,7 +39,8 @@ def test_man_page_has_no_groff_warnings() -> None:
 @pytest.mark.parametrize("shell", COMPLETIONS)
 def test_committed_completion_script_is_up_to_date(shell: str) -> None:
     path = CHECKOUT / "completion" / COMPLETIONS[shell]
-    assert path.read_text(encoding="utf-8") == completion(shell), REMEDY
+    # older versions of click end with a blank line
+    assert path.read_text(encoding="utf-8").rstrip() == completion(shell).rstrip(), REMEDY
 
 
 @pytest.mark.long

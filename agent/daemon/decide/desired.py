@@ -6,7 +6,7 @@ every iteration until they are in effect. While a change is pending, the agent i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Protocol
 
@@ -54,7 +54,7 @@ class DesiredSettings:
     """The configuration (`NodeRules`) and mode that the agent should apply. Used only by the reconcile loop.
 
     source: provides the `NodeRules`; None if they never change.
-    find_unusable_cpus: returns the online CPUs that pods cannot use, apart from the given ones.
+    find_unusable_cpus: `Enforcement.check_kubepods_cpuset`.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class DesiredSettings:
         state_manager: StateManager,
         source: RulesSource | None,
         problems: ProblemReporter,
-        find_unusable_cpus: Callable[[CPUSet], CPUSet] = lambda known: CPUSet(),
+        find_unusable_cpus: Callable[[CPUSet, Collection[str]], CPUSet] = lambda known, uids: CPUSet(),
     ) -> None:
         self._find_unusable_cpus = find_unusable_cpus
         self._hidden_cpus = CPUSet()
@@ -106,8 +106,9 @@ class DesiredSettings:
     def _hide_unusable_cpus(self) -> bool:
         """Keep CPUs that have come online out of the topology until pods can use them. Return whether that set has changed."""
         assert self._source is not None
-        known = self._state_manager.state.policy.online
-        unusable = self._find_unusable_cpus(known) if known else CPUSet()  # a new state may adopt pins on any CPU
+        state = self._state_manager.state
+        known = state.policy.online  # empty in a new state, which may adopt pins on any CPU
+        unusable = self._find_unusable_cpus(known, state.pods) if known else CPUSet()
         if unusable == self._hidden_cpus:
             return False
         self._hidden_cpus = unusable

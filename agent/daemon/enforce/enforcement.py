@@ -484,12 +484,15 @@ class Enforcement:
         top = self.kubelet.top if self.kubelet is not None else None
         return bool(list_pod_pids(self.hierarchy, uid, self.kubelet_root, top))
 
-    def check_kubepods_cpuset(self, ignored: CPUSet) -> CPUSet:
-        """Return the other online CPUs that kubepods lacks on cgroup v2, and list them in `problems`."""
+    def check_kubepods_cpuset(self, ignored: CPUSet, uids: Collection[str] = ()) -> CPUSet:
+        """Return the other online CPUs that kubepods lacks on cgroup v2, and list them in `problems`.
+
+        uids: the pods whose cgroups identify kubepods before the first pass.
+        """
         missing = CPUSet()
         if self.hierarchy is not None and self.hierarchy.version == 2 and self.kubelet is not None:
             with suppress(CgroupError):
-                top = self.kubelet.top or locate_kubepods(self.hierarchy, self.kubelet_root)  # before the first pass
+                top = self.kubelet.top or locate_kubepods(self.hierarchy, self.kubelet_root, uids)
                 if top is not None and (configured := self.hierarchy.observe(top.path, Settings()).cpus):
                     missing = self.hierarchy.read_effective_cpuset(PurePosixPath())[0] - configured - ignored
         finding = f"pods cannot use CPUs {missing}, which the kubepods cgroup lacks"

@@ -338,6 +338,18 @@ def test_new_cpus_are_not_used_until_the_kubelet_adds_them_to_its_cgroup(node, e
         assert (node.effective(node.web), node.daemon.call("status", {})["problems"]) == (ALL, [])
 
 
+def test_new_cpus_are_not_used_after_a_restart_with_a_cgroup_root_that_needs_a_search(tmp_path):
+    node = SystemdNode(tmp_path)
+    node.top = KubepodsCgroup.from_cgroup_root(Driver.SYSTEMD, "/kubelet")
+    node.start_pod("web", BURSTABLE)
+    settings, add_cpus = boot_with_four_cpus(node)
+    with running_with(node, settings):
+        add_cpus()
+        node.daemon.call("reload", {})
+    with running_with(node, settings):
+        assert (str(node.manager.state.grants.cpu.default), node.list_unapplied()) == ("0-3", [])
+
+
 def test_new_cpus_can_be_reserved_before_the_kubelet_adds_them(node):
     settings, add_cpus = boot_with_four_cpus(node)
     with running_with(node, settings):

@@ -12,6 +12,7 @@ the same ids if they are correct, because they determine the CPU selection order
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from itertools import pairwise
 
 from agent.model.cpuset import CPUSet, union
@@ -45,6 +46,12 @@ def policy_machine(topology: Topology) -> Machine:
         core_types=_cpus_by_core_type(topology),
         has_l3=bool(uncore_groups(topology)),
     )
+
+
+def omit_cpus(topology: Topology, omitted: CPUSet) -> Topology:
+    """Return a topology in which these CPUs belong to no NUMA node, so that `policy_machine` omits them."""
+    cpus = tuple(replace(cpu, node=None) if cpu.id in omitted else cpu for cpu in topology.cpus)
+    return replace(topology, cpus=cpus)
 
 
 def _cpus_by_core_type(topology: Topology) -> Mapping[str, CPUSet]:

@@ -160,7 +160,11 @@ class World:
         options = LoopOptions(manifests=self.folder / "manifests")
         return rules(managers(_LESS if self.shrunk else _WHOLE, **policies), options=options)  # type: ignore[arg-type]
 
-    reload = rediscover = rules
+    def reload(self, hidden_cpus: CPUSet) -> NodeRules:
+        assert not hidden_cpus  # the simulation has no kubepods cgroup that could lack a CPU
+        return self.rules()
+
+    rediscover = reload
 
     def describe_reload(self) -> dict[str, list[str]]:
         """Return no keys, because the simulation has no configuration files."""
@@ -169,10 +173,6 @@ class World:
     def has_machine_changed(self) -> bool:
         """Return False, because the simulation never misses a hotplug event."""
         return False
-
-    def hide_cpus(self, cpus: CPUSet) -> None:
-        """Accept only the empty set, because the simulation has no kubepods cgroup that could lack a CPU."""
-        assert not cpus
 
     @contextmanager
     def living(self) -> Iterator[RunningAgent]:

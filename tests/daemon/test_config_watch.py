@@ -16,6 +16,7 @@ from agent.config.load import load
 from agent.daemon import config_watch
 from agent.daemon.config_watch import ConfigWatch
 from agent.errors import AgentError
+from agent.model.cpuset import CPUSet
 from agent.process.bounded_calls import BoundedCalls
 from agent.setup.kubelet.settings import apply_kubelet_defaults
 from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, running
@@ -51,14 +52,14 @@ def test_edit_is_reported_until_it_is_reloaded_or_undone(tmp_path):
     assert files.check(edited) == ["topologyManagerPolicy, node.maxPods" + RELOAD]
     assert files.check(BASE) == []
     files.path.write_text(edited)
-    files.watch.rules.reload()
+    files.watch.rules.reload(CPUSet())
     assert (files.problems(), files.check()) == ([], [])
 
 
 def test_key_that_needs_a_restart_is_still_reported_after_a_reload(tmp_path):
     files = Files(tmp_path)
     assert files.check(BASE + "cpuCFSQuota: false\nhttp: {port: 1}") == ["cpuCFSQuota, http.port" + RESTART]
-    files.watch.rules.reload()
+    files.watch.rules.reload(CPUSet())
     assert files.problems() == ["http.port" + RESTART]
 
 
@@ -66,7 +67,7 @@ def test_edit_that_a_reload_rejects_is_still_reported(tmp_path):
     files = Files(tmp_path)
     files.path.write_text(BASE.replace("0-1", "4000"))
     with pytest.raises(AgentError):
-        files.watch.rules.reload()
+        files.watch.rules.reload(CPUSet())
     assert files.problems() == ["reservedSystemCPUs" + RELOAD]
 
 

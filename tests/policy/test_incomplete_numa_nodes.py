@@ -102,7 +102,7 @@ def test_memory_that_a_driver_adds_to_an_empty_node_is_noticed(tmp_path: Path) -
     (nodes / "node3/meminfo").write_text("Node 3 MemTotal: 1048576 kB\n")
     (nodes / "has_memory").write_text("0-3,10,18,26\n")
     assert rules.has_machine_changed()
-    assert node_ids(rules.rediscover().managers.machine.nodes_with_memory) == (0, 1, 2, 3, 10, 18, 26)
+    assert node_ids(rules.rediscover(CPUSet()).managers.machine.nodes_with_memory) == (0, 1, 2, 3, 10, 18, 26)
 
 
 @pytest.mark.parametrize("policy", ["None", "Static"])

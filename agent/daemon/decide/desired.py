@@ -22,13 +22,16 @@ from agent.policy.host_units.confinement import Confinement
 class RulesSource(Protocol):
     """A provider of `NodeRules`: the agent's configuration resolved against the machine topology."""
 
-    def reload(self) -> NodeRules:
-        """Re-read the configuration and the topology. On error, raise AgentError and keep the previous configuration."""
+    def reload(self, hidden_cpus: CPUSet) -> NodeRules:
+        """Re-read the configuration and the topology. On error, raise AgentError and keep the previous configuration.
+
+        hidden_cpus: these are omitted from the topology, unless they are reserved.
+        """
 
     def describe_reload(self) -> Mapping[str, Sequence[str]]:
         """Return the keys that the last reload changed (`applied`) or could not change (`needsRestart`), and `remarks`."""
 
-    def rediscover(self) -> NodeRules:
+    def rediscover(self, hidden_cpus: CPUSet) -> NodeRules:
         """Re-read the topology and the kubelet's settings.
 
         Returns the same rules object if nothing has changed. Raises AgentError.
@@ -36,9 +39,6 @@ class RulesSource(Protocol):
 
     def has_machine_changed(self) -> bool:
         """Return whether the online CPUs or NUMA nodes have changed. Polled to detect missed hotplug events."""
-
-    def hide_cpus(self, cpus: CPUSet) -> None:
-        """Omit these CPUs from the topology that is read next, unless they are reserved."""
 
 
 class ChangePendingError(AgentError):
@@ -79,8 +79,7 @@ class DesiredSettings:
             return
         try:
             with self._problems.notify_reloading():
-                self._hide_unusable_cpus()
-                self._rules = self._source.reload()
+                self._read_rules(self._source.reload)
                 self._problems.clear("configuration")
         except AgentError as error:
             self._problems.report("configuration", error)
@@ -99,21 +98,20 @@ class DesiredSettings:
         if self._source is None:
             return
         unsaved_cpus = self._rules.policy.online - self._state_manager.state.policy.online  # as after a restart
-        has_changed = bool(self._hidden_cpus or unsaved_cpus) and self._hide_unusable_cpus()
+        has_changed = bool(self._hidden_cpus or unsaved_cpus) and self._find_cpus_to_hide() != self._hidden_cpus
         if has_changed or self._source.has_machine_changed():
             self.invalidate_machine()
 
-    def _hide_unusable_cpus(self) -> bool:
-        """Keep CPUs that have come online out of the topology until pods can use them. Return whether that set has changed."""
-        assert self._source is not None
+    def _find_cpus_to_hide(self) -> CPUSet:
+        """Return the CPUs that have come online, and stay out of the topology until pods can use them."""
         state = self._state_manager.state
         known = state.policy.online  # empty in a new state, which may adopt pins on any CPU
-        unusable = self._find_unusable_cpus(known, state.pods) if known else CPUSet()
-        if unusable == self._hidden_cpus:
-            return False
-        self._hidden_cpus = unusable
-        self._source.hide_cpus(unusable)
-        return True
+        return self._find_unusable_cpus(known, state.pods) if known else CPUSet()
+
+    def _read_rules(self, read: Callable[[CPUSet], NodeRules]) -> None:
+        hidden_cpus = self._find_cpus_to_hide()
+        self._rules = read(hidden_cpus)
+        self._hidden_cpus = hidden_cpus  # not after an error, or the next poll would see no change
 
     def avoid(self, confinements: Iterable[Confinement]) -> None:
         """Make new allocations avoid the CPUs of these host units. Does nothing while another change is pending."""
@@ -169,9 +167,8 @@ class DesiredSettings:
 
     def _rediscover_machine(self) -> None:
         assert self._source is not None
-        self._hide_unusable_cpus()
         try:
-            self._rules = self._source.rediscover()
+            self._read_rules(self._source.rediscover)
         except AgentError as error:
             self._problems.report("machine", error)
         else:

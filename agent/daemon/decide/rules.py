@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -18,7 +17,7 @@ from agent.model.machine import Machine
 from agent.model.quantity import Quantity
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
-from agent.policy.discovery import policy_machine
+from agent.policy.discovery import omit_cpus, policy_machine
 from agent.policy.host_isolation import IsolationTarget
 from agent.policy.managers import policy_in_force, start
 from agent.setup.managers import hugepages_for_report, manager_config, node_capacity, read_free_hugepages
@@ -72,7 +71,6 @@ class ConfiguredRules:
         self._locating_errors = locating_errors
         self._list_remarks = list_remarks
         self._applied_keys: Sequence[str] = ()
-        self._hidden_cpus = CPUSet()
         self.loaded, self._config = config, apply_defaults(config)
         self._load = load_config
         self._apply_defaults = apply_defaults
@@ -80,13 +78,13 @@ class ConfiguredRules:
         with locating_errors():
             self.rules = build_rules(read_machine(config), self._config)
 
-    def reload(self) -> NodeRules:
+    def reload(self, hidden_cpus: CPUSet) -> NodeRules:
         loaded = self._load()
         wanted = self._apply_defaults(loaded)
         config = _merge_reloadable_settings(self._config, wanted)
         fingerprint = _read_machine_fingerprint(config)
         with self._locating_errors():
-            self.rules = build_rules(read_machine(config, self._hidden_cpus), config)
+            self.rules = build_rules(read_machine(config, hidden_cpus), config)
         self._applied_keys = find_differing_keys(self._config, config)
         self.loaded, self._config, self._fingerprint = loaded, config, fingerprint
         for section in RELOADABLE_KEYS:
@@ -105,19 +103,16 @@ class ConfiguredRules:
         """Return the configuration in effect, with the kubelet's current defaults."""
         return _merge_reloadable_settings(self._config, self._apply_defaults(self.loaded))
 
-    def rediscover(self) -> NodeRules:
+    def rediscover(self, hidden_cpus: CPUSet) -> NodeRules:
         config = self.running_config()
         self._fingerprint = _read_machine_fingerprint(config)
-        machine = read_machine(config, self._hidden_cpus)
+        machine = read_machine(config, hidden_cpus)
         if machine != self.rules.managers.machine or config.model_dump() != self._config.model_dump():
             self.rules, self._config = build_rules(machine, config), config
         return self.rules
 
     def has_machine_changed(self) -> bool:
         return _read_machine_fingerprint(self._config) != self._fingerprint
-
-    def hide_cpus(self, cpus: CPUSet) -> None:
-        self._hidden_cpus = cpus
 
 
 def _merge_reloadable_settings(running: Config, loaded: Config) -> Config:
@@ -146,13 +141,11 @@ def _read_machine_fingerprint(config: Config) -> list[bytes]:
 def read_machine(config: Config, hidden_cpus: CPUSet | None = None) -> Machine:
     """Read the machine topology under `node.root`, the directory or archive that contains sys/ and proc/.
 
-    hidden_cpus: these are omitted like the CPUs of an offline NUMA node, unless they are reserved.
+    hidden_cpus: these are omitted, unless they are reserved.
     """
     topology = read_topology(Path(config.node.root))
     if hidden_cpus:
-        omitted = hidden_cpus - CPUSet.parse(config.reservedSystemCPUs)
-        cpus = tuple(replace(cpu, node=None) if cpu.id in omitted else cpu for cpu in topology.cpus)
-        topology = replace(topology, cpus=cpus)
+        topology = omit_cpus(topology, hidden_cpus - CPUSet.parse(config.reservedSystemCPUs))
     return policy_machine(topology)
 
 

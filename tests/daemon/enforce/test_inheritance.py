@@ -15,6 +15,7 @@ from agent.config.schema import Config
 from agent.daemon.decide.rules import ConfiguredRules
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.inheritance import Inheritance
+from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.node.cgroups.enforcer import CgroupEnforcer
@@ -348,6 +349,19 @@ def test_new_cpus_are_not_used_after_a_restart_with_a_cgroup_root_that_needs_a_s
         node.daemon.call("reload", {})
     with running_with(node, settings):
         assert (str(node.manager.state.grants.cpu.default), node.list_unapplied()) == ("0-3", [])
+
+
+def test_rejected_reload_does_not_keep_new_cpus_unused(node):
+    settings, add_cpus = boot_with_four_cpus(node)
+    with running_with(node, settings):
+        add_cpus()
+        node.look()
+        node.cgroup(node.top.path, cpus=ALL)
+        settings["reservedSystemCPUs"] = "99"
+        with pytest.raises(AgentError, match="99"):
+            node.daemon.call("reload", {})
+        node.look()
+        assert node.effective(node.web) == ALL
 
 
 def test_new_cpus_can_be_reserved_before_the_kubelet_adds_them(node):

@@ -16,6 +16,9 @@ from tests.support.agents import PATIENCE_SECONDS, pod_text, running
 from tests.support.ports import reserve_port
 
 pytestmark = pytest.mark.real
+# The busy process needs this to stand out on a busy machine. It then starves other tests, so it must end soon, and
+# `explain` needs the same priority.
+HIGH_PRIORITY = ("nice", "-n", "-10")
 
 
 def test_interference_is_attributed_to_busy_host_process(tmp_path: Path) -> None:
@@ -37,12 +40,12 @@ def test_interference_is_attributed_to_busy_host_process(tmp_path: Path) -> None
             agent.until_pod("db")
             cpu = agent.cpus()["db"]
             command, _ = agent.run_in("db", "exec sleep 600")
-            with command, subprocess.Popen(["nice", "-n", "-10", "sh", "-c", "while :; do :; done"]) as noise:
+            with command, subprocess.Popen([*HIGH_PRIORITY, "sh", "-c", "while :; do :; done"]) as noise:
                 try:
                     os.sched_setaffinity(noise.pid, {int(cpu)})
                     status = agent.until(lambda now: any(each["excess"] == "others" for each in now["interference"]))
                     explain = ["-m", "agent", "explain", "db", "-o", "json", "--socket", str(tmp_path / "control.sock")]
-                    (explained,) = json.loads(subprocess.check_output([sys.executable, *explain]))
+                    (explained,) = json.loads(subprocess.check_output([*HIGH_PRIORITY, sys.executable, *explain]))
                     private, public = scrape("http"), scrape("metrics")
                 finally:
                     noise.kill()

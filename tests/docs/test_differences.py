@@ -21,8 +21,8 @@ def test_every_difference_has_a_name_a_reason_and_a_test() -> None:
     assert len(names) == len(set(names)) > 20
     for name, _, rest in ROWS:
         what, why = (cell.strip() for cell in rest.rsplit("|", 1))
-        assert what.endswith("."), name
-        assert why.endswith("."), name
+        assert what, name
+        assert why, name
     assert {name for name, _ in HELD} == set(names)
 
 

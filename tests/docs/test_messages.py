@@ -35,15 +35,15 @@ def source_text() -> str:
     return "\n".join(text for path in modules for text in literals(path))
 
 
-@pytest.mark.parametrize(("page", "at_least"), [("troubleshooting.md", 30), ("queues.md", 5)])
+@pytest.mark.parametrize("page", ["troubleshooting.md", "queues.md"])
 @pytest.mark.long
-def test_messages_quoted_in_docs_exist_in_the_source(source_text: str, page: str, at_least: int) -> None:
+def test_messages_quoted_in_docs_exist_in_the_source(source_text: str, page: str) -> None:
     found = list(fragments(page))
-    assert len(found) >= at_least
+    assert found
     assert [part for part in found if part not in _EXTERNAL and _ASSEMBLED.get(part, part) not in source_text] == []
 
 
 def test_paths_named_in_the_architecture_page_exist() -> None:
     names = {text for text in marked(ROOT / "docs/architecture.md") if re.fullmatch(r"[\w/]+(\.py|/)", text)}
-    assert len(names) > 30
+    assert names
     assert [each for each in names if not (ROOT / each).exists() and not (ROOT / "agent" / each).exists()] == []

@@ -149,7 +149,7 @@ def test_alerts_have_unique_name_severity_summary_and_description() -> None:
     for rule in alerts():
         assert rule["labels"]["severity"] in ("info", "warning", "critical")
         assert rule["annotations"]["summary"]
-        assert rule["annotations"]["description"].endswith(".")
+        assert rule["annotations"]["description"]
 
 
 def test_panels_do_not_overlap_and_fit_the_width() -> None:

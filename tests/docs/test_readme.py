@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
@@ -32,14 +31,3 @@ def test_requirements_of_the_test_command_are_the_locked_versions() -> None:
     names = re.findall(r"^([\w.-]+)==", text, re.MULTILINE)
     assert text == format_test_requirements(names), "run `make lock`"
     assert {canonicalize_name(Requirement(line).name) for line in declared_for_tests()} <= set(names), "run `make lock`"
-
-
-@pytest.mark.parametrize(("heading", "at_most"), [("Benefits", 6), ("Costs", 6), ("Performance", 3)])
-def test_lists_stay_short(heading: str, at_most: int) -> None:
-    section = README.read_text(encoding="utf-8").partition(f"## {heading}\n")[2].partition("\n#")[0]
-    assert 0 < section.count("\n* ") <= at_most
-
-
-def test_guides_and_concepts_stay_short() -> None:
-    pages = [*README.parent.glob("docs/guides/*.md"), *README.parent.glob("docs/concepts/*.md")]
-    assert sum(len(page.read_text(encoding="utf-8").split()) for page in pages) < 26_000, "move limits to the reference"

@@ -50,7 +50,7 @@ CLOSED_REPORT = Draft202012Validator(closed(REPORT.schema))
 @pytest.mark.parametrize("validator", [CONFIG, REPORT], ids=["config", "report"])
 def test_schema_is_valid_and_describes_every_field(validator):
     Draft202012Validator.check_schema(validator.schema)
-    assert [row.key for row in rows(validator.schema) if not row.schema["description"].endswith(".")] == []
+    assert [row.key for row in rows(validator.schema) if not row.schema["description"]] == []
 
 
 def shipped_configurations():

@@ -249,11 +249,17 @@ def test_templates_of_a_custom_resource_are_named_by_their_paths(run: Run, agent
         ("Rollout", "{workloadRef: {kind: Deployment, name: elsewhere}}", 0),
         ("BackupJob", "{target: db}", 0),
         ("BackupJob", "{target: db, memory: 1Gi}", 2),
+        ("BackupJob", "{resources: {cpu: 2}}", 2),
+        ("CephCluster", "{resources: {osd: {limits: {cpu: 2, memory: 4Gi}}}}", 0),
+        ("HelmRelease", "{values: {initResources: {requests: {cpu: 1}}}}", 0),
+        ("Database", "{resources: {cpu: 2}}", 0),
+        ("Database", "{resources: {cpu: 2}, backup: {image: a, replicas: 1, cpu: 1}}", 2),
+        ("Training", "{trainingReplicaSpecs: {Worker: {resources: {cpu: 2}}}}", 2),
         ("Workflow", "{manifest: 'containers: [{name: a}]'}", 0),
         ("Workflow", "{manifest: 'containers: [{name: a, resources: {limits: {cpu: 2}}}]'}", 2),
     ],
 )
-def test_unchecked_part_changes_the_exit_status_only_if_it_requests_resources(
+def test_unchecked_part_changes_the_exit_status_only_if_it_is_a_workload_with_requests(
     run: Run, kind: str, spec: str, expected: int
 ) -> None:
     unchecked = custom("example.com", kind, **yaml.safe_load(spec))

@@ -232,9 +232,16 @@ def test_missing_list_permission_fails_nodes_command_but_not_pods_command(user: 
     assert "detected only when its heartbeat expires" in done.stderr
 
 
-@pytest.mark.parametrize(("spec", "status"), [("{clusterSelector: {a: b}}", 0), ("{cpu: 2}", 2)])
-def test_fit_shows_the_other_workloads_if_one_cannot_be_checked(user: User, spec: str, status: int) -> None:
-    unknown = f"apiVersion: ray.io/v1\nkind: RayJob\nmetadata: {{name: a}}\nspec: {spec}"
+@pytest.mark.parametrize(
+    ("version", "kind", "spec", "status"),
+    [
+        ("ray.io/v1", "RayJob", "{clusterSelector: {a: b}}", 0),
+        ("ray.io/v1", "RayJob", "{cpu: 2}", 2),
+        ("ceph.rook.io/v1", "CephCluster", "{resources: {osd: {limits: {cpu: 2}}}}", 0),
+    ],
+)
+def test_fit_shows_the_other_workloads_if_one_cannot_be_checked(user, version, kind, spec, status) -> None:
+    unknown = f"apiVersion: {version}\nkind: {kind}\nmetadata: {{name: a}}\nspec: {spec}"
     done = user.kubectl("pinfold", "fit", "-f", "-", "-o", "name", stdin=f"{pod_text('big', '4')}\n---\n{unknown}")
     assert (done.returncode, done.stdout) == (status, "node/n2\n")
     assert done.stderr.splitlines()[-1].startswith("not checked: standard input:")

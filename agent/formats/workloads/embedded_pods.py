@@ -122,6 +122,7 @@ class UnknownPods:
     why: str
     hint: str = "pass a pod that the controller has created instead"
     requests_resources: bool = False  # whether the object has amounts for them, which then remain unchecked
+    is_guess: bool = False  # only a setting's name suggests that there are such pods
 
 
 def may_create_pods(root: Level) -> bool:
@@ -234,15 +235,20 @@ def find_incomplete_template(level: Level) -> UnknownPods | None:
 
 
 def find_other_pods(level: Level) -> UnknownPods | None:
-    """Return why the pods of a level that names an image to run, or has a manifest as text, are unknown.
-
-    So are those with resources in another form, such as a CephCluster's `resources.osd`, or `brokerResources`.
-    """
+    """Return why the pods of a level that names an image to run, or has a manifest as text, are unknown."""
     if isinstance(level.value.get("image"), str) and _RUNNING_MARKS & level.value.keys():
         why = "has neither a pod template nor resources, so the controller chooses them"
         return UnknownPods(level.path, why, requests_resources=has_amounts(level.value))
     if isinstance(text := level.value.get("manifest"), str) and "containers" in text:
         return UnknownPods(level.get("manifest").path, "is text", "pass that manifest separately", "resources" in text)
+    return None
+
+
+def find_other_resources(level: Level) -> UnknownPods | None:
+    """Return a warning for resources outside a workload, such as a CephCluster's `resources.osd`, or `brokerResources`.
+
+    They do not change the exit status, because no edit of the file would let pinfold check them.
+    """
     for child in level.list_children():
         holder = level if level.name == "resources" else child
         is_flat = (
@@ -252,6 +258,6 @@ def find_other_pods(level: Level) -> UnknownPods | None:
         )
         if is_flat or (child.name != "resources" and "resource" in holder.name.lower() and _has_requirements(child)):
             return UnknownPods(
-                holder.path, "only the controller knows the pods that get these resources", requests_resources=True
+                holder.path, "only the controller knows the pods that get these resources", is_guess=True
             )
     return None

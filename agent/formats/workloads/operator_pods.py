@@ -21,6 +21,7 @@ from agent.formats.workloads.embedded_pods import (
     decode_template_at,
     find_incomplete_template,
     find_other_pods,
+    find_other_resources,
     has_amounts,
     has_containers,
     has_resources,
@@ -73,7 +74,7 @@ def _search_object(root: Level, earlier: Workloads) -> list[Found]:
         found = list(_build_kserve_pods(root))
     else:
         found = [each for child in root.list_children() for each in _search(child, earlier)]
-    if not found and root.kind.endswith(_WORKLOAD_SUFFIXES) and "spec" in root.value:
+    if not any(map(_is_workload, found)) and root.kind.endswith(_WORKLOAD_SUFFIXES) and "spec" in root.value:
         hint = "pass the object that defines its pods"
         return [UnknownPods(root.get("spec").path, "has no pod template", hint, has_amounts(root.value))]
     return found
@@ -93,10 +94,19 @@ def _search(level: Level, earlier: Workloads) -> list[Found]:
     if any(isinstance(each, EmbeddedPod) for each in below):
         return below
     unknown = find_incomplete_template(level) or find_other_pods(level)
-    if unknown is None and not below and _is_role(level):
+    if unknown is None and not any(map(_is_workload, below)) and _is_role(level):
         hint = "add one, or check its spelling and indentation"
         unknown = UnknownPods(level.path, "has no pod template", hint, has_amounts(level.value))
-    return below if unknown is None else [unknown]
+    if unknown is not None:
+        return [unknown]
+    resources = find_other_resources(level)
+    if resources is None:
+        return below
+    return [resources, *filter(_is_workload, below)]
+
+
+def _is_workload(part: Found) -> bool:
+    return isinstance(part, EmbeddedPod) or not part.is_guess
 
 
 def _is_role(level: Level) -> bool:

@@ -294,4 +294,4 @@ def test_operators_have_other_names_for_replicas(name):
     ],
 )
 def test_resources_of_unknown_pods_are_reported(spec, is_unchecked):
-    assert read(custom("example.com", "Storage", **spec)).has_unchecked_requests == is_unchecked
+    assert bool(read(custom("example.com", "Storage", **spec)).errors) == is_unchecked

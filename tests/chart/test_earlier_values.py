@@ -27,7 +27,10 @@ USER_VALUES = [
 
 
 def template(chart, values):
-    return helm("template", "pinfold", chart, "--kube-version=1.34.0", "--values=-", stdin=json.dumps(values))
+    flags = ["--kube-version=1.34.0", "--values=-"]
+    if "requiredPlugin" in values:
+        flags.append("--api-versions=admissionregistration.k8s.io/v1beta1/MutatingAdmissionPolicy")
+    return helm("template", "pinfold", chart, *flags, stdin=json.dumps(values))
 
 
 def with_defaults_of(version, directory):

@@ -28,6 +28,7 @@ RELEASES = {
     "c5f1b90e": "0.3.0",
     "2e76204e": "0.4.0",
     "d89a9b0f": "0.5.0",
+    "32841cff": "0.6.0",
 }
 WITH_AGENT_NAMES = ("559022d", "cebf10e", "8a4be03")  # later releases add public names only to `pinfold`
 PUBLIC = (

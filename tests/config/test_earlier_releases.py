@@ -35,7 +35,7 @@ def without_the_host(values, directory):
     own = ("sources", "state", "podResources", "control", "nodeService", "http", "metrics", "reports")
     replaced = {
         "node": {"root": str(TWO_SOCKETS), "kubeletRoot": str(directory / "kubelet")},
-        "enforcement": {"backend": "none", "nri": None, "runtimeEndpoint": "", "unplaced": "share"},
+        "enforcement": {"backend": "none", "nri": None, "runtimeEndpoint": "", "unplaced": "share", "eviction": None},
         "queues": {"api": {"port": 0}},
     }
     if values.get("queues", {}).get("enabled"):  # an accountant without a Queue limits nothing, which is a problem

@@ -12,7 +12,14 @@ import pytest
 
 from tests.systemd.cache import REPOSITORY
 
-COMMITS = {"0.1.0": "cebf10e", "0.2.0": "8a4be03", "0.3.0": "c5f1b90e", "0.4.0": "2e76204e", "0.5.0": "d89a9b0f"}
+COMMITS = {
+    "0.1.0": "cebf10e",
+    "0.2.0": "8a4be03",
+    "0.3.0": "c5f1b90e",
+    "0.4.0": "2e76204e",
+    "0.5.0": "d89a9b0f",
+    "0.6.0": "32841cff",
+}
 PREVIOUS = list(COMMITS)[-1]
 
 

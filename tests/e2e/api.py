@@ -8,8 +8,7 @@ import socket
 from contextlib import closing
 from typing import Any
 
-from tests.e2e.cluster import Cluster
-from tests.e2e.node import POLLING, TIMEOUT_SECONDS
+from tests.e2e.node import POLLING, TIMEOUT_SECONDS, Node
 from tests.support.waiting import wait_until
 
 PODS = "/api/v1/namespaces/default/pods"
@@ -18,7 +17,7 @@ PODS = "/api/v1/namespaces/default/pods"
 class API:
     """Calls the API server through `kubectl proxy`, which ends with the cluster."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Node) -> None:
         self._socket = cluster.directory / "api.sock"
         if not self._accepts_connections():
             self._socket.unlink(missing_ok=True)
@@ -27,6 +26,9 @@ class API:
 
     def request(self, method: str, path: str, body: object = None, *, check: bool = True) -> Any:
         """Return the response. With `check=False`, that of a failed request is its Status object."""
+        return json.loads(self.request_text(method, path, body, check=check))
+
+    def request_text(self, method: str, path: str, body: object = None, *, check: bool = True) -> str:
         kind = "application/strategic-merge-patch+json" if method == "PATCH" else "application/json"
         with closing(http.client.HTTPConnection("localhost")) as connection:
             connection.sock = self._connect()
@@ -34,7 +36,7 @@ class API:
             response = connection.getresponse()
             text = response.read()
         assert response.status < 300 or not check, text
-        return json.loads(text)
+        return text.decode()
 
     def _connect(self) -> socket.socket:
         peer = socket.socket(socket.AF_UNIX)

@@ -15,6 +15,7 @@ import yaml
 
 from agent.model.cpuset import CPUSet
 from tests.e2e import images, packages
+from tests.e2e.api import API, PODS
 from tests.e2e.node import POLLING, SCRIPT, TIMEOUT_SECONDS, Node, allowed_cpus
 from tests.support.waiting import wait_until
 from tests.systemd.cache import REPOSITORY
@@ -25,6 +26,7 @@ CHART = REPOSITORY / "charts/pinfold"
 HOST_TOOLS = ("buildah", "mmdebstrap", "busybox", "curl", "ip", "iptables", "nsenter", "openssl", "pgrep", "unshare")
 IMAGE_ARCHIVE = "clone/pinfold.tar"  # saved by the Kubernetes guide
 KUBELET_CONFIG = "var/lib/kubelet/config.yaml"
+SYSTEM_OBJECTS = "/api/v1/namespaces/kube-system"
 AGENT = ("--namespace=kube-system", "--selector=app.kubernetes.io/name=pinfold")
 
 
@@ -57,6 +59,7 @@ class Cluster(Node):
         }
         super().__init__(NODE, directory, environment)
         self.workers: dict[str, Node] = {}
+        self._default_revision: list[str] | None = None
         (directory / "images").mkdir()
         images.busybox_archive(directory / "images/pause.tar", "localhost/pause:1", images.PAUSE)
         images.busybox_archive(directory / "images/busybox.tar", "busybox:1", ["sh"])
@@ -115,6 +118,17 @@ class Cluster(Node):
         quick = {"rollout": {"minReadySeconds": 0}}
         return self.helm(*command, *flags, stdin=json.dumps(quick | values), **options)
 
+    def restore_release(self) -> None:
+        """Return the Helm release to its default values, unless Helm has not changed it since the last call."""
+        if self._read_revision() != self._default_revision:
+            self.upgrade({}, "--take-ownership")
+            self._default_revision = self._read_revision()
+        self.wait_for_agent()
+
+    def _read_revision(self) -> list[str]:
+        records = self.read(f"{SYSTEM_OBJECTS}/secrets?labelSelector=owner=helm,name=pinfold,status!=superseded")
+        return [record["metadata"]["resourceVersion"] for record in records["items"]]
+
     def import_scheduler_image(self, *nodes: Node) -> None:
         """Give nodes the image that the chart's scheduler needs, made from the cluster's own kube-scheduler."""
         repository = yaml.safe_load((CHART / "values.yaml").read_text())["scheduler"]["image"]["repository"]
@@ -126,7 +140,7 @@ class Cluster(Node):
         archive.unlink()
 
     def agent_pod(self):
-        (found,) = self.get("pods", *AGENT)["items"]
+        (found,) = self.read(f"{SYSTEM_OBJECTS}/pods?labelSelector=app.kubernetes.io/name=pinfold")["items"]
         return found
 
     def kill_agent(self) -> None:
@@ -142,6 +156,13 @@ class Cluster(Node):
     def get(self, *what):
         return json.loads(self.kubectl("get", *what, "-o", "json"))
 
+    def read(self, path: str):
+        """Return the object or list at this path of the API server. Unlike `get`, this starts no program, so use it to poll."""
+        return API(self).request("GET", path)
+
+    def pod(self, name: str):
+        return self.read(f"{PODS}/{name}")
+
     def wait(self, condition: str, *what) -> None:
         self.kubectl("wait", f"--for={condition}", f"--timeout={TIMEOUT_SECONDS - 10}s", *what)
 
@@ -156,14 +177,15 @@ class Cluster(Node):
 
     def first_cpus(self, pod: str, container: str = "main") -> CPUSet:
         """Return the CPU affinity that the pod's container printed when it started."""
-        return allowed_cpus(wait_until(lambda: self.kubectl("logs", pod, "-c", container), f"log of {pod}", **POLLING))
+        path = f"{PODS}/{pod}/log?container={container}"
+        return allowed_cpus(wait_until(lambda: API(self).request_text("GET", path), f"log of {pod}", **POLLING))
 
     def pid(self, pod: str) -> int:
         """Return the PID that the pod's first container has on its node."""
-        found = self.get("pod", pod)
+        found = self.pod(pod)
         container = found["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
         node = self.workers.get(found["spec"]["nodeName"], self)
-        return int(node.run("cat", f"/run/containerd/io.containerd.runtime.v2.task/k8s.io/{container}/init.pid"))
+        return int(node.path(f"/run/containerd/io.containerd.runtime.v2.task/k8s.io/{container}/init.pid").read_text())
 
     def in_agent(self, *command, **options) -> str:
         return self.kubectl("-n", "kube-system", "exec", "daemonset/pinfold", "--", *command, **options)
@@ -173,11 +195,12 @@ class Cluster(Node):
 
     def events(self, pod: str) -> dict[str, str]:
         """Return the pod's warning events, by reason."""
-        selector = f"involvedObject.uid={self.get('pod', pod)['metadata']['uid']},type=Warning"
-        return {each["reason"]: each["message"] for each in self.get("events", f"--field-selector={selector}")["items"]}
+        selector = f"involvedObject.uid={self.pod(pod)['metadata']['uid']},type=Warning"
+        events = self.read(f"/api/v1/namespaces/default/events?fieldSelector={selector}")["items"]
+        return {event["reason"]: event["message"] for event in events}
 
     def restarts(self, pod: str) -> int:
-        return self.get("pod", pod)["status"]["containerStatuses"][0]["restartCount"]
+        return self.pod(pod)["status"]["containerStatuses"][0]["restartCount"]
 
     def wait_for_agent(self) -> None:
         """Wait until the agent is ready and connected to the runtime."""
@@ -194,17 +217,20 @@ class Cluster(Node):
             self.kubectl("label", "node", NODE, "pinfold/enabled=true")
             self.wait_for_agent()
 
+    def configure(self, **enforcement) -> None:
+        """Run the agent with these `enforcement` settings, and otherwise the defaults."""
+        self.upgrade({"config": {"enforcement": enforcement}})
+        self.wait_for_agent()
+
     @contextmanager
     def configured(self, **enforcement) -> Iterator[None]:
         """Temporarily run the agent with these `enforcement` settings."""
 
         try:
-            self.upgrade({"config": {"enforcement": enforcement}})
-            self.wait_for_agent()
+            self.configure(**enforcement)
             yield
         finally:
-            self.upgrade({})
-            self.wait_for_agent()
+            self.restore_release()
 
     @contextmanager
     def with_lines(self, program: str, path: Path, lines: str) -> Iterator[None]:

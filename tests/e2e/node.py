@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import ctypes
+import http.client
+import os
 import re
+import socket
 import subprocess
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from agent.model.cpuset import CPUSet
@@ -13,7 +18,8 @@ from tests.support.waiting import wait_for_value
 
 SCRIPT = Path(__file__).with_name("node.sh")
 TIMEOUT_SECONDS = 120
-POLLING = {"timeout": TIMEOUT_SECONDS, "interval": 0.5}  # each poll starts kubectl
+POLLING = {"timeout": TIMEOUT_SECONDS, "interval": 0.5}  # some polls start kubectl
+METRICS = ("127.0.0.1", 9557)
 
 
 def allowed_cpus(text: str) -> CPUSet:
@@ -51,16 +57,43 @@ class Node:
         """Run a command as root on the node."""
         return self.node("run", *command, **options)
 
+    def _first_process(self) -> Path:
+        return Path("/proc", (self.directory / "init.pid").read_text().strip())
+
+    def path(self, name: str) -> Path:
+        """Return the host's path to a file of the node."""
+        return self._first_process() / "root" / name.removeprefix("/")
+
+    def _create_socket(self) -> socket.socket:
+        """Return a TCP socket in the node's network namespace. Only a temporary thread enters that."""
+
+        def create() -> socket.socket:
+            with (self._first_process() / "ns/net").open() as namespace:
+                status = ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0)
+            assert status == 0, os.strerror(ctypes.get_errno())
+            return socket.socket()
+
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(create).result()
+
     def affinity(self, pid: int) -> CPUSet:
         """Return the CPU affinity of a process. Fails if the process has exited."""
-        return allowed_cpus(self.run("cat", f"/proc/{pid}/status"))
+        return allowed_cpus(self.path(f"/proc/{pid}/status").read_text())
 
     def wait_for_affinity(self, pid: int, expected: CPUSet) -> None:
         wait_for_value(lambda: str(self.affinity(pid)), str(expected), **POLLING)
 
     def metric(self, name: str) -> float | None:
         """Return the value of one of the agent's metric series, such as `up{a="b"}`, or None if the agent does not respond."""
-        page = self.run("curl", "--silent", "--noproxy", "*", "http://127.0.0.1:9557/metrics", check=False)
+        try:
+            with closing(http.client.HTTPConnection(*METRICS)) as connection:
+                connection.sock = self._create_socket()
+                connection.sock.settimeout(TIMEOUT_SECONDS)
+                connection.sock.connect(METRICS)
+                connection.request("GET", "/metrics")
+                page = connection.getresponse().read().decode()
+        except (OSError, http.client.HTTPException):
+            return None
         found = re.search(rf"^{re.escape(name)} (\S+)$", page, re.M)
         return float(found[1]) if found else None
 

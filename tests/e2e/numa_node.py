@@ -43,7 +43,7 @@ class NUMANode:
         self.cluster, self.node, self.name = cluster, node, node.name
 
     def allocatable(self) -> dict[str, str]:
-        return self.cluster.get("node", self.name)["status"]["allocatable"]
+        return self.cluster.read(f"/api/v1/nodes/{self.name}")["status"]["allocatable"]
 
     def wait_for_devices(self) -> None:
         """Wait until the test plugins have registered with the kubelet."""
@@ -88,8 +88,7 @@ class NUMANode:
         return {each.name: each for each in found.pod_resources}
 
     def _agent_socket(self, name: str) -> Path:
-        unshare = (self.node.directory / "unshare.pid").read_text().strip()  # it is in the node's mount namespace
-        return Path(f"/proc/{unshare}/root/run/pinfold", name)
+        return self.node.path(f"/run/pinfold/{name}")
 
     def _call(self, method: str, request, socket: Path | None = None):
         address = f"unix:{socket or self.node.directory / 'var/lib/kubelet/pod-resources/kubelet.sock'}"

@@ -31,7 +31,7 @@ def assert_cpu(cluster, name, *, requested, actual, effective, pending=None):
     """Wait until the pod's status, its cgroup and the occupancy report all show this CPU amount, in millicores."""
 
     def of_kubelet():
-        found = cluster.get("pod", name)
+        found = cluster.pod(name)
         status = found["status"]["containerStatuses"][0]
         reasons = {each["type"]: each.get("reason") for each in found["status"]["conditions"]}
         desired = found["spec"]["containers"][0]["resources"]["requests"]

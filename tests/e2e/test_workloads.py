@@ -22,7 +22,7 @@ def run_job(cluster, count):
     names = cluster.kubectl("get", "pods", "--selector=job-name=batch", "-o", "name").split()
     assert len(names) == count
     for name in names:
-        assert_pinned(cluster.first_cpus(name))
+        assert_pinned(cluster.first_cpus(name.removeprefix("pod/")))
 
 
 def test_every_pod_of_a_job_starts_pinned_and_releases_its_cpu(cluster, neighbour):
@@ -51,7 +51,7 @@ def test_agent_still_pins_pods_while_the_shared_pool_is_overloaded(cluster, ligh
     spin = "trap exit TERM; " + "(while :; do :; done) & " * 2 * len(cluster.cpus) + "wait"
     cluster.start(pod("busy", {"requests": {"cpu": "400m"}}, spin))
     # No scheduler would place a pod with this request, so the weight is written directly.
-    cluster.run("sh", "-c", f"echo {2048 * len(cluster.cpus)} > {shares_file(cluster.get('pod', 'busy'))}")
+    cluster.run("sh", "-c", f"echo {2048 * len(cluster.cpus)} > {shares_file(cluster.pod('busy'))}")
     cluster.kubectl("delete", "pod", *AGENT)
     cluster.wait_for_agent()
     run_job(cluster, 8)

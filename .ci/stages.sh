@@ -5,7 +5,7 @@
 WHEEL_TESTS=(tests/{accountant,commands,config,daemon,formats,kube,model,policy,queues,replay,serve,setup})
 WORKERS=3 # of the unprivileged tests, which spend much of their time waiting
 NO_TESTS=5 # the exit status of pytest
-export PYTEST_ADDOPTS="--durations=15 --maxprocesses=$WORKERS"
+export PYTEST_ADDOPTS="--durations=0 --durations-min=2 --maxprocesses=$WORKERS"
 
 stage_packages() {
     apt-get -qq update
@@ -74,7 +74,10 @@ stage_slow() {
     unprivileged pinfold "PYTEST_ADDOPTS+=' ${WHEEL_TESTS[*]/#/--ignore=}' make test-long"
 }
 
-stage_root() { rotating make test-root; }
+stage_root() {
+    rotating make test-root
+    rotating .venv/bin/python -m tests.rotation passed root
+}
 
 stage_tools() {
     rotating weighted tests make test-tools

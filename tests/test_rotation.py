@@ -1,8 +1,9 @@
-"""The rotation leaves no check out for more than three runs, and adds the checks of changed files."""
+"""The rotation gives every check its turn, and adds the checks of changed files as far as the time allows."""
 
 from __future__ import annotations
 
 import os
+import random
 import re
 import shutil
 import subprocess
@@ -10,13 +11,20 @@ import sys
 
 import pytest
 
-from tests.rotation import BASE_VARIABLE, CHECKS, GROUPS, VARIABLE, Rotation, RotationError, first_group, parse
+from tests.rotation import BASE_VARIABLE, EXTRA_MINUTES, GROUPS, VARIABLE, Rotation, RotationError, first_group, parse
+from tests.rotation_checks import CHECKS
 from tests.systemd.cache import REPOSITORY
 
-ROTATING = ("tests/e2e/*.py", "tests/node_vm/*.py", "tests/release/test_image.py", "tests/systemd/*.py")
+ROTATING = (
+    "tests/benchmarks/test_soak.py",
+    "tests/e2e/*.py",
+    "tests/node_vm/*.py",
+    "tests/release/test_image.py",
+    "tests/systemd/*.py",
+)
 # containerd 2.2 is in neither Debian nor conda-forge.
 OUTSIDE_CI = ["tests/e2e/test_agent_down.py"]
-UNIT, CONTAINERFILE = "systemd/pinfold.service", "examples/kubernetes/Containerfile"
+MODULE, CONTAINERFILE = "agent/node/service_manager.py", "examples/kubernetes/Containerfile"
 
 
 class Checkout:
@@ -79,21 +87,21 @@ def test_every_covered_path_exists():
     assert [prefix for prefix in prefixes if not any(REPOSITORY.glob(f"{prefix}*"))] == []
 
 
-@pytest.mark.parametrize("commits_per_run", [0, 4])
-def test_any_four_runs_in_a_row_have_every_check(checkout, commits_per_run):
+@pytest.mark.parametrize("commits_per_run", [0, len(GROUPS)])
+def test_one_run_for_each_group_covers_every_check(checkout, commits_per_run):
     runs = []
-    for _ in range(5):
+    for _ in range(len(GROUPS) + 1):
         runs.append(checkout.run())
         for _ in range(commits_per_run):
             checkout.git("commit", "--quiet", "--allow-empty", "--message=Empty")
-    assert set().union(*runs[:4]) == set().union(*runs[1:]) == CHECKS.keys()
-    assert sum(map(len, runs[:4])) == len(CHECKS)
+    assert set().union(*runs[:-1]) == set().union(*runs[1:]) == CHECKS.keys()
+    assert sum(map(len, runs[:-1])) == len(CHECKS)
 
 
 @pytest.mark.parametrize("turn", ["run number", "commit"])
 def test_machines_without_a_record_also_take_turns(checkout, turn):
     groups = []
-    for number in range(4):
+    for number in range(len(GROUPS)):
         environment = {"GITHUB_RUN_NUMBER": str(number)} if turn == "run number" else {}
         groups.append(checkout.select(**environment)[0])
         if turn == "commit":
@@ -113,24 +121,26 @@ def test_group_stays_due_until_it_has_passed(checkout):
 @pytest.mark.parametrize("change", ["commit", "edit", "new file", "rename"])
 def test_change_since_the_last_pass_adds_its_check(checkout, change):
     if change != "new file":
-        checkout.commit(UNIT)
+        checkout.commit(MODULE)
     checkout.run()
     if change == "commit":
-        checkout.commit(UNIT)
+        checkout.commit(MODULE)
         checkout.commit("README.md")
     elif change == "rename":
-        checkout.git("mv", UNIT, "elsewhere")
+        checkout.git("mv", MODULE, "elsewhere")
     else:
-        checkout.edit(UNIT)
+        checkout.edit(MODULE)
     value, lines = checkout.select(**{VARIABLE: "none"})
     assert parse(value) == {"vm:node"}
-    assert lines[1].startswith(f"rotation: also vm:node, because {UNIT} has changed since ")
+    assert lines[1].startswith(
+        f"rotation: also vm:node ({CHECKS['vm:node'].minutes} min), because {MODULE} has changed since "
+    )
 
 
-@pytest.mark.parametrize("record", [None, "", "[]", '{"commit": "0123abc", "groups": ["2", "3", "4", "1"]}'])
+@pytest.mark.parametrize("record", [None, "", "[]", '{"commit": "0123abc", "groups": ["2", "3", "4", "5", "6", "1"]}'])
 def test_base_is_the_requested_commit_or_the_parent_without_a_usable_record(checkout, record):
     base = checkout.commit("README.md")
-    checkout.commit(UNIT)
+    checkout.commit(MODULE)
     checkout.commit(CONTAINERFILE)
     if record is not None:
         checkout.record.parent.mkdir()
@@ -139,8 +149,42 @@ def test_base_is_the_requested_commit_or_the_parent_without_a_usable_record(chec
     assert parse(checkout.select(**{VARIABLE: "none", BASE_VARIABLE: base})[0]) == {"image", "vm:node"}
 
 
-def test_unknown_base_selects_every_check(checkout):
-    assert parse(checkout.select(**{BASE_VARIABLE: "0" * 40})[0]) == CHECKS.keys()
+def list_postponed(lines):
+    return re.findall(r"^rotation: postponed ([^ ,]+)", "\n".join(lines), re.M)
+
+
+def test_unknown_base_makes_every_check_due(checkout):
+    value, lines = checkout.select(**{BASE_VARIABLE: "0" * 40})
+    assert sorted([*parse(value), *list_postponed(lines)]) == sorted(CHECKS)
+
+
+def test_every_check_fits_the_extra_time():
+    assert [name for name, check in CHECKS.items() if check.minutes > EXTRA_MINUTES] == []
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_changes_never_exceed_the_extra_time_and_postponed_checks_come_first(checkout, seed):
+    chance, waiting, runs_with_backlog = random.Random(seed), [], 0
+    for _ in range(8):
+        changed = chance.sample(sorted(CHECKS), chance.choice([0, 2, 15]))
+        for name in changed:
+            checkout.edit(CHECKS[name].covers[-1] + "x")
+        checkout.commit("README.md")
+        value, lines = checkout.select()
+        group, *extra = value.split(",")
+        assert sum(CHECKS[name].minutes for name in extra) <= EXTRA_MINUTES
+        assert {*waiting, *changed} <= {*parse(value), *list_postponed(lines)}
+        if backlog := [name for name in waiting if name in parse(f"{group},all") - parse(group)]:
+            assert extra[0] == backlog[0]
+            runs_with_backlog += 1
+        waiting = list_postponed(lines)
+        checkout.run()
+    assert runs_with_backlog
+
+
+def test_change_of_the_resize_rules_selects_the_resizes_with_real_memory(checkout):
+    checkout.commit("agent/policy/resize/pinned.py")
+    assert parse(checkout.select(PINFOLD_ROTATION="none")[0]) == {"real-pages", "combined-rounds"}
 
 
 @pytest.mark.parametrize(("value", "group"), [("2,ipv6", "2"), ("ipv6,4,1", "4"), ("all", "1"), ("", "1")])
@@ -149,16 +193,19 @@ def test_first_group_selects_the_platform(value, group):
 
 
 def test_oldest_platform_omits_the_checks_that_cannot_run_on_it(checkout):
-    assert "device-churn" in parse("2,all") - parse("3,all")
+    assert "devices" in parse("2,all") - parse("3,all")
     checkout.commit("tests/e2e/device_twins.py")
     value, lines = checkout.select(PINFOLD_ROTATION="3")
     assert value == "3"
-    assert "cannot run device-churn, although tests/e2e/device_twins.py has changed" in lines[-1]
+    assert "postponed devices, which this platform cannot run, although tests/e2e/device_twins.py" in lines[-1]
+    checkout.run(PINFOLD_ROTATION="3")
+    assert checkout.run(PINFOLD_ROTATION="none") == {"devices"}
+    assert checkout.run(PINFOLD_ROTATION="none") == set()
 
 
 def test_misspelled_group_is_rejected():
-    with pytest.raises(RotationError, match="no such group or check: 5; choose from: 1, 2, 3, 4, all, none, "):
-        parse("1,5")
+    with pytest.raises(RotationError, match="no such group or check: 9; choose from: 1, 2, 3, 4, 5, 6, all, none, "):
+        parse("1,9")
 
 
 @pytest.mark.long
@@ -175,11 +222,11 @@ def test_pytest_runs_a_check_only_if_it_is_selected(value, options, is_run):
 
 def test_check_of_a_stage_that_has_passed_is_repeated_only_after_another_change(checkout):
     checkout.run()
-    checkout.commit(UNIT)
+    checkout.commit(MODULE)
     checkout.commit(CONTAINERFILE)
     assert parse(checkout.select(PINFOLD_ROTATION="none")[0]) == {"vm:node", "image"}
     Rotation(checkout.root, checkout.record, {VARIABLE: "all"}).record_stage("vm:node")
     Rotation(checkout.root, checkout.record, {VARIABLE: "pythons"}).record_stage("tools")
     assert parse(checkout.select(PINFOLD_ROTATION="none")[0]) == {"image"}
-    checkout.edit(UNIT)
+    checkout.edit(MODULE)
     assert parse(checkout.select(PINFOLD_ROTATION="none")[0]) == {"vm:node", "image"}

@@ -49,6 +49,7 @@ def test_short_simulated_soak_violates_no_invariant(tmp_path: Path) -> None:
 
 
 @pytest.mark.real
+@pytest.mark.exhaustive("root-benchmarks")
 def test_short_soak_of_a_real_agent_prints_a_results_table() -> None:
     try:
         part = real.soak(real.Scale(churn=8, idle=1, settle=0.1, askers=1, rounds=1, quiet=0.5))

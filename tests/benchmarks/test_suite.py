@@ -50,6 +50,8 @@ def marked(name: str):
         marks.append(pytest.mark.real)
     if name in SLOW:
         marks.append(pytest.mark.exhaustive)
+    elif name in NEED_ROOT or name in NEED_HISTORY:
+        marks.append(pytest.mark.exhaustive("root-benchmarks"))
     return pytest.param(name, marks=marks)
 
 

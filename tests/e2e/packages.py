@@ -112,6 +112,8 @@ PLATFORMS = {
     "2": Platform(LINUX_7, "1.34.3", CONTAINERD_2, RUNC_1_4),
     "3": Platform(LINUX_5_10, "1.33.4", CONTAINERD_1_7, RUNC_1_1),
     "4": Platform(None, "1.34.3", CONTAINERD_2, RUNC_1_4),
+    "5": Platform(None, "1.34.3", CONTAINERD_2, RUNC_1_4),
+    "6": Platform(None, "1.34.3", CONTAINERD_1_7, RUNC_1_1),
 }
 PLATFORM = PLATFORMS[rotation.current_group()]
 KUBERNETES_MINOR = PLATFORM.kubernetes.rpartition(".")[0]

@@ -37,6 +37,7 @@ def reboot(cluster, name):
     return cluster.first_cpus(name)
 
 
+@pytest.mark.exhaustive("reboots")
 def test_pod_is_pinned_to_the_same_cpu_after_a_reboot(cluster):
     cluster.start(pod("pinned", ONE_CPU))
     cpus = assert_pinned(cluster.first_cpus("pinned"))
@@ -173,7 +174,7 @@ def test_pinned_containers_wait_for_the_agent_with_the_settings_of_the_guide(clu
                 cluster.wait_for_agent()
             with cluster.agent_down():
                 wait_until_rejected("second", 'required plugin "pinfold" not present')
-            assert "containerID" not in cluster.get("pod", "second")["status"]["containerStatuses"][0]
+            assert "containerID" not in cluster.pod("second")["status"]["containerStatuses"][0]
             cluster.kubectl("delete", "pod", "pinned", "second")
 
             agent = cluster.run("pgrep", "-f", "bin/pinfold run").split()[0]
@@ -186,5 +187,4 @@ def test_pinned_containers_wait_for_the_agent_with_the_settings_of_the_guide(clu
             cluster.wait("condition=Ready", "pod/hung")
             assert cluster.first_cpus("hung") == cpus
     finally:
-        cluster.upgrade({})
-        cluster.wait_for_agent()
+        cluster.restore_release()

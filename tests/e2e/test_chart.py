@@ -28,8 +28,7 @@ def default_release(cluster):
     """Restore the default Helm release after the test."""
     yield
     cluster.kubectl("delete", "-f", EXAMPLES / "cleanup.yaml", "--ignore-not-found")
-    cluster.upgrade({}, "--take-ownership")
-    cluster.wait_for_agent()
+    cluster.restore_release()
 
 
 @pytest.fixture
@@ -66,7 +65,7 @@ def assert_released(cluster, neighbour):
     cluster.start(pod("later", {"requests": {"cpu": "100m"}}))
     assert cluster.first_cpus("later") == cluster.cpus
     assert cluster.get("noderesourcetopologies")["items"] == []
-    assert ANNOTATIONS.isdisjoint(cluster.get("pod", "db")["metadata"].get("annotations", {}))
+    assert ANNOTATIONS.isdisjoint(cluster.pod("db")["metadata"].get("annotations", {}))
 
 
 def assert_pins_again(cluster, neighbour):
@@ -81,7 +80,7 @@ def assert_pins_again(cluster, neighbour):
 
 def wait_for_reports(cluster):
     wait_until(lambda: cluster.get("noderesourcetopologies")["items"], "the topology object", **POLLING)
-    wait_until(lambda: PLACEMENT in cluster.get("pod", "db")["metadata"].get("annotations", {}), PLACEMENT, **POLLING)
+    wait_until(lambda: PLACEMENT in cluster.pod("db")["metadata"].get("annotations", {}), PLACEMENT, **POLLING)
 
 
 def test_helm_test_passes_only_if_its_pod_is_pinned(cluster, guide):
@@ -96,6 +95,7 @@ def test_helm_test_passes_only_if_its_pod_is_pinned(cluster, guide):
         cluster.kubectl("-n", "kube-system", "delete", "pod", "pinfold-test", "--ignore-not-found")
 
 
+@pytest.mark.exhaustive("chart")
 def test_rollout_succeeds_only_with_valid_helm_values(cluster, guide, neighbour, db):
     guide.follow("Change a setting")
     assert policy(cluster) == "restricted"
@@ -117,6 +117,7 @@ def test_rollout_succeeds_only_with_valid_helm_values(cluster, guide, neighbour,
     assert_never_moved(cluster, "db", db)
 
 
+@pytest.mark.exhaustive("chart")
 def test_restarted_agent_keeps_its_configuration_and_reports_a_different_configmap(cluster, neighbour):
     wrong = f'{{"data": {{"config.yaml": "{{cpuManagerPolicy: static, reservedSystemCPUs: \'{NO_SUCH_CPU}\'}}"}}}}'
     cluster.kubectl("-n", "kube-system", "patch", "configmap", "pinfold", "-p", wrong)
@@ -135,6 +136,7 @@ def test_restarted_agent_keeps_its_configuration_and_reports_a_different_configm
         cluster.kubectl("delete", "pod", *AGENT)
 
 
+@pytest.mark.exhaustive("chart")
 def test_node_added_to_a_pool_gets_the_pool_settings(cluster, db):
     cluster.upgrade({"pools": {"large": {"config": {"topologyManagerPolicy": "single-numa-node"}}}})
     cluster.kubectl("label", "node", NODE, "pinfold/pool=large")
@@ -147,6 +149,7 @@ def test_node_added_to_a_pool_gets_the_pool_settings(cluster, db):
         cluster.kubectl("label", "node", NODE, "pinfold/pool-")
 
 
+@pytest.mark.exhaustive("chart")
 def test_pods_on_a_dedicated_node_are_unpinned_by_uninstall_and_pinned_by_reinstall(cluster, guide, neighbour, db):
     with in_namespace(cluster, limit_range(min={"cpu": "10m"})), tainted(cluster, "dedicated=pinned:NoSchedule"):
         cluster.upgrade({"resources": {"requests": {"cpu": "10m"}}})
@@ -169,6 +172,7 @@ def test_pods_on_a_dedicated_node_are_unpinned_by_uninstall_and_pinned_by_reinst
     assert_pins_again(cluster, neighbour)
 
 
+@pytest.mark.exhaustive("chart")
 def test_uninstall_releases_reachable_nodes_and_reports_unreachable_nodes(cluster, neighbour, db):
     labels = {"pinfold/enabled": "true", "kubernetes.io/os": "linux"}
     cluster.upgrade({"cleanup": {"timeoutSeconds": 15}})
@@ -184,6 +188,7 @@ def test_uninstall_releases_reachable_nodes_and_reports_unreachable_nodes(cluste
     cluster.helm("uninstall", "pinfold")
 
 
+@pytest.mark.exhaustive("chart")
 def test_applying_the_output_of_helm_template_with_its_hooks_uninstalls_nothing(cluster, neighbour, db):
     hooks = ("--show-only=templates/cleanup.yaml", "--show-only=templates/cleanup-wait.yaml")
     assert "--delete-agents" not in cluster.helm("template", "pinfold", CHART, *hooks)
@@ -197,6 +202,7 @@ def test_applying_the_output_of_helm_template_with_its_hooks_uninstalls_nothing(
     assert cluster.affinity(neighbour) == cluster.cpus - db
 
 
+@pytest.mark.exhaustive("chart")
 def test_agents_pod_holds_no_mount_of_the_node_and_has_the_weight_of_one_cpu(cluster):
     places = ("/var/lib/kubelet/plugins/example", "/run/containerd/example")
     cluster.run("sh", "-ec", 'for each; do mkdir -p "$each"; mount -t tmpfs a-volume "$each"; done', "sh", *places)
@@ -214,6 +220,7 @@ def test_agents_pod_holds_no_mount_of_the_node_and_has_the_weight_of_one_cpu(clu
     wait_for_value(lambda: cluster.run(*weights).split(), ["1024", "1024"], **POLLING)
 
 
+@pytest.mark.exhaustive("chart")
 def test_chart_uses_an_existing_crd_without_modifying_it(cluster):
     crd = yaml.safe_load((EXAMPLES / "noderesourcetopology-crd.yaml").read_text())
     name, versions = f"crd/{crd['metadata']['name']}", crd["spec"]["versions"]
@@ -230,6 +237,7 @@ def test_chart_uses_an_existing_crd_without_modifying_it(cluster):
         cluster.kubectl("delete", name)
 
 
+@pytest.mark.exhaustive("chart")
 def test_cleanup_manifest_changes_nothing_while_pinfold_is_installed(cluster, neighbour, db):
     with cluster.agent_down():  # as during a rolling update
         cluster.kubectl(
@@ -243,12 +251,13 @@ def test_cleanup_manifest_changes_nothing_while_pinfold_is_installed(cluster, ne
     assert_never_moved(cluster, "db", db)
 
 
+@pytest.mark.exhaustive("chart")
 def test_documented_commands_delete_the_reports_of_a_stopped_agent(cluster, guide, db):
     wait_for_reports(cluster)
     with cluster.agent_down():
         guide.run(bash_blocks("upgrade.md", "Remove the systemd service")[-1:])
         assert cluster.get("noderesourcetopologies")["items"] == []
-        assert ANNOTATIONS.isdisjoint(cluster.get("pod", "db")["metadata"].get("annotations", {}))
+        assert ANNOTATIONS.isdisjoint(cluster.pod("db")["metadata"].get("annotations", {}))
 
 
 @pytest.fixture(scope="module")

@@ -23,16 +23,15 @@ def reinstalled(cluster):
     yield
     cluster.helm("uninstall", "pinfold", "--no-hooks", "--ignore-not-found")
     cluster.wait("delete", "pod", *AGENT)
-    cluster.upgrade({})
-    cluster.wait_for_agent()
+    cluster.restore_release()
 
 
+@pytest.mark.exhaustive("chart")
 def test_upgrade_that_the_namespace_would_reject_fails_and_keeps_the_agent(cluster):
     def agents():
         return cluster.get("-n", "kube-system", "daemonset/pinfold")["spec"], cluster.agent_pod()["metadata"]["uid"]
 
-    cluster.upgrade({})
-    cluster.wait_for_agent()
+    cluster.restore_release()
     before = agents()
     with in_namespace(cluster, limit_range(min={"memory": "1Mi"}), quota({"limits.cpu": "8"})):
         error = cluster.upgrade(CHANGE, check=False)
@@ -47,6 +46,7 @@ def test_upgrade_that_the_namespace_would_reject_fails_and_keeps_the_agent(clust
 
 
 @pytest.mark.usefixtures("reinstalled")
+@pytest.mark.exhaustive("chart")
 def test_uninstall_says_why_its_pod_has_no_node(cluster):
     with tainted(cluster, "added-later:NoExecute"):
         output = cluster.helm("uninstall", "pinfold", "--timeout=4s", check=False)

@@ -42,7 +42,7 @@ FORGOTTEN_SECONDS = 5 * 60 + 20  # the kubelet forgets a plugin at its first sta
 
 @pytest.fixture(scope="module")
 def scenarios(machine, guide, pytestconfig):
-    rounds = 200 if rotation.is_selected(pytestconfig, "device-churn") else 6
+    rounds = 200 if rotation.is_selected(pytestconfig, "devices") else 6
     with priorities_and_webhook(machine):
         yield {"preemption": preemption, "changed pods": changed_pods, "churn": lambda driver: churn(driver, rounds)}
 
@@ -97,11 +97,13 @@ def test_pod_with_a_device_starts_pinned_with_the_default_values(cluster):
         cluster.run("kill", plugin)
 
 
+@pytest.mark.exhaustive("devices")
 def test_every_misaligned_pod_is_reported_with_the_default_policy(numa, driver):
     numa.install()
     assert driver.one_at_a_time(sequence(VF, 1)).keys() == {"aligned", "misaligned"}
 
 
+@pytest.mark.exhaustive("devices")
 class TestWithoutThePlugin:
     @pytest.fixture(scope="class", autouse=True)
     @staticmethod
@@ -148,6 +150,7 @@ class TestWithoutThePlugin:
 
 
 @pytest.mark.kubernetes_1_34
+@pytest.mark.exhaustive("devices")
 class TestWithThePlugin:
     @pytest.fixture(scope="class", autouse=True)
     @staticmethod
@@ -214,7 +217,7 @@ class TestWithThePlugin:
                 lambda: "Cpus" in cluster.kubectl("logs", "router", check=False), "the kubelet's pods", **POLLING
             )
             cluster.start(pod(name := f"later-{len(numa.kubelet_pods())}", nodeName=numa.name))  # admitted after it
-            assert (cluster.get("pod", "router")["status"]["phase"], cluster.pid("router")) == ("Running", pid), name
+            assert (cluster.pod("router")["status"]["phase"], cluster.pid("router")) == ("Running", pid), name
 
         assert_survives_a_kubelet_restart()
         wait_for_value(numa.free_tokens, [10, 16], **POLLING)
@@ -305,6 +308,7 @@ class TestWithThePlugin:
         assert added(main, initContainers=[sized("setup", "4", {GPU: "1"})]) == {"main": "2", "setup": "2"}
         assert added(sized("main", "2", {GPU: "1", TOKENS: "1"}), sized("other", "2")) == {"main": "1"}
 
+    @pytest.mark.exhaustive("devices", "device-outages", "device-upgrade")
     def test_no_job_fails_while_the_agent_is_killed_or_replaced(self, numa, driver):
         """It is late, because an agent without cgroups keeps the pods that were deleted during its restart for 20 s."""
         driver.wait_for_tokens()

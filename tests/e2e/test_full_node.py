@@ -31,7 +31,7 @@ def annotated(manifest, mode):
 
 
 def mark(cluster, name):
-    return cluster.get("pod", name)["metadata"].get("annotations", {}).get(MARK, "")
+    return cluster.pod(name)["metadata"].get("annotations", {}).get(MARK, "")
 
 
 def assert_owner_is_warned(cluster, name):
@@ -87,6 +87,7 @@ def test_owner_is_told_when_a_waiting_pod_starts_while_the_agent_is_away(cluster
     cluster.wait_for_affinity(cluster.pid("extra"), shared)
 
 
+@pytest.mark.exhaustive("settings")
 def test_waiting_pod_is_evicted_but_critical_pod_starts_immediately(cluster, shared):
     with cluster.configured(eviction={"afterSeconds": 10}, periodSeconds=2):
         for manifest in (

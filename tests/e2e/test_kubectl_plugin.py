@@ -55,6 +55,7 @@ def test_fit_command_predicts_the_cpus_that_are_actually_allocated(cluster, neig
     assert "not enough cpus" in too_large["reason"]
 
 
+@pytest.mark.exhaustive("kubectl-plugin")
 def test_pod_status_explains_that_the_node_is_paused_or_released(cluster, neighbour):
     try:
         cluster.in_agent("pinfold", "pause")
@@ -78,6 +79,7 @@ def test_pod_status_explains_that_the_node_is_paused_or_released(cluster, neighb
         cluster.in_agent("pinfold", "pause", "--off")
 
 
+@pytest.mark.exhaustive("kubectl-plugin")
 def test_plugin_reports_a_container_running_outside_the_allocated_cpuset(cluster, neighbour):
     cluster.start(pod("pinned", ONE_CPU))
     pod_with_status(cluster, "pinned", "Pinned")
@@ -94,6 +96,7 @@ def test_plugin_reports_a_container_running_outside_the_allocated_cpuset(cluster
     wait_for_node(cluster, "Degraded")
 
 
+@pytest.mark.exhaustive("kubectl-plugin")
 def test_stopped_agent_is_reported_as_down(cluster, neighbour):
     cluster.start(pod("pinned", ONE_CPU))
     pod_with_status(cluster, "pinned", "Pinned")
@@ -106,6 +109,7 @@ def test_stopped_agent_is_reported_as_down(cluster, neighbour):
     assert pod_with_status(cluster, "pinned", "Pinned")["cpus"] == str(cluster.affinity(cluster.pid("pinned")))
 
 
+@pytest.mark.exhaustive("kubectl-plugin")
 def test_documented_rbac_role_grants_access_to_the_plugin(cluster):
     assert "you need permission to list nodes at the cluster scope" in plugin(cluster, "nodes", "--as=viewer")
     cluster.kubectl("apply", "-f", "-", stdin=snippet(REPOSITORY / "docs/reference/kubectl.md", "yaml"))

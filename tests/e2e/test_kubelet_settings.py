@@ -29,6 +29,7 @@ def verdicts(cluster, name):
     return [each["enforcement"] for found in pods if found["name"] == name for each in found["containers"]]
 
 
+@pytest.mark.exhaustive("settings")
 def test_pinning_works_with_custom_cgroup_root_and_cfs_quota_disabled(cluster):
     cluster.run("sh", "-ec", CREATE_ROOT)
     config = cluster.directory / "var/lib/kubelet/config.yaml"
@@ -47,6 +48,7 @@ def test_pinning_works_with_custom_cgroup_root_and_cfs_quota_disabled(cluster):
         cluster.kubectl("delete", "pods", "--all", "--grace-period=1")
 
 
+@pytest.mark.exhaustive("settings")
 def test_doctor_and_metric_report_tasks_that_left_their_cgroup(cluster):
     with cluster.configured(periodSeconds=1):
         cluster.start(pod("db", ONE_CPU))

@@ -14,7 +14,7 @@ from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
 from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
+pytestmark = [pytest.mark.real, pytest.mark.exhaustive("reboots"), pytest.mark.timeout(1200)]
 
 CONFIG = """\
 cpuManagerPolicy: static

@@ -102,8 +102,7 @@ def restore(cluster):
     cluster.kubectl("label", "nodes", *cluster.workers, "pinfold/enabled-")
     cluster.helm("uninstall", "pinfold", "--no-hooks", "--ignore-not-found")
     cluster.wait("delete", "pod", *AGENT)
-    cluster.upgrade({})
-    cluster.wait_for_agent()
+    cluster.restore_release()
 
 
 @pytest.fixture
@@ -116,6 +115,7 @@ def unharmed(full):
     wait_for_value(lambda: pins(full), cpus, **POLLING)
 
 
+@pytest.mark.exhaustive("chart-partition", "chart-rollback")
 def test_upgrade_from_an_agent_with_requests_preempts_nothing(unharmed, guide):
     cluster = unharmed
     assert in_agent(cluster, cluster, "--version").startswith("pinfold 0.2.0")
@@ -182,7 +182,7 @@ def test_failed_uninstall_on_tainted_nodes_can_be_repeated_and_a_new_release_pin
     # Helm's own pod avoids a node that is down, but the partition is too short for the node to be marked.
     cluster.kubectl("taint", "nodes", cut.name, "soon-down:PreferNoSchedule")
     cluster.kubectl("patch", "pod", "wants-a-place", "--type=json", "-p", json.dumps([TOLERATE_ALL]))
-    wait_until(lambda: "Too many pods" in str(cluster.get("pod", "wants-a-place")["status"]), "a full node", **POLLING)
+    wait_until(lambda: "Too many pods" in str(cluster.pod("wants-a-place")["status"]), "a full node", **POLLING)
 
     with cut.partitioned():
         failure = cluster.helm("uninstall", "pinfold", check=False)

@@ -10,7 +10,7 @@ from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_never_moved, assert_pinned, pod
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
+pytestmark = [pytest.mark.real, pytest.mark.exhaustive("migration"), pytest.mark.timeout(1200)]
 
 STATIC = "cpuManagerPolicy: static\n"
 
@@ -53,8 +53,7 @@ def static_kubelet(cluster):
         cluster.kubectl("uncordon", NODE)
         cluster.kubectl("-n", "kube-system", "delete", "pods", "--field-selector=status.phase=Succeeded")
         cluster.kubectl("delete", "pods", "--all", "--grace-period=1")
-        cluster.upgrade({})
-        cluster.wait_for_agent()
+        cluster.restore_release()
 
 
 def follow(cluster, guide, heading):

@@ -20,7 +20,7 @@ from tests.e2e.queue_objects import GROUP, SERVICE, SYSTEM, definition, member, 
 from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.cache import REPOSITORY
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
+pytestmark = [pytest.mark.real, pytest.mark.exhaustive("queues"), pytest.mark.timeout(1200)]
 
 REPLICAS = (*SYSTEM, "--selector=app.kubernetes.io/name=pinfold-queues")
 RACE_LIMIT = 100
@@ -76,7 +76,7 @@ def test_resize_succeeds_only_within_the_queue_limit(cluster, worker):
     cluster.wait("condition=Available", *SYSTEM, "deployment/pinfold-queues")
     too_much = cluster.resize("worker", {"cpu": "600m"}, check=False)
     assert re.search(r'"resize.queues.pinfold.dev" denied the request: .*team.*limit', too_much)
-    assert cluster.get("pod", "worker")["spec"]["containers"][0]["resources"]["requests"] == {"cpu": "200m"}
+    assert cluster.pod("worker")["spec"]["containers"][0]["resources"]["requests"] == {"cpu": "200m"}
     assert shares() == 204
     assert cluster.resize("worker", {"cpu": "500m"}, check=False) == "pod/worker patched\n"
     wait_for_value(shares, 512, **POLLING)
@@ -191,10 +191,7 @@ def kill(cluster):
     )
 
 
-HANDOVERS = [pytest.param(event, marks=pytest.mark.exhaustive("queue-handover")) for event in (drain, upgrade)]
-
-
-@pytest.mark.parametrize("event", [*HANDOVERS, kill], ids=lambda event: event.__name__)
+@pytest.mark.parametrize("event", [drain, upgrade, kill], ids=lambda event: event.__name__)
 def test_concurrent_resizes_never_exceed_the_queue_limit(racers, event):
     cluster, stop = racers, racers.directory / event.__name__
 

@@ -10,7 +10,7 @@ from tests.e2e.node import POLLING
 from tests.e2e.workloads import ONE_CPU, assert_pinned, container, pod
 from tests.support.waiting import wait_for_value
 
-pytestmark = [pytest.mark.real, pytest.mark.exhaustive("resizes"), pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]
 
 # As with Kata, the tasks are in another cgroup of the pod.
 MOVE_TO_SANDBOX = """
@@ -45,36 +45,6 @@ def resource_quota(cluster):
     cluster.kubectl("delete", "quota", "team")
 
 
-@pytest.mark.parametrize(
-    ("enforcement", "first_cpu"),
-    [
-        pytest.param({"nri": {"required": True}}, "1", id="required"),
-        pytest.param({"backend": "cri"}, "1", id="cri"),
-        pytest.param({"sandboxedHandlers": [""]}, "1", id="sandbox"),
-        pytest.param({"restartUnpinned": True}, "300m", id="restartUnpinned"),
-    ],
-)
-def test_status_and_resource_quota_follow_each_resize_without_a_restart(
-    cluster, resource_quota, enforcement, first_cpu
-):
-    with cluster.configured(**enforcement):
-        cluster.start(pod("app", {"limits": {"cpu": first_cpu, "memory": "64Mi"}}))
-        if "sandboxedHandlers" in enforcement:
-            cluster.run("sh", "-ec", MOVE_TO_SANDBOX, cluster.pid("app"))
-        check_that_resizes_end(cluster)
-        cluster.kubectl("delete", "pod", "app", "--grace-period=1")
-
-
-def test_resize_does_not_return_a_container_to_a_cpu_that_it_has_given_up(cluster):
-    with cluster.configured(nri={"required": True}):
-        cluster.start(pod("app", ONE_CPU))
-        resize(cluster, "500m")
-        cluster.wait_for_affinity(cluster.pid("app"), cluster.cpus)
-        cluster.start(pod("next", ONE_CPU))
-        resize(cluster, "600m")
-        assert cluster.affinity(cluster.pid("app")) == cluster.cpus - assert_pinned(cluster.first_cpus("next"))
-
-
 def test_container_that_restarts_for_a_resize_starts_on_its_new_cpus(cluster):
     policy = [{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]
     cluster.start(pod("app", containers=[container("main", ONE_CPU, resizePolicy=policy)]))
@@ -84,3 +54,40 @@ def test_container_that_restarts_for_a_resize_starts_on_its_new_cpus(cluster):
         cluster.wait(f"jsonpath={{.status.containerStatuses[0].restartCount}}={restarts}", "pod/app")
         assert cluster.first_cpus("app") == cpus
     assert "StartedUnpinned" not in cluster.events("app")
+
+
+class TestOtherSettings:
+    """Each test upgrades from the settings of the previous one, which saves a rollout."""
+
+    @pytest.fixture(scope="class", autouse=True)
+    @staticmethod
+    def _default_release(machine, guide):
+        yield
+        machine.restore_release()
+
+    def test_resize_does_not_return_a_container_to_a_cpu_that_it_has_given_up(self, cluster):
+        cluster.configure(nri={"required": True})
+        cluster.start(pod("app", ONE_CPU))
+        resize(cluster, "500m")
+        cluster.wait_for_affinity(cluster.pid("app"), cluster.cpus)
+        cluster.start(pod("next", ONE_CPU))
+        resize(cluster, "600m")
+        assert cluster.affinity(cluster.pid("app")) == cluster.cpus - assert_pinned(cluster.first_cpus("next"))
+
+    @pytest.mark.parametrize(
+        ("enforcement", "first_cpu"),
+        [
+            pytest.param({"nri": {"required": True}}, "1", id="required"),
+            pytest.param({"backend": "cri"}, "1", id="cri"),
+            pytest.param({"sandboxedHandlers": [""]}, "1", id="sandbox"),
+            pytest.param({"restartUnpinned": True}, "300m", id="restartUnpinned"),
+        ],
+    )
+    def test_status_and_resource_quota_follow_each_resize_without_a_restart(
+        self, cluster, resource_quota, enforcement, first_cpu
+    ):
+        cluster.configure(**enforcement)
+        cluster.start(pod("app", {"limits": {"cpu": first_cpu, "memory": "64Mi"}}))
+        if "sandboxedHandlers" in enforcement:
+            cluster.run("sh", "-ec", MOVE_TO_SANDBOX, cluster.pid("app"))
+        check_that_resizes_end(cluster)

@@ -14,12 +14,12 @@ from tests.e2e.agent_token import AgentToken
 from tests.e2e.cluster import AGENT, NODE
 from tests.e2e.guide import snippet
 from tests.e2e.kubectl_plugin import plugin
-from tests.e2e.node import POLLING
+from tests.e2e.node import POLLING, allowed_cpus
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_pinned, pod
 from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import GUIDES
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
+pytestmark = [pytest.mark.real, pytest.mark.exhaustive("several-nodes"), pytest.mark.timeout(1200)]
 
 EXCLUSIVE = "kubelet_cpu_manager_exclusive_cpu_allocation_count"
 SCHEDULER = ("--namespace=kube-system", "--selector=app.kubernetes.io/name=pinfold-scheduler")
@@ -44,7 +44,7 @@ def joined(machine, guide):
         row = plugin(machine, "nodes", worker.name, "--no-headers")
         machine.kubectl("label", "node", worker.name, "pinfold/enabled=true")
         machine.wait("condition=Complete", "job/backlog")
-        cpus = machine.first_cpus("job/backlog")
+        cpus = allowed_cpus(machine.kubectl("logs", "job/backlog"))
         machine.kubectl("delete", "job/backlog", "pod/tolerant")
         worker.wait_until_pinning()
         yield worker, row, cpus
@@ -140,7 +140,7 @@ def test_each_node_pins_only_its_own_pods(cluster, worker):
 
 
 def node_of(cluster, name):
-    return cluster.get("pod", name)["spec"].get("nodeName")
+    return cluster.pod(name)["spec"].get("nodeName")
 
 
 @pytest.fixture
@@ -205,7 +205,7 @@ def test_pod_that_is_deleted_during_a_partition_keeps_its_cpu_until_the_node_ret
         cluster.kubectl("delete", "pod", "db", "--wait=false")
         cluster.apply(pod("later", nodeName=worker.name))
         assert "Unable to connect" in worker.run("kubectl", "get", "--raw=/readyz", "--request-timeout=8s", check=False)
-        assert cluster.get("pod", "later")["status"]["phase"] == "Pending"
+        assert cluster.pod("later")["status"]["phase"] == "Pending"
         assert (worker.affinity(db), worker.affinity(web)) == (cpus, cluster.cpus - cpus)
         assert worker.metric(EXCLUSIVE) == 1
 

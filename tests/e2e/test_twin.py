@@ -10,7 +10,6 @@ import sys
 
 import pytest
 
-from tests import rotation
 from tests.e2e.node import POLLING
 from tests.e2e.workloads import IDLE, container, pod
 from tests.support.waiting import wait_for_value
@@ -21,7 +20,7 @@ from tests.twin.compare import unexplained
 from tests.twin.pods import SEED, seeded_pods, seeded_shapes
 from tests.twin.shapes import Bounds, list_lasting, with_programs
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
+pytestmark = [pytest.mark.real, pytest.mark.exhaustive("twin-shapes"), pytest.mark.timeout(1200)]
 
 STATIC = "cpuManagerPolicy: static\nkubeReserved: {cpu: 1m}\ncpuManagerReconcilePeriod: 1s\n"
 STEPS = ("agent start", "pinning", "resize", "drift repair", "release", "uninstall")
@@ -89,12 +88,11 @@ def twins(cluster):
     with cluster.worker("node2", kubelet=STATIC) as worker:
         yield Twins(cluster, worker)
         cluster.kubectl("delete", "pods", "--all", "--grace-period=1", "--wait=false")
-    cluster.upgrade({})
-    cluster.wait_for_agent()
+    cluster.restore_release()
 
 
-def test_pinfold_changes_only_what_the_static_kubelet_changes(cluster, twins, pytestconfig):
-    for seed in range(SEED, SEED + (8 if rotation.is_selected(pytestconfig, "twin-shapes") else 1)):
+def test_pinfold_changes_only_what_the_static_kubelet_changes(cluster, twins):
+    for seed in range(SEED, SEED + 8):
         for shape in seeded_shapes(BOUNDS, range(1), range(1, 1000), None, seed=seed):
             twins.run_shape(shape)
 

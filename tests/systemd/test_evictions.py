@@ -17,7 +17,7 @@ import pytest
 from tests.release.earlier import extract_release
 from tests.systemd import cache, container
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.real, pytest.mark.exhaustive("nspawn"), pytest.mark.timeout(1500)]
 
 PROGRAM = """\
 import os, sys

@@ -23,7 +23,11 @@ from tests.systemd.clone import run_in_clone, shell
 from tests.systemd.container import run_in
 from tests.systemd.document import GUIDES, bash_blocks, sections
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]  # the first run on a machine makes a root file system
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.exhaustive("nspawn"),
+    pytest.mark.timeout(1500),
+]  # the first run on a machine makes a root file system
 
 BUILD_BUNDLE, INSTALL_BUNDLE = bash_blocks("install.md", "Install the offline bundle")
 UNINSTALL = bash_blocks("upgrade.md", "Remove the systemd service")[0]

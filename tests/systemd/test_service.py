@@ -29,7 +29,7 @@ from tests.systemd.document import GUIDES, blocks, matches, select
 from tests.systemd.guide_sections import HEADINGS
 
 # The first run on a machine builds a root file system.
-pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.real, pytest.mark.exhaustive("nspawn"), pytest.mark.timeout(1500)]
 OLD_VERSION = "0.2.0"
 
 Seen = Mapping[str, Any]

@@ -10,10 +10,10 @@ from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.late_starts import UnpinnedStartTracker
 from agent.daemon.enforce.verification import ContainerVerifier
 from agent.daemon.features import Features
-from agent.daemon.observe.cpu_demands import DemandMeter
 from agent.daemon.observe.interference import InterferenceMeter
 from agent.daemon.observe.memory import MemoryWatch
 from agent.daemon.observe.observer import InputCollector
+from agent.daemon.observe.shared_limits import SharedLimitMeter
 from agent.daemon.problems import ProblemReporter
 from agent.model.problems import Problem, ProblemKind
 from agent.node.state.mode import Mode
@@ -54,7 +54,7 @@ class NodeStatus:
         self._memory = MemoryWatch(enforcement)
         self._recovery_problem = ""
         self.meter = inputs.meter or InterferenceMeter(enforcement)
-        self.demands = DemandMeter(enforcement)
+        self.shared_limits = SharedLimitMeter(enforcement)
         self.seen = Observation()  # the inputs of the last decision
         self.follows_pods = False  # whether that decision was saved, and knew the pods of all sources
         self.mispinned = 0  # cgroups that differed from the state after the last enforcement
@@ -120,7 +120,7 @@ class NodeStatus:
             mispinned=self.mispinned,
             late_starts=self._late.containers_by_pod(),
             verification=self._verifier.verification,
-            cpu_demands=self.demands.list_shown(manager.snapshot.enforcement_target),
+            lowered_limits=self.shared_limits.list_shown(manager.snapshot.enforcement_target),
             missing_memory=self._memory.missing_bytes,
             hugepages=manager.rules.options.reported_hugepages(),
         )

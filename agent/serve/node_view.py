@@ -19,7 +19,7 @@ from agent.model.pod import Pod
 from agent.model.problems import select_for_pods
 from agent.model.queue import QUEUE_LABEL
 from agent.model.state import Epoch, State
-from agent.policy.cgroups.intents import Demands
+from agent.policy.cgroups.intents import LoweredLimits
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.dry_run.queue_finding import QueuePreview
 from agent.policy.dry_run.waiting import WaitingPods
@@ -50,7 +50,7 @@ class NodeView(AgentRuntimeStatus):
     describe_wait: Callable[[str], LocalWait | None] = field(default=lambda name: None, compare=False)
     drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
     missing_memory: Mapping[Pool, int] = field(default_factory=dict, kw_only=True)  # allocated bytes that are taken
-    cpu_demands: Demands = field(default_factory=dict, kw_only=True)  # of the pods whose CPU limit is shared
+    lowered_limits: LoweredLimits = field(default_factory=dict, kw_only=True)  # of the pods whose CPU limit is shared
     follows_pods: bool = field(default=True, kw_only=True)  # False if `state` may have pods that have ended
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
     report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
@@ -87,7 +87,7 @@ class NodeView(AgentRuntimeStatus):
             verification=self.verification,
             interference=interference or NodeInterference(),
             devices=self.devices,
-            cpu_demands=self.cpu_demands,
+            lowered_limits=self.lowered_limits,
             resize_hints=None if waiting is None else waiting.resize_hints,
         )
         return {**status, "evictions": list(map(encode_eviction, self.evictions)), "drift": list(self.drift)}
@@ -98,9 +98,11 @@ class NodeView(AgentRuntimeStatus):
         misaligned = alignment_notes(self.misaligned, pod)
         name = pod.namespaced_name
         warnings = [problem for problem in select_for_pods(self.problems, [name]) if problem not in notes]
-        if pod.uid in self.cpu_demands:
+        if pod.uid in self.lowered_limits:
             exclusive = self.state.grants.cpu.entries[pod.uid]
-            if lowered := describe_lowered_limits(self.state.pods[pod.uid].pod, exclusive, self.cpu_demands[pod.uid]):
+            if lowered := describe_lowered_limits(
+                self.state.pods[pod.uid].pod, exclusive, self.lowered_limits[pod.uid]
+            ):
                 notes += (f"CPU quotas are lowered, to share the pod's limit: {lowered}",)
         stops = self.stop_effects.get(pod.uid, StopEffect()).describe()
         found = explain(

@@ -9,7 +9,7 @@ from functools import cached_property
 
 from agent.model.machine import Machine
 from agent.model.state import State
-from agent.policy.cgroups.intents import AddedCPUs, CgroupOptions, Demands, Intents, released
+from agent.policy.cgroups.intents import AddedCPUs, CgroupOptions, Intents, LoweredLimits, released
 from agent.policy.grants import holds
 from agent.policy.memorymanager.hugepages import count_hugepages
 from agent.policy.memorymanager.overflow import Overflow, Owner, find_overflows
@@ -99,7 +99,7 @@ class EnforcementTarget:
 
 
 def compute_cgroup_intents(
-    target: EnforcementTarget, demands: Demands | None = None, added_cpus: AddedCPUs | None = None
+    target: EnforcementTarget, lowered_limits: LoweredLimits | None = None, added_cpus: AddedCPUs | None = None
 ) -> Intents:
     """Return the desired settings of all cgroups."""
     state, machine = target.state, target.machine
@@ -108,7 +108,9 @@ def compute_cgroup_intents(
         frozenset(uid for uid, record in state.pods.items() if not admitted_by_kubelet(record.source))
     )
     unpinned = (uid for uid, record in state.pods.items() if record.may_have_lost_cpus)
-    options = replace(options, unpinned=frozenset(unpinned), demands=demands or {}, added_cpus=added_cpus or {})
+    options = replace(
+        options, unpinned=frozenset(unpinned), lowered_limits=lowered_limits or {}, added_cpus=added_cpus or {}
+    )
     if target.released:
         return released(state.grants, pods, options, machine.topology.all, machine.nodes_with_memory)
     return Intents(state.grants, pods, options)

@@ -36,7 +36,7 @@ from agent.node.cgroups.units import UnitWriter
 from agent.node.host.processes import AffinityReader
 from agent.policy.cgroups.drift import Drift
 from agent.policy.cgroups.inheritance import detach_pinned_pods, let_inherit
-from agent.policy.cgroups.intents import AddedCPUs, Demands, Intent, Intents
+from agent.policy.cgroups.intents import AddedCPUs, Intent, Intents, LoweredLimits
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, PoolChange, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import Observed, Settings
@@ -96,7 +96,7 @@ class Enforcement:
     root: Path = Path("/")  # contains the sys/ with the free memory of the NUMA nodes
     # the interim settings of containers whose memory does not fit their new NUMA nodes yet
     postponed: Mapping[CgroupKey, Intent] = field(default_factory=dict)
-    demands: Demands = field(default_factory=dict)  # the CPU usage of containers that share their pod's limit
+    lowered_limits: LoweredLimits = field(default_factory=dict)  # of pods that have exceeded their CPU limit
     added_cpus: AddedCPUs = field(default_factory=dict)  # what other NRI plugins have added to containers' cpusets
     own: OwnCgroups = field(init=False)
     _last: LastPass = field(default_factory=LastPass)
@@ -140,10 +140,10 @@ class Enforcement:
         if self.kubelet is not None:
             self.kubelet.listed = containers
 
-    def set_demands(self, demands: Demands) -> None:
-        """Make the next `apply` divide the pods' CPU limits by these demands."""
-        if demands != self.demands:
-            self.demands = demands
+    def set_lowered_limits(self, lowered_limits: LoweredLimits) -> None:
+        """Make the next `apply` lower these containers' quotas, and restore all others."""
+        if lowered_limits != self.lowered_limits:
+            self.lowered_limits = lowered_limits
             self._discard_intents()
 
     def set_added_cpus(self, added_cpus: AddedCPUs) -> None:
@@ -155,7 +155,7 @@ class Enforcement:
     def get_intents(self, target: EnforcementTarget) -> Intents:
         """Return the settings that the target requires of each cgroup. They are computed once for each target."""
         if self._intents is None or not target.is_same_as(self._intents[0]):
-            self._intents = target, compute_cgroup_intents(target, self.demands, self.added_cpus)
+            self._intents = target, compute_cgroup_intents(target, self.lowered_limits, self.added_cpus)
         return self._intents[1]
 
     def _discard_intents(self) -> None:

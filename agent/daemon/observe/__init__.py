@@ -6,6 +6,6 @@
 | devices, resource_claims | the devices that the kubelet has assigned, and those that pods claim through DRA |
 | host_workloads | the units and manifests of `pinfold pin` |
 | confined_units | the host units that are confined to certain CPUs |
-| interference, cpu_demands | the counters of exclusive CPUs, and of containers that share their pod's limit |
+| interference, shared_limits | the counters of exclusive CPUs, and of containers that share their pod's limit |
 | memory | the free memory of the NUMA nodes, and what the pinned pods use |
 """

@@ -25,7 +25,7 @@ from agent.policy.admission.sharing import (
     find_sharing_reasons,
     main_sharing_reason,
 )
-from agent.policy.cgroups.intents import Demands
+from agent.policy.cgroups.intents import LoweredLimits
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.cgroups.verification import (
     ContainerVerdict,
@@ -68,7 +68,7 @@ def encode_status(
     interference: NodeInterference = _UNMEASURED,
     devices: NodeDevices = NO_DEVICES,
     resize_hints: Mapping[str, str] | None = None,
-    cpu_demands: Demands | None = None,
+    lowered_limits: LoweredLimits | None = None,
 ) -> dict[str, Any]:
     """Return the node's status, with CPU lists in kernel list format and sizes in bytes.
 
@@ -78,7 +78,7 @@ def encode_status(
     misaligned: the reason why each pod's devices are not aligned with its CPUs, by pod UID.
     late_starts: the containers that started before their cpuset was applied, by pod UID.
     resize_hints: what would end each waiting resize, by pod UID.
-    cpu_demands: those of the pods whose shared containers divide the pod's CPU limit.
+    lowered_limits: those of the pods whose shared containers divide the pod's CPU limit.
     """
     late = late_starts or {}
     reservations = effective_reservations(managers, state.grants, state.pods.values()) if pods else ()
@@ -94,9 +94,9 @@ def encode_status(
         uid = entry["uid"]
         if resize_hints and uid in resize_hints:
             entry["resizeHint"] = resize_hints[uid]
-        if cpu_demands and uid in cpu_demands:
+        if lowered_limits and uid in lowered_limits:
             exclusive = state.grants.cpu.entries[uid]
-            entry["loweredQuotas"] = describe_lowered_limits(state.pods[uid].pod, exclusive, cpu_demands[uid])
+            entry["loweredQuotas"] = describe_lowered_limits(state.pods[uid].pod, exclusive, lowered_limits[uid])
     counts = verification.count_by_outcome(state)
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     return {

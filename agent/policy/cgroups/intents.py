@@ -51,7 +51,7 @@ from agent.policy.pods.partitions import is_partitioned
 from agent.policy.pods.requests import SizingOptions, pod_limits, pod_requests
 
 UNKNOWN_QUOTA = 0  # no valid quota is this low
-Demands = Mapping[str, Mapping[str, int]]  # millicores by pod UID and container; see `shared_limit_millis`
+LoweredLimits = Mapping[str, Mapping[str, int]]  # millicores by pod UID and container; see `shared_limit_millis`
 AddedCPUs = Mapping[str, Mapping[str, CPUSet]]  # by pod UID and container; see `agent.policy.cgroups.added_cpus`
 
 
@@ -73,7 +73,7 @@ class CgroupOptions:
     lift_quotas: bool = True  # the feature gate DisableCPUQuotaWithExclusiveCPUs
     topology: CPUTopology | None = None  # for the containers that run on one thread per core
     overflows: Collection[Owner] = ()  # from `find_overflows`, which needs the records of all pods
-    demands: Demands = field(default_factory=dict)
+    lowered_limits: LoweredLimits = field(default_factory=dict)
     added_cpus: AddedCPUs = field(default_factory=dict)
 
 
@@ -340,7 +340,8 @@ def _adjusted_container_quota(
         return _quota_set_by_kubelet(pod, container)
     if _is_pod_quota_disabled(cpu_state, pod, options):
         exclusive = list_exclusive_containers(cpu_state, pod)
-        return _quota_for_limit(shared_limit_millis(pod, exclusive, container, options.demands.get(pod.uid, {})))
+        lowered = options.lowered_limits.get(pod.uid, {})
+        return _quota_for_limit(shared_limit_millis(pod, exclusive, container, lowered))
     # the quota may have been lowered or removed under an earlier allocation or configuration
     if pod.uid in cpu_state.entries or pod.uid in options.unpinned:
         return _quota_set_by_kubelet(pod, container)

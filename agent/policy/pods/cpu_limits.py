@@ -1,8 +1,8 @@
 """Decides the CPU limits of the shared containers in a pod that has a pod-level limit and exclusive CPUs (scope `container`).
 
 The pod's CFS quota would throttle its exclusive containers, so pinfold removes it. The shared containers then share the
-rest of the pod's limit. No cgroup contains only them, so each one's quota follows the others' recent usage, their *demand*.
-Each keeps a minimum, and only those minimums let a busy pod exceed its limit for more than two samples.
+rest of the pod's limit. No cgroup contains only them, so each may use the whole rest until together they have exceeded it.
+Their limits are then lowered. Each keeps a minimum, and only those minimums let a steady load exceed the pod's limit for long.
 
 All amounts are millicores. `exclusive` names the containers that have exclusive CPUs.
 """
@@ -21,7 +21,11 @@ from agent.model.quantity import Quantity
 LOWEST_SHARE_MILLIS = 1000
 _LOWEST_LIMIT_MILLIS = 10  # the kernel's minimum quota
 _STEP_MILLIS = 10  # systemd stores a quota in whole percents
-BUSY_MILLIS = 1 << 40  # the demand of a container that uses all that it gets
+BUSY_MILLIS = 1 << 40  # stands for the usage of a container that takes all that it gets
+# Usage that is this close to the rest of the pod's limit changes no quota, so a steady load causes no writes.
+_MARGIN_ABOVE = 0.04
+_MARGIN_BELOW = 0.02
+_CFS_PERIOD_SECONDS = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,49 +74,83 @@ def list_limit_sharers(pod: Pod, exclusive: Collection[str]) -> list[Container]:
     return _list_shared_containers(pod, exclusive)
 
 
-def shared_limit_millis(pod: Pod, exclusive: Collection[str], container: Container, demands: Mapping[str, int]) -> int:
+def shared_limit_millis(pod: Pod, exclusive: Collection[str], container: Container, lowered: Mapping[str, int]) -> int:
     """Return a container's limit in a pod whose own quota is removed; 0 means no limit.
 
-    A shared sidecar or app container gets its max-min fair share, as if it were busy: the rest of the pod's limit is handed out
-    in equal parts on top of the minimums, and no other container takes more than its demand. Subtracting the others' usage
-    instead would make the quotas of two busy containers oscillate. All other containers keep the kubelet's limit.
+    A shared sidecar or app container gets the rest of the pod's limit, unless it is in `lowered`. All other containers keep the
+    kubelet's limit.
 
-    demands: by container; 0 if missing.
+    lowered: the result of `follow_usage`. It can predate a resize, so no container gets less than its share among busy ones.
     """
-    limit = kubelet_limit_millis(pod, container)
     sharers = list_limit_sharers(pod, exclusive)
     if container not in sharers:
-        return limit
-    bounds = []
-    for sharer in sharers:
-        demand = BUSY_MILLIS if sharer.name == container.name else demands.get(sharer.name, 0)
-        bounds.append((_least_share_millis(pod, sharer), min(demand, kubelet_limit_millis(pod, sharer))))
-
-    def total_with(part: int) -> int:
-        return sum(min(least + part, most) for least, most in bounds)
-
-    parts = range(_STEP_MILLIS, min(limit, BUSY_MILLIS) + _STEP_MILLIS, _STEP_MILLIS)
-    steps = bisect_right(parts, _remaining_millis(pod, exclusive), key=total_with)
-    return min(_least_share_millis(pod, container) + steps * _STEP_MILLIS, limit)
+        return kubelet_limit_millis(pod, container)
+    full = _divide_rest(pod, exclusive, {container.name: BUSY_MILLIS})[container.name]
+    if container.name not in lowered:
+        return full
+    shares = _divide_rest(pod, exclusive, {sharer.name: BUSY_MILLIS for sharer in sharers})
+    return min(max(lowered[container.name], shares[container.name]), full)
 
 
-def follow_usage(demand_millis: int, usage_millis: float) -> int:
-    """Return a container's demand after a new sample of its usage.
+def follow_usage(
+    pod: Pod, exclusive: Collection[str], lowered: Mapping[str, int], usage: Mapping[str, float], seconds: float
+) -> dict[str, int]:
+    """Return the lowered limits by container, after the shared containers have had this average usage for `seconds`.
 
-    The demand is a little above the usage, because a throttled container uses slightly less than its quota. It stays the same
-    within a margin, so that steady usage causes no writes.
+    Three busy containers use 15 CPUs where 5 remain, so each gets 1.66. If they then take turns, they use only a third of the 5,
+    so their limits are tripled, which restores them.
+
+    Usage grows at most in proportion to the limits, so such an increase cannot make the same load exceed the pod's limit.
+    Restoring them whenever the usage is low would make the quotas oscillate for containers that are busy most of the time.
+
+    lowered: the previous result.
     """
-    if 1.02 * usage_millis - 25 <= demand_millis <= 1.15 * usage_millis + 50:
-        return demand_millis
-    return 50 * round(1.08 * usage_millis / 50)
+    rest = _remaining_millis(pod, exclusive)
+    total = sum(usage.values())
+    error = _CFS_PERIOD_SECONDS / seconds  # a sample can include one period's quota more or less
+    is_above = total > rest * (1 + _MARGIN_ABOVE + error)
+    is_below = total < rest * (1 - _MARGIN_BELOW - error)
+    if not total or not (lowered or is_above):
+        return {}
+    shares = _divide_rest(pod, exclusive, usage)
+    limits = {}
+    for container in list_limit_sharers(pod, exclusive):
+        full = shared_limit_millis(pod, exclusive, container, {})
+        limit = shared_limit_millis(pod, exclusive, container, lowered)
+        if is_above:
+            limit = min(limit, shares[container.name])
+        elif is_below:
+            limit = _STEP_MILLIS * round(limit * rest / total / _STEP_MILLIS)
+            if limit >= full * (1 - _MARGIN_BELOW):
+                limit = full
+        if limit < full:
+            limits[container.name] = limit
+    return limits
 
 
-def describe_lowered_limits(pod: Pod, exclusive: Collection[str], demands: Mapping[str, int]) -> str:
+def _divide_rest(pod: Pod, exclusive: Collection[str], usage: Mapping[str, float]) -> dict[str, int]:
+    """Return the highest limits that cut this usage down to the rest of the pod's limit: equal parts on top of the minimums."""
+    bounds = {}
+    for sharer in list_limit_sharers(pod, exclusive):
+        bounds[sharer.name] = _least_share_millis(pod, sharer), kubelet_limit_millis(pod, sharer)
+
+    def limits_with(part: int) -> dict[str, int]:
+        return {name: min(least + part, most) for name, (least, most) in bounds.items()}
+
+    def usage_with(part: int) -> float:
+        return sum(min(limit, usage.get(name, 0)) for name, limit in limits_with(part).items())
+
+    parts = range(_STEP_MILLIS, min(pod_limit_millis(pod), BUSY_MILLIS) + _STEP_MILLIS, _STEP_MILLIS)
+    steps = bisect_right(parts, float(_remaining_millis(pod, exclusive)), key=usage_with)
+    return limits_with(steps * _STEP_MILLIS)
+
+
+def describe_lowered_limits(pod: Pod, exclusive: Collection[str], lowered: Mapping[str, int]) -> str:
     """Name the containers whose limit is below the kubelet's; "" if there is none."""
     texts = []
     for container in pod.containers:
         usual = kubelet_limit_millis(pod, container)
-        if (limit := shared_limit_millis(pod, exclusive, container, demands)) < usual:
+        if (limit := shared_limit_millis(pod, exclusive, container, lowered)) < usual:
             texts.append(f"{container.name} {_format_millis(limit)} instead of {_format_millis(usual)}")
     return ", ".join(texts)
 
@@ -124,8 +162,8 @@ def find_limit_excess(pod: Pod, exclusive: Collection[str]) -> LimitExcess | Non
         return None
 
     def sum_limits_if_busy(containers: Sequence[Container]) -> int:
-        demands = {container.name: BUSY_MILLIS for container in containers}
-        return sum(shared_limit_millis(pod, exclusive, container, demands) for container in containers)
+        lowered = _divide_rest(pod, exclusive, {container.name: BUSY_MILLIS for container in containers})
+        return sum(shared_limit_millis(pod, exclusive, container, lowered) for container in containers)
 
     if sum_limits_if_busy(_list_lasting_containers(pod)) > pod_limit:
         return _describe_lasting_excess(pod, exclusive)

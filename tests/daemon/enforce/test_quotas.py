@@ -9,7 +9,7 @@ import click
 import pytest
 
 from agent.commands.status import format_node_status
-from agent.daemon.observe.cpu_demands import DemandMeter
+from agent.daemon.observe.shared_limits import SharedLimitMeter
 from agent.formats.stored.redaction import Redaction
 from agent.formats.workloads.node_pods import decode_node_pod
 from agent.formats.workloads.pod_messages import decode_pod_message
@@ -54,14 +54,14 @@ def test_sidecar_keeps_one_cpu_if_nothing_remains_and_every_view_says_so(node):
     assert "envoy" not in str(Redaction(b"key").status(status))
 
 
-def test_quotas_follow_the_usage_and_steady_usage_causes_no_write(node, monkeypatch):
+def test_quotas_are_lowered_only_between_an_excess_and_low_usage_or_a_stop(node, monkeypatch):
     _, *shared = node.run_pod("db", main="1", loader="7", mesh="7", log="7")
     spec = node.pods["db"]["spec"]
     spec["resources"] = {key: {"cpu": "7", "memory": "1Gi"} for key in ("requests", "limits")}
     for container in spec["containers"][1:]:
         del container["resources"]
-    clock, used, sample = [0], dict.fromkeys(shared, 0), DemandMeter.sample
-    monkeypatch.setattr(DemandMeter, "sample", lambda meter, target, _: sample(meter, target, clock[0]))
+    clock, used, sample = [0], dict.fromkeys(shared, 0), SharedLimitMeter.sample
+    monkeypatch.setattr(SharedLimitMeter, "sample", lambda meter, target, _: sample(meter, target, clock[0]))
 
     def run_period(*wanted_cpus):
         clock[0] += 10
@@ -73,20 +73,23 @@ def test_quotas_follow_the_usage_and_steady_usage_causes_no_write(node, monkeypa
 
     with node.agent(managers=managers(T8), resync_seconds=3600):
         assert run_period(0, 0, 0) == [6, 6, 6]
-        assert run_period(9, 0, 0) == [6, 3, 3]
+        assert run_period(9, 0, 0) == [6, 6, 6]
+        assert run_period(2, 2, 2) == [6, 6, 6]
+        assert run_period(9, 1, 0) == [5, 5, 5]
         shown = click.unstyle("\n".join(format_node_status(node.status())))
-        assert "loader 6 instead of 7, mesh 3 instead of 7, log 3 instead of 7" in shown
-        assert run_period(9, 9, 9) == [2, 2, 2]
-        run_period(9, 1, 0)
-        assert run_period(9, 1, 0) == [4.9, 3, 2.45]
+        assert "loader 5 instead of 7, mesh 5 instead of 7, log 5 instead of 7" in shown
         node.kernel.writes.clear()
         for mesh in (0.95, 1.05, 1):
             run_period(9, mesh, 0.01)
         assert node.kernel.writes == []
+        assert run_period(9, 9, 9) == [2, 2, 2]
+        assert run_period(0, 9, 0) == [6, 6, 6]
         for group in shared:
             (node.kernel.root / group / "cpu.stat").unlink()
+        clock[0] += 10
         assert node.verdict(index=1) == ("applied", "")
         assert [node.allowed(group)[1] for group in shared] == [200_000] * 3
+    assert [node.allowed(group)[1] for group in shared] == [600_000] * 3
 
 
 def test_quota_that_an_earlier_agent_left_at_the_minimum_is_raised(node):

@@ -16,7 +16,7 @@ from tests.support.pods import app, guaranteed, init, pod, sidecar, sized
 
 GIB = 1 << 30
 OURS = CgroupOptions(owned=frozenset({"u1"}))
-ALL_BUSY = replace(OURS, demands={"u1": dict.fromkeys("abcd", 8000)})
+ALL_BUSY = replace(OURS, lowered_limits={"u1": dict.fromkeys("abcd", 0)})
 
 
 def grants(default: str, pod_cpus: str | None = None, **entries: str) -> Grants:

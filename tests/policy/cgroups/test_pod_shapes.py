@@ -22,7 +22,6 @@ from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import NO_LIMIT
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
-from agent.policy.pods.cpu_limits import BUSY_MILLIS
 from agent.policy.pods.validation import validate_pod
 from tests.policy.nodes import machine, managers
 from tests.twin.allowances import (
@@ -194,7 +193,7 @@ def test_memory_nodes_are_restricted_only_to_those_of_an_allocation_that_covers_
 
 def usable_while_busy(case, containers):
     """Return the millicores that these containers can use together."""
-    intents = case.intents(CgroupOptions(demands={UID: {one["name"]: BUSY_MILLIS for one in containers}}))
+    intents = case.intents(CgroupOptions(lowered_limits={UID: {one["name"]: 0 for one in containers}}))
     (pod_quota, quotas), counts, total = case.quotas(intents), case.cpu_counts(intents), 0
     for container in containers:
         limit = container_limit(case.shape, container, "cpu")

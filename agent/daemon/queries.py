@@ -100,8 +100,9 @@ class ControlQueries:
         from agent.replay.snapshot import AdmissionSnapshot
 
         hugepages = self.get_snapshot().rules.options.free_hugepages()
+        rejected = tuple(rejection for rejection in view.rejected.values() if rejection.claims_room)
         return AdmissionSnapshot(
-            view.managers, view.capacity, view.state, hugepages, view.paused, view.devices, view.queue_label
+            view.managers, view.capacity, view.state, hugepages, view.paused, view.devices, view.queue_label, rejected
         )
 
     def _explain_manifest(self, view: NodeView, params: Mapping[str, Any], caller: Caller) -> list[Explanation]:

@@ -5,7 +5,7 @@ The offline command and the running agent both use it. `agent.policy.dry_run` ma
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
@@ -83,6 +83,7 @@ def explain(
     is_paused: bool = False,
     enforcement: Iterable[str] = (),
     queues: QueuePreview | None = None,
+    rejected: Collection[Refused] = (),
 ) -> Explanation:
     """Run admission for `pod` on the current node state and explain the result.
 
@@ -92,8 +93,9 @@ def explain(
     hugepages: the node's currently free hugepages, or None if admission does not check them.
     is_paused: whether the agent is paused, and so makes no new exclusive allocations.
     enforcement: notes on whether an admitted pod's cgroups match its allocation (`Verification.notes`).
+    rejected: the pods that wait for admission, and so come before a pod that is recreated.
     """
-    node = NodeSnapshot(managers, capacity, state, hugepages, is_paused, devices, queues=queues)
+    node = NodeSnapshot(managers, capacity, state, hugepages, is_paused, devices, queues=queues, rejected=rejected)
     return _build_explanation(managers, try_pod(node, DesiredPod(pod, findings=tuple(findings)), enforcement))
 
 
@@ -107,6 +109,7 @@ def explain_each(
     is_paused: bool = False,
     devices: NodeDevices = NO_DEVICES,
     queues: QueuePreview | None = None,
+    rejected: Collection[Refused] = (),
 ) -> Iterator[Explanation]:
     """Simulate admitting the pods in order, and explain each result.
 
@@ -116,10 +119,20 @@ def explain_each(
     """
     inventory = DeviceInventory.of(devices)
     for each in pods:
-        node = NodeSnapshot(managers, capacity, state, hugepages, is_paused, devices, inventory, queues=queues)
+        node = NodeSnapshot(
+            managers, capacity, state, hugepages, is_paused, devices, inventory, queues=queues, rejected=rejected
+        )
         if isinstance(each, Pod):
             explanation = explain(
-                managers, capacity, state, each, devices, hugepages, is_paused=is_paused, queues=queues
+                managers,
+                capacity,
+                state,
+                each,
+                devices,
+                hugepages,
+                is_paused=is_paused,
+                queues=queues,
+                rejected=rejected,
             )
         elif isinstance(each, DesiredPod) or each.is_named_pod:
             desired = each if isinstance(each, DesiredPod) else each.desired

@@ -16,6 +16,7 @@ from agent.formats.stored.decision_record import (
     topology_record,
 )
 from agent.formats.workloads.pod_templates import PodTemplate
+from agent.formats.workloads.pods import decode_pod, encode_pod
 from agent.formats.workloads.resource_lists import decode_resources, encode_resources
 from agent.model.cpuset import CPUSet
 from agent.model.podresources import NO_DEVICES, NodeDevices
@@ -26,6 +27,7 @@ from agent.policy.dry_run.queue_finding import QueuePreview
 from agent.policy.managers import Managers, start
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
 from agent.policy.node_fit import NodeCapacity
+from agent.policy.reconcile.observation import Refused
 from agent.replay.node import decode_config
 from agent.replay.runner import JSONObject, decode_machine
 
@@ -41,6 +43,7 @@ class AdmissionSnapshot:
     is_paused: bool = False
     devices: NodeDevices = NO_DEVICES
     queue_label: str = QUEUE_LABEL
+    rejected: tuple[Refused, ...] = ()  # the pods that wait for room
 
     def explain(self, templates: Iterable[PodTemplate], queues: QueuePreview | None = None) -> Iterator[Explanation]:
         """Simulate admitting the pods in order, and explain each result."""
@@ -53,6 +56,7 @@ class AdmissionSnapshot:
             is_paused=self.is_paused,
             devices=self.devices,
             queues=queues,
+            rejected=self.rejected,
         )
 
 
@@ -73,6 +77,7 @@ def encode_snapshot(node: AdmissionSnapshot) -> dict[str, Any]:
         and [node.hugepages.rule, [[key, dict(each)] for key, each in node.hugepages.free.items()]],
         "paused": node.is_paused,
         "queueLabel": node.queue_label,
+        "rejected": [[encode_pod(entry.pod), entry.reason, entry.message] for entry in node.rejected],
         "devices": {
             "pods": {
                 uid: {name: encode_device_nodes(held) for name, held in each.items()}
@@ -128,4 +133,5 @@ def decode_snapshot(fields: JSONObject) -> AdmissionSnapshot:
             **devices["plain"],
         ),
         fields.get("queueLabel", QUEUE_LABEL),
+        tuple(Refused(decode_pod(pod), reason, message) for pod, reason, message in fields.get("rejected", ())),
     )

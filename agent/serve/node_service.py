@@ -523,5 +523,13 @@ def _explain_requested_pods(view: NodeView, request: v1.ExplainRequest, is_over:
         )
     pods = takewhile(lambda _: not is_over.is_set(), described)
     queues = view.preview_queues(view)
-    explanations = explain_each(view.managers, view.capacity, view.state, pods, devices=view.devices, queues=queues)
+    explanations = explain_each(
+        view.managers,
+        view.capacity,
+        view.state,
+        pods,
+        devices=view.devices,
+        queues=queues,
+        rejected=view.rejected.values(),
+    )
     return [with_warnings(explanation, warnings) for explanation in explanations]

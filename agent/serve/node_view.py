@@ -114,6 +114,7 @@ class NodeView(AgentRuntimeStatus):
             is_paused=self.paused and pod.uid in self.state.pods,
             enforcement=(*notes, *misaligned, *stops),
             queues=None if pod.uid in self.state.pods and name not in self.rejected else self.preview_queues(self),
+            rejected=self.rejected.values(),
         )
         return with_queue_history(
             with_warnings(found, warnings),

@@ -101,7 +101,12 @@ class EventRecorder:
             if event.reason in RESIZE_REASONS:
                 is_paused = manager.mode is not Mode.RUNNING
                 finder = finder or RemedyFinder(
-                    manager.managers, manager.node_capacity, manager.state, manager.devices, is_paused=is_paused
+                    manager.managers,
+                    manager.node_capacity,
+                    manager.state,
+                    manager.devices,
+                    is_paused=is_paused,
+                    rejected=manager.rejected.values(),
                 )
                 hint = finder.find(event.pod.uid).hint
             self._emit_event(replace(event, message=f"{event.message} ({hint})") if hint else event)

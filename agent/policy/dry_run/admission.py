@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Protocol
@@ -37,7 +37,7 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, reject_if
 from agent.policy.reconcile.devices import devices_for_admission
 from agent.policy.reconcile.edits import describe_misspelled_fields
 from agent.policy.reconcile.handlers import ask
-from agent.policy.reconcile.observation import DesiredPod
+from agent.policy.reconcile.observation import DesiredPod, Refused
 from agent.policy.reconcile.preview import ResizeOutcome, changes_pin_preferences, is_in_place_resize, preview_resize
 from agent.policy.reconcile.queue_gate import Answer
 from agent.policy.reconcile.steps import Handlers
@@ -67,6 +67,7 @@ class NodeSnapshot:
     inventory: DeviceInventory = NO_INVENTORY
     unchecked_devices: tuple[str, ...] = ()
     queues: QueuePreview | None = None
+    rejected: Collection[Refused] = ()
 
     @property
     def handlers(self) -> Handlers:
@@ -327,7 +328,9 @@ def _review_admitted_pod(snapshot: NodeSnapshot, record: PodRecord, enforcement_
 
 def _with_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivation:
     """Add what would end the pod's resize, if it waits."""
-    finder = RemedyFinder(node.managers, node.capacity, node.state, node.devices, is_paused=node.is_paused)
+    finder = RemedyFinder(
+        node.managers, node.capacity, node.state, node.devices, is_paused=node.is_paused, rejected=node.rejected
+    )
     remedies = finder.find(derivation.pod.uid)
     if not remedies.hint:
         return derivation

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from agent.model.podresources import NodeDevices
@@ -13,10 +14,11 @@ from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.beside_kubelet import PAUSED_HINT, admitted_by_kubelet, is_critical_pod, is_static_pod
-from agent.policy.reconcile.observation import Observation
+from agent.policy.reconcile.decide import serve_running_pods
+from agent.policy.reconcile.observation import DesiredPod, Observation, Refused
 from agent.policy.reconcile.preview import hint_for_infeasible_resize
 from agent.policy.reconcile.queue_gate import OVER_QUEUE
-from agent.policy.reconcile.steps import Reconciliation, place, try_resizes
+from agent.policy.reconcile.steps import Reconciliation, place, try_admit
 from agent.policy.room import numa_nodes_of_pod, waiting_target
 
 # A trial repeats every waiting resize, and an Event's trials run in the reconcile loop.
@@ -46,16 +48,27 @@ def has_waiting_resize(record: PodRecord) -> bool:
 
 
 class RemedyFinder:
-    """The trials for one state, which its waiting resizes share. Not thread-safe."""
+    """The trials for one state, which its waiting resizes share. Not thread-safe.
+
+    rejected: the manifest pods that are not admitted, in the order in which they are tried.
+    """
 
     def __init__(
-        self, managers: Managers, node: NodeCapacity, state: State, devices: NodeDevices, *, is_paused: bool
+        self,
+        managers: Managers,
+        node: NodeCapacity,
+        state: State,
+        devices: NodeDevices,
+        *,
+        is_paused: bool,
+        rejected: Iterable[Refused] = (),
     ) -> None:
         self._managers = managers
         self._node = node
         self._state = state
         self._devices = devices
         self._is_paused = is_paused
+        self._rejected = [entry.pod for entry in rejected if entry.claims_room and entry.pod.uid not in state.pods]
         self._amounts = PodAmounts()
         self._without: dict[str, Reconciliation] = {}
         self.waiting = [uid for uid, record in state.pods.items() if has_waiting_resize(record)]
@@ -70,7 +83,7 @@ class RemedyFinder:
             return Remedies(PAUSED_HINT)
         if uid not in self.waiting[:_MAX_ADVISED_PODS]:
             return Remedies(_GAVE_UP)
-        ways = ["recreate the pod with the new size"] if self._fits_if_recreated(uid) else []
+        ways = ["recreate the pod with the new size"] if self.fits_if_recreated(uid) else []
         neighbors, is_complete = self._list_neighbors(uid)
         in_the_way = [other for other in neighbors if _is_resized(self._delete(other.pod.uid), uid)]
         if in_the_way:
@@ -89,7 +102,7 @@ class RemedyFinder:
             if record.phase is PodPhase.TERMINATING:
                 return f"wait for {record.pod.namespaced_name} to terminate"
         for record in in_the_way:
-            if self._fits_if_recreated(record.pod.uid):
+            if self.fits_if_recreated(record.pod.uid):
                 return f"recreate {record.pod.namespaced_name}"
         pod = in_the_way[0].pod
         return f"{'unpin' if is_host_workload(pod.uid) else 'delete'} {pod.namespaced_name}"
@@ -119,10 +132,19 @@ class RemedyFinder:
         largest = sorted(neighbors, key=size)[-count:]
         return sorted(largest, key=lambda record: record.pod.priority or 0), len(neighbors) <= count
 
-    def _fits_if_recreated(self, uid: str) -> bool:
+    def fits_if_recreated(self, uid: str) -> bool:
+        """Return whether a replacement with the pod's newest size gets its allocation, after the pods that already wait.
+
+        A pod that waits for its queue counts too, because the deletion may be what lets it in.
+        """
         record = self._state.pods[uid]
         pod = record.resize.desired or record.pod
-        return not is_host_workload(uid) and self._delete(uid).admit(pod, record.source).admitted
+        if is_host_workload(uid) or not self._delete(uid).admit(pod, record.source).admitted:
+            return False
+        run = self._start_run(self._managers, self._delete(uid).state)
+        for earlier in self._rejected:
+            try_admit(run, DesiredPod(earlier))
+        return run.state is run.before or run.admit(pod, record.source).admitted
 
     def _delete(self, uid: str) -> Reconciliation:
         if uid not in self._without:
@@ -130,15 +152,17 @@ class RemedyFinder:
         return self._without[uid]
 
     def _retry(self, managers: Managers, deleted: PodRecord | None = None) -> Reconciliation:
-        """Serve everything that waits, because another pod may take the room first."""
-        state = self._state
-        seen = Observation(devices=self._devices)
-        run = Reconciliation(managers, self._node, state, seen, state, self._amounts, advises=False)
+        """Serve every admitted pod that waits, because another pod may take the room first."""
+        run = self._start_run(managers, self._state)
         if deleted is not None:
             run.release(deleted)
-        try_resizes(run, retry=True)
+        serve_running_pods(run, retry=True)
         place(run, retry=True)
         return run
+
+    def _start_run(self, managers: Managers, state: State) -> Reconciliation:
+        seen = Observation(devices=self._devices)
+        return Reconciliation(managers, self._node, state, seen, state, self._amounts, advises=False)
 
 
 def _is_resized(run: Reconciliation, uid: str) -> bool:

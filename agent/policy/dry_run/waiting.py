@@ -84,7 +84,14 @@ class WaitingPods:
     @cached_property
     def resize_hints(self) -> Mapping[str, str]:
         """What would end each waiting resize, by UID."""
-        finder = RemedyFinder(self.managers, self.node, self.state, self.seen.devices, is_paused=self.seen.paused)
+        finder = RemedyFinder(
+            self.managers,
+            self.node,
+            self.state,
+            self.seen.devices,
+            is_paused=self.seen.paused,
+            rejected=self.rejected.values(),
+        )
         return {uid: finder.find(uid).hint for uid in finder.waiting}
 
     def list_rejected_edits(self) -> list[str]:

@@ -96,17 +96,9 @@ def _run_steps(run: Reconciliation, *, retry: bool) -> Plan:
     run.wanted = with_uids(run.state, scope.wanted, run.seen.fresh_uids, waiting)
     ask(run.handlers, lambda handler: handler.after_releases(run))
 
-    steps.replace_lost(run, retry=retry or run.released or run.resized)
-    grants = run.state.grants
-    for handler, desired in run.postponed:
-        ask([handler], methodcaller("change", run, desired))
-    steps.try_resizes(run, retry=retry)
-    while run.state.grants != grants:  # a resize and a pod that moves can each make room for the other
-        grants = run.state.grants
-        steps.replace_lost(run, retry=True)
-        if run.state.grants != grants:
-            steps.try_resizes(run, retry=retry)
+    serve_running_pods(run, retry=retry)
 
+    grants = run.state.grants
     may_have_room = retry or run.released or run.resized
     steps.place(run, retry=may_have_room)
     steps.admit_new(run, run.wanted, run.rejected, retry=may_have_room)
@@ -117,6 +109,20 @@ def _run_steps(run: Reconciliation, *, retry: bool) -> Plan:
     steps.update_marks(run)
     after = before if run.state == before else replace(run.state, generation=before.generation + 1)
     return Plan(after, run.refused, tuple(run.decisions), misaligned(run.managers, after, run.seen.devices))
+
+
+def serve_running_pods(run: Reconciliation, *, retry: bool) -> None:
+    """Give the free room to the pods that have lost a part of their allocation, and to the resizes."""
+    steps.replace_lost(run, retry=retry or run.released or run.resized)
+    grants = run.state.grants
+    for handler, desired in run.postponed:
+        ask([handler], methodcaller("change", run, desired))
+    steps.try_resizes(run, retry=retry)
+    while run.state.grants != grants:  # a resize and a pod that moves can each make room for the other
+        grants = run.state.grants
+        steps.replace_lost(run, retry=True)
+        if run.state.grants != grants:
+            steps.try_resizes(run, retry=retry)
 
 
 def _release_only_if_needed(seen: Observation, plan_without: Callable[..., Plan]) -> Plan:

@@ -8,12 +8,14 @@ from dataclasses import replace
 
 import pytest
 
+from agent.cli import main
 from agent.formats.stored.redaction import Redaction
 from agent.model.podresources import NodeDevices
 from agent.policy.dry_run.remedies import LAST_RESORT, RemedyFinder
 from agent.policy.managers import start
 from tests.policy.nodes import machine, managers, pod
 from tests.policy.resize_model import GPU, Model
+from tests.support.agents import pod_text, running
 from tests.support.start_gate import gated
 from tests.support.state_managers import rules
 
@@ -50,6 +52,23 @@ def test_fewer_neighbors_are_tried_when_many_resizes_wait(tmp_path, waiting, nei
     assert len(explained["json"]["podsInTheWay"]) == neighbors
 
 
+@pytest.mark.parametrize(("batch", "is_advised"), [("10", False), ("17", True)])
+def test_recreating_is_not_advised_if_a_rejected_pod_would_take_the_room(tmp_path, capsys, batch, is_advised):
+    config = {"topologyManagerPolicy": "single-numa-node", "reservedSystemCPUs": "0,16", "resize": {"exclusive": True}}
+    with running(tmp_path, **config) as agent:
+        for name, cpus in ("db", "8"), ("web", "6"), ("cache", "6"), ("db", "10"), ("batch", batch):
+            agent.manifest(name, pod_text(name, cpus))
+            agent.control.call("look", {})
+        status = agent.status()
+        texts = [entry["resizeHint"] for entry in status["pods"] if entry["name"] == "db"]
+        texts.append(agent.control.call("explain", {"pod": "db"})["pods"][0]["text"])
+        with pytest.raises(SystemExit):
+            main(["explain", "-f", str(agent.manifests / "db.yaml"), "--socket", str(tmp_path / "control.sock")])
+        texts.append(" ".join(capsys.readouterr().out.split()))
+    assert len(status["refused"]) == 1
+    assert ["recreate the pod with the new size" in text for text in texts] == [is_advised] * 3
+
+
 def lacks_its_size(model, name):
     """As in the kubelet, an admission can take the sibling of a reserved CPU. Such a pod is marked, but has its size."""
     return model.is_waiting(name) and model.state.pods[name].degraded_reason != "Misaligned"
@@ -84,14 +103,16 @@ def test_each_remedy_ends_the_resize(seeds):
         model = Model(seed)
         for _ in range(5):
             model.arrive()
-        for rejected in model.pods.keys() - model.state.pods.keys():
-            del model.pods[rejected]
-        for name in list(model.pods):
+        model.arrive(most=8)  # often has to wait
+        for name in list(model.state.pods):
             if model.is_waiting(name):
                 continue
             model.request(model.build(name, 6, 0.1))
             devices = NodeDevices(model.devices, {GPU: tuple(1 << node for node in model.nodes)})
-            remedies = RemedyFinder(model.managers, model.capacity, model.state, devices, is_paused=False).find(name)
+            finder = RemedyFinder(
+                model.managers, model.capacity, model.state, devices, is_paused=False, rejected=model.refused.values()
+            )
+            remedies = finder.find(name)
             assert bool(remedies.hint) == lacks_its_size(model, name), (seed, name)
             deletions = [f"delete {other}" for other in remedies.pods_in_the_way]
             for remedy in filter(None, remedies.hint.partition(LAST_RESORT)[0].split(", or ") + deletions):

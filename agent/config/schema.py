@@ -609,7 +609,7 @@ class EvictionSection(Section):
     intervalSeconds: Annotated[float, Field(gt=0, le=86_400)] = 60.0
     """The minimum interval between evictions on this node."""
     resizes: bool = False
-    """Whether to also evict a pod whose increase can never be pinned in place, if this node could pin a new pod of that size.
+    """Whether to also evict a pod whose increase has waited for `afterSeconds`, if this node can pin its replacement now.
     See `pinfold docs resize`."""
 
 

@@ -166,7 +166,15 @@ def run(
             if enforces and config.enforcement.eviction is not None:
                 from agent.daemon.enforce.unplaced_pods import start_evictions
 
-                yield start_evictions(config, counters, announce, inbox.notify, health_checks.is_ready, stack)
+                yield start_evictions(
+                    config,
+                    counters,
+                    announce,
+                    inbox.notify,
+                    health_checks.is_ready,
+                    lambda: state_manager.rejected,
+                    stack,
+                )
             yield PinWatch(state_manager, enforcement)
             access = None
             if state_manager.rules.options.has_accountant:

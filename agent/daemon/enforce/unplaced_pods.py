@@ -8,32 +8,34 @@ from __future__ import annotations
 import logging
 import queue
 import time
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 
 from agent.config.schema import Config
-from agent.daemon.decide.state import Snapshot
+from agent.daemon.decide.state import NodeRules, Snapshot
 from agent.daemon.features import Feature
 from agent.kube.client import HTTPClient
 from agent.kube.evictor import EvictionOutcome, EvictionResult, Evictor
 from agent.log import log_event
 from agent.model.pod import Pod
 from agent.model.state import State
-from agent.policy.managers import Managers
+from agent.policy.dry_run.remedies import RemedyFinder
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.eviction import (
     EvictionRule,
+    Workload,
     find_outgrown_pods,
-    identify_resize,
+    identify_workload,
     next_eviction,
     waiting_since,
 )
-from agent.policy.reconcile.observation import Observation
+from agent.policy.reconcile.observation import Observation, Refused
 from agent.serve.series import Counters
 from agent.setup.sources import resolve_apiserver_connection
 
 _log = logging.getLogger("pinfold")
-_MAX_REMEMBERED_RESIZES = 1000
+_FOR_RESIZE = "EvictedForResize"
+_REPEAT_SECONDS = 3600.0  # after an eviction for a resize, the workload's newer pods are exempt for this long
 _MAX_DOUBLINGS = 6  # caps the exponential backoff for a pod whose eviction failed
 
 
@@ -43,6 +45,7 @@ class EvictionScheduler(Feature):
     evict: starts an eviction without blocking.
     emit_event: writes a Kubernetes Event.
     clock: returns monotonic time in seconds.
+    get_rejected: returns the manifest pods that wait for admission.
     """
 
     name = "evictions"
@@ -55,7 +58,9 @@ class EvictionScheduler(Feature):
         emit_event: Callable[[PodEvent], None],
         clock: Callable[[], float] = time.monotonic,
         is_ready: Callable[[], bool] = lambda: True,
+        get_rejected: Callable[[], Mapping[str, Refused]] = dict,
     ) -> None:
+        self._get_rejected = get_rejected
         self._is_ready = is_ready
         self._rule = rule
         self._evict = evict
@@ -68,44 +73,81 @@ class EvictionScheduler(Feature):
         self._not_before: dict[str, float] = {}
         self._due = clock()
         self._in_flight: PodEvent | None = None  # written if the current eviction succeeds
-        self._evicted_seconds: dict[Hashable, float] = {}  # see `find_outgrown_pods`
+        self._requested_seconds = 0.0  # the Unix time of the current eviction
+        self._evicted_seconds: dict[Workload, float] = {}  # see `find_outgrown_pods`
+        self._leaving: Pod | None = None  # it was evicted for a resize, and has not terminated yet
+        self._resizes_due = clock()
+        self._passed_over: set[str] = set()  # UIDs of the pods whose trials have failed, until all others are tried
 
     def submit_result(self, result: EvictionResult) -> None:
         """Queue the result of an eviction for the next `update` call to process."""
         self._results.put(result)
 
     def after_decision(self, snapshot: Snapshot, seen: Observation) -> None:
-        self.update(snapshot.state, seen, ready=self._is_ready(), managers=snapshot.rules.managers)
+        self.update(snapshot.state, seen, ready=self._is_ready(), rules=snapshot.rules)
 
-    def update(self, state: State, observation: Observation, *, ready: bool, managers: Managers | None = None) -> None:
+    def is_busy(self) -> bool:
+        return bool(self._passed_over)
+
+    def update(self, state: State, observation: Observation, *, ready: bool, rules: NodeRules | None = None) -> None:
         """Process the results of finished evictions. If the agent is ready, evict the next pod whose timeout has expired."""
         now = self._clock()
         while not self._results.empty():
             self._record_result(self._results.get(), now)
         outgrown: set[str] = set()
-        if self._rule.resizes and managers is not None:
-            outgrown = find_outgrown_pods(managers, state, self._evicted_seconds)
+        if self._rule.resizes and rules is not None:
+            self._follow_evicted_pods(state, now, observation.now_seconds)
+            outgrown = find_outgrown_pods(rules.managers, state, self._evicted_seconds)
         self._since = waiting_since(self._since, state, observation, ready=ready, now=now, outgrown=outgrown)
         for uid in self._failures.keys() - state.pods.keys():
             del self._failures[uid], self._not_before[uid]
         if self._in_flight is not None or now < self._due:
             return
-        pod = next_eviction(state, observation, self._since, self._not_before, now, self._rule.after_seconds, outgrown)
+        candidates = outgrown - self._passed_over if now >= self._resizes_due else set()
+        pod = next_eviction(
+            state, observation, self._since, self._not_before, now, self._rule.after_seconds, candidates
+        )
         if pod is None:
+            self._passed_over.clear()
             return
         record = state.pods[pod.uid]
         if record.unplaced is not None:
             message = f"unplaced on this node for {now - self._since[pod.uid]:.0f} s: {record.unplaced.message}"
             self._in_flight = PodEvent(pod, "EvictedUnplaced", message, warning=True)
-        else:
-            message = "the new size can never be pinned in place, so the pod must be recreated with that size"
-            self._in_flight = PodEvent(pod, "EvictedForResize", message, warning=True)
-            self._evicted_seconds.setdefault(identify_resize(record.pod), observation.now_seconds)
-            if len(self._evicted_seconds) > _MAX_REMEMBERED_RESIZES:
-                del self._evicted_seconds[next(iter(self._evicted_seconds))]
+        elif rules is not None and self._replacement_fits(rules, state, observation, pod.uid):
+            message = "the new size cannot be pinned in place, but a new pod of that size fits this node"
+            self._in_flight = PodEvent(pod, _FOR_RESIZE, message, warning=True)
+        else:  # Starting containers wait for the loop, so the next trial belongs to the next iteration.
+            self._since = {**self._since, pod.uid: now}
+            self._passed_over.add(pod.uid)
+            return
+        self._passed_over.clear()
+        self._requested_seconds = observation.now_seconds
         self._due = now + self._rule.interval_seconds
         log_event(_log, logging.WARNING, "evicting", pod=pod.namespaced_name, uid=pod.uid, message=message)
         self._evict(pod)
+
+    def _replacement_fits(self, rules: NodeRules, state: State, seen: Observation, uid: str) -> bool:
+        finder = RemedyFinder(
+            rules.managers,
+            rules.node,
+            state,
+            seen.devices,
+            is_paused=seen.paused,
+            rejected=self._get_rejected().values(),
+        )
+        return finder.fits_if_recreated(uid)
+
+    def _follow_evicted_pods(self, state: State, now: float, unix_seconds: float) -> None:
+        """Forget old evictions, and give the last pod's replacement time to arrive, so that its room is not counted twice."""
+        for workload, seconds in list(self._evicted_seconds.items()):
+            if unix_seconds >= seconds + _REPEAT_SECONDS:
+                del self._evicted_seconds[workload]
+        if self._leaving is not None:
+            self._resizes_due = now + self._rule.interval_seconds
+            is_overdue = identify_workload(self._leaving) not in self._evicted_seconds
+            if is_overdue or self._leaving.uid not in state.pods:
+                self._leaving = None
 
     def _record_result(self, result: EvictionResult, now: float) -> None:
         event = self._in_flight
@@ -125,6 +167,9 @@ class EvictionScheduler(Feature):
             again_in_seconds=f"{again:.0f}",
         )
         if result.outcome is EvictionOutcome.EVICTED and event is not None:
+            if event.reason == _FOR_RESIZE:
+                self._evicted_seconds.setdefault(identify_workload(pod), self._requested_seconds)
+                self._leaving = pod
             self._emit_event(event)
 
     def _back_off(self, pod: Pod, result: EvictionResult, now: float) -> float:
@@ -148,6 +193,7 @@ def start_evictions(
     emit_event: Callable[[PodEvent], None],
     wake_loop: Callable[[], None],
     is_ready: Callable[[], bool],
+    get_rejected: Callable[[], Mapping[str, Refused]],
     stack: ExitStack,
 ) -> EvictionScheduler:
     """Start the eviction worker. Raises ConfigError if no API server is configured.
@@ -163,7 +209,9 @@ def start_evictions(
 
     evictor = Evictor(HTTPClient(resolve_apiserver_connection(config)), on_result)
     rule = EvictionRule(section.afterSeconds, section.intervalSeconds, section.resizes)
-    evictions = EvictionScheduler(rule, evictor.evict, counters, emit_event, is_ready=is_ready)
+    evictions = EvictionScheduler(
+        rule, evictor.evict, counters, emit_event, is_ready=is_ready, get_rejected=get_rejected
+    )
     evictor.worker.start()
     stack.callback(evictor.worker.stop)
     return evictions

@@ -1,4 +1,4 @@
-"""Selects a pod to evict because it has been unplaced for too long, or because only a new pod can get its new size.
+"""Selects a pod to evict because it has been unplaced for too long, or because its increase has waited for too long.
 
 These pods are never evicted: pods without a controller, static pods, DaemonSet pods (they would return to this node),
 critical pods, invalid pods, and pods that are unplaced only because of a pause or unreported devices. Eviction
@@ -8,26 +8,26 @@ disruption budgets when it receives the Eviction.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from math import inf
 
 from agent.model.pod import ContainerKind, Pod
 from agent.model.state import PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.pod import INVALID_POD
-from agent.policy.allocation.scopes import admit
+from agent.policy.differences import RESIZE_REASONS
 from agent.policy.eligibility import exclusive_requests_in_scope
-from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.overflow import find_missing_bytes
-from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.beside_kubelet import (
     CRITICAL_PRIORITY as CRITICAL_PRIORITY,  # re-exported for compatibility
 )
-from agent.policy.reconcile.beside_kubelet import PAUSED, PINS_KEPT, admitted_by_kubelet, is_critical_pod, is_static_pod
+from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet, is_critical_pod, is_static_pod
 from agent.policy.reconcile.devices import DEVICES_AWAITED
 from agent.policy.reconcile.observation import DesiredPod, Observation
 
+Workload = tuple[str, str]
+_MAX_GENERATED_PREFIX = 58  # the API server cuts `generateName` to this length, which can remove its final dash
 _EXEMPT_OWNERS = {
     "": "the pod has no controller to recreate it",
     "DaemonSet": "a DaemonSet would recreate the pod on this node",
@@ -46,29 +46,28 @@ class EvictionRule:
 
     after_seconds: float  # how long a pod must be unplaced before it is evicted
     interval_seconds: float  # the minimum time between two eviction attempts
-    resizes: bool = False  # whether the pods of `find_outgrown_pods` are evicted too
+    resizes: bool = False  # whether the pods of `find_outgrown_pods` are evicted too, if their replacements fit
 
 
-def identify_resize(pod: Pod) -> Hashable:
-    """Return a value that is equal for a pod and its replacement, if they have the same size."""
-    workload = pod.name.rpartition("-")[0] or pod.name
-    return pod.namespace, workload, frozenset(pod_requests(pod, SizingOptions()).items())
+def identify_workload(pod: Pod) -> Workload:
+    """Return a value that is equal for a pod and its replacements: the namespace, and the name without its suffix."""
+    name = pod.name[:_MAX_GENERATED_PREFIX]
+    return pod.namespace, name.rpartition("-")[0] or name
 
 
-def find_outgrown_pods(managers: Managers, state: State, evicted_seconds: Mapping[Hashable, float]) -> set[str]:
-    """Return the UIDs of the pods whose increase can never fit in place, but would fit a new pod on the empty node.
+def find_outgrown_pods(managers: Managers, state: State, evicted_seconds: Mapping[Workload, float]) -> set[str]:
+    """Return the UIDs of the pods whose increase waits. This runs no trial, so evicting them may not help.
 
-    A pod that this node cannot pin at all may fit nowhere, so its replacements would be evicted forever. So would those that
-    start with the old size and are resized again.
+    The replacements of recently evicted pods are left out. If they start small and are resized again, evictions would never end.
 
-    evicted_seconds: the Unix time of the first eviction for each result of `identify_resize`.
+    evicted_seconds: the Unix time of each workload's first recent eviction for a resize.
     """
     uids = set()
     for uid, record in state.pods.items():
-        if record.degraded_reason != PINS_KEPT or not _lacks_resources(managers, state, record.pod):
+        if record.degraded_reason not in RESIZE_REASONS:
             continue
-        is_replacement = record.admitted_seconds > evicted_seconds.get(identify_resize(record.pod), inf)
-        if not is_replacement and admit(managers, fresh(managers), record.pod).admitted:
+        is_replacement = record.admitted_seconds > evicted_seconds.get(identify_workload(record.pod), inf)
+        if not is_replacement and _lacks_resources(managers, state, record.pod):
             uids.add(uid)
     return uids
 

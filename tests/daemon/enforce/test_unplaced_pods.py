@@ -5,8 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -33,6 +34,7 @@ from tests.support.nodes import node as managers_of
 from tests.support.pods import guaranteed
 from tests.support.ports import reserve_port
 from tests.support.scraping import samples
+from tests.support.state_managers import rules
 from tests.support.states import EPOCH
 from tests.support.unplaced_pods import node, pod
 from tests.support.waiting import wait_until
@@ -78,45 +80,104 @@ def test_pods_are_evicted_one_after_another() -> None:
     assert [each.reason for each in bench.events] == ["EvictedUnplaced"]
 
 
-def evictions_during(sizes, *, resizes=True, controller="ReplicaSet", neighbor="500m"):
-    """Create and resize a workload's pod three times, on NUMA nodes with 6 and 8 allocatable CPUs."""
-    managers = managers_of(
-        regular(16, numa=2, smt=2), topology_policy="single-numa-node", cpu_options={"full-pcpus-only": "true"}
-    )
-    state, now, events = State(EPOCH, grants=fresh(managers)), 0, []
+class ResizingNode:
+    """NUMA nodes with 7 and 8 allocatable CPUs. Pods are evicted after 100 s, at least 10 s apart."""
 
-    def evict(evicted):
-        scheduler.submit_result(EvictionResult(evicted, EvictionOutcome.EVICTED, ""))
+    def __init__(self, steps="", *, resizes=True):
+        managers = managers_of(regular(16, numa=2, smt=1), topology_policy="single-numa-node")
+        self.rules = replace(rules(managers), node=capacity("cpu=15 memory=8Gi"))
+        self.state = State(EPOCH, grants=fresh(managers))
+        self.now, self.sizes, self.evicted = 0, {}, []
+        rule = EvictionRule(100, 10, resizes)
+        self.scheduler = EvictionScheduler(rule, self.evict, Counters(), lambda _: None, lambda: self.now)
+        self.change(steps)
 
-    scheduler = EvictionScheduler(EvictionRule(100, 1000, resizes), evict, Counters(), events.append, lambda: now)
-    for name in ("web-a", "web-b", "web-c"):
-        now += 10_000
-        for cpus in (*sizes, sizes[-1], sizes[-1]):
-            now += 100
-            pods = (named(name, guaranteed(cpus, "1Gi")), named("other", guaranteed(neighbor, "1Gi")))
-            seen = Observation([DesiredPod(each, "apiserver", controller=controller) for each in pods], now_seconds=now)
-            state = decide(managers, capacity("cpu=15 memory=8Gi"), state, seen, {}).state
-            scheduler.update(state, seen, ready=True, managers=managers)
-        assert state.pods[name].degraded
-    return [(each.pod.name, each.reason) for each in events]
+    def evict(self, victim):
+        self.evicted.append(victim.name)
+        self.scheduler.submit_result(EvictionResult(victim, EvictionOutcome.EVICTED, ""))
 
+    def change(self, steps):
+        """Create, resize or delete pods, as in "db=2 db=4 db="."""
+        for step in steps.split():
+            name, cpus = step.split("=")
+            self.sizes[name] = cpus
+            self.wait(1)
 
-def test_pod_that_can_never_grow_in_place_is_evicted_but_not_its_replacements():
-    assert evictions_during(("2", "8")) == [("web-a", "EvictedForResize")]
+    def wait(self, seconds):
+        """Return the pods that are evicted after this time. Those named "bare" have no controller."""
+        self.now += seconds
+        self.evicted = []
+        wanted = [
+            DesiredPod(named(name, guaranteed(cpus, "64Mi")), "apiserver", controller="" if "bare" in name else "Job")
+            for name, cpus in self.sizes.items()
+            if cpus
+        ]
+        seen = Observation(wanted, now_seconds=self.now)
+        self.state = decide(self.rules.managers, self.rules.node, self.state, seen, {}).state
+        while True:
+            self.scheduler.update(self.state, seen, ready=True, rules=self.rules)
+            if not self.scheduler.is_busy():
+                return self.evicted
 
 
 @pytest.mark.parametrize(
-    ("sizes", "options"),
+    ("steps", "evicted"),
     [
-        pytest.param(("2", "8"), {"resizes": False}, id="by default"),
-        pytest.param(("2", "8"), {"controller": ""}, id="no controller"),
-        pytest.param(("2", "10"), {}, id="fits nowhere"),
-        pytest.param(("2", "6"), {"neighbor": "2"}, id="fits later"),
-        pytest.param(("4", "3"), {}, id="decrease"),
+        pytest.param("db=2 web=5 db=3", ["db"], id="the other NUMA node is empty"),
+        pytest.param("db=2 db=8", ["db"], id="larger than its NUMA node"),
+        pytest.param("db=6 web=2 db=8", [], id="fits only the empty node"),
+        pytest.param("db=2 db=9", [], id="fits nowhere"),
+        pytest.param("bare=2 web=5 bare=3", [], id="no controller"),
+        pytest.param("db=3 web=4 cache=3 db=5 bare=4", [], id="a new pod has taken the room"),
+        pytest.param("db=2 web=5 db=3 web=9", ["db"], id="behind a pod that fits nowhere"),
+        pytest.param("db=4 db=2500m", [], id="decrease"),
     ],
 )
-def test_other_resized_pods_are_not_evicted(sizes, options):
-    assert evictions_during(sizes, **options) == []
+def test_resized_pod_is_evicted_only_if_its_replacement_fits(steps, evicted):
+    bench = ResizingNode(steps)
+    assert [bench.wait(90), bench.wait(10)] == [[], evicted]
+    assert ResizingNode(steps, resizes=False).wait(100) == []
+
+
+def test_generated_resizes_are_evicted_exactly_if_the_replacement_is_pinned():
+    outcomes = set()
+    for seed in range(60):
+        chance = Random(seed)
+        cpus = chance.randint(1, 5)
+        others = [f"bare{chance.randrange(3)}={chance.randint(1, 6)}" for _ in range(3)]
+        others.insert(chance.randint(1, 3), f"db-a={cpus + 2}")
+        bench = ResizingNode(f"db-a={cpus} {' '.join(others)}")
+        if bench.state.pods["db-a"].degraded:
+            is_evicted = bench.wait(100) == ["db-a"]
+            bench.change(f"db-a= db-b={cpus + 2}")
+            assert is_evicted == (bench.state.pods["db-b"].unplaced is None), seed
+            outcomes.add(is_evicted)
+    assert outcomes == {True, False}
+
+
+def test_kept_pod_is_tried_again_only_when_its_timer_expires_again():
+    bench = ResizingNode("db=6 web=2 db=8")
+    assert bench.wait(100) == []
+    bench.change("web=")
+    assert [bench.wait(98), bench.wait(1)] == [[], ["db"]]
+
+
+@pytest.mark.parametrize("db", ["db-", "d" * 58])
+def test_replacement_that_is_resized_to_any_size_is_kept_for_an_hour(db):
+    bench = ResizingNode(f"{db}a=2 web=5 {db}a=3")
+    assert bench.wait(100) == [f"{db}a"]
+    bench.change(f"{db}a= {db}b=2 {db}b=4")
+    assert [bench.wait(seconds) for seconds in (100, 3400, 100, 100)] == [[], [], [], [f"{db}b"]]
+
+
+@pytest.mark.parametrize(("cpus", "evicted"), [(4, ["db-a"]), (5, [])])
+def test_two_pods_are_not_evicted_for_the_same_room(cpus, evicted):
+    bench = ResizingNode(f"db-a=1 db-b=1 web=5 db-a={cpus} db-b={cpus}")
+    assert [bench.wait(100), bench.wait(60)] == [["db-b"], []]
+    bench.change("db-b=")
+    assert bench.evicted == []
+    bench.change(f"db-c={cpus}")
+    assert bench.wait(10) == evicted
 
 
 def test_evictions_are_separated_by_the_interval() -> None:

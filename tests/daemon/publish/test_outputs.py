@@ -92,7 +92,7 @@ def test_eviction_controller_is_notified_when_agent_is_not_ready(node):
         scheduler = EvictionScheduler(
             EvictionRule(60, 60), pytest.fail, node.counters, pytest.fail, is_ready=node.health.is_ready
         )
-        scheduler.update = lambda *_, ready, managers: seen.append(ready)
+        scheduler.update = lambda *_, ready, rules: seen.append(ready)
         return [scheduler]
 
     node.build_features = build_features

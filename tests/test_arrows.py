@@ -62,7 +62,7 @@ MAY_IMPORT = {
 # The layers inside a package, lowest first. A subpackage or module may import only those of lower layers.
 LAYERS = {
     "policy": [
-        "discovery feature_gates go_text migration pod_sources refusal startup_taint",
+        "discovery feature_gates go_text migration peak pod_sources refusal startup_taint",
         "cpumanager pods topologymanager",
         "host_units memorymanager node_fit",
         "managers",

@@ -19,6 +19,7 @@ managers.py starts the three managers from the configuration, and discovery.py b
 eligibility.py finds the containers that get exclusive resources, and node_fit.py checks a pod against the node's allocatable
 resources. preferences.py restricts a decision to the CPUs that a pod accepts. pod_sources.py says what each source knows.
 refusal.py has the exception for a rejection, which callers receive as a result.
+peak.py says what a pod must hold.
 differences.py compares an allocation with the pod's size and the policy, and marks.py derives the pod's mark from that.
 grants.py releases a pod's allocation, room.py reserves what waiting resizes need, and available.py computes what one
 more pod could be allocated.

@@ -22,6 +22,7 @@ from agent.policy.eligibility import ExclusiveRequests, exclusive_requests, has_
 from agent.policy.go_text import print_bytes
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
+from agent.policy.peak import find_init_shortage, sum_blocks
 from agent.policy.pod_sources import KUBELET_SOURCES
 from agent.policy.pods.cpu_preferences import granted_preferences
 from agent.policy.preferences import is_met, without_whole_cores
@@ -218,18 +219,14 @@ def _compare_memory_sizes(grants: Grants, record: PodRecord, requests: Exclusive
     pod, memory = record.pod, grants.memory
     entries = memory.entries.get(pod.uid, {})
     is_resized = Obligation.RESIZE in record.obligations
-    sizes = [("the pod", _sum_blocks(memory.pod_entries.get(pod.uid, ())), requests.pod_memory or {})]
-    # An init container's own block is only what it does not reuse from the containers that are not running beside it.
-    reusable = sum(map(_sum_blocks, entries.values()), Counter[str]())
+    sizes = [("the pod", sum_blocks(memory.pod_entries.get(pod.uid, ())), requests.pod_memory or {})]
     for container in pod.containers:
         wanted = requests.memory.get(container.name, {})
-        held = _sum_blocks(entries.get(container.name, ()))
-        if container.kind is ContainerKind.SIDECAR:
-            reusable -= held
-        elif container.kind is ContainerKind.INIT:
+        held = sum_blocks(entries.get(container.name, ()))
+        if container.kind is ContainerKind.INIT:
             if container.name not in entries or pod.uid in memory.pod_entries:
                 continue
-            held = reusable & Counter(wanted)
+            held = Counter(wanted) - find_init_shortage(pod, entries, container.name, wanted)
         sizes.append((f"container {container.name}", held, wanted))
     for label, held, wanted in sizes:
         for resource, size in wanted.items():
@@ -237,13 +234,6 @@ def _compare_memory_sizes(grants: Grants, record: PodRecord, requests: Exclusive
                 amount = print_bytes(held[resource])
                 text = f"{label} has {amount} of pinned {resource} instead of {print_bytes(size)}"
                 yield Difference(Reason.RESIZE_SHORT if is_resized else Reason.MEMORY_SHORTENED, text)
-
-
-def _sum_blocks(blocks: Blocks) -> Counter[str]:
-    sizes = Counter[str]()
-    for block in blocks:
-        sizes[block.type] += block.size
-    return sizes
 
 
 def _compare_numa_nodes(managers: Managers, grants: Grants, record: PodRecord) -> Iterator[Difference]:

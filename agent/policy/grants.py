@@ -8,21 +8,24 @@ Source: kubelet cm/cpumanager/policy_static.go and cm/memorymanager/policy_stati
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, replace
 from itertools import islice
 
 from agent.model.cpuset import CPUSet, bits, union
 from agent.model.derived import without_key, without_keys
-from agent.model.pod import ContainerKind, Pod, most_at_once
+from agent.model.pod import ContainerKind, Pod
 from agent.model.quantity import ZERO
 from agent.model.state import CPUState, Grants, MemoryState, MemoryTable, NUMANodeState, PodRecord, nodes_of
 from agent.policy.cpumanager.assignment import take_cpus
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
+from agent.policy.memorymanager.init_blocks import find_init_requests, place_init_blocks, remove_init_blocks
 from agent.policy.memorymanager.static import MemoryManager, fresh_machine_state
 from agent.policy.memorymanager.tables import charged_blocks, count
+from agent.policy.peak import find_peak, list_init_containers, sum_blocks
 from agent.policy.pods.requests import SizingOptions, pod_requests
 
 RESERVED_UID = "/reserved"  # not a valid UID; the owner of the CPUs that `agent.policy.room` reserves
@@ -103,19 +106,25 @@ def init_containers_ended(managers: Managers, grants: Grants, pod: Pod, name: st
     containers reused only part of the init containers' resources. This function releases the excess.
     If an init container runs again in a new sandbox, it uses the pod's remaining allocation.
     """
-    init = {each.name for each in pod.containers if each.kind is ContainerKind.INIT}
-    if not init or memory_static.finished_before(pod.containers, name) != init:
+    if memory_static.finished_before(pod.containers, name) != set(list_init_containers(pod)):
         return grants
-    cpu = _release_unused_init_cpus(managers, grants.cpu, pod, init)
-    memory = _release_unused_init_memory(grants.memory, pod, init)
+    return release_surplus(managers, grants, pod)
+
+
+def release_surplus(managers: Managers, grants: Grants, pod: Pod) -> Grants:
+    """Release what the init containers hold beyond the pod's peak request. Returns the same object if that is nothing."""
+    if not list_init_containers(pod):
+        return grants
+    cpu = release_surplus_cpus(managers, grants.cpu, pod)
+    memory = _release_surplus_memory(grants.memory, pod)
     return grants if cpu is grants.cpu and memory is grants.memory else Grants(cpu, memory)
 
 
-def _release_unused_init_cpus(
-    managers: Managers, cpu_state: CPUState, pod: Pod, init_container_names: Set[str]
-) -> CPUState:
+def release_surplus_cpus(managers: Managers, cpu_state: CPUState, pod: Pod) -> CPUState:
+    """Release the CPUs beyond the pod's peak request. Ordinary and isolated CPUs each have their own peak."""
     manager = managers.cpu
-    if manager is None or pod.uid in cpu_state.pod_entries:
+    init_container_names = set(list_init_containers(pod))
+    if manager is None or not init_container_names or pod.uid in cpu_state.pod_entries:
         return cpu_state
     entries = cpu_state.entries.get(pod.uid, {})
     ordinary = {name: cpus for name, cpus in entries.items() if not cpus & manager.isolated}
@@ -141,7 +150,7 @@ def _release_cpus_above_peak_request(
     """
     held = union(entries.values())
     others = union(cpus for name, cpus in entries.items() if name not in init_container_names)
-    counted = most_at_once((each.kind, len(entries.get(each.name, ()))) for each in pod.containers)
+    counted = find_peak(pod, {name: len(cpus) for name, cpus in entries.items()}, {}).cpus
     extra = len(held) - max(counted, len(others))
     if extra <= 0:
         return cpu_state
@@ -155,7 +164,7 @@ def _release_cpus_above_peak_request(
         if container.kind is ContainerKind.SIDECAR:  # it runs beside all later init containers
             usable -= cpus
         elif cpus and container.name in init_container_names:
-            again[container.name] = _replace_released_cpus(cpus, usable)
+            again[container.name] = _replace_released_cpus(manager, cpus, usable)
     return CPUState(
         cpu_state.default | ((held - kept) & manager.managed),
         {**cpu_state.entries, pod.uid: again},
@@ -163,31 +172,30 @@ def _release_cpus_above_peak_request(
     )
 
 
-def _replace_released_cpus(cpus: CPUSet, remaining_cpus: CPUSet) -> CPUSet:
+def _replace_released_cpus(manager: CPUManager, cpus: CPUSet, remaining_cpus: CPUSet) -> CPUSet:
     """Return a copy of `cpus` in which each released CPU is replaced by one that the pod still has (`remaining_cpus`)."""
     same = cpus & remaining_cpus
-    return same | CPUSet.of(cpu for cpu, _ in zip(remaining_cpus - same, range(len(cpus) - len(same)), strict=False))
+    candidates = list(remaining_cpus - same)
+    if manager.options.full_pcpus_only:  # the pod would otherwise keep half cores when its other containers shrink
+        candidates.sort(key=lambda cpu: manager.topology.whole_cores_of(CPUSet.of([cpu])).mask)
+    return same | CPUSet.of(candidates[: len(cpus) - len(same)])
 
 
-def _release_unused_init_memory(memory: MemoryState, pod: Pod, init_container_names: Set[str]) -> MemoryState:
-    entries = dict(memory.entries.get(pod.uid, {}))
-    if pod.uid in memory.pod_entries:
+def _release_surplus_memory(memory: MemoryState, pod: Pod) -> MemoryState:
+    before = memory.entries.get(pod.uid, {})
+    if not before or pod.uid in memory.pod_entries:
         return memory
-    counted, machine = memory_static.pod_request(pod), memory.machine
-    held: dict[str, int] = {}
-    for block in (block for blocks in entries.values() for block in blocks):
-        held[block.type] = held.get(block.type, 0) + block.size
-    for name in sorted(init_container_names & entries.keys()):
-        blocks = entries[name]
-        if any(block.size for block in blocks) and all(
-            held[block.type] - block.size >= counted.get(block.type, 0) for block in blocks
-        ):
-            machine = memory_static.release(machine, blocks)
-            held.update({block.type: held[block.type] - block.size for block in blocks})
-            del entries[name]
-    if machine is memory.machine:
+    held = sum_blocks(*before.values())
+    requests = {container.name: memory_static.container_request(container) for container in pod.containers}
+    if held <= Counter(find_peak(pod, {}, requests).memory):
         return memory
-    return replace(memory, machine=machine, entries={**memory.entries, pod.uid: entries})
+    init = find_init_requests(pod, before, requests)
+    entries, machine = remove_init_blocks(memory.machine, before, list(init))
+    for name, request in init.items():
+        entries[name], machine = place_init_blocks(machine, pod, entries, name, request, before=before, may_grow=False)
+    if sum_blocks(*entries.values()) == held:  # the surplus is that of a container whose decrease is still to come
+        return memory
+    return replace(memory, machine=machine, entries={**memory.entries, pod.uid: {**before, **entries}})
 
 
 def container_started(grants: Grants, pod: Pod, name: str) -> Grants:

@@ -11,12 +11,13 @@ from dataclasses import replace
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
 from agent.model.plurals import format_count
-from agent.model.pod import CPU_PREFERENCES, DEVICE_NUMA_ERROR, DEVICE_NUMA_NODE, ContainerKind, Pod, most_at_once
+from agent.model.pod import CPU_PREFERENCES, DEVICE_NUMA_ERROR, DEVICE_NUMA_NODE, ContainerKind, Pod
 from agent.model.state import Grants, nodes_of
 from agent.policy.cpumanager.static import check_whole_cores
 from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.peak import find_peak
 from agent.policy.pods.cpu_preferences import (
     NEAR,
     NO_PREFERENCES,
@@ -41,7 +42,7 @@ class UnavailablePreferenceError(Refusal):
 def count_exclusive_cpus(managers: Managers, pod: Pod) -> int:
     """Return the most exclusive CPUs that the pod needs at one time on this node."""
     asked = exclusive_requests_in_scope(managers, pod)
-    peak = asked.pod_cpus or most_at_once((each.kind, asked.cpus.get(each.name, 0)) for each in pod.containers)
+    peak = asked.pod_cpus or find_peak(pod, asked.cpus, {}).cpus
     return peak if managers.cpu is not None else 0
 
 

@@ -16,7 +16,7 @@ from itertools import islice
 
 from agent.model.cpuset import CPUSet, NodeMask, format_list, node_ids, node_mask, union, union_of
 from agent.model.plurals import join_names
-from agent.model.pod import MEMORY, ContainerKind, Pod, most_at_once
+from agent.model.pod import MEMORY, ContainerKind, Pod
 from agent.model.state import Blocks, Grants, PodPhase, PodRecord, ResizeState, State, nodes_of
 from agent.policy.cpumanager.growth import grow
 from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
@@ -24,9 +24,9 @@ from agent.policy.differences import SHORTAGE_REASONS, Reason, with_own_core_rul
 from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.grants import ResizeReservation, hold_back, holds, without_reserved
 from agent.policy.managers import Managers
-from agent.policy.memorymanager.static import pod_request
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.node_fit import HELD_BY, in_words
+from agent.policy.peak import find_peak, list_init_containers, sum_blocks
 from agent.policy.pod_sources import KUBELET_SOURCES
 from agent.policy.preferences import restrict_for_pod
 from agent.policy.refusal import SMTAlignmentError
@@ -171,13 +171,13 @@ def _units(managers: Managers, grants: Grants, record: PodRecord, target: Pod) -
     has_devices = any("/" in name for each in target.containers for name in each.resources.limits)
     admitted = {name: each.nodes or 0 for name, each in record.affinities.items() if has_devices}
     of_pod = next(iter(admitted.values()), 0)
-    peak = most_at_once((each.kind, asked.cpus.get(each.name, 0)) for each in target.containers)
+    peak = find_peak(target, asked.cpus, asked.memory)
     if uid in grants.cpu.pod_entries or uid in grants.memory.pod_entries or (asked.pod_cpus and not cpus):
         size, blocks = (asked.pod_memory or {}).get(MEMORY, 0), grants.memory.pod_entries.get(uid, ())
         yield _Unit(grants.cpu.held_by(uid), asked.pod_cpus, blocks, size, of_pod)
     elif managers.effective_scope is TopologyScope.POD:
         blocks = tuple(block for each in memory.values() for block in each)
-        yield _Unit(union(cpus.values()), peak, blocks, pod_request(target).get(MEMORY, 0), of_pod)
+        yield _Unit(union(cpus.values()), peak.cpus, blocks, peak.memory.get(MEMORY, 0), of_pod)
     else:
         lasting = [
             _Unit(
@@ -189,17 +189,27 @@ def _units(managers: Managers, grants: Grants, record: PodRecord, target: Pod) -
             )
             for name in (each.name for each in target.containers if each.kind is not ContainerKind.INIT)
         ]
-        units = list(_reuse_within_pod(managers, lasting, union(cpus.values())))
+        init_blocks = tuple(block for name in list_init_containers(target) for block in memory.get(name, ()))
+        units = list(_reuse_within_pod(managers, lasting, union(cpus.values()), init_blocks))
         yield from units
-        # an init container first reuses the CPUs of the others
+        # an init container first reuses what the others have, or will get
         more = sum(max(each.cpu_target - len(each.cpus), 0) for each in units)
-        yield _Unit(union(cpus.values()), peak - more, (), 0, of_pod)
+        yield _Unit(union(cpus.values()), peak.cpus - more, (), 0, of_pod)
+        if init_blocks:
+            reused = sum_blocks(*(unit.memory for unit in units))[MEMORY]
+            reused += sum(max(_lacking_bytes(unit), 0) for unit in units)
+            yield _Unit(CPUSet(), 0, init_blocks, peak.memory.get(MEMORY, 0) - reused, of_pod)
 
 
-def _reuse_within_pod(managers: Managers, containers: Sequence[_Unit], pod_cpus: CPUSet) -> Iterator[_Unit]:
+def _reuse_within_pod(
+    managers: Managers, containers: Sequence[_Unit], pod_cpus: CPUSet, init_blocks: Blocks
+) -> Iterator[_Unit]:
     """Yield the containers, each with what it can take over from init containers and from containers that shrink."""
     spare_cpus = pod_cpus - union(CPUSet.of(islice(each.cpus, each.cpu_target)) for each in containers)
     spare_bytes = Counter[NodeMask]()
+    for block in init_blocks:
+        if block.type == MEMORY:
+            spare_bytes[block.nodes] += block.size
     for each in containers:
         spare_bytes[nodes_of(each.memory)] += max(-_lacking_bytes(each), 0)
     for each in containers:

@@ -13,7 +13,7 @@ from itertools import islice
 from agent.model.cpuset import CPUSet, node_mask
 from agent.model.derived import without_key
 from agent.model.plurals import format_count
-from agent.model.pod import PREDICTED_PLACEMENT, Container, Pod, most_at_once
+from agent.model.pod import PREDICTED_PLACEMENT, Container, Pod
 from agent.model.state import Grants
 from agent.policy.allocation.draft import AdmissionDraft
 from agent.policy.allocation.pod_level import admit_pod_level
@@ -31,6 +31,7 @@ from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.placement import allocate_memory
+from agent.policy.peak import find_peak
 from agent.policy.pods.cpu_preferences import CPUPreferences
 from agent.policy.preferences import (
     count_exclusive_cpus,
@@ -225,10 +226,10 @@ def _admit_containers(draft: AdmissionDraft, requests: ExclusiveRequests, device
 def _admit_in_pod_scope(draft: AdmissionDraft, requests: ExclusiveRequests, devices: DeviceHints) -> None:
     """Choose one NUMA affinity for the whole pod, then allocate each container's resources within it (pod scope)."""
     pod = draft.pod
-    total = most_at_once((c.kind, requests.cpus.get(c.name, 0)) for c in pod.containers)
-    request = memory_static.pod_request(pod) if requests.memory else None
-    providers = [devices.pod, draft.cpu_provider(total, counts=requests.cpus), draft.memory_provider(request)]
-    affinity = draft.merge("", providers, {"cpu": total, **(request or {})}, NO_LOCALITY)
+    peak = find_peak(pod, requests.cpus, requests.memory)
+    request = peak.memory if requests.memory else None
+    providers = [devices.pod, draft.cpu_provider(peak.cpus, counts=requests.cpus), draft.memory_provider(request)]
+    affinity = draft.merge("", providers, {"cpu": peak.cpus, **peak.memory}, NO_LOCALITY)
     for container in pod.containers:
         draft.affinities[container.name] = affinity
         _allocate_for_container(draft, container, requests, affinity, devices)

@@ -15,6 +15,7 @@ enforces only the nodes (`cpuset.mems`), not the bytes.
 | the merged hint, extended if its nodes have too little memory | placement.py, `allocate_memory` |
 | record the block in each node's table, in id order | static.py, `place` |
 | a resize | growth.py |
+| the init containers' blocks after a resize, or once they have finished | init_blocks.py |
 | recomputing the tables; each pod's bytes by node | tables.py |
 | hugepages that are in use without an allocation | hugepages.py |
 | the containers that may use all nodes, because their limits do not fit | overflow.py |

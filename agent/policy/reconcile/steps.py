@@ -22,7 +22,7 @@ from agent.policy.admission.advice import advised
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.differences import Difference, Reason, find_obligations
-from agent.policy.grants import free_again, hold_back, holds, init_containers_ended, remove
+from agent.policy.grants import free_again, hold_back, holds, init_containers_ended, release_surplus, remove
 from agent.policy.managers import Managers
 from agent.policy.marks import awaits_replacement, has_wrong_size, to_affinities, with_mark, with_new_allocation
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
@@ -256,6 +256,7 @@ def _follow_pod(run: Reconciliation, record: PodRecord, desired: DesiredPod | No
 def follow_manifest(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> None:
     """Update the record of a pod whose manifest is unchanged, or has an edit that applies in place."""
     record, desired = _update_preferences(run, cancel_termination(run, record), desired)
+    _release_surplus(run, record, desired)
     record_manifest_resize(run, update_manifest_metadata(run, record, desired), desired.pod)
 
 
@@ -301,8 +302,7 @@ def _update_kubelet_pod_record(run: Reconciliation, record: PodRecord, desired: 
     after = followed(after, terminating=desired.pod.terminating, running=bool(desired.running))
     if after != record:
         run.put(after)
-    if desired.running:
-        _release_init_container_resources(run, record.pod, desired.running)
+    _release_surplus(run, record, desired)
     if after.phase is PodPhase.TERMINATING and record.phase is not PodPhase.TERMINATING:
         message = "the pod keeps its allocation until its containers have stopped"
         run.say(DecisionKind.TERMINATING, record.pod, message=message)
@@ -327,9 +327,16 @@ def update_manifest_metadata(run: Reconciliation, record: PodRecord, desired: De
     return after
 
 
-def _release_init_container_resources(run: Reconciliation, pod: Pod, container: str) -> None:
-    """Release the resources that only the init containers needed, once `container` is running."""
-    grants = init_containers_ended(run.managers, run.state.grants, pod, container)
+def _release_surplus(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> None:
+    """Release what a pod holds beyond its peak request, once a container after its init containers runs.
+
+    A manifest does not say which containers run (see `start_container`). If it was resized, 0.6.0 may have left it a surplus.
+    """
+    pod, grants = record.pod, run.state.grants
+    if not admitted_by_kubelet(desired.source) and record.resize.generation > 1:
+        grants = release_surplus(run.managers, grants, pod)
+    elif desired.running:
+        grants = init_containers_ended(run.managers, grants, pod, desired.running)
     if grants is not run.state.grants:
         run.hold(grants)
         run.resized = True

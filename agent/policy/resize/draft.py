@@ -20,6 +20,7 @@ from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.growth import growth_hints, replace_blocks, staying_hints
 from agent.policy.memorymanager.placement import has_free
+from agent.policy.peak import Peak, find_peak
 from agent.policy.refusal import TopologyAffinityError
 from agent.policy.topologymanager.devices import device_hints
 from agent.policy.topologymanager.distances import numa_distances
@@ -48,6 +49,7 @@ class ResizeDraft:
     may_pin: bool = False  # a container in the shared pool may get exclusive CPUs
     is_partial: bool = False  # `asked` is only a part of the pod's request, so its containers' slices may not all fit
     region: CPUSet | None = None  # for a repair: the only CPUs that may be added, all of one pool
+    memory_before: Mapping[str, Blocks] = field(default_factory=dict)  # `memory` at the start of the attempt
 
     @classmethod
     def of(cls, managers: Managers, grants: Grants, floor: FirstGrant, asked: ExclusiveRequests, pod: Pod) -> Self:
@@ -63,6 +65,7 @@ class ResizeDraft:
             dict(grants.memory.entries.get(uid, {})),
             grants.cpu.pod_entries.get(uid),
             grants.memory.pod_entries.get(uid),
+            memory_before=grants.memory.entries.get(uid, {}),
         )
 
     @property
@@ -77,6 +80,11 @@ class ResizeDraft:
         init = [cpus for name, cpus in self.cpus.items() if kinds.get(name) is ContainerKind.INIT]
         others = [cpus for name, cpus in self.cpus.items() if kinds.get(name) is not ContainerKind.INIT]
         return union(init) - union(others)
+
+    @property
+    def peak(self) -> Peak:
+        """What the pod must hold at the new size, unless it has a pod-level allocation."""
+        return find_peak(self.pod, self.asked.cpus, self.asked.memory)
 
     @property
     def keeps_cpus(self) -> bool:

@@ -23,7 +23,9 @@ from agent.policy.eligibility import ExclusiveRequests, exclusive_requests, has_
 from agent.policy.grants import substitute_cpus
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.growth import limit_request
+from agent.policy.memorymanager.init_blocks import find_init_requests
 from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.peak import find_init_shortage
 from agent.policy.pod_sources import KUBELET_SOURCES
 from agent.policy.preferences import check_source, usable_preferences, with_whole_cores
 from agent.policy.refusal import Refusal, SMTAlignmentError
@@ -221,9 +223,11 @@ def _without_increases(managers: Managers, grants: Grants, pod: Pod, asked: Excl
         sizes = asked.pod_memory and limit_request(asked.pod_memory, grants.memory.pod_entries.get(uid, ()))
         return replace(asked, cpus=asked.cpus if total else {}, pod_cpus=total, pod_memory=sizes)
     counts = {name: at_most(count, cpus[name]) for name, count in asked.cpus.items() if name in cpus}
-    # an init container's block is only what the later containers do not reuse
     lasting = [
         each.name for each in pod.containers if each.kind is not ContainerKind.INIT and each.name in asked.memory
     ]
     limited = {name: limit_request(asked.memory[name], memory.get(name, ())) for name in lasting}
+    for name, request in find_init_requests(pod, memory, asked.memory).items():
+        missing = find_init_shortage(pod, memory, name, request)
+        limited[name] = {resource: size - missing[resource] for resource, size in request.items()}
     return replace(asked, cpus=counts, memory=limited)

@@ -7,17 +7,28 @@ container can therefore reuse the allocations of all remaining containers, and t
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
-from agent.model.cpuset import CPUSet, union
+from agent.model.cpuset import CPUSet, NodeMask, union
 from agent.model.pod import Container, ContainerKind
+from agent.model.state import nodes_of
 from agent.policy.cpumanager.growth import grow
-from agent.policy.cpumanager.static import CPUManager
+from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.cpumanager.whole_cores import whole_core_counts
-from agent.policy.memorymanager.growth import bytes_of
+from agent.policy.memorymanager.init_blocks import find_init_requests, place_init_blocks, remove_init_blocks
+from agent.policy.memorymanager.static import Request
+from agent.policy.peak import find_init_shortage, sum_blocks
+from agent.policy.preferences import without_whole_cores
+from agent.policy.refusal import TopologyAffinityError
 from agent.policy.resize.draft import ResizeDraft
 from agent.policy.topologymanager.hints import Hint
 
 _Align = Callable[[Container], Hint]
+
+
+def release_init_memory(draft: ResizeDraft) -> None:
+    """Make the init containers' memory available to the other containers, until `resize_init_containers` is called."""
+    draft.memory, draft.machine = remove_init_blocks(draft.machine, draft.memory, list(_find_memory_requests(draft)))
 
 
 def resize_init_containers(draft: ResizeDraft, get_numa_affinity: _Align) -> None:
@@ -27,13 +38,17 @@ def resize_init_containers(draft: ResizeDraft, get_numa_affinity: _Align) -> Non
 
     Raises Refusal or NotEnoughCPUs.
     """
+    release_init_memory(draft)
+    requests = _find_memory_requests(draft)
     sidecars: list[str] = []
     for container in draft.pod.containers:
         if container.kind is ContainerKind.SIDECAR:
             sidecars.append(container.name)
         elif container.kind is ContainerKind.INIT:
+            if container.name in requests:
+                _resize_memory(draft, container, requests[container.name], get_numa_affinity)
             _resize_cpus(draft, container, sidecars, get_numa_affinity)
-            _resize_memory(draft, container, sidecars, get_numa_affinity)
+    draft.memory = {**draft.memory_before, **draft.memory}  # in the original order
 
 
 def _resize_cpus(draft: ResizeDraft, container: Container, sidecars: list[str], get_numa_affinity: _Align) -> None:
@@ -48,6 +63,12 @@ def _resize_cpus(draft: ResizeDraft, container: Container, sidecars: list[str], 
         draft.cpus[name] = held
     if total in (0, len(held)):
         return
+    if manager.options.full_pcpus_only and manager.topology.whole_cores_of(held) - held:
+        # A reboot has changed the SMT siblings. No repair aligns an init container, so this must not block the resize.
+        relaxed = replace(draft, managers=without_whole_cores(draft.managers))
+        _resize_cpus(relaxed, container, sidecars, get_numa_affinity)
+        draft.shared = relaxed.shared
+        return
     reusable = union(cpus for other, cpus in draft.cpus.items() if other != name) - running
     if total < len(held):
         count = _count_reused_cpus(manager, held & reusable, held - reusable, total)
@@ -60,7 +81,24 @@ def _resize_cpus(draft: ResizeDraft, container: Container, sidecars: list[str], 
     count = _count_reused_cpus(manager, reusable - held, free, total - len(held))
     draft.cpus[name] = held = grow(manager, reusable, held, count, None)
     if total > len(held):
-        draft.cpus[name] = draft.grown(held, total, get_numa_affinity(container))
+        try:
+            affinity = get_numa_affinity(container)
+        except TopologyAffinityError:
+            # It reuses what the pod has on several NUMA nodes, which no hint prefers. It may grow on those.
+            nodes = _find_numa_nodes(draft)
+            if nodes.bit_count() < 2 or len(manager.usable(free) & cpus_of_numa_nodes(manager, nodes)) < total - len(
+                held
+            ):
+                raise
+            affinity = Hint(nodes, False)
+        draft.cpus[name] = draft.grown(held, total, affinity)
+
+
+def _find_numa_nodes(draft: ResizeDraft) -> NodeMask:
+    nodes = numa_nodes_of(draft.managers.machine.topology, union(draft.cpus.values())) or 0
+    for blocks in (*draft.memory.values(), *draft.memory_before.values()):
+        nodes |= nodes_of(blocks)
+    return nodes
 
 
 def _count_reused_cpus(manager: CPUManager, reusable: CPUSet, others: CPUSet, count: int) -> int:
@@ -72,17 +110,20 @@ def _count_reused_cpus(manager: CPUManager, reusable: CPUSet, others: CPUSet, co
     return next((each for each in whole_core_counts(manager.topology, reusable, count) if count - each in rests), most)
 
 
-def _resize_memory(draft: ResizeDraft, container: Container, sidecars: list[str], get_numa_affinity: _Align) -> None:
-    """Resize an init container's memory allocation, not counting the memory that it shares with later containers."""
+def _find_memory_requests(draft: ResizeDraft) -> dict[str, Request]:
+    if draft.managers.memory is None:
+        return {}
+    return find_init_requests(draft.pod, draft.memory_before, draft.asked.memory)
+
+
+def _resize_memory(draft: ResizeDraft, container: Container, request: Request, get_numa_affinity: _Align) -> None:
+    """Give an init container the memory that it cannot reuse: on the pod's NUMA nodes, and only then on more nodes."""
     name = container.name
-    if draft.managers.memory is None or name not in draft.asked.memory or name not in draft.memory:
-        return
-    held = bytes_of(draft.memory, name)
-    sizes = {}
-    for resource, wanted in draft.asked.memory[name].items():
-        usable = sum(bytes_of(draft.memory, other).get(resource, 0) for other in draft.memory if other not in sidecars)
-        sizes[resource] = min(held.get(resource, 0) + max(wanted - usable, 0), wanted)
-    grows = any(size > held.get(resource, 0) for resource, size in sizes.items())
-    if grows or (held and sizes != held):
-        blocks = draft.memory[name]
-        draft.memory[name] = draft.resize_blocks(blocks, blocks, sizes, get_numa_affinity(container) if grows else None)
+    blocks, draft.machine = place_init_blocks(
+        draft.machine, draft.pod, draft.memory, name, request, before=draft.memory_before, may_grow=True
+    )
+    draft.memory[name] = blocks
+    if missing := find_init_shortage(draft.pod, draft.memory, name, request):
+        held = sum_blocks(blocks)
+        sizes = {resource: held[resource] + missing[resource] for resource in request}
+        draft.memory[name] = draft.resize_blocks(blocks, blocks, sizes, get_numa_affinity(container))

@@ -8,13 +8,15 @@ the allocation unchanged.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
 from agent.model.cpuset import CPUSet, node_mask, union, union_of
-from agent.model.pod import Container, ContainerKind, Pod, most_at_once
+from agent.model.derived import without_keys
+from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.podresources import PodDevices
 from agent.model.state import Blocks, CPUState, FirstGrant, Grants, MemoryState, nodes_of
 from agent.policy.allocation.scopes import check_minimum_shared_pool
@@ -23,12 +25,13 @@ from agent.policy.cpumanager.assignment import NotEnoughCPUs
 from agent.policy.cpumanager.isolated import describe_free_ordinary_and_isolated_cpus
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
-from agent.policy.grants import fresh
+from agent.policy.grants import fresh, release_surplus_cpus
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.growth import bytes_of, limit_request
-from agent.policy.memorymanager.static import pod_request
+from agent.policy.memorymanager.placement import has_free
 from agent.policy.node_fit import in_words
+from agent.policy.peak import find_peak, list_init_containers
 from agent.policy.pods.cpu_preferences import granted_preferences
 from agent.policy.preferences import (
     describe_restriction,
@@ -42,7 +45,7 @@ from agent.policy.preferences import (
 )
 from agent.policy.refusal import Refusal, SMTAlignmentError, TopologyAffinityError
 from agent.policy.resize.draft import ResizeDraft
-from agent.policy.resize.init_containers import resize_init_containers
+from agent.policy.resize.init_containers import release_init_memory, resize_init_containers
 from agent.policy.resize.pod_level import resize_pod_level
 from agent.policy.topologymanager.hints import Hint
 from agent.policy.topologymanager.options import TopologyScope
@@ -349,10 +352,24 @@ def _resize(draft: ResizeDraft, grants: Grants) -> PinnedResize:
     if draft.pod_cpus is not None or draft.pod_memory is not None:
         resize_pod_level(draft)
     else:
+        release_init_memory(draft)
         _resize_containers(draft)
         resize_init_containers(draft, lambda container: _init_container_numa_affinity(draft, container))
-    check_minimum_shared_pool(draft.managers, grants.cpu.default, draft.shared_cpu_pool, draft.pod)
-    return PinnedResize(_commit_resize(grants, draft), draft.affinities)
+    after = _commit_resize(grants, draft)
+    if _may_release_init_cpus(draft, grants.cpu):
+        after = replace(after, cpu=release_surplus_cpus(draft.managers, after.cpu, draft.pod))
+    check_minimum_shared_pool(draft.managers, grants.cpu.default, after.cpu.default, draft.pod)
+    return PinnedResize(after, draft.affinities)
+
+
+def _may_release_init_cpus(draft: ResizeDraft, before: CPUState) -> bool:
+    """Return False if the CPUs beyond the peak request must stay until the init containers have finished.
+
+    Those are the surplus of the admission, and cores of different sizes, which the release could split.
+    """
+    if draft.managers.cpu is None or draft.managers.cpu.searches_cores:
+        return False
+    return release_surplus_cpus(draft.managers, before, draft.pod) is before
 
 
 def _commit_resize(grants: Grants, draft: ResizeDraft) -> Grants:
@@ -416,13 +433,23 @@ def _is_memory_decreased(draft: ResizeDraft, container: Container) -> bool:
 def _scale_down_container(draft: ResizeDraft, container: Container) -> None:
     name = container.name
     if _is_memory_decreased(draft, container):  # first, because the remaining CPUs are those near the remaining memory
-        first = draft.floor.memory.get(name, ())
+        first = draft.floor.memory.get(name, ()) if _may_return_to_initial_nodes(draft, name) else ()
         sizes = limit_request(draft.asked.memory[name], draft.memory[name])  # it may also lack hugepages
         draft.memory[name] = draft.resize_blocks(draft.memory[name], first, sizes, None)
     held, total = draft.cpus.get(name), _desired_cpu_count(draft, container)
     if held and not draft.keeps_cpus and total < len(held):
         draft.cpus[name] = draft.shrunk(held, draft.floor.cpus.get(name, CPUSet()), total, name)
         draft.give_back(held)
+
+
+def _may_return_to_initial_nodes(draft: ResizeDraft, name: str) -> bool:
+    """Return whether a shrinking container's initial NUMA nodes also hold what the init containers need beyond the others."""
+    lasting = without_keys(draft.asked.memory, list_init_containers(draft.pod))
+    remainder = Counter(draft.peak.memory) - Counter(find_peak(draft.pod, {}, lasting).memory)
+    if not remainder:
+        return True
+    machine = memory_static.release(draft.machine, draft.memory[name])
+    return has_free(machine, remainder + Counter(lasting[name]), nodes_of(draft.floor.memory.get(name, ())))
 
 
 def _scale_up_container(draft: ResizeDraft, container: Container, affinity: Hint) -> None:
@@ -467,18 +494,14 @@ def _init_container_numa_affinity(draft: ResizeDraft, container: Container) -> H
 
 def _pod_numa_affinity(draft: ResizeDraft) -> Hint:
     """Return the merged topology hint for the pod's total request. The hint includes the pod's current NUMA nodes."""
-    pod, asked = draft.pod, draft.asked
+    pod, peak = draft.pod, draft.peak
     held = union(draft.cpus.values())
-    total = most_at_once((each.kind, asked.cpus.get(each.name, 0)) for each in pod.containers)
     blocks = list(draft.memory.values())
-    sizes = pod_request(pod)
-    if draft.is_partial:
-        sizes = {kind: sum(request.get(kind, 0) for request in asked.memory.values()) for kind in sizes}
     return draft.merged(
-        draft.cpu_provider(held, max(total, len(held)), of_containers=True),
+        draft.cpu_provider(held, max(peak.cpus, len(held)), of_containers=True),
         draft.memory_provider(
             blocks,
-            sizes if blocks else {},
+            peak.memory if blocks else {},
             grows=any(
                 _is_memory_increased(draft, each) for each in pod.containers if each.kind is not ContainerKind.INIT
             ),

@@ -9,13 +9,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from agent.model.cpuset import CPUSet, NodeMask, node_ids, node_mask, union, union_of
-from agent.model.pod import ContainerKind, Pod, most_at_once
+from agent.model.derived import without_keys
+from agent.model.pod import ContainerKind, Pod
 from agent.model.state import Blocks, Grants, Shortfall, nodes_of
 from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.managers import Managers
-from agent.policy.memorymanager.static import pod_request, release
+from agent.policy.memorymanager.init_blocks import find_init_requests
+from agent.policy.memorymanager.static import release
 from agent.policy.node_fit import OutOfResource
+from agent.policy.peak import find_init_shortage, find_peak, list_init_containers
 from agent.policy.preferences import restrict_for_pod
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 from agent.policy.topologymanager.providers import memory_family
@@ -78,6 +81,8 @@ def _current_and_desired_cpus(
 ) -> list[tuple[CPUSet, int]]:
     """Return (current CPUs, desired CPU count) for each container, or for the whole pod if it is NUMA-aligned as one unit.
 
+    A pod on one NUMA node also counts as a whole if an init container is larger than the containers that reuse its CPUs.
+
     cpu_pool: the CPU pool (ordinary or isolated). Only allocations that take additional CPUs from this pool are included.
     """
     assert managers.cpu is not None
@@ -85,9 +90,13 @@ def _current_and_desired_cpus(
     if (pod_cpus := grants.cpu.pod_entries.get(pod.uid)) is not None:
         return [(pod_cpus, requests.pod_cpus)] if kind_of(pod_cpus) == cpu_pool else []
     entries = {name: cpus for name, cpus in grants.cpu.entries.get(pod.uid, {}).items() if kind_of(cpus) == cpu_pool}
-    if managers.effective_scope is TopologyScope.POD:
-        counts = [(each.kind, requests.cpus.get(each.name, 0)) for each in pod.containers if each.name in entries]
-        return [(union(entries.values()), most_at_once(counts))]
+    held = union(entries.values())
+    counts = {name: requests.cpus.get(name, 0) for name in entries}
+    lasting = {name: len(cpus) for name, cpus in without_keys(entries, list_init_containers(pod)).items()}
+    is_sized_by_init = find_peak(pod, counts | lasting, {}).cpus > sum(lasting.values())
+    nodes = numa_nodes_of(managers.machine.topology, held) or 0
+    if managers.effective_scope is TopologyScope.POD or (is_sized_by_init and nodes.bit_count() == 1):
+        return [(held, find_peak(pod, counts, {}).cpus)]
     return [
         (entries.get(each.name, CPUSet()), requests.cpus.get(each.name, 0))
         for each in pod.containers
@@ -125,8 +134,12 @@ def _current_and_desired_memory(
     entries = grants.memory.entries.get(pod.uid, {})
     if pod.uid in grants.memory.pod_entries:
         return [([grants.memory.pod_entries[pod.uid]], requests.pod_memory or {})]
-    if managers.effective_scope is TopologyScope.POD:
-        return [(list(entries.values()), pod_request(pod) if requests.memory else {})]
+    init = find_init_requests(pod, entries, requests.memory)
+    lasting = without_keys(entries, init)
+    is_sized_by_init = any(find_init_shortage(pod, lasting, name, request) for name, request in init.items())
+    nodes = union_of(map(nodes_of, entries.values()))
+    if managers.effective_scope is TopologyScope.POD or (is_sized_by_init and nodes.bit_count() == 1):
+        return [(list(entries.values()), find_peak(pod, {}, requests.memory).memory)]
     return [
         ([entries[each.name]], requests.memory.get(each.name, {}))
         for each in pod.containers

@@ -181,7 +181,7 @@ def test_allocation_follows_accepted_resize_of_init_container(scope: str) -> Non
         (guaranteed_resources("5", "4Gi"), "p/load=1-5 p/main=1-2 shared=0,6-11", "load=3@0 main=1@0", False),
         (guaranteed_resources("6", "4Gi"), "p/load=1-5 p/main=1-2 shared=0,6-11", "load=3@0 main=1@0", True),
         (guaranteed_resources("5", "80Gi"), "p/load=1-5 p/main=1-2 shared=0,6-11", "load=3@0 main=1@0", True),
-        (guaranteed_resources("1", "2Gi"), "p/load=1 p/main=1-2 shared=0,3-11", "load=2@0 main=1@0", False),
+        (guaranteed_resources("1", "2Gi"), "p/load=1 p/main=1-2 shared=0,3-11", "load=1@0 main=1@0", False),
     ):
         node.reconcile(decode_desired_pod(pod_with_init_container(wanted, wanted)))
         assert (node.cpus, nodes.memory_of(node.state.grants, "p")) == (cpus, memory)

@@ -6,6 +6,10 @@ It drives the agent's `StateManager`, and judges with its own arithmetic on plai
 2. Once the cause is gone and there is room, the mark disappears, at the latest after one repair.
 3. PodResources, the report and the cgroup values agree with the allocation.
 4. A container can use the memory that it was granted.
+5. An unmarked pod has its peak request, and no more.
+6. A pod that is alone can take any size that would be admitted on its NUMA nodes.
+
+Every exemption from a rule states its reason.
 """
 
 from __future__ import annotations
@@ -15,6 +19,7 @@ from copy import copy
 from dataclasses import replace
 from itertools import accumulate
 from pathlib import Path
+from random import Random
 from typing import NamedTuple
 
 import pytest
@@ -25,10 +30,12 @@ from agent.formats.stored.state import decode, encode
 from agent.model.cpuset import CPUSet, node_ids
 from agent.model.machine import RawCPU, discover
 from agent.model.pod import CPU_PREFERENCES, ContainerKind
-from agent.model.podresources import NodeDevices
-from agent.model.state import FirstGrant, State
+from agent.model.podresources import NodeDevices, PodDevices
+from agent.model.state import FirstGrant, PodPhase, State
 from agent.node.state.files import FileOps
+from agent.policy.allocation.scopes import admit
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
+from agent.policy.grants import ResizeReservation, fresh, without_reserved
 from agent.policy.managers import policy_in_force, start
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.podresources import podresources_view
@@ -36,6 +43,7 @@ from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.reconcile.steady import UnchangedPodTracker
 from agent.policy.resize.state import Actuation
+from agent.policy.topologymanager.devices import device_hints
 from tests.policy.cpu_machines import regular
 from tests.policy.resize_model import GPU, Model
 from tests.support.machines import EVERY, UNUSUAL
@@ -47,6 +55,9 @@ HUGE = "hugepages-2Mi"
 POLICIES = ["none", "best-effort", "restricted", "single-numa-node"]
 OPTIONS = ["strict-cpu-reservation", "distribute-cpus-across-numa", "prefer-align-cpus-by-uncorecache"]
 RESTRICTED, SINGLE = 2, 3
+RESIZE_MARKS = ("ResizeDoesNotFit", "PinsKept")
+# Without a kubelet, pinfold also applies the limits of KEP-5554, and the node's allocatable resources.
+STANDALONE_LIMITS = ("below_first_admission", "exclusiveness_changed", "insufficient_node_allocatable")
 
 
 class NoDisk:
@@ -79,7 +90,10 @@ class Unit(NamedTuple):
 
     @property
     def sizes(self) -> dict[str, int]:
-        return {block.type: block.size for block in self.blocks}
+        sizes = {}
+        for block in self.blocks:
+            sizes[block.type] = sizes.get(block.type, 0) + block.size
+        return sizes
 
 
 def whole_cpus(resources) -> int:
@@ -95,9 +109,26 @@ def lasting(pod):
     return [container for container in pod.containers if container.kind is not ContainerKind.INIT]
 
 
+def init_containers(pod):
+    return [container for container in pod.containers if container.kind is ContainerKind.INIT]
+
+
+def peak_of(pod, sizes) -> int:
+    """Return the most that the containers use at once. `sizes` has their amounts of one resource, by name."""
+    running = peak = 0
+    for container in pod.containers:
+        size = sizes.get(container.name, 0)
+        peak = max(peak, running + size)
+        if container.kind is not ContainerKind.INIT:
+            running += size
+    return peak
+
+
 class Life(Model):
-    def __init__(self, seed, captured=()) -> None:
+    def __init__(self, seed, captured=(), *, varies_init=True) -> None:
         super().__init__(seed, captured)
+        self.varies_init = varies_init
+        self.trial_random = Random(f"trials {seed}")  # so that a trial does not change the history
         self.is_captured = bool(captured)
         self.config, self.hardware = self.managers.config, self.managers.machine
         self.options = dict.fromkeys(self.random.sample(OPTIONS, self.random.choice([0, 0, 1])), "true")
@@ -162,6 +193,10 @@ class Life(Model):
             pod = named(name, app(*size(most, f" {HUGE}=1Gi{gpu}")))
         elif shape == "sidecar":
             pod = named(name, sidecar(*size(2)), init(*size(3)), app(*size(most, gpu)))
+        elif shape == "init" and self.varies_init:
+            kinds = Random(f"{self.label} {name}").choice([[init], [init], [init, init], [init, sidecar], [init, app]])
+            others = [kind(*size(7 if kind is init else 2), f"c{index}") for index, kind in enumerate(kinds)]
+            pod = named(name, *others, app(*size(most, gpu)))
         elif shape == "slices":
             slices = [sidecar(*size(1)), app(*size(max(most - 2, 1), gpu))]
             count = sum(each.resources.requests["cpu"].value() for each in slices) + random.randint(1, 2)
@@ -170,20 +205,29 @@ class Life(Model):
             pod = named(name, *slices, app(name="log"), resources=sized(total, total))
         else:
             pod = super().build(name, most, fractions)
+        if self.varies_init and name in self.pods and (self.source != "kubelet" or random.random() < 0.5):
+            pairs = zip(
+                self.pods[name].containers, pod.containers, strict=True
+            )  # only a kubelet resizes init containers
+            pod = replace(pod, containers=tuple(old if old.kind is ContainerKind.INIT else new for old, new in pairs))
         if self.preferences.setdefault(name, shape == "one" and random.random() < 0.2):
             pod = replace(pod, annotations={CPU_PREFERENCES: "whole-cores"})
         return pod
 
     def reconcile(self) -> None:
         devices = NodeDevices(self.devices, {GPU: tuple(1 << node for node in self.nodes)})
+        running = "app" if self.source == "kubelet" else ""
+        wanted = [DesiredPod(pod, self.source, running=running) for pod in self.pods.values()]
         for _ in range(20):
             self.now += 1
             before = self.agent.state
-            wanted = [DesiredPod(pod, self.source, running="app") for pod in self.pods.values()]
             scope = self.tracker.select_pods_to_reconcile(self.managers, before, wanted)
             seen = Observation(wanted, now_seconds=self.now, devices=devices, paused=self.is_paused, scope=scope)
             self.agent.reconcile(seen)
             self.agent.save_resize_results(Actuation())
+            for uid, record in self.agent.state.pods.items():
+                if record.phase is PodPhase.ADMITTED:
+                    self.agent.record_container_start(uid, "app")
             self.state = self.agent.state
             now = self.policy
             placed = [
@@ -217,6 +261,7 @@ class Life(Model):
         return set(topology.whole_cores_of(cpus) if self.random.random() < 0.5 else cpus)
 
     def apply_rules(self) -> None:
+        """Only a pod that waits may change, because the new rules may have room for it."""
         settled = {uid: FirstGrant.of(self.state.grants, uid) for uid in self.state.pods if not self.is_waiting(uid)}
         self.agent.apply_rules(self.build_rules())
         self.reconcile()
@@ -322,7 +367,7 @@ class Life(Model):
 
     @property
     def has_one_kind_of_room(self) -> bool:
-        """Whether any free core of a NUMA node can go to any pod."""
+        """Whether any free core of a NUMA node can go to any pod. Otherwise, counting the free CPUs does not show what fits."""
         managers = self.managers
         return not (managers.machine.topology.uneven_cores or self.config.isolated_cpus or managers.min_shared_cpus)
 
@@ -356,6 +401,41 @@ class Life(Model):
         return [
             Unit(set(grants.cpu.held_by(uid)), whole_cpus(resources), grants.memory.pod_entries.get(uid, ()), wanted)
         ]
+
+    def total(self, uid) -> Unit:
+        """Return all that the pod has, and its peak request."""
+        if self.is_pod_level(uid):
+            return self.units(uid)[0]
+        grants, pod = self.state.grants, self.state.pods[uid].pod
+        counts = {container.name: whole_cpus(container.resources) for container in pod.containers}
+        counts |= {name: unit.wanted_cpus for name, unit in self.containers(uid).items()}
+        # An ordinary CPU cannot be reused as an isolated one, so each kind has its own peak (docs/concepts/isolcpus.md).
+        cpusets = {
+            name: cpus for name, cpus in grants.cpu.entries.get(uid, {}).items() if cpus & self.config.isolated_cpus
+        }
+        isolated = {}
+        if all(cpus <= self.config.isolated_cpus for cpus in cpusets.values()):
+            isolated = {name: counts.pop(name) for name in cpusets}
+        wanted = {}
+        for kind in ("memory", HUGE) if self.managers.memory else ():
+            sizes = {container.name: memory_of(container.resources).get(kind, 0) for container in pod.containers}
+            if size := peak_of(pod, sizes):
+                wanted[kind] = size
+        blocks = sum(grants.memory.entries.get(uid, {}).values(), ())
+        return Unit(set(grants.cpu.held_by(uid)), peak_of(pod, counts) + peak_of(pod, isolated), blocks, wanted)
+
+    def nodes_of(self, unit) -> set[int]:
+        return self.numa_nodes(unit.cpus) | unit.memory_nodes
+
+    def reusable_bytes(self, uid, name, nodes=None) -> int:
+        """Return the pod's memory on these NUMA nodes, without that of the sidecars that run beside an init container."""
+        entries = dict(self.state.grants.memory.entries.get(uid, {}))
+        for container in self.state.pods[uid].pod.containers:
+            if container.name == name:
+                break
+            if container.kind is ContainerKind.SIDECAR:
+                entries.pop(container.name, None)
+        return sum(block.size for block in sum(entries.values(), ()) if nodes is None or block.nodes & nodes)
 
     def spare_bytes(self, nodes, kind, uids) -> int:
         """Return what these NUMA nodes have beyond the blocks that these pods have on them alone."""
@@ -405,14 +485,18 @@ class Life(Model):
         for unit in (*units, *containers.values()):
             if len(unit.cpus) != unit.wanted_cpus or unit.sizes != unit.wanted_bytes:
                 faults.add("size")
-        for first in (each.resources for each in pod.containers if each.kind is ContainerKind.INIT):
-            memory = grants.memory.entries.get(uid, {})
-            size = sum(block.size for name in ("init", "app") for block in memory.get(name, ()))
-            count = len(grants.cpu.entries.get(uid, {}).get("init", ()))
-            if count != whole_cpus(first) or ("init" in memory and size < memory_of(first)["memory"]):
-                faults.add("size of the init container")
-            if any(block.nodes & ~here.numa_mask for block in memory.get("init", ())):
-                faults.add("lost memory")
+        unmarked = {uid, *(other for other, record in self.state.pods.items() if not record.degraded)}
+        for first in init_containers(
+            pod
+        ):  # they reuse what the others have, wherever that is, so they need no alignment
+            wanted = memory_of(first.resources)["memory"] if self.managers.memory else 0
+            count = len(grants.cpu.entries.get(uid, {}).get(first.name, ()))
+            if count != whole_cpus(first.resources) or self.reusable_bytes(uid, first.name) < wanted:
+                faults.add("size")
+            for block in grants.memory.entries.get(uid, {}).get(first.name, ()):
+                is_missing = block.size and self.spare_bytes(set(node_ids(block.nodes)), block.type, unmarked) < 0
+                if is_missing or block.nodes & ~here.numa_mask:
+                    faults.add("lost memory")
         pool = set(grants.cpu.pod_entries.get(uid, ())).difference(*(each.cpus for each in containers.values()))
         if pool and any(
             set(grants.cpu.entries[uid].get(name, ())) != pool for name in containers if not containers[name].cpus
@@ -420,7 +504,6 @@ class Life(Model):
             faults.add("size")
         if not grants.cpu.held_by(uid) <= here.topology.all - self.config.reserved_cpus:
             faults.add("lost CPUs")
-        unmarked = {uid, *(other for other, record in self.state.pods.items() if not record.degraded)}
         spans = []
         for unit in units:
             online = unit.cpus & set(here.topology.all)
@@ -429,7 +512,7 @@ class Life(Model):
             is_gone = unit.memory_nodes - here.numa_memory.keys()
             if is_gone or any(self.spare_bytes(unit.memory_nodes, kind, unmarked) < 0 for kind in unit.sizes):
                 faults.add("lost memory")
-            spans.append(self.numa_nodes(unit.cpus) | unit.memory_nodes)
+            spans.append(self.nodes_of(unit))
         if policy.pod_scope:
             spans = [set().union(*spans)]
         if policy.topology >= RESTRICTED:
@@ -454,18 +537,83 @@ class Life(Model):
     def check_marks(self) -> None:
         for uid, record in self.state.pods.items():
             if record.unplaced:
-                continue
-            if not record.degraded:
+                assert uid not in self.state.grants.holders, f"{uid} is unplaced, but has an allocation"
+            elif not record.degraded:
                 assert not self.list_faults(uid, self.policies.get(uid, self.policy)), f"{uid} has no mark"
-            elif uid not in self.devices and not any(step.rule == "memory-short" for step in self.agent.repair.waiting):
-                strictest = self.policy._replace(topology=SINGLE) if self.policy.topology else self.policy
-                assert self.list_faults(uid, strictest), f"{uid} is marked without a cause"
+                total = self.total(uid)
+                assert len(total.cpus) == total.wanted_cpus, f"{uid} does not have its peak request of CPUs"
+                assert total.sizes == total.wanted_bytes, f"{uid} does not have its peak request of memory"
+            else:
+                assert self.has_cause_for_mark(uid), f"{uid} is marked without a cause"
+
+    def has_cause_for_mark(self, uid) -> bool:
+        # A pod stays bound to the NUMA nodes of its admission, even if the policy would now accept more.
+        strictest = self.policy._replace(topology=SINGLE) if self.policy.topology else self.policy
+        if self.list_faults(uid, strictest):
+            return True
+        # The agent knows only where a device was at admission, and a reboot of the model renumbers the NUMA nodes.
+        if uid in self.devices and "uses NUMA nodes" in self.state.pods[uid].degraded.message:
+            return True
+        # Memory is missing on one of the pod's NUMA nodes. Which of the pods there bears the loss is the agent's choice.
+        tables = self.state.grants.memory.machine
+        own = [table for node in self.total(uid).memory_nodes for table in tables[node].memory.values()]
+        return any(table.reserved > table.allocatable for table in own)
+
+    def check_any_size_fits_alone(self) -> None:
+        """Try one new size. A pod with a mark for a loss may need a repair first, which is `check_marks_disappear`."""
+        uids = [uid for uid in self.state.grants.holders if self.state.pods[uid].degraded_reason in ("", *RESIZE_MARKS)]
+        if not uids:
+            return
+        uid = self.trial_random.choices(uids, [1 + 3 * len(init_containers(self.pods[uid])) for uid in uids])[0]
+        if self.list_faults(uid, self.policy) - {"size"}:
+            return  # it has a loss or predates the policy, and a resize replaces nothing that the pod has
+        alone = self.fork()
+        alone.random = self.trial_random
+        pod = alone.build(uid, self.trial_random.choice([2, 4, 7]), 0.1)
+        if not self.is_admitted_in_place(pod):
+            return
+        alone.pods = {uid: pod}
+        alone.reconcile()
+        record = alone.state.pods[uid]
+        # A resize only adds or removes cores. If they differ in size, some sizes need an exchange.
+        is_split = "SMT Alignment Error" in (record.degraded or record.resize).message
+        needs_other_cores = is_split and self.managers.machine.topology.uneven_cores
+        if record.resize.reason not in STANDALONE_LIMITS and not needs_other_cores:
+            assert not alone.is_waiting(uid), f"{uid} cannot take a size that would be admitted on its NUMA nodes"
+        alone.check_marks()
+
+    def is_admitted_in_place(self, pod) -> bool:
+        """Return whether a new pod of this size would get the running pod's NUMA nodes, if only those were free."""
+        uid, here, isolated = pod.uid, self.managers.machine, set(self.config.isolated_cpus)
+        nodes = self.nodes_of(self.total(uid))
+        other_cpus = CPUSet.of(cpu.id for cpu in here.topology.cpus if cpu.numa not in nodes)
+        other_memory = {node: sizes["memory"] for node, sizes in here.numa_memory.items() if node not in nodes}
+        free = without_reserved(fresh(self.managers), [ResizeReservation("", other_cpus, other_memory)])
+        result = admit(self.managers, free, pod, device_hints(here.numa_mask, PodDevices(self.devices.get(uid, {}))))
+        if not result.admitted:
+            return False
+        new = self.fork()
+        new.state = State(EPOCH, grants=result.grants, pods={uid: replace(self.state.pods[uid], pod=pod)})
+        if new.list_faults(uid, self.policy):
+            return False  # like the kubelet, an admission can split a core that is partly reserved
+        if new.is_pod_level(uid) != self.is_pod_level(uid):
+            return False  # a pod keeps its kind of allocation when the scope changes
+        for name, cpus in result.grants.cpu.entries.get(uid, {}).items():
+            held = self.state.grants.cpu.entries.get(uid, {}).get(name, ())
+            if isolated.isdisjoint(cpus) != isolated.isdisjoint(held):
+                return False  # a container keeps its kind of CPU, and only an admission chooses isolated ones
+        if not new.total(uid).memory_nodes <= self.total(uid).memory_nodes:
+            return False  # an init container's pages do not move to a NUMA node on which the pod has only CPUs
+        for now, then in zip(self.units(uid), new.units(uid), strict=True):
+            if now.memory_nodes != then.memory_nodes or not self.nodes_of(then) <= (self.nodes_of(now) or nodes):
+                return False  # a running container does not move to the NUMA nodes of another
+        return True
 
     def check_marks_disappear(self) -> None:
         for uid, record in self.state.pods.items():
             inputs = record, FirstGrant.of(self.state.grants, uid), self.managers
             if not record.degraded or self.tried.get(uid) == inputs:
-                continue
+                continue  # the same trial would have the same result
             self.tried[uid] = inputs
             if alone := self.with_room_for(uid):
                 if alone.state.pods[uid].degraded:
@@ -482,7 +630,7 @@ class Life(Model):
                 ";" not in before.state.pods[uid].degraded.message and before.state.grants.cpu.held_by(uid) & reserved
             )
             if not is_only_reserved or not self.has_one_kind_of_room:
-                return
+                return  # the repair of any other fault competes for the same free cores
         free = Counter(
             topology.by_id[cpu].numa for cpu in self.whole_cores_in(before.state.grants.cpu.default - reserved)
         )
@@ -498,41 +646,42 @@ class Life(Model):
     def check_free_room_is_used(self) -> None:
         """A pod on one NUMA node gets the CPUs, and the memory, that are free there. That needs no repair."""
         for uid, record in self.state.pods.items():
-            if (
-                not record.degraded
-                or self.shapes[uid] in ("init", "sidecar")
-                or self.list_faults(uid, self.policy) != {"size"}
-            ):
-                continue
-            unit, *others = self.units(uid)
-            nodes = self.numa_nodes(unit.cpus) | unit.memory_nodes
-            if (
-                others
-                or len(nodes) != 1
-                or not unit.cpus
-                or self.agent.repair.waiting
-                or record.degraded.reason == "HardwareGone"
-            ):
-                continue
-            free = {
-                cpu
-                for cpu in self.state.grants.cpu.default - self.config.reserved_cpus
-                if self.numa_nodes({cpu}) == nodes
-            }
-            lacking = unit.wanted_cpus - len(unit.cpus)
-            if (
-                self.has_one_kind_of_room
-                and lacking > 0
-                and lacking % self.managers.machine.topology.cpus_per_core == 0
-            ):
-                assert len(self.whole_cores_in(free)) < lacking, f"{uid} does not get free CPUs"
-            missing = {kind: size - unit.sizes.get(kind, 0) for kind, size in unit.wanted_bytes.items()}
-            if any(missing.values()) and all(
-                each.cells.bit_count() == 1 for each in self.state.grants.memory.machine.values()
-            ):
-                assert any(self.spare_bytes(nodes, kind, self.state.pods) < size for kind, size in missing.items()), (
-                    f"{uid} does not get free memory"
-                )
+            if not record.degraded or record.degraded.reason == "HardwareGone":
+                continue  # after a reboot, a pod waits for a whole new allocation
+            if self.list_faults(uid, self.policy) != {"size"} or "uses NUMA nodes" in record.degraded.message:
+                continue  # any other fault waits for a repair
+            total = self.total(uid)
+            nodes = self.nodes_of(total)
+            if len(nodes) == 1:  # on several, the policy decides which room counts; see `check_any_size_fits_alone`
+                self.check_free_cpus_are_used(uid, total, nodes)
+                self.check_free_memory_is_used(uid, total, nodes)
+
+    def check_free_cpus_are_used(self, uid, total, nodes) -> None:
+        units, pod = self.units(uid), self.state.pods[uid].pod
+        pairs = [(len(unit.cpus), unit.wanted_cpus) for unit in units]
+        cpusets = self.state.grants.cpu.entries.get(uid, {})
+        pairs += [(len(cpusets.get(first.name, ())), whole_cpus(first.resources)) for first in init_containers(pod)]
+        if all(held >= wanted for held, wanted in pairs) or not self.has_one_kind_of_room:
+            return
+        is_whole = self.policy.whole_cores or self.preferences[uid]
+        if is_whole and any(wanted % self.managers.machine.topology.cpus_per_core for _, wanted in pairs):
+            return  # whole cores cannot add up to this size
+        if uid in self.devices and not units[-1].cpus and set(node_ids(self.devices[uid]["app"][GPU][0])) != nodes:
+            return  # a container's first CPUs must be beside its device
+        free = {
+            cpu for cpu in self.state.grants.cpu.default - self.config.reserved_cpus if self.numa_nodes({cpu}) == nodes
+        }
+        usable = self.whole_cores_in(free | total.cpus) if is_whole else free | total.cpus
+        assert len(usable) < total.wanted_cpus, f"{uid} does not get free CPUs"
+
+    def check_free_memory_is_used(self, uid, total, nodes) -> None:
+        if total.sizes == total.wanted_bytes and all(unit.sizes == unit.wanted_bytes for unit in self.units(uid)):
+            return
+        if any(self.state.grants.memory.machine[node].cells.bit_count() > 1 for node in nodes):
+            return  # a NUMA node in a group takes no allocation for itself alone
+        missing = {kind: size - total.sizes.get(kind, 0) for kind, size in total.wanted_bytes.items()}
+        is_full = any(self.spare_bytes(nodes, kind, self.state.pods) < size for kind, size in missing.items())
+        assert is_full, f"{uid} does not get free memory"
 
     def check_views(self) -> None:
         state, here = self.state, self.managers.machine
@@ -569,11 +718,17 @@ class Life(Model):
                 assert all(users[cpu] == 1 and cpu in cgroup.cpus for cpu in own.cpus & online), (
                     "another container uses its CPUs"
                 )
+                # a container that lacks CPUs also runs on the shared pool
                 assert is_marked or not own.cpus or set(cgroup.cpus) == own.cpus
                 assert cgroup.cpus <= intents.of(PodCgroup(uid)).settings.cpus, (
                     "a container is outside its pod's cpuset"
                 )
                 self.check_memory_is_usable(self.units(uid)[0] if self.is_pod_level(uid) else own, cgroup.mems)
+            for first in init_containers(pod):
+                if (mems := cgroups[uid, first.name].mems) not in (None, here.nodes_with_memory):
+                    assert self.reusable_bytes(uid, first.name, mems) >= memory_of(first.resources)["memory"], (
+                        "an init container is confined to less memory than it was granted"
+                    )
             if self.shapes[uid] == "sidecar":
                 assert not containers["sidecar"].cpus & set(cgroups[uid, "init"].cpus), (
                     "an init container uses a sidecar's CPUs"
@@ -611,16 +766,21 @@ STEPS = {
 }
 
 
-def live(seed, captured) -> None:
-    life = Life(seed, captured)
+def live(seed, captured, **options) -> None:
+    life = Life(seed, captured, **options)
     print(life.label)
     for step in [Life.arrive] * 4 + life.random.choices(list(STEPS), STEPS.values(), k=24):
         print(step.__name__)
+        state, managers = life.state, life.managers
         step(life)
+        if life.state is state and life.managers is managers:
+            continue  # already checked
         life.check_marks()
         life.check_views()
         life.check_free_room_is_used()
         life.check_marks_disappear()
+        if life.trial_random.random() < 0.3:
+            life.check_any_size_fits_alone()
 
 
 @pytest.mark.parametrize(
@@ -628,8 +788,6 @@ def live(seed, captured) -> None:
     [
         pytest.param(range(4), (), id="quick"),
         pytest.param(range(4, 60), (), id="long", marks=pytest.mark.long),
-        pytest.param([3593, 4350], (), id="offline-containers", marks=pytest.mark.long),
-        pytest.param([3128], (), id="fits-with-less-room", marks=pytest.mark.long),
         pytest.param(range(12), UNUSUAL, id="unusual", marks=pytest.mark.long),
         pytest.param(range(5000), (), id="exhaustive", marks=pytest.mark.exhaustive),
         pytest.param(range(300), EVERY, id="every-machine", marks=pytest.mark.exhaustive),
@@ -638,3 +796,11 @@ def live(seed, captured) -> None:
 def test_allocations_match_their_requests_and_policies_for_life(seeds, captured) -> None:
     for seed in seeds:
         live(seed, captured)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "seed", [3593, 4350, 3128], ids=["offline-container", "offline-containers", "fits-with-less-room"]
+)
+def test_rare_histories_keep_the_rules(seed) -> None:
+    live(seed, (), varies_init=False)

@@ -23,7 +23,7 @@ from agent.policy.allocation.scopes import check_minimum_shared_pool
 from agent.policy.avoidance import avoid_confined_cpus
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
 from agent.policy.cpumanager.isolated import describe_free_ordinary_and_isolated_cpus
-from agent.policy.cpumanager.static import CPUManager
+from agent.policy.cpumanager.static import CPUManager, numa_nodes_of
 from agent.policy.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.grants import fresh, release_surplus_cpus
 from agent.policy.managers import Managers
@@ -494,14 +494,25 @@ def _init_container_numa_affinity(draft: ResizeDraft, container: Container) -> H
 
 def _pod_numa_affinity(draft: ResizeDraft) -> Hint:
     """Return the merged topology hint for the pod's total request. The hint includes the pod's current NUMA nodes."""
-    pod, peak = draft.pod, draft.peak
     held = union(draft.cpus.values())
+    try:
+        return _merge_pod_hints(draft, held, draft.peak.cpus)
+    except TopologyAffinityError:
+        if not draft.idle or (numa_nodes_of(draft.managers.machine.topology, held) or 0).bit_count() < 2:
+            raise
+        # A repair or a reboot can leave an init container's CPUs on other NUMA nodes. They do not bind the others.
+        lasting = without_keys(draft.asked.cpus, list_init_containers(draft.pod))
+        return _merge_pod_hints(draft, held - draft.idle, sum(lasting.values()))
+
+
+def _merge_pod_hints(draft: ResizeDraft, held: CPUSet, total: int) -> Hint:
+    pod = draft.pod
     blocks = list(draft.memory.values())
     return draft.merged(
-        draft.cpu_provider(held, max(peak.cpus, len(held)), of_containers=True),
+        draft.cpu_provider(held, max(total, len(held)), of_containers=True),
         draft.memory_provider(
             blocks,
-            peak.memory if blocks else {},
+            draft.peak.memory if blocks else {},
             grows=any(
                 _is_memory_increased(draft, each) for each in pod.containers if each.kind is not ContainerKind.INIT
             ),

@@ -779,7 +779,7 @@ def live(seed, captured, **options) -> None:
         life.check_views()
         life.check_free_room_is_used()
         life.check_marks_disappear()
-        if life.trial_random.random() < 0.3:
+        if life.varies_init and life.trial_random.random() < 0.3:
             life.check_any_size_fits_alone()
 
 
@@ -788,6 +788,7 @@ def live(seed, captured, **options) -> None:
     [
         pytest.param(range(4), (), id="quick"),
         pytest.param(range(4, 60), (), id="long", marks=pytest.mark.long),
+        pytest.param([400], (), id="misaligned-init-container", marks=pytest.mark.long),
         pytest.param(range(12), UNUSUAL, id="unusual", marks=pytest.mark.long),
         pytest.param(range(5000), (), id="exhaustive", marks=pytest.mark.exhaustive),
         pytest.param(range(300), EVERY, id="every-machine", marks=pytest.mark.exhaustive),
@@ -803,4 +804,5 @@ def test_allocations_match_their_requests_and_policies_for_life(seeds, captured)
     "seed", [3593, 4350, 3128], ids=["offline-container", "offline-containers", "fits-with-less-room"]
 )
 def test_rare_histories_keep_the_rules(seed) -> None:
+    """These seeds need the simpler init containers with which they were found."""
     live(seed, (), varies_init=False)

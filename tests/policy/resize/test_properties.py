@@ -16,6 +16,7 @@ from agent.policy.admission.pod import admit
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.grants import fresh, refit, remove
 from agent.policy.managers import Managers
+from agent.policy.peak import list_init_containers
 from agent.policy.resize.pinned import PinnedResizeRefusal, resize_pinned
 from agent.policy.topologymanager.options import TopologyPolicyName
 from tests.policy.admission.strategies import nodes, own, pods
@@ -99,14 +100,15 @@ def test_initial_allocation_is_never_taken_away(history: Any) -> None:
     for grants, running, _ in states:
         for uid, one in running.items():
             asked = exclusive_requests(one.pod, managers.gates)
+            init = list_init_containers(one.pod)  # they keep only what the other containers do not provide
             for name, cpus in one.first.cpus.items():
-                if name in asked.cpus:
+                if name in asked.cpus and name not in init:
                     assert cpus <= grants.cpu.entries[uid][name]
             if one.first.pod_cpus is not None:
                 assert one.first.pod_cpus <= grants.cpu.pod_entries[uid]
             for first, held in [
                 *((blocks, grants.memory.entries[uid][name]) for name, blocks in one.first.memory.items()
-                  if uid not in grants.memory.pod_entries),
+                  if uid not in grants.memory.pod_entries and name not in init),
                 *([(one.first.pod_memory, grants.memory.pod_entries[uid])] if one.first.pod_memory is not None else []),
             ]:  # fmt: skip
                 for block in first:
@@ -123,7 +125,7 @@ def test_resize_only_adds_or_only_removes_cpus_to_match_request(history: Any) ->
         for name, count in asked.cpus.items() if uid in before.cpu.entries else ():
             old, new = before.cpu.entries[uid][name], after.cpu.entries[uid][name]
             assert len(new) == count
-            if uid not in after.cpu.pod_entries:
+            if uid not in after.cpu.pod_entries and name not in list_init_containers(running[uid].pod):
                 assert old <= new or new <= old
         if uid in after.cpu.pod_entries:
             old, new = before.cpu.pod_entries[uid], after.cpu.pod_entries[uid]

@@ -38,6 +38,7 @@ from agent.formats.served.podresources import Answers
 from agent.kube.sources.manifests import ManifestListing
 from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.interference import NodeInterference
+from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.observation import Decision, Observation
 from agent.process.bounded_calls import BoundedCalls
 from agent.process.own_weight import raise_own_cpu_weight
@@ -91,7 +92,7 @@ class Daemon:
             features=self._features,
         )
         self._desired = DesiredSettings(state_manager, inputs.rules, problems, enforcement.check_kubepods_cpuset)
-        self._starts = PendingStarts(state_manager, enforcement, outputs.host)
+        self._starts = PendingStarts(state_manager, enforcement, outputs.host, self._widen_neighbors)
         self._recorder = EventRecorder(
             state_manager, outputs.counters, problems, outputs.decision_log, outputs.announce, calls
         )
@@ -245,6 +246,17 @@ class Daemon:
         self._run_iteration()
         if not self._starts.respond_to_start_requests():
             self._observer.refresh_sources()
+
+    def _widen_neighbors(self, container: ContainerCgroup) -> None:
+        """Count a pod whose memory is not confined as running. It could fill a NUMA node before its status says so."""
+        with self._problems.catching_errors("decision"):
+            before = self._state_manager.snapshot.enforcement_target
+            if not self._has_adopted or not before.counts_once_started(container.pod, container.container):
+                return
+            self._state_manager.record_container_start(container.pod, container.container)
+            if self._state_manager.snapshot.enforcement_target.overflows.keys() != before.overflows.keys():
+                self._enforce(resync=False)
+            self.inbox.notify()
 
     # --- one iteration ---
 

@@ -211,7 +211,7 @@ class AgentServers:
 
         _, view = self.views.read()
         return NodeMetricsInput(
-            view.state,
+            view.marked_state,
             view.managers.machine,
             self._health_checks.is_ready(),
             self._source_health(daemon),

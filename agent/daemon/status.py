@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 
 from agent.daemon.connections import LoopInputs, LoopOutputs
 from agent.daemon.decide.state import StateManager
@@ -16,6 +17,7 @@ from agent.daemon.observe.observer import InputCollector
 from agent.daemon.observe.shared_limits import SharedLimitMeter
 from agent.daemon.problems import ProblemReporter
 from agent.model.problems import Problem, ProblemKind
+from agent.model.state import PodProblem
 from agent.node.state.mode import Mode
 from agent.node.state.store import detect_storage_problem
 from agent.policy.dry_run.waiting import WaitingPods
@@ -52,6 +54,7 @@ class NodeStatus:
         )
         self._verifier = ContainerVerifier(enforcement)
         self._memory = MemoryWatch(enforcement)
+        self._widened: Mapping[str, PodProblem] = {}
         self._recovery_problem = ""
         self.meter = inputs.meter or InterferenceMeter(enforcement)
         self.shared_limits = SharedLimitMeter(enforcement)
@@ -68,6 +71,10 @@ class NodeStatus:
             running = self._enforcement.running_containers
             self._late.update(self._enforcement.found_unpinned, running, all_sources_synced=all_sources_synced)
             self.meter.update(snapshot.enforcement_target, sample=resync)
+        with self._problems.step("memory marks"):
+            self._widened = self._memory.find_marks(snapshot)
+            for event in self._memory.list_events(snapshot):
+                self._outputs.announce(event)
         if resync:
             with self._problems.step("memory"):
                 self._memory.sample(snapshot, time.monotonic())
@@ -116,6 +123,7 @@ class NodeStatus:
             released=manager.mode is Mode.RELEASED,
             devices=manager.devices,
             misaligned=manager.misaligned,
+            widened=self._widened,
             follows_pods=self.follows_pods,
             mispinned=self.mispinned,
             late_starts=self._late.containers_by_pod(),

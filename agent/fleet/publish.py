@@ -33,6 +33,7 @@ from agent.policy.eligibility import exclusive_requests_in_scope
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.memorymanager.widened import add_mark
 from agent.policy.pods.qos import pod_qos
 from agent.policy.preferences import describe_unmet
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static_pod
@@ -85,6 +86,7 @@ class StatusBuilder:
             self._verdicts,
             agent_status.misaligned,
             agent_status.late_starts,
+            agent_status.widened,
             context=(managers, agent_status.not_enforced_reason),
         )
         known = {uid: each for uid, each in pinnings.items() if each is not None}
@@ -169,7 +171,8 @@ def _build_pinning_status(
     allocation = _describe_pod_allocation(pod, grants, managers, verdicts)
     if not_applied := format_container_reasons(verdicts, EnforcementStatus.NOT_APPLIED):
         return replace(allocation, state=PodState.NOT_APPLIED, reason=not_applied)
-    degraded = record.degraded.message if record.degraded is not None else ""
+    mark = add_mark(record, agent_status.widened.get(pod.uid)).degraded
+    degraded = mark.message if mark is not None else ""
     no_cpus = ""
     if not allocation.cpus:
         no_cpus = str(main_sharing_reason(pod, find_sharing_reasons(pod, managers, (record, grants))) or "")

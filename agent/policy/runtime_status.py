@@ -26,6 +26,7 @@ class AgentRuntimeStatus:
     hugepages: FreeHugepages | None = None  # the kernel's free counts, if a shortage rejects pods
     devices: NodeDevices = NO_DEVICES
     pinning: Pinning = Pinning.ON
+    widened: Mapping[str, PodProblem] = field(default_factory=dict)  # by UID; see `agent.policy.memorymanager.widened`
 
     @property
     def admits_no_pod(self) -> bool:

@@ -25,6 +25,7 @@ from agent.policy.dry_run.queue_finding import QueuePreview
 from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.shortage import Pool
+from agent.policy.memorymanager.widened import add_marks
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.occupancy import OccupancyMaker
 from agent.policy.pods.cpu_limits import describe_lowered_limits
@@ -62,6 +63,11 @@ class NodeView(AgentRuntimeStatus):
         """The rejections with their current messages and advice."""
         return self.rejected if self.waiting is None else self.waiting.advised
 
+    @property
+    def marked_state(self) -> State:
+        """The state with the marks that are not saved. No decision may use it."""
+        return add_marks(self.state, self.widened)
+
     def with_failed_checks(self, failed: tuple[str, ...]) -> NodeView:
         """Return the view with these results of the health checks, which can change while the loop is blocked."""
         problems = (*failed, *self.problems[self.failed_checks :])
@@ -74,7 +80,7 @@ class NodeView(AgentRuntimeStatus):
         """
         waiting = self.waiting if pods else None
         status = encode_status(
-            self.state if waiting is None else waiting.shown_state,
+            add_marks(self.state if waiting is None else waiting.shown_state, self.widened),
             self.managers,
             self.rejected if waiting is None else waiting.advised,
             self.problems,
@@ -108,7 +114,7 @@ class NodeView(AgentRuntimeStatus):
         found = explain(
             self.managers,
             self.capacity,
-            self.state if self.waiting is None else self.waiting.shown_state,
+            add_marks(self.state if self.waiting is None else self.waiting.shown_state, self.widened),
             pod,
             self.devices,
             is_paused=self.paused and pod.uid in self.state.pods,
@@ -127,7 +133,7 @@ class NodeView(AgentRuntimeStatus):
     ) -> Occupancy:
         """Build the occupancy report for this snapshot of the node."""
         report = maker.report(
-            self.state,
+            self.marked_state,
             self.managers,
             self.capacity,
             now_seconds,
@@ -147,6 +153,7 @@ class NodeView(AgentRuntimeStatus):
             and self.capacity is other.capacity
             and (self.devices is other.devices or self.devices == other.devices)
             and (self.pinning, self.hugepages, self.pending) == (other.pinning, other.hugepages, other.pending)
+            and self.widened == other.widened
         )
 
     def is_same_as(self, other: NodeView) -> bool:

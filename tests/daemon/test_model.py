@@ -328,15 +328,17 @@ class NodeModel(RuleBasedStateMachine):
             assert set(node_ids(mems)) == {each for each in node_ids(pinned) or self.memory if self.memory[each]}
 
     def is_overcommitted(self, nodes: int) -> bool:
-        """Return whether the pods on these NUMA nodes were granted more memory than a larger reservation has left."""
+        """Return whether the pods that may use these NUMA nodes were granted more than a larger reservation has left."""
         state = self.node.state
-        granted = 0
+        granted = Counter()
         for uid, record in state.pods.items():
-            if nodes_of(charged_blocks(state.grants.memory, uid)) & nodes:
-                granted += requests(record.pod)["memory"]
-        return granted > sum(
-            self.memory[node] - self.reserved_bytes() * (node == self.pinned_on) for node in node_ids(nodes)
-        )
+            granted[nodes_of(charged_blocks(state.grants.memory, uid))] += requests(record.pod)["memory"]
+        full = set()  # their pods may use all nodes
+        for home in list(granted) * len(granted):
+            size = sum(self.memory[node] - self.reserved_bytes() * (node == self.pinned_on) for node in node_ids(home))
+            if sum(amount for other, amount in granted.items() if other & home or other in full) > size:
+                full.add(home)
+        return nodes in full
 
     def check_reservations(self) -> None:
         """A deferred resize reserves no more than its pod lacks, which includes what a repair has taken."""

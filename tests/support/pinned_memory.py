@@ -2,15 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
 from agent.daemon.decide.target import EnforcementTarget
+from agent.model.cpuset import NodeMask, bits
 from agent.model.machine import Machine, RawCPU, discover
-from agent.model.pod import Container, Pod
-from agent.model.state import EMPTY_STATE, Blocks, CPUState, FirstGrant, Grants, MemoryBlock, MemoryState, PodRecord
+from agent.model.pod import Container, ContainerKind, Pod, QOSClass
+from agent.model.state import (
+    EMPTY_STATE,
+    Blocks,
+    CPUState,
+    FirstGrant,
+    Grants,
+    MemoryBlock,
+    MemoryState,
+    PodPhase,
+    PodRecord,
+    State,
+)
+from agent.policy.cgroups.settings import Settings
 from agent.policy.memorymanager.static import MemoryManager, fresh_machine_state
 from agent.policy.memorymanager.tables import count
+from agent.policy.pods.qos import pod_qos
+from agent.policy.pods.requests import SizingOptions, pod_limits
 
 GIB = 1 << 30
 _CPUS = discover(RawCPU(id=cpu, core=cpu, socket=cpu // 2, numa=cpu // 2) for cpu in range(4))
@@ -22,19 +38,44 @@ def block(gib: int, node: int = 0) -> Blocks:
 
 
 def holder(name: str, /, *containers: Container, **blocks: Blocks) -> PodRecord:
-    """Return a kubelet's pod whose UID is its name, and whose first allocation has these blocks by container."""
-    return PodRecord(Pod(name, name, containers=containers), source="kubelet", first=FirstGrant(memory=blocks))
+    """Return a kubelet's running pod whose UID is its name, and whose first allocation has these blocks by container."""
+    return PodRecord(
+        Pod(name, name, containers=containers), PodPhase.RUNNING, source="kubelet", first=FirstGrant(memory=blocks)
+    )
 
 
 def target_of(*records: PodRecord) -> EnforcementTarget:
     """Return a node on which each pod has its first allocation."""
     pods = {record.pod.uid: record for record in records}
     memory = MemoryState(
-        entries={uid: record.first.memory for uid, record in pods.items()},
+        entries={uid: record.first.memory for uid, record in pods.items() if record.first.memory},
         pod_entries={uid: record.first.pod_memory for uid, record in pods.items() if record.first.pod_memory},
     )
     memory = replace(memory, machine=count(fresh_machine_state(MemoryManager(MACHINE, {})), memory).machine)
     return EnforcementTarget(replace(EMPTY_STATE, grants=Grants(CPUState(_CPUS.all), memory), pods=pods), MACHINE)
+
+
+def check_worst_placement(state: State, cgroups: Mapping[tuple[str, str], Settings], everywhere: NodeMask) -> None:
+    """Assert that no confined container is killed if all Guaranteed pods fill its NUMA nodes as far as they can.
+
+    cgroups: by pod UID and container name.
+    """
+    machine = state.grants.memory.machine
+    pods = [record.pod for record in state.pods.values() if record.phase is PodPhase.RUNNING]
+    for nodes in {settings.mems for settings in cgroups.values()} - {None, everywhere}:
+        used = 0
+        for pod in pods:
+            if pod_qos(pod, pod_level_resources=True) is not QOSClass.GUARANTEED:
+                continue
+            pod_limit = pod_limits(pod, SizingOptions())["memory"]
+            touched = 0
+            for container in pod.containers:
+                may_use_nodes = (cgroups[pod.uid, container.name].mems or everywhere) & nodes
+                if may_use_nodes and container.kind is not ContainerKind.INIT:
+                    touched += container.resources.limits.get("memory", pod_limit).value()
+            used += min(touched, pod_limit.value())
+        size = sum(machine[node].memory["memory"].allocatable for node in bits(nodes))
+        assert used <= size, "other pods can take the pages of a confined container"
 
 
 def write_meminfo(root: Path, node: int, free_mib: int, cache_mib: int = 0) -> None:

@@ -105,6 +105,7 @@ class Snapshot:
     state: State
     rules: NodeRules
     mode: Mode
+    stopped: frozenset[str] = frozenset()  # see `EnforcementTarget`; it is observed, and not saved
 
     @cached_property
     def enforcement_target(self) -> EnforcementTarget:
@@ -118,6 +119,7 @@ class Snapshot:
             lift_quotas=self.rules.managers.gates.disable_cpu_quota_with_exclusive_cpus,
             allocatable_cpu_millis=self.rules.node.allocatable["cpu"].milli_value(),
             tolerance_bytes=self.rules.tolerance_bytes,
+            stopped=self.stopped,
         )
 
 
@@ -275,7 +277,11 @@ class StateManager:
             self._hugepages = observation.hugepages
             return (*adopted, *plan.decisions)
 
-        return self._commit_state(after, self.rules, on_commit)
+        stopped = set()
+        for desired in observation.wanted:
+            if desired.pod.terminating and not desired.running:
+                stopped.add(desired.pod.uid)
+        return self._commit_state(after, self.rules, on_commit, frozenset(stopped))
 
     def save_resize_results(self, results: Actuation) -> tuple[Decision, ...]:
         """Save the outcome of completed and failed resizes in the state."""
@@ -411,9 +417,11 @@ class StateManager:
         self.repair, self._is_repaired = repair, True
         self._repaired += tuple(step for step in steps if step.safe)
 
-    def _commit_state(self, state: State, rules: NodeRules, on_commit: _OnCommit) -> tuple[Decision, ...]:
+    def _commit_state(
+        self, state: State, rules: NodeRules, on_commit: _OnCommit, stopped: frozenset[str] | None = None
+    ) -> tuple[Decision, ...]:
         self._check_no_pending_write()
-        snapshot = Snapshot(state, rules, self.mode)
+        snapshot = Snapshot(state, rules, self.mode, self.snapshot.stopped if stopped is None else stopped)
         if state is self.state and not self.needs_save:
             return self._commit(snapshot, self._store.path, None, on_commit)
 

@@ -8,11 +8,11 @@ from dataclasses import KW_ONLY, dataclass, replace
 from functools import cached_property
 
 from agent.model.machine import Machine
-from agent.model.state import State
+from agent.model.state import PodPhase, State
 from agent.policy.cgroups.intents import AddedCPUs, CgroupOptions, Intents, LoweredLimits, released
 from agent.policy.grants import holds
 from agent.policy.memorymanager.hugepages import count_hugepages
-from agent.policy.memorymanager.overflow import Overflow, Owner, find_overflows
+from agent.policy.memorymanager.overflow import Overflow, Owner, find_overflows, list_unpinned
 from agent.policy.memorymanager.shortage import Pool, list_promises
 from agent.policy.pods.cpu_limits import list_limit_sharers
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
@@ -32,11 +32,12 @@ class EnforcementTarget:
     # sets the CPU weight of pinfold's parent cgroup; None leaves it unchanged
     allocatable_cpu_millis: int | None = None
     tolerance_bytes: int = 0  # `state.memoryTolerance`
+    stopped: frozenset[str] = frozenset()  # the UIDs of the terminating pods that have no running container
 
     @cached_property
     def overflows(self) -> Mapping[Owner, Overflow]:
         """The memory allocations whose containers may use all NUMA nodes."""
-        return find_overflows(self.state, self.tolerance_bytes)
+        return find_overflows(self.state, self.tolerance_bytes, self.stopped)
 
     @cached_property
     def promises(self) -> Mapping[str, Mapping[Pool, int]]:
@@ -67,6 +68,16 @@ class EnforcementTarget:
                 sharers[uid] = [container.name for container in containers]
         return sharers
 
+    def counts_once_started(self, uid: str, name: str) -> bool:
+        """Return whether this container is the first to start of a pod that can take the pages of confined containers."""
+        memory = self.state.grants.memory
+        record = self.state.pods.get(uid)
+        if self.released or len(memory.machine) < 2 or record is None or record.phase is not PodPhase.ADMITTED:
+            return False
+        if all(container.name != name for container in record.pod.containers):
+            return False  # a debug container
+        return bool(list_unpinned(memory, record.pod)) or any(uid == other for other, _ in self.overflows)
+
     def is_same_as(self, other: EnforcementTarget | None) -> bool:
         """Return whether two targets are equal, comparing the state and the machine by identity for speed."""
         return (
@@ -76,7 +87,7 @@ class EnforcementTarget:
             and (self.released, self.strict_pod_quota) == (other.released, other.strict_pod_quota)
             and (self.cfs_quota, self.lift_quotas) == (other.cfs_quota, other.lift_quotas)
             and self.allocatable_cpu_millis == other.allocatable_cpu_millis
-            and self.tolerance_bytes == other.tolerance_bytes
+            and (self.tolerance_bytes, self.stopped) == (other.tolerance_bytes, other.stopped)
         )
 
     def cgroup_options(self, standalone_pod_uids: frozenset[str] = frozenset()) -> CgroupOptions:

@@ -14,7 +14,7 @@ from pathlib import Path, PurePosixPath
 from agent.daemon.decide.target import EnforcementTarget, compute_cgroup_intents
 from agent.daemon.enforce.inheritance import Inheritance
 from agent.daemon.enforce.last_pass import LastPass, SteadyPass
-from agent.daemon.enforce.narrowing import POSTPONED, postpone_narrowing
+from agent.daemon.enforce.narrowing import Narrowing, NarrowingPass
 from agent.daemon.enforce.own_cgroups import OwnCgroups
 from agent.daemon.enforce.reader import CgroupReader, Located, TaskLocations
 from agent.daemon.enforce.scope import find_pods_to_read, replace_pods
@@ -24,7 +24,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.model.problems import Problem, advise
 from agent.node.cgroups.enforcer import CgroupSnapshot, Enforcer
-from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CpusetLockedError
+from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CgroupTimeoutError, CpusetLockedError
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.hugetlb import restore_hugetlb_limit
@@ -94,8 +94,8 @@ class Enforcement:
     found_unpinned: dict[ContainerCgroup, bool] = field(default_factory=dict)
     running_containers: Collection[ContainerCgroup] = ()  # kubelet containers that the pod status reports as running
     root: Path = Path("/")  # contains the sys/ with the free memory of the NUMA nodes
-    # the interim settings of containers whose memory does not fit their new NUMA nodes yet
-    postponed: Mapping[CgroupKey, Intent] = field(default_factory=dict)
+    narrowing: Narrowing = field(default_factory=Narrowing)  # the containers that cannot be confined yet
+    postponed: Mapping[CgroupKey, Intent] = field(default_factory=dict)  # their interim settings
     lowered_limits: LoweredLimits = field(default_factory=dict)  # of pods that have exceeded their CPU limit
     added_cpus: AddedCPUs = field(default_factory=dict)  # what other NRI plugins have added to containers' cpusets
     own: OwnCgroups = field(init=False)
@@ -172,6 +172,7 @@ class Enforcement:
         only_changes: read only the pods that have changed since the last call, if the change cannot affect others. A change of
             the shared pool is written to the others, unless they inherit it.
         """
+        widened = self.narrowing.widened.keys()
         first = self._run_pass(target, only_changes=only_changes)
         if first.faults or self._kubepods_problems:
             self.check_kubepods_cpuset(CPUSet())
@@ -183,6 +184,10 @@ class Enforcement:
             if isinstance(key, PodCgroup) and isinstance(error, CpusetLockedError):
                 self._locked.add(key)
                 needs_second = True
+        if self.narrowing.is_trial:  # a migration that has timed out is still running
+            needs_second |= not any(isinstance(error, CgroupTimeoutError) for error in first.faults.values())
+        elif self.narrowing.widened.keys() != widened:  # the first pass may not have read those pods
+            needs_second = True
         if not needs_second:
             return first
         self._last = replace(self._last, steady=None)
@@ -199,7 +204,7 @@ class Enforcement:
         """Dry-run `apply`, for these pods or for all, and return the planned cgroup writes. Raises CgroupError."""
         reader = self._build_reader(target)
         seen, tasks = reader.read_all() if uids is None else reader.read_pods(uids)
-        intents, _, _ = self._adjust_intents(target, seen, tasks)
+        intents, _, _ = self._adjust_intents(target, seen, tasks, uids)
         return pins_of(intents, seen.groups).pins
 
     def _run_pass(self, target: EnforcementTarget, *, only_changes: bool) -> EnforcementResult:
@@ -290,7 +295,8 @@ class Enforcement:
         seen, tasks = read.located
         self._forget_ended_containers(read)
         self._record_unpinned_starts(target, seen.groups, tasks)
-        intents, sources, postponed = self._adjust_intents(target, seen, tasks)
+        intents, sources, self.narrowing = self._adjust_intents(target, seen, tasks, read.scope)
+        postponed = self.narrowing.list_interim_settings(target, intents, seen)
         self.postponed = postponed if read.scope is None else replace_pods(self.postponed, read.scope, postponed)
         self._record_inheritance(seen, sources)
 
@@ -325,21 +331,31 @@ class Enforcement:
         return result, verdicts, steady
 
     def _adjust_intents(
-        self, target: EnforcementTarget, seen: CgroupSnapshot, tasks: TaskLocations, *, expects_writes: bool = True
-    ) -> tuple[Intents, Mapping[CgroupKey, CgroupKey], Mapping[CgroupKey, Intent]]:
-        """Return the settings to write, the ancestors from which cgroups inherit their CPUs, and the interim settings."""
+        self,
+        target: EnforcementTarget,
+        seen: CgroupSnapshot,
+        tasks: TaskLocations,
+        scope: Collection[str] | None,
+        *,
+        expects_writes: bool = True,
+    ) -> tuple[Intents, Mapping[CgroupKey, CgroupKey], Narrowing]:
+        """Return the settings to write, the ancestors from which cgroups inherit their CPUs, and who keeps all NUMA nodes.
+
+        scope: the UIDs of the pods that were read; None for all.
+        """
         intents = adjust_settings_for_task_locations(self.get_intents(target), seen.groups, tasks)
         if self.inheritance is not None and self.units is not None:  # each write of a pod's slice is a call to systemd
             intents = detach_pinned_pods(intents, seen.paths, tasks)
-        postponed: Mapping[CgroupKey, Intent] = {}
+        narrowing = self.narrowing
         if self.hierarchy is not None:
-            postponed = postpone_narrowing(target, intents, seen, self.hierarchy, self.root)
+            narrowing = NarrowingPass(target, intents, seen, self.hierarchy, self.root).follow(narrowing, scope)
+        postponed = narrowing.list_interim_settings(target, intents, seen)
         locked = [key for key in self._locked if key in seen.groups and not seen.groups[key].cpus]
         intents = let_inherit(intents.with_overrides(postponed), locked, target.machine.topology.all)
         if self.inheritance is None:
-            return intents, {}, postponed
+            return intents, {}, narrowing
         sources = self.inheritance.select(target, intents, seen, expects_writes=expects_writes)
-        return let_inherit(intents, sources, target.machine.topology.all), sources, postponed
+        return let_inherit(intents, sources, target.machine.topology.all), sources, narrowing
 
     def _record_inheritance(self, seen: CgroupSnapshot, sources: Mapping[CgroupKey, CgroupKey]) -> None:
         if self.inheritance is not None:
@@ -360,7 +376,7 @@ class Enforcement:
             tasks = {key: location for key, location in known.tasks.items() if key.pod in unread_pods}
             changed = changed | cgroups
             before = Located(before.seen, {**before.tasks, **tasks})
-        errors = dict.fromkeys(self.postponed, POSTPONED)
+        errors = {key: self.narrowing.describe(target.state, key) for key in self.postponed}
         for key, error in faults.items():
             errors[key] = str(error)
         return verify_containers(target, self._build_reader(target), before, changed, errors)
@@ -407,7 +423,7 @@ class Enforcement:
             seen = self.enforcer.observe(key.pod, lambda cgroup: reader.intents.of(cgroup).settings)
             tasks = reader.locate_tasks(seen, {}, (key,) if key in seen.groups else ())
             self._record_unpinned_starts(target, seen.groups, tasks)
-            intents, sources, _ = self._adjust_intents(target, seen, tasks, expects_writes=False)
+            intents, sources, _ = self._adjust_intents(target, seen, tasks, [key.pod], expects_writes=False)
             self._record_inheritance(seen, sources)
             plan = pins_of(intents, seen.groups)
             if plan.pins:

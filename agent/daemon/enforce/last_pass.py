@@ -61,7 +61,7 @@ class LastPass:
         stale: UIDs to include in any case.
         """
         before = self.target
-        if before is None or not replace(target, state=before.state).is_same_as(before):
+        if before is None or not replace(target, state=before.state, stopped=before.stopped).is_same_as(before):
             return None
         uids = find_changed_pods(before.state, target.state)
         if uids is None or any(isinstance(key, QOSCgroup) for key in self.failed):

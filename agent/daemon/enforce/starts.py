@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -72,11 +73,19 @@ class StartRequest:
 
 
 class PendingStarts:
-    """The containers that are waiting to start until their pod has an allocation decision. Used only by the reconcile loop."""
+    """The containers that are waiting to start until their pod has an allocation decision. Used only by the reconcile loop.
+
+    before_start: called for a container of a Guaranteed pod, between its pinning and its start.
+    """
 
     def __init__(
-        self, state_manager: StateManager, enforcement: Enforcement, host: HostIsolation | None = None
+        self,
+        state_manager: StateManager,
+        enforcement: Enforcement,
+        host: HostIsolation | None,
+        before_start: Callable[[ContainerCgroup], None],
     ) -> None:
+        self._before_start = before_start
         self._state_manager = state_manager
         self._enforcement = enforcement
         self._host = host
@@ -108,6 +117,8 @@ class PendingStarts:
                     self._pin_container(request)
             return False
         outcome = self._pin_container(request)
+        if request.pin and request.needs_decision:
+            self._before_start(request.container)
         if self._host is not None and outcome is StartOutcome.PINNED:
             # use half of the remaining time; the rest is for the response and for other containers
             self._host.wait_until_applied((request.due - time.monotonic()) / 2)

@@ -6,20 +6,19 @@ The findings are problems that affect neither readiness nor admission. Without p
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 
 from agent.daemon.decide.state import LoopOptions, Snapshot
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.model.cpuset import union_of
-from agent.model.plurals import join_names
 from agent.model.pod import MEMORY
-from agent.model.problems import Problem, ProblemKind
-from agent.model.state import State
+from agent.model.problems import Problem, ProblemKind, advise
+from agent.model.state import PodProblem
 from agent.node.cgroups.hugetlb import read_hugepage_usage
 from agent.node.cgroups.usage import read_oom_events, read_resident_memory
 from agent.node.machine.numa import read_available_memory
 from agent.node.state.mode import Mode
-from agent.policy.memorymanager.overflow import Overflow
+from agent.policy.memorymanager.overflow import Overflow, Owner
 from agent.policy.memorymanager.shortage import (
     Available,
     ByNode,
@@ -29,13 +28,16 @@ from agent.policy.memorymanager.shortage import (
     find_unused,
     update_shortages,
 )
+from agent.policy.memorymanager.tables import blocks_by_owner
+from agent.policy.memorymanager.widened import describe_overflow, find_widened_pods, format_pods, list_pod_names
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.pin_health import PinHealth, PinReading
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+from agent.policy.reconcile.events import PodEvent
 
 # Reading a pod takes about 0.15 ms, so with many pods, only some periods of 10 s have a sample.
 _INTERVAL_SECONDS_PER_POD = 0.22
 _MAX_INTERVAL_SECONDS = 55.0
-_MAX_NAMED_PODS = 5
 
 
 def read_available(options: LoopOptions) -> Available:
@@ -56,6 +58,7 @@ class MemoryWatch:
         self._shortages: Mapping[Pool, Shortage] = {}
         self._unused: Mapping[Pool, Mapping[str, int]] = {}  # at the last sample
         self._kills = PinHealth()  # of the pods that `PinWatch` does not cover
+        self._announced: set[str] = set()  # the UIDs of the pods whose last Event says that they are not confined
         self.missing_bytes: Mapping[Pool, int] = {}
 
     def sample(self, snapshot: Snapshot, now_seconds: float) -> None:
@@ -78,13 +81,18 @@ class MemoryWatch:
                 return read_resident_memory(hierarchy.directory("memory", groups[uid]))
             return read_hugepage_usage(hierarchy, groups[uid], resource)
 
-        self._unused = find_unused(promises, read_usage)
+        unconfined = self._list_unconfined(snapshot)
+        at_risk = dict(promises)
+        for uid in promises:
+            if all((uid, name) in unconfined for name in blocks_by_owner(snapshot.state.grants.memory, uid)):
+                del at_risk[uid]  # a full NUMA node cannot kill a pod that may use the others
+        self._unused = find_unused(at_risk, read_usage)
         after = read_available(snapshot.rules.options)
         self._shortages = update_shortages(self._shortages, self._unused, (before, after))
         self.missing_bytes = {pool: shortage.missing_bytes for pool, shortage in self._shortages.items()}
 
         readings = []
-        widened = {uid for uid, _ in snapshot.enforcement_target.overflows}
+        widened = {uid for uid, _ in unconfined}
         for uid, pools in promises.items():
             if uid in groups and not is_host_workload(uid):
                 kills, at_limit = read_oom_events(hierarchy, groups[uid])
@@ -97,27 +105,50 @@ class MemoryWatch:
         """Describe the findings."""
         state = snapshot.state
         for pool, shortage in self._shortages.items():
-            if names := _list_names(state, shortage.uids):
-                yield describe_shortage(pool, shortage.missing_bytes, _format_pods(names)).with_pods(names)
+            if names := list_pod_names(state, shortage.uids):
+                yield describe_shortage(pool, shortage.missing_bytes, format_pods(names)).with_pods(names)
         for uid in self._kills.killed_seconds:
             if (reading := self._kills.readings[uid]).is_below_limit:
                 yield reading.describe_oom_kills()
-        if snapshot.mode is Mode.RELEASED or len(state.grants.memory.machine) < 2:
+        by_cause: dict[Overflow, list[str]] = {}
+        for (uid, _), overflow in self._list_overflows(snapshot).items():
+            by_cause.setdefault(overflow, []).append(uid)
+        for overflow, uids in by_cause.items():
+            if names := list_pod_names(state, uids):
+                finding, remedy = describe_overflow(state, overflow)
+                yield Problem(f"{format_pods(names)} {finding}", ProblemKind.MEMORY, names, remedy=remedy)
+        waits = {uid: wait for (uid, _), wait in self._enforcement.narrowing.waits.items()}
+        for uid, wait in waits.items():
+            if names := list_pod_names(state, [uid]):
+                reason, remedy = wait.describe(state)
+                finding = f"{format_pods(names)} is not confined to its NUMA nodes: {reason}"
+                yield advise(finding, remedy, ProblemKind.MEMORY, names)
+
+    def find_marks(self, snapshot: Snapshot) -> Mapping[str, PodProblem]:
+        """Return the marks of the pods that may use all NUMA nodes for another's sake, by UID."""
+        return find_widened_pods(snapshot.state, self._list_overflows(snapshot))
+
+    def list_events(self, snapshot: Snapshot) -> Iterator[PodEvent]:
+        """Yield an Event for each pod that was marked since the last call, or is confined again."""
+        if snapshot.mode is Mode.RELEASED:
             return
-        overflows = snapshot.enforcement_target.overflows
-        for cause in Overflow:
-            if names := _list_names(state, (uid for (uid, _), why in overflows.items() if why is cause)):
-                yield Problem(
-                    f"{_format_pods(names)} may use the memory of all NUMA nodes while {cause}",
-                    ProblemKind.MEMORY,
-                    names,
-                    remedy="free memory on the allocated nodes, or see `pinfold checkpoint repair --plan`",
-                )
+        pods = snapshot.state.pods
+        self._announced &= pods.keys()
+        for uid, mark in self.find_marks(snapshot).items():
+            if uid not in self._announced and admitted_by_kubelet(pods[uid].source):
+                self._announced.add(uid)
+                yield PodEvent(pods[uid].pod, mark.reason, mark.message, warning=True)
+        for uid in sorted(self._announced - {uid for uid, _ in self._list_unconfined(snapshot)}):
+            self._announced.remove(uid)
+            yield PodEvent(
+                pods[uid].pod, "MemoryConfined", "the pod is confined to its NUMA nodes again", warning=False
+            )
 
+    def _list_overflows(self, snapshot: Snapshot) -> Mapping[Owner, Overflow]:
+        is_enforced = snapshot.mode is not Mode.RELEASED and not self._enforcement.observe_reason
+        if not is_enforced or len(snapshot.state.grants.memory.machine) < 2:
+            return {}
+        return {**self._enforcement.narrowing.widened, **snapshot.enforcement_target.overflows}
 
-def _list_names(state: State, uids: Iterable[str]) -> list[str]:
-    return sorted({state.pods[uid].pod.namespaced_name for uid in uids if uid in state.pods})
-
-
-def _format_pods(names: Sequence[str]) -> str:
-    return f"pod{'s' if len(names) > 1 else ''} {join_names(names, _MAX_NAMED_PODS)}"
+    def _list_unconfined(self, snapshot: Snapshot) -> set[Owner]:
+        return {*self._list_overflows(snapshot), *self._enforcement.narrowing.waits}

@@ -33,6 +33,7 @@ from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.eligibility import exclusive_requests
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers, why_nothing_is_pinned
+from agent.policy.memorymanager.widened import MEMORY_NOT_CONFINED
 from agent.policy.pod_sources import KUBELET_SOURCES
 from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
 from agent.policy.pods.requests import pod_level_resources_set
@@ -419,7 +420,7 @@ def _reasons_for_running_pod(
             is_resize = reason.cause is SharedPoolCause.FRACTIONAL_CPU and record.source in KUBELET_SOURCES
             needs_restart = reason.changes and not is_resize
             yield name, replace(reason, advice=f"{reason.advice}, then {_RECREATE}") if needs_restart else reason
-        elif mark is not None:
+        elif mark is not None and mark.reason != MEMORY_NOT_CONFINED:
             yield name, SharingReason(SharedPoolCause.NO_ROOM, mark.message)
         elif container.kind is not ContainerKind.INIT:  # an init container may have terminated
             message = "the pod was admitted under an earlier configuration of the node"

@@ -19,6 +19,8 @@ enforces only the nodes (`cpuset.mems`), not the bytes.
 | recomputing the tables; each pod's bytes by node | tables.py |
 | hugepages that are in use without an allocation | hugepages.py |
 | the containers that may use all nodes, because their limits do not fit | overflow.py |
+| their pods' marks | widened.py |
+| whether a running pod can be confined now | confinement.py |
 | allocated memory that a node cannot really provide | shortage.py |
 
 Rules and their sources (kubelet cm/memorymanager/policy_static.go, KEP-1769):

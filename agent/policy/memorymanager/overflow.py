@@ -1,31 +1,39 @@
 """Finds the containers that must not be confined to the NUMA nodes of their memory allocation.
 
 If the nodes in `cpuset.mems` are full, the kernel OOM-kills a process, however much memory the other nodes have. A container
-that was granted more than it is allocated therefore gets all nodes. The kernel fills the local node first, so that container can
-take the pages of its neighbors. They get all nodes too, while their own are overcommitted.
+that was granted more than it is allocated therefore gets all nodes.
+
+The kernel takes pages from the node on which a thread happens to run. So the whole limit of a Guaranteed container that is not
+confined counts against every NUMA node. The containers on a node that cannot hold that get all nodes too, and count likewise.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
-from enum import StrEnum
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
 
-from agent.model.cpuset import NodeMask, bits
-from agent.model.pod import MEMORY, ContainerKind, Pod, ResourceRequirements
-from agent.model.state import Blocks, MemoryState, State
+from agent.model.cpuset import NodeMask, bits, node_mask
+from agent.model.pod import MEMORY, ContainerKind, Pod, QOSClass, ResourceRequirements, most_at_once
+from agent.model.state import Blocks, MemoryState, PodPhase, PodRecord, State, nodes_of
 from agent.policy.memorymanager.static import requested
-from agent.policy.memorymanager.tables import blocks_by_owner, find_memory_groups
+from agent.policy.memorymanager.tables import blocks_by_owner
+from agent.policy.pod_sources import KUBELET_SOURCES
+from agent.policy.pods.qos import pod_qos
 
 Owner = tuple[str, str]  # the pod's UID and the container's name, which is "" for a pod-level allocation
-_Bytes = Counter[tuple[NodeMask, str]]  # by group of NUMA nodes and resource
 
 
-class Overflow(StrEnum):
+@dataclass(frozen=True, slots=True)
+class Overflow:
     """Why a container may use NUMA nodes outside its allocation."""
 
-    SHORT = "less is allocated than was granted"
-    OVERCOMMITTED = "the allocated nodes are overcommitted"
+    nodes: NodeMask = 0  # its own nodes, if they are overcommitted
+    causes: frozenset[str] = frozenset()  # the UIDs of the pods that overcommit them; none if they have lost memory
+
+
+SHORT = Overflow()  # less is allocated than was granted
 
 
 def find_owner(memory: MemoryState, uid: str, container: str) -> Owner:
@@ -65,55 +73,166 @@ def _list_usable_blocks(memory: MemoryState, pod: Pod) -> Iterator[tuple[str, Re
             yield container.name, container.resources, entries.pop(container.name)
 
 
-def find_overflows(state: State, tolerance_bytes: int = 0) -> Mapping[Owner, Overflow]:
+def list_unpinned(memory: MemoryState, pod: Pod) -> list[Owner]:
+    """Return the containers of a Guaranteed pod that have no pinned memory, such as those of an unplaced pod."""
+    if pod.uid in memory.pod_entries:
+        return []
+    entries = memory.entries.get(pod.uid, {})
+    unpinned = []
+    for container in pod.containers:
+        # Such an init container would have been pinned, had it not finished before its pod was adopted.
+        has_finished = bool(entries) and container.kind is ContainerKind.INIT and pod.resources is None
+        if container.name not in entries and not has_finished:
+            unpinned.append((pod.uid, container.name))
+    if unpinned and pod_qos(pod, pod_level_resources=True) is QOSClass.GUARANTEED:
+        return unpinned
+    return []
+
+
+def find_overflows(
+    state: State, tolerance_bytes: int = 0, stopped: Collection[str] = (), waiting: Collection[Owner] = ()
+) -> Mapping[Owner, Overflow]:
     """Return the allocations whose containers may use all NUMA nodes.
 
     tolerance_bytes: the memory that a NUMA node may lose between two boots without being overcommitted.
+    stopped: the UIDs of the terminating pods that have no running container.
+    waiting: the allocations whose containers cannot be confined yet. They count as not confined, but are not returned.
     """
     memory = state.grants.memory
-    overflows: dict[Owner, Overflow] = {}
-    uses: dict[tuple[NodeMask, str], list[Owner]] = {}
-    allocated: _Bytes = Counter()
-    excess: _Bytes = Counter()
-    groups = find_memory_groups(memory)
+    overflows = dict.fromkeys(_list_short(state), SHORT)
+    if len(memory.machine) < 2:  # with the policy None, the sizes are unknown
+        return overflows
+    unconfined = {*overflows, *waiting}
+    running = []
+    for uid, record in state.pods.items():
+        if _may_be_running(record) and uid not in stopped:
+            unconfined.update(list_unpinned(memory, record.pod))
+            running.append(_RunningPod(record, blocks_by_owner(memory, uid)))
+    pools = _list_pools(state)
+    spare = {pool: count_spare_bytes(memory, *pool, tolerance_bytes) for pool in pools}
+    origins: dict[str, frozenset[str]] = {}  # for whose sake each pod was widened
+    while True:
+        widened: dict[Owner, Overflow] = {}
+        for (nodes, resource), owners in pools.items():
+            if not (confined := [owner for owner in owners if owner not in unconfined]):
+                continue
+            excess = _count_excess_by_pod(running, unconfined, nodes, resource)
+            if sum(excess.values()) > spare[nodes, resource]:
+                causes: set[str] = set()
+                for uid in excess:
+                    causes |= origins.get(uid) or {uid}
+                widened |= dict.fromkeys(confined, Overflow(nodes, frozenset(causes)))
+        if not widened:
+            return overflows
+        overflows |= widened
+        unconfined.update(widened)
+        for (uid, _), overflow in widened.items():
+            origins[uid] = overflow.causes
+
+
+def count_spare_bytes(memory: MemoryState, nodes: NodeMask, resource: str, tolerance_bytes: int) -> int:
+    """Return what these NUMA nodes have beyond the allocations that may use them; negative if they have lost memory."""
+    spare = 0
+    for node in bits(nodes):
+        if node in memory.machine and resource in memory.machine[node].memory:
+            spare += memory.machine[node].memory[resource].allocatable
+    for uid in memory.entries.keys() | memory.pod_entries.keys():
+        for blocks in blocks_by_owner(memory, uid).values():
+            spare -= _count_allocated(blocks, nodes, resource)
+    if resource == MEMORY and spare >= -tolerance_bytes * nodes.bit_count():
+        return max(spare, 0)
+    return spare
+
+
+def _may_be_running(record: PodRecord) -> bool:
+    if record.phase is PodPhase.ADMITTED:  # systemd starts a pinned service without asking the agent
+        return record.source not in KUBELET_SOURCES and record.unplaced is None
+    return record.phase is not PodPhase.TERMINAL
+
+
+def _count_allocated(blocks: Blocks, nodes: NodeMask, resource: str) -> int:
+    size = 0
+    usable = 0  # one cpuset covers all resources of a container
+    for block in blocks:
+        usable |= block.nodes
+        if block.type == resource:
+            size += block.size
+    return size if usable & nodes else 0
+
+
+def _list_short(state: State) -> Iterator[Owner]:
+    memory = state.grants.memory
     for uid, record in state.pods.items():
         if not (uid in memory.entries or uid in memory.pod_entries or record.first.memory):
             continue
-        missing = find_missing_bytes(memory, record.pod)
-        overflows.update({(uid, name): Overflow.SHORT for name in missing})
-        # a limit stays in force until its decrease is applied
-        in_force = find_missing_bytes(memory, record.resize.actual) if record.resize.actual else {}
+        for name in find_missing_bytes(memory, record.pod):
+            yield uid, name
         for container in record.pod.containers:
             was_pinned = container.name in record.first.memory and container.kind is not ContainerKind.INIT
             if was_pinned and blocks_of(memory, find_owner(memory, uid, container.name)) is None:
-                overflows[uid, container.name] = Overflow.SHORT
+                yield uid, container.name
+
+
+def _list_pools(state: State) -> Mapping[tuple[NodeMask, str], list[Owner]]:
+    """Return the allocations that exclude a NUMA node, by their own nodes and resource."""
+    memory = state.grants.memory
+    with_memory = node_mask(
+        node for node, own in memory.machine.items() if any(table.total for table in own.memory.values())
+    )
+    pools: dict[tuple[NodeMask, str], list[Owner]] = {}
+    for uid in state.pods:
         for name, blocks in blocks_by_owner(memory, uid).items():
-            for block in blocks:
-                key = next((group for group in groups if group & block.nodes), block.nodes), block.type
-                uses.setdefault(key, []).append((uid, name))
-                allocated[key] += block.size
-                excess[key] += max(sizes.get(name, {}).get(block.type, 0) for sizes in (missing, in_force))
-    for key in _find_overcommitted(memory, allocated, excess, tolerance_bytes):
-        for owner in uses[key]:
-            overflows.setdefault(owner, Overflow.OVERCOMMITTED)
-    return overflows
+            nodes = nodes_of(blocks)
+            if with_memory & ~nodes:
+                for block in blocks:
+                    pools.setdefault((nodes, block.type), []).append((uid, name))
+    return pools
 
 
-def _find_overcommitted(
-    memory: MemoryState, allocated: _Bytes, excess: _Bytes, tolerance_bytes: int
-) -> list[tuple[NodeMask, str]]:
-    """Return the NUMA nodes that cannot hold their own limits, or what spills over from the other nodes."""
-    if not memory.machine:  # the policy is None, so the sizes are unknown
-        return []
-    room = {}
-    spill: Counter[str] = Counter()
-    for (nodes, resource), size in allocated.items():
-        free = -size
-        for node in bits(nodes):
-            if node in memory.machine and resource in memory.machine[node].memory:
-                free += memory.machine[node].memory[resource].allocatable
-        if resource == MEMORY and free >= -tolerance_bytes * nodes.bit_count():
-            free = max(free, 0)
-        room[nodes, resource] = free - excess[nodes, resource]
-        spill[resource] += max(-room[nodes, resource], 0)
-    return [(nodes, resource) for (nodes, resource), free in room.items() if free < spill[resource]]
+@dataclass(frozen=True)
+class _RunningPod:
+    record: PodRecord
+    blocks: Mapping[str, Blocks]  # by the name of the `Owner`
+
+    @cached_property
+    def limits(self) -> Mapping[str, Counter[str]]:
+        """The bytes by container ("" for the pod level) and resource. A limit is in force until its decrease is applied."""
+        limits: dict[str, Counter[str]] = {}
+        for pod in filter(None, (self.record.pod, self.record.resize.actual)):
+            parts = {container.name: container.resources for container in pod.containers}
+            parts[""] = pod.resources or ResourceRequirements()
+            for name, resources in parts.items():
+                sizes = Counter(requested({**resources.requests, **resources.limits}))
+                limits[name] = limits.get(name, Counter()) | sizes
+        return limits
+
+    def count_excess(self, unconfined: Collection[Owner], nodes: NodeMask, resource: str) -> int:
+        """Return the most that the pod can put on these NUMA nodes beyond what it is allocated there.
+
+        A finished init container counts too. Its files can remain in a memory-backed volume, and a new sandbox runs it again.
+        """
+        pod = self.record.pod
+        pod_limit = self.limits[""][resource]
+        sizes = []
+        for container in pod.containers:
+            name = "" if "" in self.blocks else container.name
+            if (pod.uid, name) in unconfined or nodes_of(self.blocks.get(name, ())) & nodes:
+                sizes.append((container.kind, self.limits[container.name][resource] or pod_limit))
+        most = most_at_once(sizes)
+        if pod_limit:
+            most = min(most, pod_limit)
+        allocated = sum(_count_allocated(blocks, nodes, resource) for blocks in self.blocks.values())
+        return max(most - allocated, 0)
+
+
+def _count_excess_by_pod(
+    running: Sequence[_RunningPod], unconfined: Collection[Owner], nodes: NodeMask, resource: str
+) -> Mapping[str, int]:
+    unconfined_pods = {uid for uid, _ in unconfined}
+    excess = {}
+    for candidate in running:
+        uid = candidate.record.pod.uid
+        may_exceed = uid in unconfined_pods or (candidate.blocks and candidate.record.resize.actual)
+        if may_exceed and (size := candidate.count_excess(unconfined, nodes, resource)):
+            excess[uid] = size
+    return excess

@@ -23,7 +23,7 @@ Pool = tuple[NodeMask, str]  # a NUMA node, or a group that multi-node allocatio
 CALM_SAMPLES = 6  # a shortage ends after this many samples in a row with enough memory
 _CALM_MARGIN = 0.02  # of the unused memory, which must then be available in addition
 _RESOLUTION = 0.1  # a smaller change of a shortage is not published
-_NEGLIGIBLE_BYTES = 8 << 20  # what a runtime may touch before a container is pinned
+NEGLIGIBLE_BYTES = 8 << 20  # what a runtime may touch before a container is pinned
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ def count_bytes_to_move(usage: ByNode, nodes: NodeMask, allocated_bytes: int) ->
     """
     total = sum(usage.values())
     inside = sum_on_nodes(usage, nodes)
-    return max(total, allocated_bytes) - inside if total - inside > _NEGLIGIBLE_BYTES else 0
+    return max(total, allocated_bytes) - inside if total - inside > NEGLIGIBLE_BYTES else 0
 
 
 def list_promises(state: State) -> dict[str, Mapping[Pool, int]]:

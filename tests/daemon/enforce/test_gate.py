@@ -245,7 +245,7 @@ def test_update_replaces_the_cpus_that_a_shared_container_has_in_its_spec(tmp_pa
 def test_update_by_the_runtime_does_not_confine_a_container_to_a_full_numa_node(tmp_path: Path) -> None:
     write_meminfo(tmp_path, 0, free_mib=10)
     with gated(tmp_path, rules(managers(MACHINE, memory_policy="Static")), name="cri-o") as node:
-        write_usage(node.create_cgroup("db"), 0, 60)
+        write_usage(node.create_cgroup("db").parent, 0, 60)
         node.runtime.call("StartContainer", request("db"))
         node.daemon.call("look", {})
         updated = nri.UpdateContainerResponse.FromString(node.runtime.call("UpdateContainer", request("db")).payload)

@@ -85,7 +85,7 @@ def test_widened_container_is_confined_again_only_when_its_memory_fits(node, con
         set_size(node, "memory", "10Gi")
         wait_for_problem(node, "pod default/db may use the memory of all NUMA nodes")
         assert node.kernel.read(container / "cpuset.mems") == "0-1"
-        write_usage(container, 24, 500)
+        write_usage(container.parent, 24, 500)
         write_meminfo(node.folder, 0, free_mib=999)
         set_size(node, "memory", "1Gi")
         assert "does not fit there now" in node.verdict()[1]
@@ -102,16 +102,6 @@ def test_status_of_one_pod_shows_only_its_own_memory_problems(node, container):
         wait_for_problem(node, "all NUMA nodes while")
         shown = [run_pinfold("status", name, "--socket", socket).stdout for name in ("db", "web")]
     assert ["all NUMA nodes while" in text for text in shown] == [True, False]
-
-
-def test_two_containers_are_not_confined_to_the_same_free_pages(node):
-    groups = [node.kernel.root / group for group in node.run_pod("db", one="1", two="1")]
-    for group in groups:
-        write_usage(group, 0, 60)
-    write_meminfo(node.folder, 0, free_mib=100)
-    with node.agent(managers=STATIC):
-        written = [nodes for path, nodes in node.kernel.writes if path.endswith("cpuset.mems")]
-        assert sorted(written[:2]) == ["0", "0-1"]
 
 
 def test_hugetlb_limits_that_the_kubelet_has_zeroed_are_restored(node, container):

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import chain, combinations
+from random import Random
 
 import pytest
 
 from agent.daemon.decide.target import compute_cgroup_intents
 from agent.daemon.enforce.last_pass import LastPass
 from agent.model.cpuset import format_list
-from agent.model.state import MemoryBlock, Resize
+from agent.model.state import MemoryBlock, PodPhase, Resize
 from agent.policy.cgroups.intents import CgroupOptions, intent
 from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.memorymanager.widened import find_widened_pods
 from tests.support.pinned_memory import GIB, block, holder, target_of
 from tests.support.pods import app, guaranteed, init, sidecar, sized
 
@@ -68,10 +71,80 @@ def test_init_container_counts_the_memory_of_later_containers_but_not_of_sidecar
     assert mems(target_of(record)) == {"sidecar": "0", "init": expected, "app": "0"}
 
 
-@pytest.mark.parametrize(("granted", "near", "far"), [(6, "0", "1"), (7, "0-1", "1"), (9, "0-1", "0-1")])
-def test_neighbors_are_widened_only_if_the_excess_can_take_their_pages(granted: int, near: str, far: str) -> None:
-    target = target_of(single("db", granted, 1), single("near", 2, 2), single("far", 6, 6, node=1))
+@pytest.mark.parametrize(
+    ("granted", "far_gib", "near", "far"),
+    [(2, 6, "0", "1"), (6, 2, "0", "1"), (3, 6, "0-1", "0-1"), (7, 1, "0-1", "0-1")],
+    ids=["node 1 is just enough", "both are just enough", "far, and so near", "near, and so far"],
+)
+def test_whole_limit_counts_against_every_numa_node(granted: int, far_gib: int, near: str, far: str) -> None:
+    target = target_of(single("db", granted, 1), single("near", 2, 2), single("far", far_gib, far_gib, node=1))
     assert mems(target) == {"db": "0-1", "near": near, "far": far}
+    for mark in find_widened_pods(target.state, target.overflows).values():
+        assert "because of pod default/db;" in mark.message
+
+
+def beside_cache(*records):
+    """Return a node with these pods, on whose NUMA node 1 another 2 GiB fit."""
+    return target_of(single("cache", 6, 6, node=1), *records)
+
+
+@pytest.mark.parametrize(
+    ("containers", "expected"),
+    [
+        pytest.param([guaranteed("1", "2Gi")], "1", id="fits"),
+        pytest.param([guaranteed("900m", "2049Mi")], "0-1", id="does not fit"),
+        pytest.param([guaranteed("1", "2Gi"), guaranteed("1", "1Gi", "second")], "0-1", id="two containers"),
+        pytest.param([init("cpu=1 memory=2Gi", "cpu=1 memory=2Gi"), guaranteed("1", "2Gi")], "1", id="init once"),
+        pytest.param([app("memory=3Gi", "memory=3Gi")], "1", id="Burstable"),
+    ],
+)
+def test_guaranteed_pod_without_pinned_memory_counts(containers, expected: str) -> None:
+    assert mems(beside_cache(holder("new", *containers)))["cache"] == expected
+
+
+@pytest.mark.parametrize(("gib", "expected"), [(2, "1"), (3, "0-1")])
+def test_unpinned_containers_count_with_their_pods_limit_once(gib: int, expected: str) -> None:
+    record = holder("new", guaranteed("1", "1Gi", "main"), app(), sidecar(), main=block(1))
+    size = f"cpu=2 memory={gib}Gi"
+    record = replace(record, pod=replace(record.pod, resources=sized(size, size)))
+    assert mems(beside_cache(record))["cache"] == expected
+
+
+def test_init_container_that_finished_before_the_adoption_widens_nobody() -> None:
+    record = holder("old", init("cpu=1 memory=5Gi", "cpu=1 memory=5Gi"), guaranteed("1", "1Gi"), app=block(1))
+    assert not beside_cache(record).overflows
+
+
+@pytest.mark.parametrize("record", [holder("new", guaranteed("1", "9Gi")), single("new", 9, 1)])
+def test_pod_that_waits_to_start_widens_nobody(record) -> None:
+    assert mems(beside_cache(replace(record, phase=PodPhase.ADMITTED)))["cache"] == "1"
+
+
+def test_pod_that_is_allocated_on_all_numa_nodes_is_not_marked() -> None:
+    wide = holder("wide", guaranteed("1", "12Gi"), app=(MemoryBlock("memory", 12 * GIB, 0b11),))
+    assert not target_of(wide, holder("new", guaranteed("1", "5Gi"))).overflows
+
+
+def test_generated_pods_are_confined_exactly_if_the_worst_placement_leaves_them_room() -> None:
+    for seed in range(200):
+        random = Random(seed)
+        limits = {f"p{index}": random.randint(1, 4) for index in range(random.randint(2, 5))}
+        homes = {name: random.randrange(2) for name in limits if random.random() < 0.85}
+        short = {name for name in homes if random.random() < 0.15}
+        records = [single(name, limits[name], limits[name] - (name in short), homes[name]) for name in homes]
+        records += [holder(name, guaranteed("1", f"{limits[name]}Gi", name)) for name in limits if name not in homes]
+        whole = homes.keys() - short
+        safe = set()  # the union of safe choices is safe too
+        for confined in chain.from_iterable(combinations(whole, count + 1) for count in range(len(whole))):
+            loads = [0, 0]
+            for name, gib in limits.items():
+                for node in [homes[name]] if name in confined else [0, 1]:
+                    loads[node] += gib
+            if all(loads[homes[name]] <= 8 for name in confined):
+                safe.update(confined)
+        target = target_of(*records)
+        assert {name for name, nodes in mems(target).items() if nodes in ("0", "1")} == safe, seed
+        assert find_widened_pods(target.state, target.overflows).keys() == whole - safe, seed
 
 
 def test_container_stays_widened_until_its_limit_has_decreased() -> None:
@@ -88,4 +161,4 @@ def test_numa_node_that_has_lost_more_than_the_tolerance_confines_nobody() -> No
 def test_pass_after_a_resize_visits_the_neighbors() -> None:
     others = single("near", 2, 2), single("far", 1, 1, node=1)
     last = LastPass(target=target_of(single("db", 1, 1), *others))
-    assert last.select_pods(target_of(single("db", 7, 1), *others), {}, frozenset(), ()) == {"db", "near"}
+    assert last.select_pods(target_of(single("db", 7, 1), *others), {}, frozenset(), ()) == {"db", "near", "far"}

@@ -48,6 +48,7 @@ from tests.policy.cpu_machines import regular
 from tests.policy.resize_model import GPU, Model
 from tests.support.machines import EVERY, UNUSUAL
 from tests.support.nodes import GIB, machine, named
+from tests.support.pinned_memory import check_worst_placement
 from tests.support.pods import amounts, app, init, sidecar, sized
 from tests.support.states import EPOCH
 
@@ -702,6 +703,7 @@ class Life(Model):
             for pod in pods
             for each in pod.containers
         }
+        check_worst_placement(state, cgroups, self.managers.machine.nodes_with_memory)
         users = Counter(cpu for pod in pods for each in lasting(pod) for cpu in cgroups[pod.uid, each.name].cpus)
         for pod, served in zip(pods, podresources_view(pods, grants, CPUSet()).pods, strict=True):
             uid, reported, is_marked = pod.uid, report.pods[pod.uid], self.state.pods[pod.uid].degraded is not None

@@ -1,0 +1,73 @@
+"""The mark of a pod that may use all NUMA nodes although its own allocation is whole.
+
+It is shown as `degraded`, but is not saved: a saved mark makes the agent retry or repair the pod's allocation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+
+from agent.model.plurals import format_numa_nodes, join_names
+from agent.model.pod import ContainerKind
+from agent.model.state import PodProblem, PodRecord, State
+from agent.policy.memorymanager.overflow import SHORT, Overflow, Owner
+
+MEMORY_NOT_CONFINED = "MemoryNotConfined"
+_MAX_NAMED_PODS = 5
+
+
+def list_pod_names(state: State, uids: Iterable[str]) -> list[str]:
+    """Return the sorted "namespace/name" of those pods that the state has."""
+    return sorted({state.pods[uid].pod.namespaced_name for uid in uids if uid in state.pods})
+
+
+def format_pods(names: Sequence[str]) -> str:
+    """Return "pod a/b" or "pods a/b, a/c"."""
+    return f"pod{'s' if len(names) > 1 else ''} {join_names(names, _MAX_NAMED_PODS)}"
+
+
+def describe_overflow(state: State, overflow: Overflow) -> tuple[str, str]:
+    """Return the finding, as a sentence without its subject, and the remedy."""
+    finding = "may use the memory of all NUMA nodes while"
+    remedy = "free memory on the allocated nodes, or see `pinfold checkpoint repair --plan`"
+    if overflow == SHORT:
+        return f"{finding} less is allocated than was granted", remedy
+    if not (names := list_pod_names(state, overflow.causes)):
+        return f"{finding} the allocated nodes are overcommitted", remedy
+    causes = format_pods(names)
+    return (
+        f"{finding} {format_numa_nodes(overflow.nodes)} could run out of memory because of {causes}",
+        f"pin all the memory of {causes}, or shrink or delete {'them' if len(names) > 1 else 'it'}",
+    )
+
+
+def find_widened_pods(state: State, overflows: Mapping[Owner, Overflow]) -> dict[str, PodProblem]:
+    """Return the marks by UID."""
+    marks = {}
+    for (uid, name), overflow in overflows.items():
+        record = state.pods.get(uid)
+        if record is None or overflow == SHORT:
+            continue
+        init = [container.name for container in record.pod.containers if container.kind is ContainerKind.INIT]
+        is_explained = record.degraded is not None and overflow.causes <= {uid}
+        if name not in init and not is_explained:
+            finding, remedy = describe_overflow(state, overflow)
+            marks[uid] = PodProblem(MEMORY_NOT_CONFINED, f"the pod {finding}; {remedy}")
+    return marks
+
+
+def add_mark(record: PodRecord, mark: PodProblem | None) -> PodRecord:
+    """Return the record to show. A saved mark keeps its reason."""
+    if mark is None:
+        return record
+    if record.degraded is not None:
+        mark = replace(record.degraded, message=f"{record.degraded.message}; {mark.message}")
+    return replace(record, degraded=mark)
+
+
+def add_marks(state: State, marks: Mapping[str, PodProblem]) -> State:
+    """Return the state to show."""
+    if not marks:
+        return state
+    return replace(state, pods={uid: add_mark(record, marks.get(uid)) for uid, record in state.pods.items()})

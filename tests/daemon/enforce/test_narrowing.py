@@ -1,0 +1,176 @@
+"""Running pods lose and regain their NUMA nodes, on a scripted kernel with two nodes of 8 GiB."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from agent.fleet.publish import StatusBuilder
+from agent.policy.occupancy import NodeIdentity, OccupancyMaker
+from agent.serve.node_view import NodeSnapshots
+from tests.daemon.scripted_node import Node, iterate
+from tests.policy.nodes import machine, managers, pod
+from tests.support.pinned_memory import GIB, write_meminfo, write_usage
+from tests.support.start_gate import gated, request
+from tests.support.state_managers import rules
+
+MACHINE = machine({0: "0-3", 1: "4-7"}, {node: {"memory": 8 * GIB} for node in (0, 1)})
+STATIC = managers(MACHINE, memory_policy="Static", topology_policy="single-numa-node")
+POD_SCOPE = managers(MACHINE, memory_policy="Static", topology_policy="single-numa-node", scope="pod")
+
+
+def size(mib: int, cpu: str = "1"):
+    return {kind: {"cpu": cpu, "memory": f"{mib}Mi"} for kind in ("requests", "limits")}
+
+
+def run(node, name: str, **mib: int):
+    """Run a pod with containers of these sizes, and return their cgroups."""
+    groups = node.run_pod(name, **dict.fromkeys(mib, "1"))
+    for container in node.pods[name]["spec"]["containers"]:
+        container["resources"] = size(mib[container["name"]])
+    return [node.kernel.root / group for group in groups]
+
+
+def mems(node, *groups) -> list[str]:
+    return [node.kernel.read(group / "cpuset.mems") for group in groups]
+
+
+@pytest.fixture
+def node(tmp_path):
+    return Node(tmp_path)
+
+
+@pytest.mark.parametrize(("free_mib", "expected"), [(2000, "0"), (1999, "0-1")])
+def test_pod_level_allocation_is_compared_with_the_usage_of_the_pod(node, free_mib, expected):
+    main, proxy = run(node, "db", main=0, proxy=0)
+    node.pods["db"]["spec"] |= {"resources": size(6000, "2"), "containers": [{"name": "main"}, {"name": "proxy"}]}
+    write_usage(main, 4000, 0)
+    write_usage(proxy, 0, 30)
+    write_usage(main.parent, 4000, 30)
+    write_meminfo(node.folder, 0, free_mib)
+    with node.agent(managers=POD_SCOPE):
+        assert mems(node, main, proxy) == [expected] * 2
+
+
+def test_files_of_an_earlier_run_count_as_used(node):
+    (db,) = run(node, "db", app=900)
+    write_usage(db, 0, 12)
+    write_usage(db.parent, 600, 12)
+    write_meminfo(node.folder, 0, free_mib=300)
+    with node.agent(managers=STATIC):
+        assert (mems(node, db), node.verdict()) == (["0"], ("applied", ""))
+
+
+@pytest.mark.parametrize(("remote_mib", "expected"), [(0, ["0", "1"]), (500, ["0-1", "0-1"])])
+def test_pages_of_a_container_on_another_numa_node_are_not_moved(node, remote_mib, expected):
+    one, two = run(node, "db", one=5000, two=5000)
+    write_usage(one, 100, remote_mib)
+    write_usage(two, 0, 3000)
+    write_usage(one.parent, 100, 3000 + remote_mib)
+    write_meminfo(node.folder, 0, free_mib=100)
+    with node.agent(managers=STATIC):
+        assert mems(node, one, two) == expected
+
+
+def test_two_pods_are_not_confined_to_the_same_free_pages(node):
+    for group in run(node, "db", app=64) + run(node, "web", app=64):
+        write_usage(group.parent, 0, 60)
+    write_meminfo(node.folder, 0, free_mib=100)
+    with node.agent(managers=STATIC):
+        written = [nodes for path, nodes in node.kernel.writes if path.endswith("cpuset.mems")]
+        assert sorted(written[:2]) == ["0", "0-1"]
+
+
+def test_pods_that_wait_for_each_other_are_not_applied_until_both_have_restarted(node):
+    groups = run(node, "db", app=7000) + run(node, "web", app=7000)
+    for numa_node, group in enumerate(groups):
+        write_usage(group.parent, 3000, 3000)
+        write_meminfo(node.folder, numa_node, free_mib=2000)
+    with node.agent(managers=STATIC):
+        outcome, reason = node.verdict()
+        assert outcome == "not applied"
+        assert "restart it and pod default/web, whose pages are on NUMA node 0" in reason
+        assert "pod default/db is not confined" in str(node.status()["problems"])
+        for group in groups:
+            write_usage(group.parent, 0, 0)
+        assert (node.verdict(), mems(node, *groups)) == (("applied", ""), ["0", "1"])
+
+
+def test_pod_that_must_wait_counts_against_the_other_numa_node(node):
+    (db,) = run(node, "db", app=5000)
+    write_meminfo(node.folder, 1, free_mib=100)
+    with node.agent(managers=STATIC, resync_seconds=3600):
+        (web,) = run(node, "web", app=5000)
+        write_usage(web.parent, 50, 0)
+        iterate(node)
+        assert mems(node, db, web) == ["0-1", "0-1"]
+        assert "because of pod default/web" in node.status()["pods"][0]["degraded"]
+        write_meminfo(node.folder, 1, free_mib=5000)
+        assert (node.status()["pods"][0]["degraded"], mems(node, db, web)) == ("", ["0", "1"])
+
+
+@pytest.mark.parametrize(("migrates", "expected"), [(True, ["0", "1"]), (False, ["0-1", "0-1"])])
+def test_pod_is_confined_only_after_the_pages_of_another_have_left(node, monkeypatch, migrates, expected):
+    db, web = run(node, "db", app=5000) + run(node, "web", app=7000)
+    write_usage(db.parent, 0, 4000)
+    write_meminfo(node.folder, 0, free_mib=8000)
+    write = node.kernel.write
+
+    def write_and_migrate(path, text):
+        write(path, text)
+        if migrates and mems(node, db) == ["0"]:
+            write_usage(db.parent, 4000, 0)
+
+    monkeypatch.setattr(node.kernel, "write", write_and_migrate)
+    with node.agent(managers=STATIC):
+        assert mems(node, db, web) == expected
+        writes = len(node.kernel.writes)
+        node.status()
+        assert len(node.kernel.writes) == writes, "the cpusets flap"
+
+
+class TestUnplacedPod:
+    """db and web have 5 GiB on either NUMA node. A pod of 4 GiB fits neither."""
+
+    NEW = pod("new", cpu="1", memory="4Gi")
+
+    @pytest.fixture
+    def node(self, tmp_path):
+        def prepare(node):
+            node.kubelet.pods = [pod(name, cpu="1", memory="5Gi") for name in ("db", "web")]
+
+        self.views = NodeSnapshots()
+        with gated(tmp_path, replace(rules(), managers=STATIC), prepare=prepare, outputs={"views": self.views}) as node:
+            self.db = node.create_cgroup("db")
+            node.runtime.call("StartContainer", request("db"))
+            node.list_pod(node.kubelet.pods[0], running="app")
+            node.list_pod(self.NEW)
+            yield node
+
+    def test_it_widens_nobody_if_it_is_deleted_before_its_start(self, node):
+        node.list_pod(replace(self.NEW, deletion_timestamp="2026-01-01T00:00:00Z"))
+        assert mems(node, self.db) == ["0"]
+        assert [event for event in node.events if event.pod.uid == "db"] == []
+
+    def test_its_neighbors_are_widened_before_it_starts(self, node):
+        node.create_cgroup("new", instance="d" * 64)
+        assert mems(node, self.db) == ["0"]
+        node.runtime.call("StartContainer", request("new", instance="d" * 64))
+        assert mems(node, self.db) == ["0-1"]
+
+    def test_its_neighbors_get_a_mark_and_an_event_that_name_it(self, node):
+        node.list_pod(self.NEW, running="app")
+        view = self.views.read()[1]
+        shown = view.status()["pods"][0]
+        assert shown["degradedReason"] == "MemoryNotConfined"
+        assert f"NUMA node 0 could run out of memory because of pod {self.NEW.namespaced_name};" in shown["degraded"]
+        assert view.build_report(OccupancyMaker(NodeIdentity("node")), 0.0).pods["db"].degraded == shown["degraded"]
+        annotations = StatusBuilder(in_pod=False).build_annotations(view.state, STATIC, view, {})
+        assert shown["degraded"] in annotations.pods["db"]
+        assert view.state.pods["db"].degraded is None, "a repair would move the pod"
+
+        node.list_pod(self.NEW, terminal=True)
+        warning, recovery = (event for event in node.events if event.pod.uid == "db")
+        assert (warning.reason, warning.message) == ("MemoryNotConfined", shown["degraded"])
+        assert (recovery.reason, mems(node, self.db)) == ("MemoryConfined", ["0"])

@@ -1,6 +1,6 @@
 """Guest steps in which programs touch all the memory of their limits, first without pinfold and then with it.
 
-Each NUMA node has 1 GiB, and all pods are allocated on node 0. The steps run between those of `inside_twin.py`.
+Each NUMA node has 1 GiB. The steps run between those of `inside_twin.py`. The pods of `use_limits` are allocated on node 0:
 
     db    grows beyond its NUMA node; it has an init container, whose memory it reuses
     dpdk  has hugepages
@@ -26,6 +26,7 @@ from tests.node_vm.inside_twin import PERIOD, list_cgroups, reset_node_for_pinfo
 KUBELET_UNIT = Path("/etc/systemd/system/kubelet.service")
 SETTINGS = "enforcement: {periodSeconds: 5}\nsources: {manifests: {path: /run/pins}}\n"
 HUGE_MIB = 16
+CACHE_MIB = 750
 PROGRAM_MIB = 12  # of a limit, for the interpreter and its page tables
 TOUCH = Path("/run/touch.py")
 TOUCH_PROGRAM = """\
@@ -103,6 +104,25 @@ def set_size(server: APIServer, name: str, cpu: str, mib: int) -> Path:
     return list_cgroups({name: server.pods[name]})[f"{name}/{name}"]
 
 
+def delete_pods(server: APIServer, *names: str) -> None:
+    for name in names:
+        server.delete(name)
+    kubepods = CGROUP / "kubepods.slice"
+    until(lambda: len(list(kubepods.glob("*-pod*"))) == len(server.pods), f"the deletion of {names}")
+
+
+def restart_container(server: APIServer, name: str, group: Path) -> Path:
+    """Kill a pod's only container, and return the cgroup of its next run."""
+    run("kill", "-KILL", *read(group, "cgroup.procs").split())
+
+    def has_restarted() -> bool:
+        (state,) = server.pods[name]["status"]["containerStatuses"]
+        return bool(state["ready"] and state["restartCount"])
+
+    until(has_restarted, f"the restart of {name}")
+    return list_cgroups({name: server.pods[name]})[f"{name}/{name}"]
+
+
 @contextmanager
 def node_with_api_server() -> Iterator[APIServer]:
     server = APIServer()
@@ -116,9 +136,7 @@ def node_with_api_server() -> Iterator[APIServer]:
     reset_node_for_pinfold("cgroup")
     Path("/var/lib/pinfold").mkdir(mode=0o700)  # the next reset removes it
     yield server
-    for name in list(server.pods):
-        server.delete(name)
-    until(lambda: not any((CGROUP / "kubepods.slice").glob("*-pod*")), "the deletion of the pods")
+    delete_pods(server, *server.pods)
     run("systemctl", "stop", "kubelet", "pinfold", "pinfold.slice")
     # With this trace of a pin, the twin's `pinfold uninstall` would reload systemd.
     shutil.rmtree("/run/systemd/system.control/pinfold.slice.d", ignore_errors=True)
@@ -194,6 +212,42 @@ def use_limits(server: APIServer, *, has_pinfold: bool) -> dict[str, Any]:
     return seen | {"kills": count_kills() - kills}
 
 
+def grow_beside_unconfined_pods(server: APIServer) -> dict[str, Any]:
+    """Let pods that are not confined take the pages of node 1. After each, `cache` grows to its limit there."""
+    kills = count_kills()
+    set_size(server, "idle", "2", 400)
+    app = set_size(server, "app", "900m", 300)
+    cache = set_size(server, "cache", "1", CACHE_MIB)
+    seen: dict[str, Any] = {"first nodes": [read(group, "cpuset.mems.effective") for group in (app, cache)]}
+
+    def grow_beside(group: Path, mib: int) -> dict[str, Any]:
+        with ExitStack() as stack:
+            other = touch(stack, group, mib - PROGRAM_MIB, prefix="taskset -c 7")  # a shared CPU of node 1
+            grown = touch(stack, cache, CACHE_MIB - 500 - 2 * PROGRAM_MIB)
+        (mark,) = (pod["degraded"] for pod in status()["pods"] if pod["name"] == "cache")
+        return {"other": other, "cache": grown, "mark": mark}
+
+    def delete_and_wait_for_confinement(name: str, app: Path) -> None:
+        delete_pods(server, name)
+        wait_for_mems(app, "0")
+        wait_for_mems(cache, "1")
+
+    with ExitStack() as stack:
+        touch(stack, cache, 500)
+        seen["unplaced"] = grow_beside(set_size(server, "extra", "900m", 320), 320)
+        delete_and_wait_for_confinement("extra", app)
+
+        app = restart_container(server, "app", set_size(server, "app", "900m", 520))
+        seen["resize and restart"] = grow_beside(app, 400)
+        delete_and_wait_for_confinement("idle", app)
+
+        wait_for_mems(set_size(server, "app", "900m", 950), "0-1")
+        seen["resize beyond a NUMA node"] = grow_beside(app, 400)
+    delete_pods(server, "app", "cache")
+    until(lambda: not status()["pods"], "the release of the pods")
+    return seen | {"kills": count_kills() - kills}
+
+
 @exhaustive("real-pages")
 def memory_without_pinfold() -> Any:
     with node_with_api_server() as server:
@@ -207,7 +261,8 @@ def memory_with_pinfold() -> Any:
         PERIOD.write_text(SETTINGS)
         start_agent()
         agent = Path("/proc", properties("pinfold", "MainPID")["MainPID"])
-        seen = {"pins": pin_on_full_node()} | use_limits(server, has_pinfold=True)
+        seen = {"neighbors": grow_beside_unconfined_pods(server), "pins": pin_on_full_node()}
+        seen |= use_limits(server, has_pinfold=True)
         return seen | {"oom_score_adj": [read(agent, "oom_score_adj"), read_score_of_device_plugin()]}
 
 

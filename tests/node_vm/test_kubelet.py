@@ -33,7 +33,7 @@ from tests.e2e import packages
 from tests.e2e.images import PAUSE, busybox_archive
 from tests.node_vm.daemonset import write_static_pod
 from tests.node_vm.inside_kubelet import IMAGE
-from tests.node_vm.inside_memory import HUGE_MIB, PROGRAM_MIB
+from tests.node_vm.inside_memory import CACHE_MIB, HUGE_MIB, PROGRAM_MIB
 from tests.node_vm.inside_twin import TUNED
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.release.earlier import extract_release
@@ -354,6 +354,17 @@ class TestRealPages:
             for name, mib in (("db", db_mib), ("near", 200)):
                 assert seen[event][name]["events"]["oom_kill"] == "0"
                 assert sum(seen[event][name]["mib"]) >= mib - 2 * PROGRAM_MIB
+
+    @pytest.mark.parametrize(
+        ("event", "cause"), [("unplaced", "extra"), ("resize and restart", "app"), ("resize beyond a NUMA node", "app")]
+    )
+    def test_pod_that_is_not_confined_gets_nothing_killed(self, pinned, event: str, cause: str) -> None:
+        assert (pinned["neighbors"]["first nodes"], pinned["neighbors"]["kills"]) == (["0", "1"], 0)
+        seen = pinned["neighbors"][event]
+        assert seen["other"]["mems"] == "0-1"
+        assert sum(seen["cache"]["mib"]) >= CACHE_MIB - 3 * PROGRAM_MIB
+        assert seen["cache"]["mib"][0] > 0, "node 1 was not full"
+        assert f"because of pod default/{cause}" in seen["mark"]
 
     def test_container_is_not_confined_to_a_full_numa_node(self, pinned) -> None:
         assert (pinned["decrease"]["mems"], pinned["decrease"]["events"]["oom_kill"]) == ("0-1", "0")

@@ -151,13 +151,7 @@ def _may_be_running(record: PodRecord) -> bool:
 
 
 def _count_allocated(blocks: Blocks, nodes: NodeMask, resource: str) -> int:
-    size = 0
-    usable = 0  # one cpuset covers all resources of a container
-    for block in blocks:
-        usable |= block.nodes
-        if block.type == resource:
-            size += block.size
-    return size if usable & nodes else 0
+    return sum(block.size for block in blocks if block.type == resource and block.nodes & nodes)
 
 
 def _list_short(state: State) -> Iterator[Owner]:

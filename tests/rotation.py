@@ -1,7 +1,7 @@
 """The rotation: selects among the checks of `rotation_checks.py`, which are too slow to run in every `.ci/run`.
 
-A test joins a check with `pytest.mark.exhaustive(NAME)`. Each run has one group. As far as its time allows, it also has the checks
-that the last run has postponed, and those whose files have changed.
+A test joins a check with `pytest.mark.exhaustive(NAME)`. Each run has one group. As far as its time allows, it also has
+the checks that the last run has postponed, and those whose files have changed.
 
     python -m tests.rotation select           explain the selection on stderr, and print the value for PINFOLD_ROTATION
     python -m tests.rotation passed [STAGE]   record that a full run with PINFOLD_ROTATION has passed, or this stage of it

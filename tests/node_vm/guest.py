@@ -33,7 +33,7 @@ _CHECKS: dict[Step, str] = {}
 
 
 def exhaustive(check: str) -> Callable[[Step], Step]:
-    """Run a step only with this check of `tests/rotation_checks.py`. Its tests need the same mark. Only its check may depend on it."""
+    """Run a step only with this check of the rotation. Its tests need the same mark. Only its check may depend on it."""
 
     def register(step: Step) -> Step:
         _CHECKS[step] = check

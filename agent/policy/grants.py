@@ -17,7 +17,7 @@ from agent.model.cpuset import CPUSet, bits, union
 from agent.model.derived import without_key, without_keys
 from agent.model.pod import ContainerKind, Pod
 from agent.model.quantity import ZERO
-from agent.model.state import CPUState, Grants, MemoryState, MemoryTable, NUMANodeState, PodRecord, nodes_of
+from agent.model.state import CPUState, Grants, MemoryState, MemoryTable, NUMANodeState, PodPhase, PodRecord, nodes_of
 from agent.policy.cpumanager.assignment import take_cpus
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.managers import Managers
@@ -26,6 +26,7 @@ from agent.policy.memorymanager.init_blocks import find_init_requests, place_ini
 from agent.policy.memorymanager.static import MemoryManager, fresh_machine_state
 from agent.policy.memorymanager.tables import charged_blocks, count
 from agent.policy.peak import find_peak, list_init_containers, sum_blocks
+from agent.policy.pod_sources import KUBELET_SOURCES
 from agent.policy.pods.requests import SizingOptions, pod_requests
 
 RESERVED_UID = "/reserved"  # not a valid UID; the owner of the CPUs that `agent.policy.room` reserves
@@ -118,6 +119,13 @@ def release_surplus(managers: Managers, grants: Grants, pod: Pod) -> Grants:
     cpu = release_surplus_cpus(managers, grants.cpu, pod)
     memory = _release_surplus_memory(grants.memory, pod)
     return grants if cpu is grants.cpu and memory is grants.memory else Grants(cpu, memory)
+
+
+def release_standalone_surplus(managers: Managers, grants: Grants, record: PodRecord) -> Grants:
+    """Trim a running standalone pod after its allocation has changed. No further container start would do that."""
+    if record.source in KUBELET_SOURCES or record.phase is not PodPhase.RUNNING:
+        return grants
+    return release_surplus(managers, grants, record.pod)
 
 
 def release_surplus_cpus(managers: Managers, cpu_state: CPUState, pod: Pod) -> CPUState:

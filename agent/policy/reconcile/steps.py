@@ -22,7 +22,15 @@ from agent.policy.admission.advice import advised
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.differences import Difference, Reason, find_obligations
-from agent.policy.grants import free_again, hold_back, holds, init_containers_ended, release_surplus, remove
+from agent.policy.grants import (
+    free_again,
+    hold_back,
+    holds,
+    init_containers_ended,
+    release_standalone_surplus,
+    release_surplus,
+    remove,
+)
 from agent.policy.managers import Managers
 from agent.policy.marks import awaits_replacement, has_wrong_size, to_affinities, with_mark, with_new_allocation
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
@@ -503,7 +511,7 @@ def _adjust_allocation(run: Reconciliation, record: PodRecord) -> None:
             if rejection is None:
                 adjusted = second
         if adjusted.grants != free:
-            run.hold_resized(adjusted.grants, free, pod.uid)
+            run.hold_resized(release_standalone_surplus(managers, adjusted.grants, record), free, pod.uid)
         after = replace(record, affinities={**record.affinities, **to_affinities(adjusted.affinities)})
         if rejection is not None:
             run.obstacles[pod.uid] = describe_obstacle(rejection, pinned_shortfall(managers, adjusted.grants, pod))

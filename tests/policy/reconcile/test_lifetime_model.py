@@ -578,7 +578,10 @@ class Life(Model):
         record = alone.state.pods[uid]
         # A resize only adds or removes cores. If they differ in size, some sizes need an exchange.
         is_split = "SMT Alignment Error" in (record.degraded or record.resize).message
-        needs_other_cores = is_split and self.managers.machine.topology.uneven_cores
+        # So do some decreases of a standalone pod, which keeps its initial CPUs even if a reboot has given them other siblings.
+        initial = set().union(*record.first.cpus.values())
+        keeps_half_cores = self.source != "kubelet" and self.whole_cores_in(initial) != initial
+        needs_other_cores = is_split and (self.managers.machine.topology.uneven_cores or keeps_half_cores)
         if record.resize.reason not in STANDALONE_LIMITS and not needs_other_cores:
             assert not alone.is_waiting(uid), f"{uid} cannot take a size that would be admitted on its NUMA nodes"
         alone.check_marks()
@@ -791,6 +794,7 @@ def live(seed, captured, **options) -> None:
         pytest.param(range(4), (), id="quick"),
         pytest.param(range(4, 60), (), id="long", marks=pytest.mark.long),
         pytest.param([400], (), id="misaligned-init-container", marks=pytest.mark.long),
+        pytest.param([1522, 2156], (), id="repaired-init-container", marks=pytest.mark.long),
         pytest.param(range(12), UNUSUAL, id="unusual", marks=pytest.mark.long),
         pytest.param(range(5000), (), id="exhaustive", marks=pytest.mark.exhaustive),
         pytest.param(range(300), EVERY, id="every-machine", marks=pytest.mark.exhaustive),

@@ -27,7 +27,7 @@ jobs:
     name: ${{ matrix.stage }}
     needs: list
     runs-on: ${{ vars.ROOT_RUNNER }}
-    timeout-minutes: 75 # the cluster with every check of the rotation
+    timeout-minutes: 75
     strategy:
       fail-fast: false
       matrix:

@@ -221,9 +221,10 @@ def grow_beside_unconfined_pods(server: APIServer) -> dict[str, Any]:
     seen: dict[str, Any] = {"first nodes": [read(group, "cpuset.mems.effective") for group in (app, cache)]}
 
     def grow_beside(group: Path, mib: int) -> dict[str, Any]:
+        Path("/proc/sys/vm/drop_caches").write_text("1")  # the kernel would rather use node 0 than reclaim them
         with ExitStack() as stack:
             other = touch(stack, group, mib - PROGRAM_MIB, prefix="taskset -c 7")  # a shared CPU of node 1
-            grown = touch(stack, cache, CACHE_MIB - 500 - 2 * PROGRAM_MIB)
+            grown = touch(stack, cache, CACHE_MIB - PROGRAM_MIB)
         (mark,) = (pod["degraded"] for pod in status()["pods"] if pod["name"] == "cache")
         return {"other": other, "cache": grown, "mark": mark}
 
@@ -232,17 +233,15 @@ def grow_beside_unconfined_pods(server: APIServer) -> dict[str, Any]:
         wait_for_mems(app, "0")
         wait_for_mems(cache, "1")
 
-    with ExitStack() as stack:
-        touch(stack, cache, 500)
-        seen["unplaced"] = grow_beside(set_size(server, "extra", "900m", 320), 320)
-        delete_and_wait_for_confinement("extra", app)
+    seen["unplaced"] = grow_beside(set_size(server, "extra", "900m", 320), 320)
+    delete_and_wait_for_confinement("extra", app)
 
-        app = restart_container(server, "app", set_size(server, "app", "900m", 520))
-        seen["resize and restart"] = grow_beside(app, 400)
-        delete_and_wait_for_confinement("idle", app)
+    app = restart_container(server, "app", set_size(server, "app", "900m", 520))
+    seen["resize and restart"] = grow_beside(app, 400)
+    delete_and_wait_for_confinement("idle", app)
 
-        wait_for_mems(set_size(server, "app", "900m", 950), "0-1")
-        seen["resize beyond a NUMA node"] = grow_beside(app, 400)
+    wait_for_mems(set_size(server, "app", "900m", 950), "0-1")
+    seen["resize beyond a NUMA node"] = grow_beside(app, 400)
     delete_pods(server, "app", "cache")
     until(lambda: not status()["pods"], "the release of the pods")
     return seen | {"kills": count_kills() - kills}

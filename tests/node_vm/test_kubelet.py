@@ -361,7 +361,7 @@ class TestRealPages:
     def test_pod_that_is_not_confined_gets_nothing_killed(self, pinned, event: str, cause: str) -> None:
         assert (pinned["neighbors"]["first nodes"], pinned["neighbors"]["kills"]) == (["0", "1"], 0)
         seen = pinned["neighbors"][event]
-        assert seen["other"]["mems"] == "0-1"
+        assert seen["other"]["mib"][1] > 250, "the other pod took too little of node 1"
         assert sum(seen["cache"]["mib"]) >= CACHE_MIB - 3 * PROGRAM_MIB
         assert seen["cache"]["mib"][0] > 0, "node 1 was not full"
         assert f"because of pod default/{cause}" in seen["mark"]

@@ -15,7 +15,7 @@ from agent.policy.memorymanager.tables import charged_blocks, count
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.room import effective_reservations
 from tests.policy.cpu_machines import regular
-from tests.policy.reconcile.kubelet_node import Node
+from tests.policy.reconcile.granted_node import Node
 from tests.support.nodes import GIB, memory_of, named
 from tests.support.pods import guaranteed, init, sidecar
 

@@ -1,59 +1,47 @@
-"""A node whose pods come from a kubelet, which has already granted their sizes."""
+"""A test node that is reconciled beside a kubelet with devices."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
-from agent.model.podresources import NodeDevices
-from agent.model.state import PodProblem, Resize, State
-from agent.policy.cgroups.intents import CgroupOptions, intent
+from agent.model.cpuset import CPUSet
+from agent.model.pod import Pod
+from agent.model.podresources import DeviceNodes, NodeDevices
+from agent.model.state import State
 from agent.policy.grants import fresh
+from agent.policy.managers import Managers
+from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide
-from agent.policy.reconcile.events import PodEvents
-from agent.policy.reconcile.observation import DesiredPod, Observation
+from agent.policy.reconcile.observation import DecisionKind, DesiredPod, Observation, Plan
 from tests.policy.cpu_machines import regular
-from tests.policy.resizing import capacity
-from tests.support.nodes import cpus_of, named, node
-from tests.support.pods import guaranteed
+from tests.support.nodes import node
+from tests.support.pods import amounts
 from tests.support.states import EPOCH
 
+CAPACITY = NodeCapacity(amounts("cpu=8 memory=64Gi pods=110"), amounts("cpu=7 memory=64Gi pods=110"))
+
 GPU = "example.com/gpu"
+BOTH: DeviceNodes = {GPU: (0b01, 0b10)}
+ASKS = f"cpu=2 memory=1Gi {GPU}=1"
 
 
+@dataclass
 class Node:
-    """A node with CPUs 0-3 on NUMA node 0 and 4-7 on NUMA node 1. CPU 0 is reserved."""
+    """A node with sixteen CPUs on two NUMA nodes, reconciled repeatedly."""
 
-    def __init__(self, policy="single-numa-node", topology=None, **config):
-        self.managers = node(topology or regular(8, numa=2), topology_policy=policy, memory_gib=8, **config)
-        self.state, self.pods, self.gpus, self.now = State(EPOCH, grants=fresh(self.managers)), {}, {}, 0.0
-        self._events, self.events = PodEvents(self.state), []
+    managers: Managers = field(default_factory=lambda: node(regular(16, numa=2), topology_policy="single-numa-node"))
+    plan: Plan = field(default_factory=lambda: Plan(State(EPOCH)))
 
-    def put(self, name, cpus, memory="1Gi", *others, resources=None, resize=Resize()):  # noqa: B008
-        pod = named(name, *others, guaranteed(cpus, memory), resources=resources)
-        self.pods[name] = DesiredPod(pod, "kubelet", running="app", resize=resize)
-        self.reconcile()
+    def __post_init__(self) -> None:
+        self.plan = Plan(replace(State(EPOCH), grants=fresh(self.managers)))
 
-    def delete(self, name):
-        del self.pods[name]
-        self.reconcile()
-
-    def reconcile(self, **seen):
-        self.now += 1
-        devices = NodeDevices({name: {"app": {GPU: masks}} for name, masks in self.gpus.items()}, {})
-        devices = replace(devices, allocatable={GPU: (1, 2)} if self.gpus else {})
-        seen = Observation(list(self.pods.values()), now_seconds=self.now, devices=devices, **seen)
-        self.state = decide(self.managers, capacity("cpu=64"), self.state, seen, {}, retry=True).state
-        self.events += [(each.reason, each.warning) for each in self._events.update(self.state)]
+    def reconcile(
+        self, devices: NodeDevices, *pods: Pod, now: float = 100.0, source: str = "kubelet"
+    ) -> list[DecisionKind]:
+        seen = Observation([DesiredPod(pod, source) for pod in pods], now_seconds=now, devices=devices)
+        self.plan = decide(self.managers, CAPACITY, self.plan.state, seen, {})
+        return [each.event for each in self.plan.decisions]
 
     @property
-    def cpus(self):
-        return cpus_of(self.state.grants)
-
-    def mark(self, name):
-        record = self.state.pods[name]
-        return (record.degraded or record.unplaced or PodProblem("", "")).reason
-
-    def cgroup(self, key):
-        pods = {uid: record.pod for uid, record in self.state.pods.items()}
-        settings = intent(key, self.state.grants, pods, CgroupOptions()).settings
-        return str(settings.cpus), settings.quota_us
+    def cpus(self) -> CPUSet:
+        return self.plan.state.grants.cpu.entries.get("a", {}).get("app", CPUSet())

@@ -15,7 +15,7 @@ from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.reconcile.tokens.cpu_tokens import free_cpus
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.policy.cpu_machines import regular
-from tests.policy.reconcile.kubelet_node import Node
+from tests.policy.reconcile.granted_node import Node
 from tests.policy.resizing import capacity
 from tests.support.machines import read_machine
 from tests.support.nodes import PODS_ON, memory_of, named

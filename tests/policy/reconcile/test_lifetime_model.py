@@ -552,6 +552,10 @@ class Life(Model):
         strictest = self.policy._replace(topology=SINGLE) if self.policy.topology else self.policy
         if self.list_faults(uid, strictest):
             return True
+        # A pod that has lost its whole pod-level allocation has no unit whose size could be compared.
+        resources = self.state.pods[uid].pod.resources
+        if self.policy.pod_scope and resources and whole_cpus(resources) and uid not in self.state.grants.holders:
+            return True
         # The agent knows only where a device was at admission, and a reboot of the model renumbers the NUMA nodes.
         if uid in self.devices and "uses NUMA nodes" in self.state.pods[uid].degraded.message:
             return True

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 class Check:
     """Tests that run together.
 
-    minutes: how much longer the check makes its stage on a 2 GHz Xeon, with the fixtures that only it needs.
+    minutes: how much longer the check makes its stage on a 2 GHz Xeon, with the fixtures that only it needs. Some values
+        are estimates; correct them from the log of a run.
     stage: the stage of .ci/run that runs it.
     covers: prefixes of the paths whose change selects the check.
     runs_on_oldest: false if it needs Kubernetes 1.34 or Linux 5.13, or runs 0.4.0, which fails on Linux 5.10.

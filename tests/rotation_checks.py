@@ -137,7 +137,7 @@ CHECKS = {
     ),
     "vm:isolcpus": Check(
         "3",
-        20,
+        13,
         "vm:isolcpus",
         (
             "agent/commands/uninstall.py",

@@ -55,9 +55,12 @@ class Narrowing:
         """Return the settings of those among the `seen` cgroups that keep all NUMA nodes."""
         if not self.waits:
             return {}
-        interim = {}
+        interim: dict[CgroupKey, Intent] = {}
         for key in seen.groups:
-            if self.describe(target.state, key):
+            if not isinstance(key, ContainerCgroup):
+                continue
+            owner = find_owner(target.state.grants.memory, key.pod, key.container)
+            if owner in self.waits or owner in self.widened:
                 wanted = intents.of(key)
                 interim[key] = replace(wanted, settings=replace(wanted.settings, mems=target.machine.nodes_with_memory))
         return interim

@@ -89,6 +89,9 @@ def test_the_service_account_has_the_documented_permissions_and_no_others(cluste
         table = cluster.kubectl("auth", "can-i", "--list", f"--as=system:serviceaccount:kube-system:{account}")
         return {" ".join(line.split()) for line in table.splitlines()}
 
+    # The upgrade that disables devicePlugin keeps its permissions, and may have been an earlier test's last one.
+    cluster.upgrade({})
+    cluster.wait_for_agent()
     expected = {
         "nodes/pods [] [] [get]",
         "nodes/configz [] [] [get]",

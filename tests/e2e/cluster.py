@@ -45,7 +45,9 @@ class Cluster(Node):
         if missing := [tool for tool in HOST_TOOLS if shutil.which(tool) is None]:
             pytest.skip(f"not installed: {', '.join(missing)}; run `make packages`")
         containerd = os.environ.get("CONTAINERD_BIN") or packages.containerd()
-        programs = (packages.kubernetes(), packages.helm(), packages.etcd(), containerd, packages.runc())
+        programs = [packages.kubernetes(), packages.helm(), packages.etcd(), containerd, packages.runc()]
+        if packages.KUBERNETES_BIN:
+            programs.insert(0, packages.KUBERNETES_BIN)
         environment = {
             "PATH": os.pathsep.join([*map(str, programs), os.environ["PATH"]]),
             "TMPDIR": str(directory),
@@ -134,7 +136,7 @@ class Cluster(Node):
         repository = yaml.safe_load((CHART / "values.yaml").read_text())["scheduler"]["image"]["repository"]
         version = self.get("node", NODE)["status"]["nodeInfo"]["kubeletVersion"].partition("-")[0]
         archive = self.directory / "scheduler.tar"
-        images.program_archive(archive, f"{repository}:{version}", packages.kubernetes() / "kube-scheduler")
+        images.program_archive(archive, f"{repository}:{version}", packages.find_kubernetes_program("kube-scheduler"))
         for node in nodes:
             node.run("ctr", "-n", "k8s.io", "images", "import", archive)
         archive.unlink()

@@ -2,11 +2,13 @@
 
 Calling a package returns the directory of its programs, or skips the test if it is not installed.
 Each group of the rotation has its own platform: a kernel for the virtual machines, Kubernetes, containerd and runc.
+The programs in the directory KUBERNETES_BIN replace those of the Kubernetes package.
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import shutil
 import subprocess
@@ -116,7 +118,16 @@ PLATFORMS = {
     "6": Platform(None, "1.34.3", CONTAINERD_1_7, RUNC_1_1),
 }
 PLATFORM = PLATFORMS[rotation.current_group()]
-KUBERNETES_MINOR = PLATFORM.kubernetes.rpartition(".")[0]
+KUBERNETES_BIN = Path(os.environ["KUBERNETES_BIN"]).absolute() if os.environ.get("KUBERNETES_BIN") else None
+
+
+def _read_version(program: Path) -> str:
+    output = subprocess.check_output([program, "--version"], text=True)
+    return re.search(r"\d+\.\d+\.\d+", output)[0]
+
+
+KUBERNETES_VERSION = _read_version(KUBERNETES_BIN / "kubelet") if KUBERNETES_BIN else PLATFORM.kubernetes
+KUBERNETES_MINOR = KUBERNETES_VERSION.rpartition(".")[0]
 IS_1_33 = KUBERNETES_MINOR == "1.33"
 
 kubernetes = Package(
@@ -137,19 +148,24 @@ cni = Package("cni", "bookworm", ("containernetworking-plugins=1.1.1",), "usr/li
 qemu = Package("qemu", "bookworm-backports", ("qemu-system-x86=1:10.", "qemu-system-data=1:10."))
 
 
+def find_kubernetes_program(name: str) -> Path:
+    """Return a program of KUBERNETES_BIN, or else that of the package."""
+    if KUBERNETES_BIN and (KUBERNETES_BIN / name).exists():
+        return KUBERNETES_BIN / name
+    return kubernetes() / name
+
+
 def list_node_programs() -> list[Path]:
     """Return the programs that make a virtual machine a Kubernetes node, and the library that conda-forge's runc needs."""
     runtime = [containerd() / name for name in ("containerd", "containerd-shim-runc-v2", "ctr")]
-    return [kubernetes() / "kubelet", *runtime, runc() / "runc", *runc().parent.glob("lib/libseccomp.so.2")]
+    return [find_kubernetes_program("kubelet"), *runtime, runc() / "runc", *runc().parent.glob("lib/libseccomp.so.2")]
 
 
 def describe_platform() -> str:
     """Return the versions that the installed programs report. Each virtual machine reports its own kernel."""
     versions = [f"Linux from {PLATFORM.linux.source if PLATFORM.linux else SUITE}"]
-    for program in (kubernetes() / "kubelet", containerd() / "containerd", runc() / "runc"):
-        output = subprocess.check_output([program, "--version"], text=True)
-        version = re.search(r"\d+\.\d+\.\d+", output)[0]
-        versions.append(f"{program.name} {version}")
+    for program in (find_kubernetes_program("kubelet"), containerd() / "containerd", runc() / "runc"):
+        versions.append(f"{program.name} {_read_version(program)}")
     return ", ".join(versions)
 
 

@@ -165,7 +165,8 @@ def describe_platform() -> str:
     """Return the versions that the installed programs report. Each virtual machine reports its own kernel."""
     versions = [f"Linux from {PLATFORM.linux.source if PLATFORM.linux else SUITE}"]
     for program in (find_kubernetes_program("kubelet"), containerd() / "containerd", runc() / "runc"):
-        versions.append(f"{program.name} {_read_version(program)}")
+        version = _read_version(program)
+        versions.append(f"{program.name} {version}")
     return ", ".join(versions)
 
 

@@ -68,12 +68,17 @@ def check_worst_placement(state: State, cgroups: Mapping[tuple[str, str], Settin
             if pod_qos(pod, pod_level_resources=True) is not QOSClass.GUARANTEED:
                 continue
             pod_limit = pod_limits(pod, SizingOptions())["memory"]
-            touched = 0
+            entries = state.grants.memory.entries.get(pod.uid, {})
+            touched = by_init = 0
             for container in pod.containers:
-                may_use_nodes = (cgroups[pod.uid, container.name].mems or everywhere) & nodes
-                if may_use_nodes and container.kind is not ContainerKind.INIT:
-                    touched += container.resources.limits.get("memory", pod_limit).value()
-            used += min(touched, pod_limit.value())
+                if not (cgroups[pod.uid, container.name].mems or everywhere) & nodes:
+                    continue
+                limit = container.resources.limits.get("memory", pod_limit).value()
+                if container.kind is not ContainerKind.INIT:
+                    touched += limit
+                elif container.name in entries or not entries:  # otherwise, it had finished before its pod's adoption
+                    by_init = max(by_init, touched + limit)
+            used += min(max(touched, by_init), pod_limit.value())
         size = sum(machine[node].memory["memory"].allocatable for node in bits(nodes))
         assert used <= size, "other pods can take the pages of a confined container"
 

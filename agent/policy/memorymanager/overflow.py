@@ -200,6 +200,13 @@ class _RunningPod:
                 limits[name] = limits.get(name, Counter()) | sizes
         return limits
 
+    @cached_property
+    def may_exceed_while_confined(self) -> bool:
+        """Whether an earlier limit is still in force, or a container can put all its pages on either of two sets of nodes."""
+        if self.blocks and self.record.resize.actual:
+            return True
+        return any(block.nodes != blocks[0].nodes for blocks in self.blocks.values() for block in blocks)
+
     def count_excess(self, unconfined: Collection[Owner], nodes: NodeMask, resource: str) -> int:
         """Return the most that the pod can put on these NUMA nodes beyond what it is allocated there.
 
@@ -226,7 +233,7 @@ def _count_excess_by_pod(
     excess = {}
     for candidate in running:
         uid = candidate.record.pod.uid
-        may_exceed = uid in unconfined_pods or (candidate.blocks and candidate.record.resize.actual)
+        may_exceed = uid in unconfined_pods or candidate.may_exceed_while_confined
         if may_exceed and (size := candidate.count_excess(unconfined, nodes, resource)):
             excess[uid] = size
     return excess

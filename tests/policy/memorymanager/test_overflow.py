@@ -110,6 +110,14 @@ def test_unpinned_containers_count_with_their_pods_limit_once(gib: int, expected
     assert mems(beside_cache(record))["cache"] == expected
 
 
+@pytest.mark.parametrize(("gib", "expected"), [(2, "1"), (3, "0-1")])
+def test_init_container_with_blocks_on_two_numa_nodes_counts_in_full_against_each(gib: int, expected: str) -> None:
+    size = f"cpu=1 memory={gib}Gi"
+    blocks = {"init": (*block(gib - 1), *block(0, node=1)), "app": block(1, node=1)}
+    nodes = mems(beside_cache(holder("db", init(size, size), guaranteed("1", "1Gi"), **blocks)))
+    assert (nodes["init"], nodes["cache"]) == ("0-1", expected)
+
+
 def test_init_container_that_finished_before_the_adoption_widens_nobody() -> None:
     record = holder("old", init("cpu=1 memory=5Gi", "cpu=1 memory=5Gi"), guaranteed("1", "1Gi"), app=block(1))
     assert not beside_cache(record).overflows

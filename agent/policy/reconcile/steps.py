@@ -431,8 +431,10 @@ def replace_lost(run: Reconciliation, *, retry: bool) -> None:
     before = run.state
     losses = find_losses(run.managers, before.grants, before.pods, run.tolerance_bytes)
     run.state = replace_allocations(run.managers, before, _in_serving_order(run, devices), losses, devices)
-    run.resized |= run.state.grants != before.grants
     run.update_marks(devices)
+    if run.state.grants != before.grants:
+        run.resized = True
+        replace_lost(run, retry=True)  # a later pod may have left the room that an earlier one needs
 
 
 def _in_serving_order(run: Reconciliation, uids: Collection[str]) -> list[str]:

@@ -112,7 +112,10 @@ def shrink(
             return kept | free
         return grow(manager, free, kept, most - len(kept), numa_nodes_of(manager.topology, kept))
 
-    kept = best = first & held
+    kept = with_held_siblings(manager, first & held, held)
+    if len(kept) > total:
+        kept = first & held
+    best = kept
     with suppress(SMTAlignmentError):  # with cores of different sizes, the preferred ones may not add up to `total`
         for region in spread:
             for each in preferred:
@@ -123,6 +126,13 @@ def shrink(
         if len(best) == total:
             return best
     return grow(manager, held - kept, kept, total - len(kept), numa_nodes_of(manager.topology, kept))
+
+
+def with_held_siblings(manager: CPUManager, cpus: CPUSet, held: CPUSet) -> CPUSet:
+    """Return what must remain of `held` so that it keeps `cpus`. With full-pcpus-only, that includes their SMT siblings."""
+    if not manager.options.full_pcpus_only:
+        return cpus
+    return cpus | (manager.topology.whole_cores_of(cpus) & held)
 
 
 def _simulate_fresh_allocation(

@@ -10,7 +10,7 @@ from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.state import Blocks, nodes_of
 from agent.policy.allocation.pod_level import check_shared_pool, slice_memory
 from agent.policy.cpumanager.assignment import NotEnoughCPUs, take_cpus
-from agent.policy.cpumanager.growth import grow
+from agent.policy.cpumanager.growth import grow, with_held_siblings
 from agent.policy.eligibility import shares_cpus
 from agent.policy.memorymanager.growth import bytes_of
 from agent.policy.preferences import without_whole_cores
@@ -103,15 +103,17 @@ def _cpus_retained_on_scale_down(draft: ResizeDraft, pod_cpus: CPUSet, desired_c
     """Return the CPUs that a pod must keep when it scales down.
 
     The pod always keeps its initial CPUs. Containers that do not scale down also keep their exclusive CPUs, provided
-    that the total fits in the pod's new size.
+    that the total fits in the pod's new size. With full-pcpus-only, a container that has part of a core counts with all of it.
     """
+    assert draft.managers.cpu is not None
     first = pod_cpus if draft.floor.pod_cpus is None else draft.floor.pod_cpus & pod_cpus
     slices = union(
         _own_cpus(draft, each.name)
         for each in _containers_with_exclusive_cpus(draft)
         if each.name in draft.cpus and draft.asked.cpus[each.name] >= len(draft.cpus[each.name])
     )
-    return first | slices if len(first | slices) <= desired_count else first
+    retained = with_held_siblings(draft.managers.cpu, first | slices, pod_cpus)
+    return retained if len(retained) <= desired_count else first
 
 
 def _containers_with_exclusive_cpus(draft: ResizeDraft) -> list[Container]:

@@ -115,6 +115,8 @@ def test_full_pcpus_only_rejects_scale_up_by_partial_core() -> None:
         pytest.param(PLAIN, "1-2,4,9", "1-2", 1, "1-2", id="never below the initial allocation"),
         pytest.param(PLAIN, "1,4,9", "1-2", 2, "1,9", id="an offline initial CPU is ignored"),
         pytest.param(WHOLE, "1-2,4,9-10,12", "1,9", 4, "1-2,9-10", id="by whole cores"),
+        pytest.param(WHOLE, "1-2,9-10", "2", 2, "2,10", id="an initial thread keeps its sibling"),
+        pytest.param(WHOLE, "1-3,9-11", "2-3", 4, "2-3,10-11", id="initial threads of two cores"),
         pytest.param(PLAIN, "1,4,6", "4", 2, "4,6", id="remote CPUs are released first"),
     ],
 )

@@ -142,6 +142,19 @@ def test_pod_level_memory_is_released_although_a_container_cannot_leave_the_pod_
     assert (here.mark("a"), here.cpus) == ("PinsKept", "a/log=1-2 a/app=1-2 a=1-2 shared=0,3-7")
 
 
+@pytest.mark.parametrize(("total", "own"), [(6, 4), (6, 3), (4, 2), (4, 1)])
+def test_pod_shrinks_to_whole_cores_around_a_container_with_half_a_core(total, own):
+    options = {"full-pcpus-only": "true"}
+    here = Node("best-effort", regular(16, smt=2), topology_scope="pod", cpu_options=options, feature_gates=PODS_ON)
+    others = guaranteed("1", name="proxy"), app(name="log")
+    here.put("a", "6", "1Gi", *others, resources=both("cpu=8 memory=4Gi"))
+    proxy = here.state.grants.cpu.entries["a"]["proxy"]
+    here.put("a", str(own), "1Gi", *others, resources=both(f"cpu={total} memory=4Gi"))
+    cpu = here.state.grants.cpu
+    assert (here.mark("a"), len(cpu.held), cpu.entries["a"]["proxy"]) == ("", total, proxy)
+    assert here.managers.machine.topology.whole_cores_of(cpu.held) == cpu.held
+
+
 def test_request_that_would_split_a_core_is_rounded_up():
     here = Node("none", regular(16, smt=2), cpu_options={"full-pcpus-only": "true"})
     here.put("a", "6")

@@ -582,13 +582,22 @@ class Life(Model):
         record = alone.state.pods[uid]
         # A resize only adds or removes cores. If they differ in size, some sizes need an exchange.
         is_split = "SMT Alignment Error" in (record.degraded or record.resize).message
-        # So do some decreases of a standalone pod, which keeps its initial CPUs even if a reboot has given them other siblings.
-        initial = set().union(*record.first.cpus.values())
-        keeps_half_cores = self.source != "kubelet" and self.whole_cores_in(initial) != initial
-        needs_other_cores = is_split and (self.managers.machine.topology.uneven_cores or keeps_half_cores)
-        if record.resize.reason not in STANDALONE_LIMITS and not needs_other_cores:
+        needs_other_cores = is_split and self.managers.machine.topology.uneven_cores
+        is_limited = record.resize.reason in STANDALONE_LIMITS or (is_split and self.is_below_initial_cores(pod))
+        if not is_limited and not needs_other_cores:
             assert not alone.is_waiting(uid), f"{uid} cannot take a size that would be admitted on its NUMA nodes"
         alone.check_marks()
+
+    def is_below_initial_cores(self, pod) -> bool:
+        """A standalone pod keeps its initial CPUs (KEP-5554). After a reboot, they can be threads of more cores."""
+        if self.source == "kubelet":
+            return False
+        first, topology = self.state.pods[pod.uid].first, self.managers.machine.topology
+        if first.pod_cpus:
+            units = [(first.pod_cpus, pod.resources)]
+        else:
+            units = [(first.cpus.get(each.name, CPUSet()), each.resources) for each in lasting(pod)]
+        return any(whole_cpus(resources) < len(topology.whole_cores_of(cpus)) for cpus, resources in units)
 
     def is_admitted_in_place(self, pod) -> bool:
         """Return whether a new pod of this size would get the running pod's NUMA nodes, if only those were free."""
@@ -799,6 +808,8 @@ def live(seed, captured, **options) -> None:
         pytest.param(range(4, 60), (), id="long", marks=pytest.mark.long),
         pytest.param([400], (), id="misaligned-init-container", marks=pytest.mark.long),
         pytest.param([1522, 2156], (), id="repaired-init-container", marks=pytest.mark.long),
+        pytest.param([1463, 4113], (), id="decrease-with-half-cores", marks=pytest.mark.long),
+        pytest.param([4092], (), id="room-of-a-later-pod", marks=pytest.mark.long),
         pytest.param(range(12), UNUSUAL, id="unusual", marks=pytest.mark.long),
         pytest.param(range(5000), (), id="exhaustive", marks=pytest.mark.exhaustive),
         pytest.param(range(300), EVERY, id="every-machine", marks=pytest.mark.exhaustive),

@@ -17,7 +17,7 @@ from agent.model.cpuset import CPUSet, bits, union
 from agent.model.derived import without_key, without_keys
 from agent.model.pod import ContainerKind, Pod
 from agent.model.quantity import ZERO
-from agent.model.state import CPUState, Grants, MemoryState, MemoryTable, NUMANodeState, PodPhase, PodRecord, nodes_of
+from agent.model.state import CPUState, Grants, MemoryState, MemoryTable, NUMANodeState, PodRecord, nodes_of
 from agent.policy.cpumanager.assignment import take_cpus
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.managers import Managers
@@ -121,11 +121,22 @@ def release_surplus(managers: Managers, grants: Grants, pod: Pod) -> Grants:
     return grants if cpu is grants.cpu and memory is grants.memory else Grants(cpu, memory)
 
 
-def release_standalone_surplus(managers: Managers, grants: Grants, record: PodRecord) -> Grants:
-    """Trim a running standalone pod after its allocation has changed. No further container start would do that."""
-    if record.source in KUBELET_SOURCES or record.phase is not PodPhase.RUNNING:
-        return grants
-    return release_surplus(managers, grants, record.pod)
+def has_standalone_surplus(managers: Managers, grants: Grants, record: PodRecord) -> bool:
+    """Return whether a pod without a kubelet holds more than its peak request. Only its cgroups show which containers run."""
+    return record.source not in KUBELET_SOURCES and release_surplus(managers, grants, record.pod) is not grants
+
+
+def is_standalone_surplus_unused(record: PodRecord, running: Set[str]) -> bool:
+    """Return whether a pod without a kubelet can be reduced to its peak request. It never can while an init container runs.
+
+    running: the names of its containers that have processes. An empty name can be any container.
+    """
+    init = set(list_init_containers(record.pod))
+    if "" in running or not init.isdisjoint(running):
+        return False
+    # A resize by 0.6.0 may have left the surplus, and without `pinfold exec` no container is ever seen running.
+    is_resized = record.resize.generation > 1
+    return is_resized or any(memory_static.finished_before(record.pod.containers, name) == init for name in running)
 
 
 def release_surplus_cpus(managers: Managers, cpu_state: CPUState, pod: Pod) -> CPUState:

@@ -25,7 +25,7 @@ from agent.node.machine.devices import locate_device
 from agent.node.state.mode import Mode
 from agent.policy.admission.lint import LintFinding
 from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.grants import holds
+from agent.policy.grants import has_standalone_surplus, holds
 from agent.policy.marks import awaits_replacement
 from agent.policy.memorymanager.hugepages import FreeHugepages, asks_for_hugepages
 from agent.policy.pod_sources import source_traits
@@ -361,7 +361,7 @@ class InputCollector:
             seen,
             wanted=wanted,
             scope=scope,
-            alive=self._find_running_containers_of_terminating_pods(listed, in_scope, scope.wanted),
+            alive=self._find_running_containers(listed, in_scope, scope.wanted),
             fresh_uids=[str(uuid.uuid4()) for desired in scope.wanted if not desired.pod.uid],
             hugepages=self._read_free_hugepages(in_scope, scope.wanted),
             deleted=tuple(sorted(uid for uid in listed.deleted & self._terminating if holds(state.grants, uid))),
@@ -415,10 +415,10 @@ class InputCollector:
             health["manifests"] = SourceHealth(self._listing.readable, time.monotonic() - self._manifests_read)
         return health
 
-    def _find_running_containers_of_terminating_pods(
+    def _find_running_containers(
         self, merged_pods: MergedPods, state: State, desired_pods: Sequence[DesiredPod]
     ) -> frozenset[tuple[str, str]]:
-        """Return the containers of terminating pods that are still running or may be restarted.
+        """Return the containers that are running or may be restarted, of the pods whose decisions depend on that.
 
         Each item is a (pod UID, container name) pair. An empty container name stands for the whole pod.
         """
@@ -434,7 +434,11 @@ class InputCollector:
             missing = self._terminating - merged_pods.deleted
             missing = self._missing.alive(state, desired_pods, missing, merged_pods.last_response, time.monotonic())
             alive.update((uid, "") for uid in missing)
-        for uid in (*self._terminating, *(uid for uid, record in state.pods.items() if awaits_replacement(record))):
+        uids = set(self._terminating)
+        for uid, record in state.pods.items():
+            if awaits_replacement(record) or has_standalone_surplus(self._state_manager.managers, state.grants, record):
+                uids.add(uid)
+        for uid in uids:
             alive.update((uid, name) for name in self._enforcement.find_running_containers(uid))
             if uid in merged_pods.running:
                 alive.add((uid, ""))

@@ -185,7 +185,8 @@ class Observation:
 
     wanted: Sequence[DesiredPod] = ()  # the desired pods, in the order of their sources
     silent_sources: frozenset[str] = frozenset()  # unreachable sources; their pods still count as desired
-    # containers with running tasks; required only for pods that are deleted, replaced, or have lost their CPUs
+    # containers with running tasks; required only for pods that are deleted or replaced, have lost their CPUs,
+    # or are standalone and hold more than their peak request
     alive: frozenset[ContainerKey] = frozenset()
     fresh_uids: Sequence[str] = ()  # random UIDs, one for each pod that has none
     now_seconds: float = 0.0  # Unix time

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from agent.model.derived import IncrementalCache
 from agent.model.state import PodPhase, PodRecord, State
+from agent.policy.grants import has_standalone_surplus
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.reconcile.desired import goes_on, with_uids
@@ -69,6 +70,8 @@ def _can_skip_pod(managers: Managers, state: State, record: PodRecord, desired: 
     same = (record.source, record.pod.namespaced_name) == (desired.source, desired.pod.namespaced_name)
     if waits or not same or not goes_on(record, desired):
         return False
+    if has_standalone_surplus(managers, state.grants, record):
+        return False  # its release depends on which containers run
     alone = replace(state, pods={record.pod.uid: record})
     trial = Reconciliation(managers, _ANY_NODE, alone, Observation(), alone, PodAmounts(), handlers=PINS)
     try:

@@ -24,10 +24,11 @@ from agent.policy.allocation.result import AdmissionResult
 from agent.policy.differences import Difference, Reason, find_obligations
 from agent.policy.grants import (
     free_again,
+    has_standalone_surplus,
     hold_back,
     holds,
     init_containers_ended,
-    release_standalone_surplus,
+    is_standalone_surplus_unused,
     release_surplus,
     remove,
 )
@@ -336,15 +337,14 @@ def update_manifest_metadata(run: Reconciliation, record: PodRecord, desired: De
 
 
 def _release_surplus(run: Reconciliation, record: PodRecord, desired: DesiredPod) -> None:
-    """Release what a pod holds beyond its peak request, once a container after its init containers runs.
-
-    A manifest does not say which containers run (see `start_container`). If it was resized, 0.6.0 may have left it a surplus.
-    """
+    """Release what a pod holds beyond its peak request, once its init containers no longer use that."""
     pod, grants = record.pod, run.state.grants
-    if not admitted_by_kubelet(desired.source) and record.resize.generation > 1:
-        grants = release_surplus(run.managers, grants, pod)
-    elif desired.running:
+    if desired.running:
         grants = init_containers_ended(run.managers, grants, pod, desired.running)
+    elif has_standalone_surplus(run.managers, grants, record):
+        running = {name for uid, name in run.seen.alive if uid == pod.uid}
+        if is_standalone_surplus_unused(record, running):
+            grants = release_surplus(run.managers, grants, pod)
     if grants is not run.state.grants:
         run.hold(grants)
         run.resized = True
@@ -513,7 +513,7 @@ def _adjust_allocation(run: Reconciliation, record: PodRecord) -> None:
             if rejection is None:
                 adjusted = second
         if adjusted.grants != free:
-            run.hold_resized(release_standalone_surplus(managers, adjusted.grants, record), free, pod.uid)
+            run.hold_resized(adjusted.grants, free, pod.uid)
         after = replace(record, affinities={**record.affinities, **to_affinities(adjusted.affinities)})
         if rejection is not None:
             run.obstacles[pod.uid] = describe_obstacle(rejection, pinned_shortfall(managers, adjusted.grants, pod))

@@ -24,7 +24,7 @@ from agent.model.state import (
 )
 from agent.policy.admission.pod import admit_pod
 from agent.policy.differences import SHORTAGE_REASONS, Difference, Reason, find_differences, with_own_core_rule
-from agent.policy.grants import ResizeReservation, free_again, hold_back, holds, release_standalone_surplus, remove_all
+from agent.policy.grants import ResizeReservation, free_again, hold_back, holds, remove_all
 from agent.policy.managers import Managers
 from agent.policy.marks import SIZE_REASONS, awaits_replacement, to_affinities, with_mark, with_new_allocation
 from agent.policy.memorymanager.static import fresh_machine_state
@@ -93,7 +93,6 @@ def repair_allocations(managers: Managers, state: State, losses: Losses, devices
         state = _align(managers, state, active)
         for uid in short:
             state = _complete(managers, state, uid, devices)
-            state = replace(state, grants=release_standalone_surplus(managers, state.grants, state.pods[uid]))
         moving = []
         for uid in movable:
             reasons = {each.reason for each in find_differences(managers, state.grants, state.pods[uid])}
@@ -217,7 +216,6 @@ def _admit_beside(
             )
             if not result.admitted:
                 break
-            result = replace(result, grants=release_standalone_surplus(managers, result.grants, record))
             after = with_new_allocation(managers, result.grants, record, to_affinities(result.affinities))
             if not find_differences(managers, result.grants, after):
                 return _with_record(replace(state, grants=result.grants), after)

@@ -224,7 +224,7 @@ class Life(Model):
             before = self.agent.state
             scope = self.tracker.select_pods_to_reconcile(self.managers, before, wanted)
             seen = Observation(wanted, now_seconds=self.now, devices=devices, paused=self.is_paused, scope=scope)
-            self.agent.reconcile(seen)
+            self.agent.reconcile(replace(seen, alive=frozenset((uid, "app") for uid in self.pods)))
             self.agent.save_resize_results(Actuation())
             for uid, record in self.agent.state.pods.items():
                 if record.phase is PodPhase.ADMITTED:

@@ -13,8 +13,10 @@ import pytest
 import yaml
 
 from agent.client import connect_pod_resources
+from agent.formats.stored.state import decode
 from agent.formats.workloads.pods import PodError, decode_pod, encode_pod
 from agent.model.pod import CPU_PREFERENCES, HIDE_HYPERTHREADS
+from agent.node.state.store import NAME
 from tests.e2e import unusual_pods
 from tests.fleet.agents import NOW
 from tests.fleet.kubelets import Node, job
@@ -22,6 +24,7 @@ from tests.kube.servers import pod
 from tests.kube.sources.pods_service import Kubelet, serving
 from tests.release.earlier import PREVIOUS, extract_release
 from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text, queued_pod_text
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real  # for the git history
 POLICIES = {
@@ -225,6 +228,50 @@ def test_kubernetes_pods_keep_their_allocations_through_a_rollback_and_the_next_
     with serving(tmp_path / "pods.sock", kubelet), launched(current):
         current.until(lambda status: status["ready"])
         assert allocations(current) == after
+    assert_nothing_set_aside(current)
+
+
+def with_init_container(version, memory):
+    """Return a pod whose init container fits on NUMA node 0, while its app container needs all CPUs of node 1."""
+
+    def container(name, cpu, memory):
+        amounts = {"cpu": cpu, "memory": memory}
+        return {"name": name, "resources": {"requests": amounts, "limits": amounts}}
+
+    running = {"name": "main", "containerID": "containerd://" + "a" * 64, "state": {"running": {}}}
+    result = pod("db", version, status={"containerStatuses": [running]})
+    result["spec"]["initContainers"] = [container("init", "500m", "5Gi")]
+    result["spec"]["containers"] = [container("main", "16", memory)]
+    return result
+
+
+def saved_grants(agent):
+    return decode((agent.state / NAME).read_bytes()).grants
+
+
+def test_init_container_with_blocks_on_two_numa_nodes_keeps_them_through_a_rollback(tmp_path, previous):
+    sources = {"manifests": None, "pods": {"socket": str(tmp_path / "pods.sock")}}
+    policies = POLICIES | {"topologyManagerPolicy": "single-numa-node", "topologyManagerScope": "container"}
+    current, earlier = agents(tmp_path, previous, sources=sources, **policies)
+    kubelet = Kubelet()
+
+    def list_init_blocks():
+        return [(block.nodes, block.size >> 30) for block in saved_grants(current).memory.entries["uid-db"]["init"]]
+
+    with serving(tmp_path / "pods.sock", kubelet):
+        with launched(current):
+            current.until(lambda status: status["ready"])
+            kubelet.add(with_init_container(1, "2Gi"))
+            wait_until(lambda: current.status()["pods"] and list_init_blocks() == [(0b01, 3), (0b10, 0)])
+            kubelet.add(with_init_container(2, "1Gi"))
+            wait_until(lambda: list_init_blocks() == [(0b01, 3), (0b10, 1)])
+        before = saved_grants(current)
+        with launched(earlier):
+            (db,) = earlier.until(lambda status: status["ready"])["pods"]
+            assert (db["degraded"], saved_grants(earlier)) == ("", before)
+            kubelet.remove("uid-db")
+            until_pods(earlier, 0)
+    assert [node.memory["memory"].reserved for node in saved_grants(earlier).memory.machine.values()] == [0, 0]
     assert_nothing_set_aside(current)
 
 

@@ -95,6 +95,8 @@ class PodAnnotationWriter:
         self._mirrors: dict[str, str | None] = {}  # static pod's UID -> that of its mirror pod; None if it is not known
         self._foreign: set[str] = set()  # pods whose annotation another program had written
         self._names: dict[str, tuple[str, str]] = {}  # namespace and name
+        # Listed pods that no report has had since. An agent's first report precedes the response of its pod sources.
+        self._unreported: set[str] = set()
         self._absent: set[str] = set()  # pods that do not exist in the API server
         self._ours: set[str] = set()
         self._retries: dict[str, tuple[float, int]] = {}  # the next retry time and the number of attempts
@@ -119,7 +121,11 @@ class PodAnnotationWriter:
 
     def resync_with_server(self, node: str) -> None:
         """Read the current annotations of the node's pods from the API server. Raises AccessError."""
-        for uid, listed in self._list_pod_annotations(f"spec.nodeName={node}").items():
+        pods = self._list_pod_annotations(f"spec.nodeName={node}")
+        for uid in self._unreported:
+            self._forget_pod(uid)
+        self._unreported = pods.keys() - self._names.keys()
+        for uid, listed in pods.items():
             if uid in self._values and self._values[uid] != listed.values:
                 self._record_writer_conflict(uid, listed)
             self._remember_pod(uid, listed)
@@ -138,6 +144,7 @@ class PodAnnotationWriter:
         wanted = self._wanted.update(
             lambda uid: self._annotation.values(report, uid), report.pods, _status_annotations_by_uid(report)
         )
+        self._unreported.difference_update(report.pods)
         known, none = self._values, self._none
         if self._annotation.is_for_kai and report.pinning is Pinning.OFF:
             wanted = {uid: known[uid] if uid in self._foreign else none for uid in wanted}
@@ -148,7 +155,7 @@ class PodAnnotationWriter:
             if self._annotation.is_for_kai and report.pods[uid].is_static:
                 self._mirrors.setdefault(uid, None)
             self._patch_annotation(uid, wanted[uid])
-        for uid in [uid for uid in self._names if uid not in report.pods]:
+        for uid in [uid for uid in self._names if uid not in report.pods and uid not in self._unreported]:
             if (
                 uid in self._ours
                 and not self._annotation.outlives_pod

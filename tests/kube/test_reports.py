@@ -14,7 +14,7 @@ from agent.formats.served.node_resource_topology import SparseNUMAIdsError
 from agent.formats.served.occupancy import OBSERVED
 from agent.kube.report_parts import WriterConflictError
 from agent.kube.topology_object import TopologyObjectWriter
-from agent.model.occupancy import BoundPod, Occupancy
+from agent.model.occupancy import NOT_PINNED_ANNOTATION, BoundPod, Occupancy
 from tests.formats.served.occupancy_reports import labelled_pod, report_of, small_node
 from tests.kube.report_cluster import VALUE, Cluster, RunningWriter, busy_node, writing
 from tests.policy.resizing import sizes
@@ -373,3 +373,13 @@ def test_report_is_written_after_the_worker_crashed(monkeypatch: pytest.MonkeyPa
         running.show(small_node())
         assert "KeyError" in running.writer.worker.crash_error
     assert len(cluster.topologies) == 1
+
+
+def test_outdated_annotations_are_removed_from_a_pod_that_the_first_report_lacks() -> None:
+    cluster = Cluster("db", "web")
+    cluster.pods["web"]["annotations"] = {NOT_PINNED_ANNOTATION: "no room", OBSERVED: VALUE}
+    with writing(cluster, unplaced=True) as running:
+        running.show(small_node())
+        assert len(cluster.pods["web"]["annotations"]) == 2
+        running.show(busy_node())
+        assert cluster.pods["web"]["annotations"] == {}

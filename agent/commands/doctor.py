@@ -56,6 +56,7 @@ from agent.node.state.direct_access import read_state
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import NAME, lock_holder_pid
 from agent.policy.cgroups.systemd_units import exec_slice
+from agent.policy.cgroups.verification import OBSERVE_ONLY
 from agent.policy.discovery import policy_machine
 from agent.policy.managers import isolcpus_warning, start
 from agent.policy.pod_sources import source_traits
@@ -383,6 +384,8 @@ def _check_running_agent(config: Config, get_node: _GetNode, reported: Sequence[
         return
     yield from doctor_checks.check_agent_problems(status, reported)
     yield from doctor_checks.check_container_enforcement(status)
+    if status["notEnforced"].startswith(OBSERVE_ONLY):
+        return  # the allocations in the status are only a preview
     yield from doctor_checks.check_pods(status)
     if config.sources.has_kubelet_source and not status["notEnforced"]:
         yield _check_reboot(config, get_node(), status.get("nri", {}))

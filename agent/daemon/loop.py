@@ -331,10 +331,11 @@ class Daemon:
         self._problems.clear("decision")
         self._problems.clear("state")
         with self._problems.catching_errors("decision"):  # the decisions are saved, so they count in any case
-            self._recorder.record_state_repairs()
-            self._recorder.record_decisions(before.state, decisions, time.perf_counter() - started)
+            if not self._outputs.publisher.observe_only:  # a preview is neither logged nor counted, and needs no repair
+                self._recorder.record_state_repairs()
+                self._recorder.record_decisions(before.state, decisions, time.perf_counter() - started)
+                self._devices.report_misaligned(self._outputs.announce)
             self._devices.follow_pods(seen.wanted)
-            self._devices.report_misaligned(self._outputs.announce)
         return decisions
 
     def _enforce(self, *, resync: bool) -> None:

@@ -55,7 +55,7 @@ class ControlQueries:
         if params.get("cached") is not True:
             request = {"pins": not is_new_pod, "explain": method == "explain"}
             self._refresh(FOR_STATUS_SECONDS if method == "status" else 0.0, caller, request)
-        view = self.outputs.publisher.snapshots.read()[1]
+        view = self.outputs.publisher.snapshots.read()[1].with_preview
         if method == "status":
             return self._build_status(view, isolation)
         if method == "snapshot":

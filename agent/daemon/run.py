@@ -143,7 +143,7 @@ def run(
             config, loop, get_snapshot, counters, health_checks, inbox, gate, lambda: watch.kubelet, taint.is_present
         )
         queues = _start_queue_server(config, loop, get_snapshot, serving.views, inbox, stack)
-        events = start_event_writer(config, stack)
+        events = None if backend.conflicts else start_event_writer(config, stack)
         announce = events.enqueue if events is not None else lambda event: None
         restarts = gate is not None and config.enforcement.restartUnpinned
         senders = build_remote_sinks(config, counters, health_checks, inbox.notify)
@@ -214,7 +214,7 @@ def run(
             health_checks=health_checks,
             counters=counters,
             service=from_environment(),
-            kubelet_files=_build_kubelet_files_writer(config) if state_manager.frozen is None else None,
+            kubelet_files=_build_kubelet_files_writer(config) if enforces else None,
             decision_log=_build_decision_log(config),
             announce=announce,
             host=host if state_manager.frozen is None else None,
@@ -241,6 +241,8 @@ def run(
         if gate is not None:  # started after the servers, because container starts now wait for the reconcile loop
             gate.start()
             stack.callback(gate.stop)
+        elif backend.conflicts and is_start_gate_enabled(config):
+            _start_passive_plugin(config, stack)
         taint.start(stack)
         _log_started(config, state_manager.rules)
         on_started()
@@ -376,6 +378,17 @@ def _build_start_gate(
     return StartGate(
         options, get_snapshot, counters, inbox.submit, on_containers_changed, sources.refresh, sources.find_pod
     )
+
+
+def _start_passive_plugin(config: Config, stack: ExitStack) -> None:
+    """Register with NRI, so that the runtime starts the containers that require pinfold."""
+    from agent.daemon.enforce.passive_plugin import PassivePlugin
+    from agent.node.nri import NRIClient
+
+    assert config.enforcement.nri is not None
+    client = NRIClient(Path(config.enforcement.nri.socket), PassivePlugin())
+    client.start()
+    stack.callback(client.stop)
 
 
 def _build_device_watch(

@@ -161,7 +161,9 @@ def _build_pinning_status(
     pod, verdicts = record.pod, agent_status.verification.by_pod.get(record.pod.uid, {})
     scoped_requests = exclusive_requests_in_scope(managers, pod)
     wants_cpus, has_allocation = bool(scoped_requests.cpus or scoped_requests.pod_cpus), holds(grants, pod.uid)
-    if _find_mode(agent_status) in (AgentMode.OBSERVING, AgentMode.RELEASED) and (wants_cpus or has_allocation):
+    wants_memory = managers.memory is not None and bool(scoped_requests.memory or scoped_requests.pod_memory)
+    is_pinning_off = _find_mode(agent_status) in (AgentMode.OBSERVING, AgentMode.RELEASED)
+    if is_pinning_off and (wants_cpus or wants_memory or has_allocation):
         return PodPinning(
             PodState.NOT_PINNED if _find_mode(agent_status) is AgentMode.RELEASED else PodState.UNKNOWN,
             agent_status.not_enforced_reason,

@@ -343,7 +343,7 @@ class NodeService:
             self._server = None
 
     def _on_new_view(self, view: NodeView) -> None:
-        self._feed.set_view(view)
+        self._feed.set_view(view.with_preview)
         serving = health_pb2.HealthCheckResponse
         status = serving.SERVING if view.ready else serving.NOT_SERVING
         self._tasks = [asyncio.ensure_future(self._health.set(name, status)) for name in ("", SERVICE)]
@@ -444,7 +444,7 @@ class NodeService:
         self._waiting, is_over = self._waiting + 1, threading.Event()
         try:
             async with self._explaining:  # one at a time: each costs at least as much as a decision
-                view = self._snapshots.read()[1]
+                view = self._snapshots.read()[1].with_preview
                 explained = await asyncio.to_thread(_explain_requested_pods, view, request, is_over)
         except LookupError as error:
             await context.abort(grpc.StatusCode.NOT_FOUND, str(error.args[0]))

@@ -57,6 +57,12 @@ class NodeView(AgentRuntimeStatus):
     report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
     failed_checks: int = 0  # how many of the first `problems` are failed health checks
     queue_label: str = QUEUE_LABEL
+    preview: NodeView | None = field(default=None, compare=False)  # see `agent.daemon.publish.preview`
+
+    @property
+    def with_preview(self) -> NodeView:
+        """The view for `status` and `explain`. If the agent only observes, it has allocations that are not in force."""
+        return self.preview or self
 
     @property
     def advised_rejections(self) -> Mapping[str, Refused]:
@@ -158,6 +164,8 @@ class NodeView(AgentRuntimeStatus):
 
     def is_same_as(self, other: NodeView) -> bool:
         """Return whether two node snapshots are equal. For speed, large fields are compared by object identity."""
+        if self.preview is not None and not self.preview.is_same_as(other.with_preview):
+            return False
         pairs = ((getattr(self, name), getattr(other, name)) for name in _SMALL_FIELDS)
         return self.has_same_report_as(other) and all(own is theirs or own == theirs for own, theirs in pairs)
 

@@ -66,7 +66,7 @@ class StatusPage:
 
     def _serve_explanation(self, request: Request) -> Response:
         name = request.query.get("pod", "")
-        _, view = self._snapshots.read()
+        view = self._snapshots.read()[1].with_preview
         pod = find_pod(view, name)
         if pod is None:
             text, status = "No admitted or rejected pod has this name.", 404
@@ -86,7 +86,7 @@ class StatusPage:
         with self._lock:
             number, view = self._snapshots.read()
             if (inputs := (number, self._interference())) != self._inputs:
-                body, self._inputs = _render_page_body(view, self._machine(), inputs[1]), inputs
+                body, self._inputs = _render_page_body(view.with_preview, self._machine(), inputs[1]), inputs
                 if body != self._rendered[1]:
                     self._rendered = (self._rendered[0] + 1, body)
             return self._rendered

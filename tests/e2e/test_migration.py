@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from agent.model.occupancy import NOT_PINNED_ANNOTATION
 from tests.e2e.cluster import AGENT, NODE
 from tests.e2e.guide import SECTIONS, commands
 from tests.e2e.node import POLLING
@@ -82,6 +83,12 @@ def wait_until_observing(cluster):
     )
 
 
+def assert_only_previews(cluster):
+    wait_until(lambda: "containers pass unchanged" in cluster.kubectl("logs", *AGENT, "--tail=-1"), "NRI", **POLLING)
+    assert "default/db" in cluster.in_agent("pinfold", "status")
+    assert cluster.metric('pinfold_grants{resource_name="cpu",level="container"}') == 0
+
+
 def assert_isolated(cluster, cpus, probe):
     cluster.start(pod(probe))
     assert cluster.first_cpus(probe) == cluster.affinity(cluster.pid("web")) == cluster.cpus - cpus
@@ -93,18 +100,21 @@ def test_a_node_is_migrated_and_rolled_back_without_moving_a_container(cluster, 
     wait_until_observing(cluster)
     assert cluster.agent_pod()["status"]["containerStatuses"][0]["restartCount"] == 0
     assert "migration.enabled" in cluster.doctor()
+    assert_only_previews(cluster)
 
     follow(cluster, guide, "1. Enable migration")
     wait_for_log(cluster, "ready to import")
     restart_kubelet(cluster, static_kubelet, is_static=True)
     assert '"static"' in cluster.run("cat", "/var/lib/kubelet/cpu_manager_state"), "a restart alone migrates nothing"
 
+    cluster.kubectl("annotate", "pod", "db", f"{NOT_PINNED_ANNOTATION}=left by an earlier agent")
     follow(cluster, guide, "2. Turn off the kubelet's policies")
     restart_kubelet(cluster, static_kubelet, is_static=False)
     wait_for_log(cluster, "imported")
     cluster.wait_for_agent()
     assert_isolated(cluster, cpus, "under-pinfold")
     assert "\nok       containers" in cluster.doctor()
+    wait_until(lambda: NOT_PINNED_ANNOTATION not in cluster.pod("db")["metadata"]["annotations"], "db", **POLLING)
 
     wait_for_log(
         cluster, "to roll back, restart the kubelet with {cpuManagerPolicy: static, topologyManagerPolicy: best-effort}"

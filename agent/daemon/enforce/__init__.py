@@ -6,6 +6,7 @@
 | own_cgroups | the cgroups of `pinfold exec` and `pinfold pin` |
 | verdicts, verification | nothing: they track whether each allocation is in effect |
 | gate, starts, late_starts, sandboxes | containers that are starting, and sandboxed containers, through the runtime |
+| passive_plugin | nothing: it replaces the gate while the kubelet pins |
 | host_isolation | host services, IRQs and workqueues |
 | unplaced_pods | Kubernetes pods that have run without their allocation for too long, through the Eviction API |
 """

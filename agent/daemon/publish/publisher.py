@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from agent.daemon.decide.state import StateManager
 from agent.daemon.problems import ProblemReporter
+from agent.daemon.publish.preview import PreviewFilter
 from agent.daemon.publish.report import Reporter
 from agent.formats.served.podresources import Answers, AnswersEncoder
 from agent.model.cpuset import CPUSet
@@ -62,7 +63,8 @@ class Publisher:
         self._views = PodResourcesViewBuilder(shape)
         self._upstream = upstream
         self._reporter = reporter
-        self._observe_only = observe_only
+        self.observe_only = observe_only
+        self._preview_filter = PreviewFilter()
         self._epoch = ReportEpoch(
             state_manager.directory, state_manager.file_ops, state_manager.state.epoch, unix_clock()
         )
@@ -94,6 +96,8 @@ class Publisher:
         view = replace(view, problems=problems, drift=tuple(self._drift), pinning=pinning)
         view = view.with_failed_checks(self._health_checks.problems())
         view = self._with_report_stamp(view, state_manager.bound)
+        if self.observe_only:
+            view = self._preview_filter.filter_view(view)
         try:
             if self._reporter is not None:
                 self._reporter.update(view, state_manager.bound, self._since)
@@ -116,13 +120,15 @@ class Publisher:
     def _get_pinning_status(self, *, has_pending_changes: bool) -> Pinning:
         """Return the node's pinning status: on, paused or off. The status is also paused while allocations cannot be saved."""
         manager = self._state_manager
-        if manager.mode is Mode.RELEASED or self._observe_only:
+        if manager.mode is Mode.RELEASED or self.observe_only:
             return Pinning.OFF
         stuck = has_pending_changes or manager.write_error is not None or manager.frozen is not None
         return Pinning.PAUSED if manager.mode is Mode.PAUSED or stuck else Pinning.ON
 
     def publish_podresources(self, state: State, managers: Managers) -> None:
         """Give the PodResources servers their responses, if these have changed."""
+        if self.observe_only:
+            state = self._preview_filter.filter_state(state, managers)
         devices = self._upstream.devices() if self._upstream is not None else _NO_DEVICES
         before = self._response_inputs
         if before is not None and before[0] is state and before[1] is managers and before[2] is devices:

@@ -80,7 +80,8 @@ class TokenAdvertiser:
             self._plugin = AgentPlugin(self._loop, directory, self._on_change, self._is_stalled)
             self._plugin.start()
         is_pinning = view.pinning is not Pinning.OFF
-        tokens = decide_tokens(view.managers, view.state, view.devices, self._tokens, is_pinning=is_pinning)
+        state = view.with_preview.state  # its marks tell which pods the kubelet has not given their tokens yet
+        tokens = decide_tokens(view.managers, state, view.devices, self._tokens, is_pinning=is_pinning)
         self._tokens = tokens or self._tokens
         policy = view.devices.kubelet_policy or view.managers.topology.name.value
         is_outdated = tokens is None or not view.follows_pods

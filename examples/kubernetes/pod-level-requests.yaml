@@ -14,17 +14,18 @@ spec:
   matchConditions:
     - {name: has-pod-level-resources, expression: has(object.spec.resources)}
   mutations:
-    - patchType: ApplyConfiguration
-      applyConfiguration:
-        expression: >
-          Object{spec: Object.spec{
-            containers: object.spec.containers
-              .filter(c, !has(c.resources) || !has(c.resources.requests))
-              .map(c, Object.spec.containers{name: c.name, resources: Object.spec.containers.resources{requests: {"cpu": "0"}}}),
-            initContainers: (has(object.spec.initContainers) ? object.spec.initContainers : [])
-              .filter(c, !has(c.resources) || !has(c.resources.requests))
-              .map(c, Object.spec.initContainers{name: c.name, resources: Object.spec.initContainers.resources{requests: {"cpu": "0"}}})
-          }}
+    - patchType: JSONPatch
+      jsonPatch:
+        expression: >-
+          object.spec.?initContainers.orValue([]).filter(c, !c.?resources.?requests.hasValue())
+            .map(c, object.spec.initContainers.map(other, string(other.name)).indexOf(string(c.name)))
+            .map(index, JSONPatch{op: "add", path: "/spec/initContainers/" + string(index) + "/resources/requests", value: {"cpu": "0"}})
+    - patchType: JSONPatch
+      jsonPatch:
+        expression: >-
+          object.spec.?containers.orValue([]).filter(c, !c.?resources.?requests.hasValue())
+            .map(c, object.spec.containers.map(other, string(other.name)).indexOf(string(c.name)))
+            .map(index, JSONPatch{op: "add", path: "/spec/containers/" + string(index) + "/resources/requests", value: {"cpu": "0"}})
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingAdmissionPolicyBinding

@@ -87,15 +87,15 @@ class ControlPlane:
 
     def launch_scheduler(self, name: str) -> None:
         """Start a scheduler, without waiting for it."""
-        program = packages.kubernetes() / "kube-scheduler"
+        program = packages.find_kubernetes_program("kube-scheduler")
         self._launch(
             *(name, program, *self._serving, f"--secure-port={self._scheduler_ports[name]}"),
             *(f"--config={self._directory}/{name}.json", "--authorization-always-allow-paths=/readyz,/metrics"),
         )
 
-    def start(self) -> None:
-        """Start all programs, and wait until they are ready."""
-        programs, files = packages.kubernetes(), self._directory
+    def start_api_server(self, *flags: str) -> None:
+        """Start only etcd and the API server, and wait until they are ready."""
+        program, files = packages.find_kubernetes_program("kube-apiserver"), self._directory
         etcd, peers = (f"http://127.0.0.1:{reserve_port()}" for _ in range(2))
         users = {
             "admin": "admin,admin,system:masters",
@@ -107,7 +107,7 @@ class ControlPlane:
             *(f"--listen-peer-urls={peers}", f"--listen-client-urls={etcd}", f"--advertise-client-urls={etcd}"),
         )
         self._launch(
-            *("kube-apiserver", programs / "kube-apiserver", *self._serving, f"--secure-port={self._port}"),
+            *("kube-apiserver", program, *self._serving, f"--secure-port={self._port}"),
             *(f"--etcd-servers={etcd}", "--advertise-address=127.0.0.1", "--endpoint-reconciler-type=none"),
             *(
                 "--service-cluster-ip-range=10.96.0.0/24",
@@ -117,12 +117,18 @@ class ControlPlane:
             *("--service-account-issuer=https://placement.invalid", f"--service-account-key-file={self._certificate}"),
             f"--service-account-signing-key-file={self._key}",
             "--disable-admission-plugins=ServiceAccount,TaintNodesByCondition",
+            *flags,
         )
+        self._wait_for("kube-apiserver", lambda: HTTPClient(self.access).get("/readyz", limit=_LIMIT))
+
+    def start(self) -> None:
+        """Start all programs, and wait until they are ready."""
+        programs, files = packages.kubernetes(), self._directory
+        self.start_api_server()
         chart = render(
             str(packages.helm() / "helm"), "--set=scheduler.enabled=true", "--show-only=templates/scheduler.yaml"
         )
         objects = list(yaml.safe_load_all(chart))
-        self._wait_for("kube-apiserver", lambda: HTTPClient(self.access).get("/readyz", limit=_LIMIT))
         wanted = [yaml.safe_load((EXAMPLES / "noderesourcetopology-crd.yaml").read_text())]
         wanted += [each for each in objects if "Role" in each["kind"]]
         subprocess.run(

@@ -59,31 +59,28 @@ spec:
           .map(c, {'name': string(c.name), 'cpus': variables.isPodLevel ? string(variables.reused) : string(c.resources.limits['cpu'])})
           .filter(each, each.cpus.matches('^[1-9][0-9]*$'))
           .map(each, {'name': string(each.name), 'cpus': string([int(each.cpus), int(variables.reused)].min())})
-  mutations:
     {{- range $list := list "initContainers" "containers" }}
-    {{- /* Limits first, because the API server defaults a request from its limit after each mutation. */}}
-    {{- range $kind := list "limits" "requests" }}
-    - patchType: JSONPatch # removes what an earlier invocation has added
+    - name: {{ $list }}Names
+      expression: object.spec.?{{ $list }}.orValue([]).map(c, string(c.name))
+    {{- end }}
+  mutations:
+    # An ApplyConfiguration would reorder the containers, and fails for a pod with a duplicate variable or port.
+    # The patch first removes the tokens that an earlier invocation has added.
+    - patchType: JSONPatch
       jsonPatch:
         expression: >-
-          object.spec.?{{ $list }}.orValue([]).filter(c, 'pinfold.dev/exclusive-cpus' in c.?resources.?{{ $kind }}.orValue({}))
-            .map(c, JSONPatch{op: 'remove', path: '/spec/{{ $list }}/'
-              + string(object.spec.{{ $list }}.map(each, string(each.name)).indexOf(string(c.name)))
-              + '/resources/{{ $kind }}/pinfold.dev~1exclusive-cpus'})
-    {{- end }}
-    - patchType: ApplyConfiguration
-      applyConfiguration:
-        expression: >-
-          !has(object.spec.{{ $list }}) ? Object{} : Object{spec: Object.spec{ {{- $list }}: (variables.requests + variables.initRequests)
-            .filter(each, object.spec.{{ $list }}.exists(c, c.name == each.name))
-            .map(each, Object.spec.{{ $list }}{name: each.name, resources: Object.spec.{{ $list }}.resources{
-              requests: {'pinfold.dev/exclusive-cpus': each.cpus}, limits: {'pinfold.dev/exclusive-cpus': each.cpus}}})}}
-    {{- end }}
-    - patchType: ApplyConfiguration
-      applyConfiguration:
-        expression: >-
-          size(variables.requests) == 0 ? Object{}
-            : Object{metadata: Object.metadata{annotations: {'pinfold.dev/exclusive-cpus-added': 'true'}}}
+          (has(object.metadata.annotations) ? [] : [JSONPatch{op: 'add', path: '/metadata/annotations', value: {}}])
+          {{- range $list := list "initContainers" "containers" }}
+          {{- range $kind := list "limits" "requests" }}
+          {{- $path := printf "'/spec/%s/' + string(variables.%sNames.indexOf(string(c.name))) + '/resources/%s/pinfold.dev~1exclusive-cpus'" $list $list $kind }}
+            + object.spec.?{{ $list }}.orValue([]).filter(c, 'pinfold.dev/exclusive-cpus' in c.?resources.?{{ $kind }}.orValue({}))
+              .map(c, JSONPatch{op: 'remove', path: {{ $path }}})
+            + (variables.requests + variables.initRequests).filter(c, c.name in variables.{{ $list }}Names)
+              .map(c, JSONPatch{op: 'add', path: {{ $path }}, value: c.cpus})
+          {{- end }}
+          {{- end }}
+            + (size(variables.requests) == 0 ? [] : [JSONPatch{op: 'add', value: 'true',
+              path: '/metadata/annotations/' + jsonpatch.escapeKey('pinfold.dev/exclusive-cpus-added')}])
 ---
 apiVersion: {{ $version }}
 kind: MutatingAdmissionPolicyBinding

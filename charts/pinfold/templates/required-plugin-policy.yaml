@@ -36,26 +36,37 @@ spec:
   variables:
     - name: containers
       expression: dyn(object.spec.?initContainers.orValue([]) + object.spec.containers)
+    - name: podRequests
+      expression: dyn(object.spec.?resources.?requests.orValue({}))
+    - name: podLimits
+      expression: dyn(object.spec.?resources.?limits.orValue({}))
     - name: isPodLevel
+      expression: "['cpu', 'memory'].exists(name, name in variables.podLimits || name in variables.podRequests)"
+    - name: guaranteed # the containers whose requests equal their limits
       expression: >-
-        ['cpu', 'memory'].exists(name,
-          name in object.spec.?resources.?limits.orValue({}) || name in object.spec.?resources.?requests.orValue({}))
-    - name: guaranteed # the containers, and the pod's spec, whose requests equal their limits
-      expression: >-
-        (variables.containers + [dyn(object.spec)]).filter(each, ['cpu', 'memory'].all(name,
-          name in each.?resources.?limits.orValue({})
-            && each.resources.?requests[?name].orValue(each.resources.limits[name]) == each.resources.limits[name]))
+        variables.containers.filter(c, ['cpu', 'memory'].all(name, name in c.?resources.?limits.orValue({})
+          && c.resources.?requests[?name].orValue(c.resources.limits[name]) == c.resources.limits[name]))
     - name: eligible
       expression: >-
-        variables.guaranteed.filter(each, {{ $pins.memory }}
-          || ({{ $pins.cpus }} && string(each.resources.limits['cpu']).matches('^[1-9][0-9]*$'))).map(each, string(each.?name.orValue('')))
-    - name: isGuaranteed # status.qosClass is not set yet
+        variables.guaranteed.filter(c, {{ $pins.memory }}
+          || ({{ $pins.cpus }} && string(c.resources.limits['cpu']).matches('^[1-9][0-9]*$'))).map(c, string(c.name))
+    - name: isPodEligible # without a pod-level CPU amount, the containers' total may be a whole number
       expression: >-
-        variables.isPodLevel ? variables.guaranteed.exists(each, !has(each.name)) : size(variables.guaranteed) == size(variables.containers)
+        {{ $pins.pods }} && variables.isPodLevel && ({{ $pins.memory }} || ({{ $pins.cpus }}
+          && string(variables.podLimits[?'cpu'].or(variables.podRequests[?'cpu']).orValue('1')).matches('^[1-9][0-9]*$')))
+    # status.qosClass is not set yet. If all containers have a limit, Kubernetes 1.37 also adds a missing pod-level limit only
+    # later: the pod's request, unless the containers' total is larger. A needless wait does less harm than an unpinned start.
+    - name: mayBeGuaranteed
+      expression: >-
+        !variables.isPodLevel ? size(variables.guaranteed) == size(variables.containers) : ['cpu', 'memory'].all(name,
+          name in variables.podLimits
+            ? variables.podRequests[?name].orValue(variables.podLimits[name]) == variables.podLimits[name]
+            : variables.containers.all(c, name in c.?resources.?limits.orValue({}) && !(name in variables.podRequests
+              && quantity(string(c.resources.limits[name])).isGreaterThan(quantity(string(variables.podRequests[name]))))))
     - name: pinned
       expression: >-
-        !variables.isGuaranteed ? [] : variables.containers.map(c, string(c.name))
-          .filter(name, name in variables.eligible || ({{ $pins.pods }} && '' in variables.eligible))
+        !variables.mayBeGuaranteed ? [] : variables.containers.map(c, string(c.name))
+          .filter(name, variables.isPodEligible || name in variables.eligible)
     - name: keys # the name part of a key has at most 63 characters
       expression: >-
         variables.pinned.map(name, 'required-plugins.noderesource.dev/' + (size(name) > 53 ? 'pod' : 'container.' + name))

@@ -152,9 +152,9 @@ spec:
     - name: is-not-a-daemon # it has only one possible node, which may need it to become ready
       expression: "!object.metadata.?ownerReferences.orValue([]).exists(owner, owner.kind == 'DaemonSet')"
   mutations:
-    - patchType: ApplyConfiguration
-      applyConfiguration:
-        expression: "Object{spec: Object.spec{schedulerName: 'pinfold'}}"
+    - patchType: JSONPatch # an ApplyConfiguration fails for a pod with a duplicate variable or port
+      jsonPatch:
+        expression: "[JSONPatch{op: 'add', path: '/spec/schedulerName', value: 'pinfold'}]"
 ---
 apiVersion: {{ $version }}
 kind: MutatingAdmissionPolicyBinding

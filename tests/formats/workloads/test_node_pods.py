@@ -73,6 +73,17 @@ def test_overhead_is_excluded_from_decoded_pod_level_requests() -> None:
     assert found.resize == Resize()
 
 
+@pytest.mark.parametrize("spec", [{}, {"resources": TWO}], ids=["container", "pod-level"])
+def test_outdated_cpu_limit_in_the_status_of_a_pod_is_not_a_resize(spec: dict[str, Any]) -> None:
+    obj = pod(TWO, {"cpu": "2"}, {"cpu": "2"})
+    obj["spec"] |= spec
+    obj["status"] |= {"allocatedResources": {"cpu": "2"}, "resources": TWO}
+    current = decode_node_pod(obj)
+    obj["status"]["resources"] = TWO | {"limits": {"cpu": "6"}}
+    assert decode_node_pod(obj) == current
+    assert current.resize == Resize()
+
+
 def condition(kind: str, reason: str, message: str = "") -> dict[str, str]:
     return {"type": kind, "status": "True", "reason": reason, "message": message}
 

@@ -51,6 +51,7 @@ class ListingCluster(Cluster):
         return to.json(answer, status)
 
 
+@pytest.mark.long
 def test_pod_that_does_not_fit_in_the_preview_starts_and_gets_no_warning(tmp_path):
     cluster, port = ListingCluster(*SIZES), reserve_port()
     cluster.pods["late"]["annotations"][NOT_PINNED_ANNOTATION] = "from before a rollback"

@@ -54,6 +54,7 @@ _LISTED_PODS = 100
 _STATE_FILES = (
     file_names.MODE,
     file_names.LATE_STARTS,
+    file_names.KUBELET_VERSION,
     file_names.EVICTIONS,
     file_names.QUEUE_REJECTIONS,
     file_names.HANDED_BACK,

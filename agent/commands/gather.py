@@ -41,6 +41,7 @@ from agent.node.state.store import NAME
 from agent.node.state.support_archive import CONFIG, DECISIONS, SupportArchive
 from agent.process.own_pod import own_pod_name
 from agent.serve.control_client import ControlClient
+from agent.setup.kubelet.version import apply_node_version, read_saved_version
 
 _MAC_ADDRESS_IN_NAME = re.compile(r"/[a-z]{2}x[0-9a-f]{12}")  # systemd.net-naming-scheme(7)
 _PACKAGES = ("click", "grpcio", "jeepney", "protobuf", "prometheus-client", "psutil", "pydantic", "pyudev", "PyYAML")
@@ -143,7 +144,7 @@ class _BundleCollector:
             self.archive.left_out[name] = str(error)
 
     def _dump_config(self) -> Any:
-        values = self.config.model_dump(mode="json")
+        values = apply_node_version(self.config, read_saved_version(self.config)).model_dump(mode="json")
         return values if self.redaction is None else self.redaction.config(values)
 
     def _read_state_file(self) -> bytes:

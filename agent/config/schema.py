@@ -836,9 +836,8 @@ class Config(Section):
     kubeletConfigDir: str | None = None
     """The kubelet's `--config-dir`."""
     kubeletVersion: str = "1.36"
-    """The kubelet version whose feature gate defaults, pod defaulting and resize accounting apply: `"1.36"` or `"1.37"`.
-    With a newer version, the agent logs a warning and ignores unknown policy options. From `"1.38"`,
-    `distribute-cpus-across-cores` follows the topology instead of CPU numbers."""
+    """The kubelet version whose feature gate defaults, pod defaulting and resize accounting apply: `"1.36"` or later.
+    If unset, the version in the agent's Node is used when it is known. See `pinfold docs compatibility`."""
     cpuManagerPolicy: str = "none"
     """The CPU Manager policy. `static` allocates exclusive CPUs to containers of Guaranteed pods with integer CPU requests."""
     cpuManagerPolicyOptions: dict[str, str] = {}

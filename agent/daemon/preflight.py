@@ -18,7 +18,7 @@ from agent.config.load import ConfigError, LoadedConfig
 from agent.config.schema import Config
 from agent.daemon.enforce.backends import Backend, build_backend
 from agent.errors import AgentError
-from agent.model.versions import NEWEST_MINOR, is_version_at_least
+from agent.model.versions import NEWEST_RULES_MINOR, is_version_at_least
 from agent.node.host.settings import check_service_isolation_support
 from agent.node.state.store import check_directory
 from agent.policy.cpumanager.options import ALIGN_BY_SOCKET
@@ -151,9 +151,9 @@ def _host_isolation_warnings(loaded: LoadedConfig) -> Iterator[str]:
 
 def _version_warnings(loaded: LoadedConfig) -> Iterator[str]:
     version = loaded.config.kubeletVersion
-    if is_version_at_least(version, NEWEST_MINOR + 1):
+    if is_version_at_least(version, NEWEST_RULES_MINOR + 1):
         known = (
-            f"this pinfold version supports Kubernetes up to 1.{NEWEST_MINOR}, "
+            f"this pinfold version applies the rules of Kubernetes 1.{NEWEST_RULES_MINOR}, "
             "so its allocations may differ from a newer kubelet's"
         )
         yield f"{loaded.find_key_origin('kubeletVersion')}: kubeletVersion {version}: {known}"

@@ -34,6 +34,7 @@ from agent.daemon.observe.confined_units import ConfinedUnits
 from agent.daemon.observe.devices import DeviceOptions, DeviceWatch
 from agent.daemon.observe.host_workloads import PinWatch
 from agent.daemon.observe.interference import InterferenceMeter
+from agent.daemon.observe.node_version import NodeVersion
 from agent.daemon.observe.observer import PodSources
 from agent.daemon.preflight import build_sources_and_backend, is_start_gate_enabled, setting_warnings
 from agent.daemon.publish.publisher import Publisher
@@ -108,8 +109,13 @@ def run(
             log_event(_log, logging.INFO, "the kubelet no longer pins; restarting to take over")
             inbox.stop()
 
+    def on_source_recovered() -> None:
+        watch.refresh()
+        version.refresh()
+
     watch = KubeletWatch(config, found, on_kubelet_changed)
-    files = ConfigWatch(loaded, path, flags, lambda each: apply_kubelet_defaults(each, watch.kubelet))
+    version = NodeVersion(config, partial(inbox.notify, ChangedInput.MACHINE))
+    files = ConfigWatch(loaded, path, flags, lambda each: version.apply(apply_kubelet_defaults(each, watch.kubelet)))
     rules = files.rules
     counters, health_checks = Counters(), HealthChecks()
     with ExitStack() as stack:
@@ -117,7 +123,7 @@ def run(
         on_cgroups_changed = partial(inbox.notify, ChangedInput.CGROUPS)
         feeds, backend = build_sources_and_backend(config, loop, stack, on_cgroups_changed, lambda: watch.kubelet)
         _log_warnings(with_kubelet_defaults(loaded, found), backend, rules.rules, found)
-        sources = PodSources(feeds, health_checks, on_recovered=watch.refresh)
+        sources = PodSources(feeds, health_checks, on_recovered=on_source_recovered)
         # Observe-only allocations differ from the kubelet's. If saved, they would move containers after migration.
         store = stack.enter_context(StateStore(Path(config.state.directory), read_only=bool(backend.conflicts)))
         # check before any write: an agent that cannot serve must not touch another agent's pods
@@ -230,6 +236,7 @@ def run(
             page=status_page_url(config),
         )
         daemon = Daemon(inbox, state_manager, enforcement, inputs, outputs, features)
+        version.start(stack, may_save=state_manager.frozen is None)
         _connect_event_sources_to_inbox(inbox, sources, stack)
         if inherits_kubelet_settings(config):
             watch.worker.start()

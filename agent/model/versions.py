@@ -8,7 +8,10 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 OLDEST_MINOR = 36  # the oldest `kubeletVersion`; behavior matches 1.36 unless a later version changes it
-NEWEST_MINOR = 37  # the latest release whose changes have been reviewed
+NEWEST_MINOR = 37  # the latest release whose policy options and pod fields are all known
+NEWEST_RULES_MINOR = 38  # the latest version whose changes have been reviewed, from its drafts
+MAX_VERSION_LENGTH = 256
+_NODE_VERSION = re.compile(r"v?([1-9])\.(\d{1,3})(?!\d)[!-~]*", re.ASCII)  # vendors append anything
 _VERSION = re.compile(r"v?1\.(\d{1,3})(?:\.\d+)?(?:[-+].*)?", re.ASCII)
 
 FULL_PCPUS_ONLY = "full-pcpus-only"
@@ -64,6 +67,19 @@ def parse_minor_version(version: str) -> int | None:
     """Return the minor version, such as 36 for "1.36" or "v1.36.2", or None if the version is invalid."""
     match = _VERSION.fullmatch(version.strip())
     return int(match[1]) if match else None
+
+
+def select_rules_version(node_version: str) -> str:
+    """Return the `kubeletVersion` for the version in a Node, such as "1.37" for "v1.37.2-eks-4f2d"; "" if it is invalid.
+
+    An older kubelet gets the oldest rules, because pinfold's features do not depend on those of the kubelet's managers.
+    """
+    match = _NODE_VERSION.fullmatch(node_version)
+    if match is None or len(node_version) > MAX_VERSION_LENGTH:
+        return ""
+    if match[1] != "1":
+        return f"1.{NEWEST_RULES_MINOR}"
+    return f"1.{max(int(match[2]), OLDEST_MINOR)}"
 
 
 def is_version_at_least(version: str, minor: int) -> bool:

@@ -13,15 +13,9 @@ from agent.model.machine import Machine
 from agent.node.doctor import CheckResult, Severity
 from agent.node.machine.devices import locate_slice_devices
 from agent.policy.reconcile.claimed_devices import index_slices
-from agent.setup.sources import node_name, resolve_apiserver_connection
+from agent.setup.sources import is_cluster_node, node_name, resolve_apiserver_connection
 
 NO_API_SERVER = "the agent has no connection to the API server; set sources.apiserver"
-
-
-def can_read_claims(config: Config) -> bool:
-    """Return whether the agent has a kubelet's pods, and uses the API server."""
-    uses_api_server = config.sources.apiserver is not None or config.reports.kubernetes is not None
-    return uses_api_server and config.sources.has_kubelet_source
 
 
 def list_numa_nodes_with_cpus(machine: Machine) -> frozenset[int]:
@@ -31,7 +25,7 @@ def list_numa_nodes_with_cpus(machine: Machine) -> frozenset[int]:
 
 def check_claimable_devices(config: Config, machine: Machine) -> Iterator[CheckResult]:
     """List the node's ResourceSlices as the agent does, and yield what they mean for pods with claims."""
-    if not can_read_claims(config):
+    if not is_cluster_node(config):
         return
     from agent.kube.client import HTTPClient
     from agent.kube.paged_list import list_items

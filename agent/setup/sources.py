@@ -35,6 +35,12 @@ def node_name(config: Config, environment: Mapping[str, str] = os.environ) -> st
     return config.node.name or environment.get("NODE_NAME", "") or os.uname().nodename.strip().lower()
 
 
+def is_cluster_node(config: Config) -> bool:
+    """Return whether the agent has a kubelet's pods, and uses the API server."""
+    uses_api_server = config.sources.apiserver is not None or config.reports.kubernetes is not None
+    return uses_api_server and config.sources.has_kubelet_source
+
+
 def build_pod_sources(
     config: Config, loop: EventLoop, environment: Mapping[str, str] = os.environ
 ) -> list[PodSourceRunner]:

@@ -65,6 +65,16 @@ def test_image_has_expected_pinfold_and_python_versions(cluster):
     assert cluster.in_agent("python3", "--version").startswith(f"Python {IMAGE_PYTHON}.")
 
 
+def test_agent_has_the_kubernetes_version_of_its_node(cluster):
+    def read_version():
+        shown = json.loads(cluster.in_agent("pinfold", "config", "show", "-o", "json"))
+        return shown["values"]["kubeletVersion"], shown["origins"]["kubeletVersion"]
+
+    version = cluster.get("node", NODE)["status"]["nodeInfo"]["kubeletVersion"]
+    minor = max(int(version.split(".")[1]), 36)
+    wait_for_value(read_version, (f"1.{minor}", f"the Node ({version})"), **POLLING)
+
+
 def test_the_image_has_bytecode_for_the_standard_library(cluster):
     assert (
         cluster.in_agent("python3", "-c", "import asyncio, os; print(os.path.exists(asyncio.__cached__))") == "True\n"

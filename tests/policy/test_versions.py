@@ -87,7 +87,9 @@ def test_version_0_1_records_replay_with_original_feature_gate_defaults():
     ("values", "warnings"),
     [
         ({"kubeletVersion": "v1.37.2"}, 0),
-        ({"kubeletVersion": "1.38"}, 1),
+        ({"kubeletVersion": "1.38"}, 0),
+        ({"kubeletVersion": "1.38", "cpuManagerPolicyOptions": {"future": "true"}}, 1),
+        ({"kubeletVersion": "1.39"}, 1),
         ({"kubeletVersion": "1.40", "cpuManagerPolicyOptions": {"future": "true"}}, 2),
         ({"topologyManagerPolicy": "restricted", "topologyManagerPolicyOptions": {"numa-allocation-strategy": "x"}}, 1),
         ({"topologyManagerPolicy": "restricted", "topologyManagerPolicyOptions": {"numa-score-weights": "cpu"}}, 1),

@@ -22,8 +22,8 @@ from agent.node.machine.devices import locate_slice_devices
 from agent.policy.managers import Managers
 from agent.policy.reconcile.claimed_devices import ClaimableDevices, index_slices, resolve_claims
 from agent.policy.reconcile.observation import DesiredPod, Observation
-from agent.setup.resource_claims import NO_API_SERVER, can_read_claims, list_numa_nodes_with_cpus
-from agent.setup.sources import node_name, resolve_apiserver_connection
+from agent.setup.resource_claims import NO_API_SERVER, list_numa_nodes_with_cpus
+from agent.setup.sources import is_cluster_node, node_name, resolve_apiserver_connection
 
 if TYPE_CHECKING:
     from agent.kube.access import ConnectionSettings
@@ -53,7 +53,7 @@ class ClaimWatch(Feature):
         self, config: Config, on_change: Callable[[], None], get_starting_pods: Callable[[], frozenset[str]]
     ) -> None:
         self._config = config
-        self._connection = resolve_apiserver_connection(config) if can_read_claims(config) else None
+        self._connection = resolve_apiserver_connection(config) if is_cluster_node(config) else None
         self._on_change = on_change
         self._get_starting_pods = get_starting_pods
         self._wait_seconds = (config.upstream or UpstreamSection()).waitSeconds

@@ -16,6 +16,7 @@ from agent.config.load import LoadedConfig, load
 from agent.config.schema import Config
 from agent.process.own_pod import own_pod_name
 from agent.process.worker import Worker
+from agent.setup.kubelet.version import apply_node_version, read_saved_version
 from agent.setup.sources import fetch_kubelet_configz
 
 REFRESH_SECONDS = 300.0  # catches a kubelet restart that no pod source has detected
@@ -73,8 +74,12 @@ def with_kubelet_defaults(loaded: LoadedConfig, kubelet: Kubelet) -> LoadedConfi
         key: theirs.get(key.removeprefix("node."), "the kubelet")
         for key in _values_inherited_from_kubelet(loaded.config, kubelet)
     }
+    node_version = read_saved_version(config)
+    followed = apply_node_version(config, node_version)
+    if followed is not config:
+        origins["kubeletVersion"] = f"the Node ({node_version})"
     warnings = (*loaded.warnings, *kubelet_warnings(config, kubelet))
-    return replace(loaded, config=config, origins={**loaded.origins, **origins}, warnings=warnings)
+    return replace(loaded, config=followed, origins={**loaded.origins, **origins}, warnings=warnings)
 
 
 def apply_kubelet_defaults(config: Config, kubelet: Kubelet) -> Config:

@@ -1,0 +1,62 @@
+"""Keeps the Kubernetes version of the agent's node: first the saved one, and then the one in the Node."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from agent.config.schema import Config
+from agent.log import log_event
+from agent.setup.kubelet.version import apply_node_version, read_saved_version, save_version
+from agent.setup.sources import is_cluster_node, node_name, resolve_apiserver_connection
+
+if TYPE_CHECKING:
+    from agent.kube.node_version import NodeVersionPoller
+
+_log = logging.getLogger("pinfold")
+
+
+class NodeVersion:
+    """The node's version. It is followed even if `kubeletVersion` is set, because a reload can remove that key.
+
+    on_change: called from another thread when the version has changed.
+    """
+
+    def __init__(self, config: Config, on_change: Callable[[], None]) -> None:
+        self._config = config
+        self._on_change = on_change
+        self._version = read_saved_version(config)
+        self._poller: NodeVersionPoller | None = None
+
+    def apply(self, config: Config) -> Config:
+        """Return the configuration with the node's version as the default of `kubeletVersion`."""
+        return apply_node_version(config, self._version)
+
+    def start(self, stack: ExitStack, *, may_save: bool) -> None:
+        """Start to read the Node, if the agent has one. This does not wait for the API server."""
+        if not is_cluster_node(self._config):
+            return
+        from agent.kube.client import HTTPClient
+        from agent.kube.node_version import NodeVersionPoller
+
+        server = HTTPClient(resolve_apiserver_connection(self._config))
+        self._poller = NodeVersionPoller(server, node_name(self._config), partial(self._record, may_save=may_save))
+        self._poller.worker.start()
+        stack.callback(self._poller.worker.stop)
+
+    def refresh(self) -> None:
+        """Read the Node again soon. Thread-safe."""
+        if self._poller is not None:
+            self._poller.refresh()
+
+    def _record(self, version: str, *, may_save: bool) -> None:
+        if version != self._version:
+            log_event(_log, logging.INFO, "kubelet version", version=version, before=self._version or "unknown")
+            self._version = version
+            self._on_change()
+        if may_save and version != read_saved_version(self._config):
+            with suppress(OSError):  # the next poll retries, and the state's own checks report a failing disk
+                save_version(self._config, version)

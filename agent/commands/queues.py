@@ -45,6 +45,7 @@ from agent.formats.queues.queue_usage import USAGE_HINT, decode_usage
 from agent.formats.workloads.pods import encode_pod
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
+from agent.model.versions import ResizeRule
 from agent.queues.accounting.known_objects import KnownObjects, compare
 from agent.queues.accounting.queue_status import larger_charge, share_charge
 from agent.queues.accounting.unchecked import find_unknown_input
@@ -69,6 +70,7 @@ from agent.queues.output.text import (
     status_lines,
 )
 from agent.queues.rules.capacity import violations
+from agent.queues.rules.charge import index_resize_rules
 from agent.queues.rules.options import Profile, QueueOptions
 from agent.queues.rules.quantities import parse_total
 from agent.queues.rules.resize_admission import ResizeOptions, decide_resize, status_charge
@@ -606,7 +608,11 @@ def check_resize(
     if not _is_set_on_command_line("strict"):
         strict = objects.settings.get("blockUpsizeOnBoundedQueues") is True
     resize = ResizeOptions(
-        scheduler_name, objects.settings.get("validateQuota") is not False, strict, other_schedulers=checks_others
+        scheduler_name,
+        objects.settings.get("validateQuota") is not False,
+        strict,
+        other_schedulers=checks_others,
+        rule=index_resize_rules(objects.nodes).get(old.node_name, ResizeRule.PER_CONTAINER),
     )
     preemptible = False if old.namespaced_name in snapshot.protected else None
     new = resized(old, _parse_resize_requests(sizes))

@@ -12,6 +12,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from agent.model.pod import ResourceList, Taint
+from agent.model.versions import ResizeRule
 
 UNLIMITED = -1.0  # for `deserved` and `limit`; other negative values have no special meaning
 
@@ -191,3 +192,4 @@ class ClusterNode:
     not_ready: str = ""  # why the node is unschedulable and excluded from cluster capacity
     labels: Mapping[str, str] = field(default_factory=dict)
     taints: tuple[Taint, ...] = ()
+    resize_rule: ResizeRule = ResizeRule.PER_CONTAINER  # that of its kubelet's version

@@ -134,7 +134,7 @@ def _requests() -> dict[str, Schema]:
         "effective": _field(
             _RESOURCES,
             "The requests that schedulers should count: per container, the largest of desired (unless infeasible), "
-            "allocated and actual. With `kubeletVersion` 1.37 or later, a pod has the largest of its three totals.",
+            "allocated and actual. With Kubernetes 1.37 or later, a pod has the largest of its three totals.",
         ),
     }
 

@@ -58,6 +58,7 @@ from agent.model.queue import (
     Topology,
 )
 from agent.model.safe_text import visible
+from agent.model.versions import ResizeRule, select_rules_version
 
 QUEUE_API = "scheduling.run.ai/v2"
 POD_GROUP_API = "scheduling.run.ai/v2alpha2"
@@ -636,6 +637,8 @@ def decode_node(document: Mapping[str, object]) -> ClusterNode:
         root = Field(document)
         labels = root.get("metadata").get("labels")
         memory = labels.get(GPU_MEMORY_LABEL).value
+        info = root.get("status").get("nodeInfo").value
+        version = info.get("kubeletVersion") if isinstance(info, Mapping) else ""
         return ClusterNode(
             _decode_object_name(root),
             decode_reported(root.get("status").get("allocatable")),
@@ -648,6 +651,7 @@ def decode_node(document: Mapping[str, object]) -> ClusterNode:
                 Taint(*(each.get(key).text() for key in ("key", "value", "effect")))
                 for each in root.get("spec").get("taints").elements()
             ),
+            ResizeRule.of(select_rules_version(str(version))),
         )
     except FieldError as error:
         raise QueueObjectError("Node", _get_display_name(document), error) from error

@@ -35,7 +35,7 @@ from agent.model.quantity import ZERO, Quantity
 from agent.model.resource_claims import ClaimReference
 from agent.model.state import Resize, ResizeState
 from agent.policy.cgroups.read_back import limit_matches_after_rounding, request_matches_after_rounding
-from agent.policy.pods.requests import RESIZE_PENDING
+from agent.policy.pods.requests import RESIZE_PENDING, subtract_overhead
 
 MIRROR = "kubernetes.io/config.mirror"  # on a mirror pod: the kubelet's UID for the static pod
 _CONFIG_HASH = re.compile(r"[0-9a-f]{32}", re.ASCII)
@@ -276,16 +276,8 @@ def _get_allocated_pod_level_resources(pod: Pod) -> ResourceRequirements | None:
         return pod.resources
     limits = pod.status.resources.limits if pod.status.resources is not None else None
     return _infer_allocated_resources(
-        pod, pod.resources, _subtract_pod_overhead(pod, pod.status.allocated_resources), limits, pod.overhead
+        pod, pod.resources, subtract_overhead(pod, pod.status.allocated_resources), limits, pod.overhead
     )
-
-
-def _subtract_pod_overhead(pod: Pod, allocated: ResourceList) -> ResourceList:
-    """Return the pod-level `allocatedResources` without `.spec.overhead`, which the kubelet adds (kubelet_pods.go)."""
-    return {
-        name: amount - pod.overhead[name] if name in pod.overhead and amount >= pod.overhead[name] else amount
-        for name, amount in allocated.items()
-    }
 
 
 def _infer_allocated_resources(

@@ -5,8 +5,8 @@ the kubelet share. A running pod has three sizes: desired (the spec), allocated 
 (reported by the runtime). Until a resize completes, the largest counts, because any of them may be in effect. An
 infeasible resize never takes effect, so the spec does not count in that case.
 
-The largest size is taken per container here, as in KAI-Scheduler. For the node's own pods, `agent.policy.pods.charge`
-also has the rule of Kubernetes 1.37.
+That aggregation takes the largest size per container. `held_requests` also has the rule of Kubernetes 1.37, and
+`agent.policy.pods.charge` has both for the node's own records.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from agent.model.pod import (
     maximum,
 )
 from agent.model.quantity import ZERO, Quantity
+from agent.model.versions import ResizeRule
 
 RESIZE_PENDING = "PodResizePending"
 
@@ -41,6 +42,10 @@ class SizingOptions:
     exclude_overhead: bool = False  # ignore `.spec.overhead`
     in_place_pod_level_resources: bool = False  # with use_status_resources: also include the pod-level status
     non_missing_container_requests: ResourceList = field(default_factory=dict)  # defaults for unset requests
+
+
+_SPEC = SizingOptions()
+_EFFECTIVE = SizingOptions(use_status_resources=True, in_place_pod_level_resources=True)
 
 
 def pod_requests(pod: Pod, options: SizingOptions) -> Mapping[str, Quantity]:
@@ -64,6 +69,50 @@ def pod_limits(pod: Pod, options: SizingOptions) -> Mapping[str, Quantity]:
     if not options.exclude_overhead:
         total |= {name: total[name] + more for name, more in pod.overhead.items() if total.get(name)}
     return total
+
+
+def held_requests(pod: Pod, rule: ResizeRule, *, pod_level: bool = True) -> Mapping[str, Quantity]:
+    """Return the requests that a running Pod object occupies, as the agent on a node with this rule reports them.
+
+    pod_level: whether pod-level requests and the overhead count. Unlike in Kubernetes 1.36, the overhead counts only once.
+    """
+    if rule is ResizeRule.LARGEST_TOTAL and pod.status.container_statuses:
+        total = _find_largest_container_total(pod)
+    else:
+        total = aggregate_container_requests(pod, _EFFECTIVE)
+    if not pod_level:
+        return total
+    if pod.resources is not None:
+        held = pod.resources.requests
+        if pod.status.resources is not None:
+            reported = maximum(pod.status.resources.requests, pod.status.allocated_resources or {})
+            held = maximum({} if resize_infeasible(pod) else held, subtract_overhead(pod, reported))
+        total |= {name: held.get(name, ZERO) for name in pod.resources.requests if is_pod_level_resource(name)}
+    return add(total, pod.overhead)
+
+
+def _find_largest_container_total(pod: Pod) -> dict[str, Quantity]:
+    """Return the largest of the containers' desired, allocated and actual totals."""
+    statuses = _container_statuses_by_name(pod, _EFFECTIVE)
+    allocated, actual = [], []
+    for container in pod.containers:
+        status = statuses.get(container.name)
+        if status is None or status.resources is None or container.kind is ContainerKind.INIT:
+            allocated.append((container.kind, container.resources.requests))
+            actual.append((container.kind, container.resources.requests))
+        else:
+            allocated.append((container.kind, status.allocated_resources or status.resources.requests))
+            actual.append((container.kind, status.resources.requests))
+    desired = {} if resize_infeasible(pod) else aggregate_container_requests(pod, _SPEC)
+    return maximum(desired, aggregate(allocated), aggregate(actual))
+
+
+def subtract_overhead(pod: Pod, reported: ResourceList) -> ResourceList:
+    """Return pod-level amounts of the status without `.spec.overhead`, which the kubelet adds (kubelet_pods.go)."""
+    return {
+        name: amount - pod.overhead[name] if name in pod.overhead and amount >= pod.overhead[name] else amount
+        for name, amount in reported.items()
+    }
 
 
 def _pod_level_requests(pod: Pod, options: SizingOptions) -> ResourceList:

@@ -12,12 +12,14 @@ from dataclasses import dataclass, field, replace
 from agent.errors import AgentError
 from agent.formats.queues.dra_gpus import with_claimed_gpus
 from agent.formats.queues.queue_objects import QueueObjects
+from agent.model.pod import Pod
 from agent.model.queue import (
     QUEUE_LABEL,
     ClusterNode,
     Preemptibility,
     ResourceQuantities,
 )
+from agent.model.versions import ResizeRule
 from agent.queues.accounting.cluster import NodeRegistry, ObservedPods, ReportedNodes
 from agent.queues.accounting.known_objects import KnownObjects, ObjectChanges, PodChanges, compare
 from agent.queues.accounting.ledger import Ledger, LedgerOptions
@@ -100,7 +102,7 @@ class Accountant:
         self.status_watch = StatusWatch(patience_seconds=options.patience_seconds)
         self.groups: dict[str, str] = {}  # pod UID -> its job, as "namespace/name"
         self.observed = ObservedPods()
-        self.ledger_watch = LedgerWatch(options.ledger, self.accounting, self.observed)
+        self.ledger_watch = LedgerWatch(options.ledger, self.accounting, self.observed, self.find_resize_rule)
         self.reports = ReportedNodes()
         # the non-preemptible pods of each semi-preemptible group, as "namespace/name"
         self.cores: dict[GroupKey, frozenset[str]] = {}
@@ -124,7 +126,16 @@ class Accountant:
     def charging(self) -> ChargeOptions:
         """The settings that determine how pod resources are counted against queues."""
         options = self.options
-        return ChargeOptions(self._registry.device_memory, options.queue_label, options.resize.scheduler_name)
+        return ChargeOptions(
+            self._registry.device_memory,
+            options.queue_label,
+            options.resize.scheduler_name,
+            self._registry.resize_rules,
+        )
+
+    def find_resize_rule(self, pod: Pod) -> ResizeRule:
+        """Return how the pod's node counts it during a resize."""
+        return self.charging.find_resize_rule(pod)
 
     @property
     def ledger(self) -> Ledger:
@@ -157,13 +168,13 @@ class Accountant:
             self.accounting.move_to(self.known.tree)
         for key in list(self.cores) if changes.groups is None else changes.groups & self.cores.keys():
             del self.cores[key]  # `_update_non_preemptible_pods` recomputes them
-        gpu_changed = (
+        changed_nodes = (
             self._registry.list_all(before.objects.nodes, self.known.objects.nodes) if changes.nodes else set()
         )
         if changes.nodes:
             self.node_labels = {node.name: node.labels for node in self.known.objects.nodes}
             self._update_node_capacities(before.objects.nodes, now)
-        self._recompute_reported_charges(changes.groups, gpu_changed, now)
+        self._recompute_reported_charges(changes.groups, changed_nodes, now)
         knew_pods, self.pods_known = self.pods_known, self.pods_known or pods is not None or bool(changes.pods)
         if pods is not None and not self.pods_followed:
             self.pods_followed = True
@@ -171,7 +182,7 @@ class Accountant:
         changed_pods = {**self.observed.find_claim_users(changes.claims), **changes.pods, **(pods or {})}
         changed_pods = {uid: pod and with_claimed_gpus(pod, self.known.gpu_counts) for uid, pod in changed_pods.items()}
         touched = self._find_pod_groups_to_recheck(changed_pods)
-        self._update_observed_pods(changed_pods, changes.groups, gpu_changed, now)
+        self._update_observed_pods(changed_pods, changes.groups, changed_nodes, now)
         self._update_non_preemptible_pods(changes.groups, touched | self._find_pod_groups_to_recheck(changed_pods), now)
         if changes.groups is None or changes.groups:
             self.ledger_watch.follow(self.ledger.reservations)
@@ -267,7 +278,7 @@ class Accountant:
                 self.groups[uid] = charge.pod if group is None else kept_once(f"{group.namespace}/{group.name}")
             elif self.accounting.charge_of(uid) is None:
                 self.groups.pop(uid, None)
-        self.ledger_watch.settle(changes)
+        self.ledger_watch.settle(changes.keys() | observed.concerned((), changed_nodes))
         self.ledger_watch.catch_up(changes, now)
 
     def _find_pod_groups_to_recheck(self, uids: Iterable[str]) -> set[GroupKey]:

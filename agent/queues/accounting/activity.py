@@ -10,10 +10,16 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from agent.model.eviction import Eviction
-from agent.model.pod import Pod
+from agent.model.pod import MEMORY, Pod
 from agent.model.queue import ResourceQuantities
 from agent.model.state import ResizeState
-from agent.policy.pods.requests import SizingOptions, pod_requests, resize_deferred, resize_infeasible
+from agent.policy.pods.requests import (
+    SizingOptions,
+    pod_requests,
+    resize_deferred,
+    resize_infeasible,
+    subtract_overhead,
+)
 from agent.queues.accounting.accountant import Accountant
 from agent.queues.accounting.node_report import ReportedPod
 from agent.queues.accounting.view import CapturedJobs, captured_jobs, jobs_of_capture
@@ -101,7 +107,13 @@ def _find_actual_requests(pod: Pod) -> CPUMemory | None:
     actual = {each.name: each.resources for each in pod.status.container_statuses if each.resources is not None}
     own = pod.resources
     if own is not None and pod.status.resources is not None:
-        own = replace(own, requests=pod.status.resources.requests)
+        reported = pod.status.resources.requests
+        requests = dict(subtract_overhead(pod, reported))
+        if MEMORY in reported and reported[MEMORY] == own.requests.get(
+            MEMORY
+        ):  # the kubelet has copied it from the spec
+            requests[MEMORY] = reported[MEMORY]
+        own = replace(own, requests=requests)
     elif not actual:
         return None
     containers = tuple(replace(each, resources=actual.get(each.name, each.resources)) for each in pod.containers)

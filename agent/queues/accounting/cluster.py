@@ -11,10 +11,11 @@ from dataclasses import replace
 
 from agent.model.pod import Pod, ResourceList
 from agent.model.queue import POD_GROUP_ANNOTATION, ZERO, ClusterNode, ResourceQuantities
+from agent.model.versions import ResizeRule
 from agent.queues.accounting.known_objects import PodChanges
 from agent.queues.accounting.node_report import NodeReport, ReportedPod
 from agent.queues.accounting.sources import UNPLACED, remove_from_index
-from agent.queues.rules.charge import ChargeOptions, PodCharge, pod_charge, quantities_of, with_core
+from agent.queues.rules.charge import ChargeOptions, PodCharge, index_resize_rules, pod_charge, quantities_of, with_core
 from agent.queues.rules.workloads import Directory, GroupKey
 
 
@@ -182,23 +183,29 @@ class ReportedNodes:
                 del self._of_group[key]
 
 
+def _find_changed_keys(before: Mapping[str, object], after: Mapping[str, object]) -> set[str]:
+    return {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
+
+
 class NodeRegistry:
     """The known nodes with their allocatable resources and heartbeat times. Callers pass in the time.
 
     listed: the allocatable resources of the nodes that have a Node object.
     device_memory: the memory of one GPU in MiB, for the nodes that publish it.
+    resize_rules: the rule of each listed node's Kubernetes version.
     """
 
     def __init__(self) -> None:
         self.listed: Mapping[str, ResourceQuantities] = {}
         self.device_memory: Mapping[str, int] = {}
+        self.resize_rules: Mapping[str, ResizeRule] = {}
         self._reported: dict[str, ResourceQuantities] = {}  # allocatable resources from node reports
         self._remembered: set[str] = set()  # nodes that have reported, possibly before a restart
         self._last_heartbeat: dict[str, float] = {}
         self._missing: frozenset[str] | None = None  # cache; None means that it must be recomputed
 
     def list_all(self, before: Sequence[ClusterNode], nodes: Sequence[ClusterNode]) -> set[str]:
-        """Replace the known Node objects, and return the names of the nodes whose GPU memory size changed.
+        """Replace the known Node objects, and return the nodes whose GPU memory size or resize rule changed.
 
         before: the previous Node objects.
         nodes: the current Node objects.
@@ -214,9 +221,8 @@ class NodeRegistry:
         }
         self._missing = None
         self.device_memory = {node.name: node.gpu_memory_mib for node in nodes if node.gpu_memory_mib is not None}
-        return {
-            node for node in had.keys() | self.device_memory.keys() if had.get(node) != self.device_memory.get(node)
-        }
+        old_rules, self.resize_rules = self.resize_rules, index_resize_rules(nodes)
+        return _find_changed_keys(had, self.device_memory) | _find_changed_keys(old_rules, self.resize_rules)
 
     def report(self, node: str, allocatable: ResourceList) -> None:
         """Record the allocatable resources that a node reported."""

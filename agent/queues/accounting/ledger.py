@@ -22,6 +22,7 @@ from math import inf
 from agent.model.plurals import format_count
 from agent.model.pod import Pod
 from agent.model.queue import PodGroup, Queue
+from agent.model.versions import ResizeRule
 from agent.policy.pods.requests import RESIZE_PENDING
 from agent.queues.rules.charge import occupies
 from agent.queues.rules.resize_admission import (
@@ -164,11 +165,11 @@ def admit(
     seen: the CPU and memory that this pod currently counts against its queue.
     """
     ledger = expire(ledger, now)
-    delta = growth(old, new, pod_level=options.pod_level)
+    delta = growth(old, new, pod_level=options.pod_level, rule=options.rule)
     more = CPUMemory.of(delta)
     uid, reservation = (
         uid_of(old),
-        _build_reservation(ledger, old, new, directory, more, seen, now + limits.ttl_seconds),
+        _build_reservation(ledger, old, new, directory, more, seen, now + limits.ttl_seconds, options.rule),
     )
     reserved = dict(charges)
     if reservation is not None:
@@ -193,6 +194,7 @@ def _build_reservation(
     increase: CPUMemory,
     counted_size: CPUMemory,
     expires_at: float,
+    rule: ResizeRule,
 ) -> Reservation | None:
     """Build the reservation for a pod's upsize, or return None if the pod has no pod group.
 
@@ -201,7 +203,7 @@ def _build_reservation(
     if (group := pod_group_of(old_pod, directory)) is None:
         return None
     before = ledger.reservations.get(uid_of(old_pod))
-    occupied, earlier = occupies(old_pod), before.target if before is not None else NOTHING
+    occupied, earlier = occupies(old_pod, rule), before.target if before is not None else NOTHING
     target = CPUMemory(
         max(earlier.cpu_millis, occupied.cpu_millis + increase.cpu_millis if increase.cpu_millis else 0),
         max(earlier.memory_bytes, occupied.memory_bytes + increase.memory_bytes if increase.memory_bytes else 0),
@@ -248,7 +250,7 @@ def settle(
     return ledger.changed(changes)
 
 
-def decided_size(reservation: Reservation, pod: Pod) -> CPUMemory | None:
+def decided_size(reservation: Reservation, pod: Pod, rule: ResizeRule = ResizeRule.PER_CONTAINER) -> CPUMemory | None:
     """Return the size that a pod may reach after its resize, or None if the API server has not stored the resize yet.
 
     An Infeasible condition for an earlier generation is ignored, because it does not apply to the current spec.
@@ -258,7 +260,7 @@ def decided_size(reservation: Reservation, pod: Pod) -> CPUMemory | None:
     word = next((each for each in pod.status.conditions if each.type == RESIZE_PENDING), None)
     if word is not None and 0 < word.observed_generation < reservation.generation:
         pod = replace(pod, status=replace(pod.status, conditions=()))
-    return occupies(pod)
+    return occupies(pod, rule)
 
 
 def end_unstored(ledger: Ledger, generations: Mapping[str, int], seen: float, limits: LedgerOptions) -> Ledger:

@@ -5,10 +5,12 @@ The ledger, and the code that reserves quota for a single resize, are in `agent.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from math import inf
 
+from agent.model.pod import Pod
+from agent.model.versions import ResizeRule
 from agent.queues.accounting.cluster import ObservedPods
 from agent.queues.accounting.ledger import (
     STORE_SECONDS,
@@ -35,15 +37,23 @@ class LedgerWatch:
     limits: the ledger's settings, or None to disable reservations.
     accounting: the resources that each pod currently counts against its queue.
     observed: the API server's pods.
+    find_resize_rule: returns the rule of a pod's node.
     """
 
-    def __init__(self, limits: LedgerOptions | None, accounting: Accounting, observed: ObservedPods) -> None:
+    def __init__(
+        self,
+        limits: LedgerOptions | None,
+        accounting: Accounting,
+        observed: ObservedPods,
+        find_resize_rule: Callable[[Pod], ResizeRule] = lambda pod: ResizeRule.PER_CONTAINER,
+    ) -> None:
         self.ledger = Ledger()
         # a rebuild is pending because the API server's pods are not known yet
         self.waits_for_pods = False
         self._limits = limits
         self._accounting = accounting
         self._observed = observed
+        self._find_resize_rule = find_resize_rule
         self._lost_until = 0.0  # the time by which all lost reservations have expired
         self.unreadable_at = -inf  # when a stored ledger was found damaged or too new
         self._rebuilt = False
@@ -93,7 +103,11 @@ class LedgerWatch:
     def _get_stored_resize_targets(self, uids: Iterable[str]) -> dict[str, CPUMemory]:
         """Return the target size of each pod whose resize the API server has already stored."""
         pods, charges, reservations = self._observed.pods, self._observed.charges, self.ledger.reservations
-        sizes = {uid: decided_size(reservations[uid], pods[uid]) for uid in uids if uid in charges}
+        sizes = {
+            uid: decided_size(reservations[uid], pods[uid], self._find_resize_rule(pods[uid]))
+            for uid in uids
+            if uid in charges
+        }
         return {uid: size for uid, size in sizes.items() if size is not None}
 
     def _is_charge_possibly_outdated(self, uid: str, stored_resize_uids: Collection[str]) -> bool:

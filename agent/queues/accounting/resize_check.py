@@ -147,16 +147,18 @@ def decide(
     group = pod_group_of(old, accountant.directory)
     queue = "" if group is None else group.queue
     basis, options = CheckBasis.of(accountant, now), accountant.options
+    resize = replace(options.resize, rule=accountant.find_resize_rule(old))
     charges = basis.charges(queue, _resources_freed_by_downsize(accountant, old))
     directory = accountant.directory if group is None else _with_pod_preemptibility(accountant, group, old)
     if group is not None and accountant.accounting.charge_of(uid_of(old)) is None:
         is_protected = not is_preemptible(directory.pod_groups[group.namespace, group.name], directory)
-        own = QueueCharge(occupies(old), occupies(old) if is_protected else NOTHING)
+        size = occupies(old, resize.rule)
+        own = QueueCharge(size, size if is_protected else NOTHING)
         charges = {name: larger_charge(each, own) for name, each in charges.items()}  # a queue holds at least this pod
     if options.ledger is None:
-        answer, ledger = decide_resize(old, new, directory, options.resize, charges), accountant.ledger
+        answer, ledger = decide_resize(old, new, directory, resize, charges), accountant.ledger
     else:
-        args = (directory, options.resize, options.ledger, charges, _get_charged_pod_size(accountant, old), now)
+        args = (directory, resize, options.ledger, charges, _get_charged_pod_size(accountant, old), now)
         answer, ledger = admit(accountant.ledger, old, new, *args)
     return answer, basis.find_unready(old, answer, queue), ledger if reserve else accountant.ledger
 
@@ -196,7 +198,8 @@ def _without_outdated_status(accountant: Accountant, pod: Pod) -> Pod:
     known = charge.allocated.cpu_memory()
     if reservation is not None:
         known = CPUMemory(*map(max, known, reservation.target))
-    if all(amount <= found for amount, found in zip(occupies(pod), known, strict=True)):
+    size = occupies(pod, accountant.find_resize_rule(pod))
+    if all(amount <= found for amount, found in zip(size, known, strict=True)):
         return pod
     status = replace(pod.status, container_statuses=(), allocated_resources=None, resources=None)
     return replace(pod, status=status)
@@ -304,7 +307,7 @@ def _resources_freed_by_downsize(accountant: Accountant, pod: Pod) -> PodCharge 
     charge = accountant.accounting.charge_of(uid_of(pod))
     if charge is None:
         return None
-    held = amounts_held(pod)
+    held = amounts_held(pod, accountant.find_resize_rule(pod))
     less = QueueAmounts(max(0, charge.allocated.cpu - held.cpu), max(0, charge.allocated.memory - held.memory))
     return None if less == NO_AMOUNTS else charge._replace(allocated=less, requested=NO_AMOUNTS)
 
@@ -312,4 +315,4 @@ def _resources_freed_by_downsize(accountant: Accountant, pod: Pod) -> PodCharge 
 def _get_charged_pod_size(accountant: Accountant, pod: Pod) -> CPUMemory:
     """Return the size that a pod counts against its queue, falling back to the size in the Pod object."""
     charge = accountant.accounting.charge_of(uid_of(pod))
-    return occupies(pod) if charge is None else charge.allocated.cpu_memory()
+    return occupies(pod, accountant.find_resize_rule(pod)) if charge is None else charge.allocated.cpu_memory()

@@ -8,7 +8,7 @@ proportional to the depth of the queue tree.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, MutableMapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from math import ceil
 from operator import add, sub
@@ -16,9 +16,10 @@ from typing import NamedTuple
 
 from agent.model.pod import CPU, MEMORY, Pod, ResourceList
 from agent.model.quantity import Quantity
-from agent.model.queue import QUEUE_LABEL, ZERO, QueueShare, ResourceQuantities
+from agent.model.queue import QUEUE_LABEL, ZERO, ClusterNode, QueueShare, ResourceQuantities
+from agent.model.versions import ResizeRule
 from agent.policy.pods.kai import gpu_request, pod_preemptibility, resource_gpus, shared_gpu_request
-from agent.policy.pods.requests import SizingOptions, pod_requests
+from agent.policy.pods.requests import SizingOptions, held_requests, pod_requests
 from agent.queues.rules.quantities import plus
 from agent.queues.rules.resize_admission import CPUMemory, is_allocated
 from agent.queues.rules.tree import QueueTree, ancestry
@@ -32,7 +33,6 @@ GPU_HUNDREDTH = NANO // 100
 UTILITY_NAMESPACES = ("kai-resource-reservation/", "kai-scale-adjust/")
 
 _SPEC = SizingOptions()
-_EFFECTIVE = SizingOptions(use_status_resources=True, in_place_pod_level_resources=True)
 
 
 class QueueAmounts(NamedTuple):
@@ -106,6 +106,11 @@ class ChargeOptions:
     device_memory_mib: Mapping[str, int]  # memory of one GPU, by node name
     queue_label: str = QUEUE_LABEL  # KAI's configurable queue label
     scheduler_name: str = SCHEDULER_NAME
+    resize_rules: Mapping[str, ResizeRule] = field(default_factory=dict)  # by node name
+
+    def find_resize_rule(self, pod: Pod) -> ResizeRule:
+        """Return the rule of the pod's node. For an unknown node, that is the rule that charges more."""
+        return self.resize_rules.get(pod.node_name, ResizeRule.PER_CONTAINER)
 
     @property
     def smallest_device_mib(self) -> int | None:
@@ -118,14 +123,19 @@ class ChargeOptions:
         return max(self.device_memory_mib.values(), default=None)
 
 
-def amounts_held(pod: Pod) -> QueueAmounts:
+def index_resize_rules(nodes: Iterable[ClusterNode]) -> dict[str, ResizeRule]:
+    """Return each node's rule by its name."""
+    return {node.name: node.resize_rule for node in nodes}
+
+
+def amounts_held(pod: Pod, rule: ResizeRule = ResizeRule.PER_CONTAINER) -> QueueAmounts:
     """Return the CPU and memory that a running pod from the API server counts against its queue."""
-    return QueueAmounts.of(pod_requests(pod, _EFFECTIVE))
+    return QueueAmounts.of(held_requests(pod, rule))
 
 
-def occupies(pod: Pod) -> CPUMemory:
+def occupies(pod: Pod, rule: ResizeRule = ResizeRule.PER_CONTAINER) -> CPUMemory:
     """Return the CPU and memory that a running pod counts against its queue, in whole millicores and bytes."""
-    return amounts_held(pod).cpu_memory()
+    return amounts_held(pod, rule).cpu_memory()
 
 
 def pod_charge(pod: Pod, directory: Directory, options: ChargeOptions) -> PodCharge | None:
@@ -161,6 +171,7 @@ class PodCharges:
             pod.scheduling_gates,
             gpus.memory_mib and pod.node_name,
             not pod.node_name,
+            self._options.find_resize_rule(pod),
         )
         if (amounts := self._amounts.get(key)) is None:
             amounts = self._amounts[key] = _compute_allocated_and_requested(pod, self._options)
@@ -171,7 +182,7 @@ class PodCharges:
 def _compute_allocated_and_requested(pod: Pod, options: ChargeOptions) -> tuple[QueueAmounts, QueueAmounts]:
     """Return a pod's allocated and requested amounts."""
     if is_allocated(pod):
-        requests = pod_requests(pod, _EFFECTIVE)
+        requests = held_requests(pod, options.find_resize_rule(pod))
         device_memory = options.device_memory_mib.get(pod.node_name)
         held = QueueAmounts.of(requests, gpu_request(pod, requests).hundredths(device_memory))
         return held, held

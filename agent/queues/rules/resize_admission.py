@@ -18,14 +18,14 @@ from typing import NamedTuple
 from agent.model.pod import CPU, MEMORY, Pod
 from agent.model.quantity import ZERO, Quantity
 from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, Queue, ResourceName
-from agent.policy.pods.requests import SizingOptions, aggregate_container_requests, pod_requests
+from agent.model.versions import ResizeRule
+from agent.policy.pods.requests import SizingOptions, aggregate_container_requests, held_requests, pod_requests
 from agent.queues.rules.derivation import QueueRule, QueueStep
 from agent.queues.rules.quantities import format_together
 from agent.queues.rules.tree import ancestry
 from agent.queues.rules.workloads import SCHEDULER_NAME, Directory, is_preemptible, pod_group_of
 
 _SPEC = SizingOptions()
-_EFFECTIVE = SizingOptions(use_status_resources=True, in_place_pod_level_resources=True)
 
 
 class CPUMemory(NamedTuple):
@@ -53,7 +53,7 @@ def is_allocated(pod: Pod) -> bool:
     return pod.status.phase == "Running"
 
 
-def growth(old: Pod, new: Pod, *, pod_level: bool) -> dict[str, Quantity]:
+def growth(old: Pod, new: Pod, *, pod_level: bool, rule: ResizeRule = ResizeRule.PER_CONTAINER) -> dict[str, Quantity]:
     """Return how much a resize increases each of the pod's resources.
 
     The increase is the new total request minus the pod's current size, which is the largest of its desired,
@@ -64,7 +64,8 @@ def growth(old: Pod, new: Pod, *, pod_level: bool) -> dict[str, Quantity]:
         requests is not an increase. If False, only container requests count.
     """
     requests = pod_requests if pod_level else aggregate_container_requests
-    before, after, occupied = requests(old, _SPEC), requests(new, _SPEC), requests(old, _EFFECTIVE)
+    before, after = requests(old, _SPEC), requests(new, _SPEC)
+    occupied = held_requests(old, rule, pod_level=pod_level)
     changed = {name: amount for name, amount in after.items() if amount != before.get(name, ZERO)}
     return {name: more for name, amount in changed.items() if (more := amount - occupied.get(name, ZERO)) > ZERO}
 
@@ -185,13 +186,14 @@ def _compute_headroom(
 
 @dataclass(frozen=True, slots=True)
 class ResizeOptions:
-    """The settings of the resize check: KAI's scheduler name and `spec.admission.inPlacePodResize`, plus two of our own."""
+    """The settings of the resize check: KAI's scheduler name and `spec.admission.inPlacePodResize`, plus our own."""
 
     scheduler_name: str = SCHEDULER_NAME
     validate_quota: bool = True
     block_upsize_on_bounded_queues: bool = False  # strict mode
     pod_level: bool = True  # also check growth of pod-level requests, which upstream ignores
     other_schedulers: bool = True  # also check their pods if they name a pod group, which upstream charges but ignores
+    rule: ResizeRule = ResizeRule.PER_CONTAINER  # that of the pod's node
 
 
 class ResizeReason(StrEnum):
@@ -281,7 +283,7 @@ def decide_resize(
     preemptible: whether the pod is preemptible, if it is in a semi-preemptible pod group. None uses the group's setting.
     subject: what a rejection's message calls the request.
     """
-    delta = growth(old, new, pod_level=options.pod_level) if delta is None else delta
+    delta = growth(old, new, pod_level=options.pod_level, rule=options.rule) if delta is None else delta
     allocated = is_allocated(old)
     group = pod_group_of(old, directory)
     if group is None:

@@ -90,7 +90,7 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
     """Return a compact copy of a pod with only the fields that queues need.
 
     This saves memory in large clusters: with 50,000 pods, the unused fields would take most of it. Resource limits are
-    dropped, and so is any container status that matches the spec.
+    dropped, and so are the container statuses if they match the spec.
 
     shared: a cache, keyed by hash, through which pods share equal field values, such as those from one pod template.
     kept_labels: the label keys to retain in addition to KAI's own.
@@ -110,10 +110,14 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
         return deduplicate(found, (container.name, container.kind, tuple(requests.items())))
 
     spec = {each.name: each for each in pod.containers}
+    reported = [status for status in pod.status.container_statuses if status.resources is not None]
+    if all(_status_matches_spec(status, spec.get(status.name)) for status in reported):
+        reported = []  # otherwise, the pod's totals need all of them
     statuses = tuple(
-        ContainerStatus(each.name, each.allocated_resources, _without_limits(each.resources), listed=each.listed)
-        for each in pod.status.container_statuses
-        if each.resources is not None and not _status_matches_spec(each, spec.get(each.name))
+        ContainerStatus(
+            each.name, each.allocated_resources, each.resources and _without_limits(each.resources), listed=each.listed
+        )
+        for each in reported
     )
     conditions = tuple(
         replace(each, message="") for each in pod.status.conditions if each.type in ("PodScheduled", RESIZE_PENDING)
@@ -167,7 +171,7 @@ def _without_limits(resources: ResourceRequirements) -> ResourceRequirements:
 
 
 def _status_matches_spec(status: ContainerStatus, container: Container | None) -> bool:
-    """Return whether a container's status matches its spec requests, which makes the status redundant."""
+    """Return whether a container's status matches its spec requests."""
     return (
         container is not None and container_requests(container, status, infeasible=True) == container.resources.requests
     )

@@ -20,7 +20,15 @@ from agent.model.queue import (
     ResourceQuantities,
 )
 from agent.policy.pods.kai import resource_gpus
-from agent.queues.rules.charge import UTILITY_NAMESPACES, ChargeOptions, QueueTotals, Totals, quantities_of, with_core
+from agent.queues.rules.charge import (
+    UTILITY_NAMESPACES,
+    ChargeOptions,
+    QueueTotals,
+    Totals,
+    index_resize_rules,
+    quantities_of,
+    with_core,
+)
 from agent.queues.rules.fair_share import FairShares, divide_cluster
 from agent.queues.rules.options import QueueOptions
 from agent.queues.rules.quantities import exceeds, format_amount, minus, summed
@@ -79,6 +87,7 @@ def take_snapshot(
         {node.name: node.gpu_memory_mib for node in objects.nodes if node.gpu_memory_mib is not None},
         part.queue_label,
         part.scheduler_name,
+        index_resize_rules(objects.nodes),
     )
     members = members_of(objects.pods, directory, charging)
     succeeded = {

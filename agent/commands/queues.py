@@ -71,7 +71,7 @@ from agent.queues.output.text import (
 )
 from agent.queues.rules.capacity import violations
 from agent.queues.rules.charge import index_resize_rules
-from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.rules.options import PROFILE_NAMES, Profile, QueueOptions
 from agent.queues.rules.quantities import parse_total
 from agent.queues.rules.resize_admission import ResizeOptions, decide_resize, status_charge
 from agent.queues.rules.workloads import SCHEDULER_NAME
@@ -106,7 +106,7 @@ _RULES = (
     ),
     click.option(
         "--profile",
-        type=click.Choice([each.value for each in Profile]),
+        type=click.Choice(PROFILE_NAMES),
         default="0.18",
         help="The KAI-Scheduler version whose fair-share and reclaim rules apply.",
     ),

@@ -54,7 +54,7 @@ def _open_record_file(path: Path) -> BinaryIO:
 )
 @click.option(
     "--profile",
-    type=click.Choice(["0.18", "main"]),
+    type=click.Choice(["0.18", "0.19", "main"]),
     default="0.18",
     help="The KAI-Scheduler version to follow for queue records.",
 )

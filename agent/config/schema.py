@@ -236,7 +236,7 @@ class QueuesSection(Section):
     """The name of KAI-Scheduler. The pod of another scheduler is charged and checked only if it has a pod group."""
     queueLabel: str = "kai.scheduler/queue"
     """The label that names a pod's queue."""
-    profile: Literal["0.18", "main"] = "0.18"
+    profile: Literal["0.18", "0.19", "main"] = "0.18"
     """The KAI-Scheduler version whose fair-share and reclaim rules apply. See `pinfold docs queue-rules`."""
     kValue: float = 1.0
     """The weight of past usage in fair shares. It takes effect only if a file in `queues.objects` contains past usage."""

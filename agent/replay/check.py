@@ -221,7 +221,7 @@ def _find_difference(record: object, result: JSONObject, profile: str) -> str | 
     if "want" not in record:
         return "the record has no expected result (`want` field)"
     want, output, kind = record["want"], result["output"], record.get("kind")
-    if profile == "main" and isinstance(want, Mapping):
+    if profile in ("0.19", "main") and isinstance(want, Mapping):
         want = {**want, **(record.get("want_later") or {})}
     if want is None:
         return _find_safety_violation(record, output)

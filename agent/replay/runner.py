@@ -45,7 +45,7 @@ class Context:
     """The state that is shared between the records of one replay."""
 
     machines: dict[str, Machine] = field(default_factory=dict)  # by the ID of their `topology` record
-    profile: str = "0.18"  # the profile of the queue rules: "0.18" or "main"
+    profile: str = "0.18"  # the profile of the queue rules: "0.18", "0.19" or "main"
     current: str = ""  # the ID of the record being replayed
     # the ID of the last `admission` record that the next one may follow, and the resulting node state
     last: tuple[str, Any] | None = None

@@ -151,7 +151,7 @@ def test_rejects_second_accountant_on_same_ledger(tmp_path: Path) -> None:
             {"grpc": {"address": "0.0.0.0", "port": 9559}},
             "a non-loopback address requires certificate, key and clientCA",
         ),
-        ({"profile": "0.19"}, "0.18"),
+        ({"profile": "0.17"}, "0.18"),
     ],
 )
 def test_rejects_invalid_configuration_section(values: dict[str, Any], why: str) -> None:

@@ -18,6 +18,7 @@ from agent.queues.scheduler.deferred_resize import make_room_for
 from agent.queues.scheduler.jobs import Job
 from agent.queues.scheduler.reclaim_search import victim_order
 from agent.queues.scheduler.room import Room
+from agent.queues.scheduler.shards import part_of
 from agent.queues.scheduler.simulation import charged, simulate
 from agent.queues.scheduler.snapshot import take_snapshot, unallocated
 from agent.queues.scheduler.turns import Work
@@ -162,6 +163,9 @@ def test_semi_preemptible_group_loses_only_its_elastic_pods() -> None:
     assert victims(answer(objects, "new", profile=Profile.MAIN)) == ["t/web-5", "t/web-4"]
     assert take_snapshot(objects, QueueOptions(profile=Profile.MAIN)).shares["a"].allocated_non_preemptible.gpu == 2
     assert answer(objects, "new").event is None, "KAI 0.18 goes by the priority class"
+    (note,) = part_of(objects).remarks(Profile.V0_18)
+    assert "ignores semi-preemptible in PodGroup t/web" in note
+    assert not list(part_of(objects).remarks(Profile.parse("0.19")))
 
 
 def test_preemption_delay_postpones_evictions() -> None:

@@ -11,11 +11,12 @@ from agent.errors import BadInputError
 from agent.formats.queues.kai_settings import ACTIONS
 from agent.model.queue import ResourceQuantities
 
+PROFILE_NAMES = ("0.18", "0.19", "main")
 HOST_ACTIONS = ("allocate", "reclaim")  # an agent moves no pod, and evicts none for a pod of the same queue
 
 
 class Profile(StrEnum):
-    """The KAI-Scheduler version whose behavior is reproduced: v0.18.0, or the main branch as of October 2026."""
+    """The KAI-Scheduler version whose behavior is reproduced: v0.18.0, or v0.19.0, whose other name is `main`."""
 
     V0_18 = "0.18"
     MAIN = "main"
@@ -24,17 +25,17 @@ class Profile(StrEnum):
     def tolerance(self) -> float:
         """The amount by which a value may exceed a limit or quota and still fit.
 
-        KAI's main branch tolerates floating-point error, so that 0.1 + 0.2 GPUs fit a quota of 0.3.
+        KAI 0.19 tolerates floating-point error, so that 0.1 + 0.2 GPUs fit a quota of 0.3.
         """
         return 1e-9 if self is Profile.MAIN else 0.0
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Parse a profile name. Raises BadInputError unless it is "0.18" or "main"."""
+        """Parse a profile name. Raises BadInputError unless it is in PROFILE_NAMES."""
         try:
-            return cls(text)
+            return cls("main" if text == "0.19" else text)
         except ValueError:
-            raise BadInputError(f"unknown queue profile {text!r}", hint='choose "0.18" or "main"') from None
+            raise BadInputError(f"unknown queue profile {text!r}", hint='choose "0.18" or "0.19"') from None
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from agent.formats.queues.kai_settings import DEFAULTS_CONFIG_MAP, NODE_POOL_LAB
 from agent.formats.queues.queue_objects import QueueObjects
 from agent.model.plurals import join_names
 from agent.model.pod import Pod
-from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL, PodGroup
+from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL, PodGroup, Preemptibility
 from agent.model.safe_text import visible
 from agent.queues.rules.options import LATER_SETTINGS, READ_SETTINGS, Profile, QueueOptions
 from agent.queues.rules.workloads import SCHEDULER_NAME
@@ -138,7 +138,17 @@ class Part:
             if key not in READ_SETTINGS:
                 yield f"{owner} sets {key}, which this result ignores"
             elif profile is Profile.V0_18 and key in LATER_SETTINGS:
-                yield f"{owner} sets {key}, which KAI-Scheduler {profile} does not support: use the profile {Profile.MAIN}"
+                yield f"{owner} sets {key}, which KAI-Scheduler {profile} does not support: use the profile 0.19"
+        semi_preemptible = [
+            f"{group.namespace}/{group.name}"
+            for group in self.whole.pod_groups
+            if group.preemptibility is Preemptibility.SEMI_PREEMPTIBLE
+        ]
+        if semi_preemptible and profile is Profile.V0_18:
+            yield (
+                f"KAI-Scheduler {profile} ignores semi-preemptible in PodGroup {join_names(semi_preemptible)}, "
+                "and goes by the priority class: use the profile 0.19"
+            )
 
 
 def part_of(objects: QueueObjects, name: str = "") -> Part:

@@ -136,9 +136,10 @@ def _decode_claims(obj: JSONObject) -> tuple[ClaimReference, ...]:
 def _mark_claimed_cpu(pod: Pod, obj: JSONObject) -> Pod:
     """Return the pod with the annotation CLAIMED_CPU if, and only if, a claim in its status may add to its CPU limits."""
     status = obj.get("status")
-    claims = status.get("nodeAllocatableResourceClaimStatuses") if isinstance(status, dict) else None
-    if isinstance(claims, list) and any(map(_may_provide_cpu, claims)):
-        return replace(pod, annotations={**pod.annotations, CLAIMED_CPU: "true"})
+    for key in ("nodeAllocatableResourceClaimStatuses", "additionalNodeAllocatableResources"):  # 1.37, and 1.38
+        claims = status.get(key) if isinstance(status, dict) else None
+        if isinstance(claims, list) and any(map(_may_provide_cpu, claims)):
+            return replace(pod, annotations={**pod.annotations, CLAIMED_CPU: "true"})
     if CLAIMED_CPU in pod.annotations:
         return replace(pod, annotations=without_key(pod.annotations, CLAIMED_CPU))
     return pod

@@ -170,6 +170,13 @@ def test_only_the_status_decides_whether_a_pod_has_claimed_cpu():
     assert has_claimed_cpu(decode_node_pod(decode_pod_message(message.SerializeToString())).pod)
 
 
+@pytest.mark.parametrize("key", [CLAIMS, "additionalNodeAllocatableResources"])
+def test_claimed_cpu_is_found_under_the_names_of_1_37_and_1_38(node, key):
+    run_with_budget(node, "2")
+    node.pods["db"]["status"][key] = [CPU_CLAIM]
+    assert has_claimed_cpu(decode_node_pod(node.pods["db"]).pod)
+
+
 def test_container_without_a_limit_gets_the_pods_limit_beside_claimed_cpu(node):
     _, proxy = run_with_budget(node, "2")
     node.pods["db"]["status"][CLAIMS] = [CPU_CLAIM]

@@ -105,7 +105,7 @@ def test_check_resize_command_uses_the_version_of_the_pods_node(tmp_path, versio
     items = [queue, group, node_object(version), encode_pod(deferred_to(2, 6))]
     path = tmp_path / "objects.json"
     path.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
-    result = run_pinfold("queues", "check-resize", "prod/web", "-f", path, "--set", "c0.cpu=6")
+    result = run_pinfold("queues", "check-resize", path, "--pod", "prod/web", "--set", "c0.cpu=6")
     assert result.returncode == status, result.stderr
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.queues.rules.options import Profile
+from agent.queues.rules.options import PROFILE_NAMES
 from agent.replay.check import Tally, check
 from agent.replay.runner import Context, answer
 from tests.replay.recorded import differences, lines
@@ -35,9 +35,9 @@ def test_decisions_match_the_kubelet(name: str) -> None:
     assert tally == KUBELET[name]
 
 
-@pytest.mark.parametrize("profile", Profile)
+@pytest.mark.parametrize("profile", PROFILE_NAMES)
 @pytest.mark.parametrize("name", QUEUES)
-def test_decisions_match_kai_scheduler(name: str, profile: Profile) -> None:
+def test_decisions_match_kai_scheduler(name: str, profile: str) -> None:
     context, tally = Context(profile=profile), Tally()
     for record in records(SELECTED / "queues" / f"{name}.jsonl.gz"):
         assert check(record, answer(record, context), tally, profile) is None, record["id"]

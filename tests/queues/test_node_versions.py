@@ -102,7 +102,7 @@ def test_check_resize_command_uses_the_version_of_the_pods_node(tmp_path, versio
     queue["spec"] = {"resources": {"cpu": {"quota": 10_000, "limit": 10_000}}}
     group = {"apiVersion": "scheduling.run.ai/v2alpha2", "kind": "PodGroup", "spec": {"queue": "leaf"}}
     group["metadata"] = {"name": "pg", "namespace": "prod"}
-    items = [queue, group, node_object(version), encode_pod(deferred_to(2, 6))]
+    items = [queue, group, node_object(version), {"apiVersion": "v1", "kind": "Pod", **encode_pod(deferred_to(2, 6))}]
     path = tmp_path / "objects.json"
     path.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
     result = run_pinfold("queues", "check-resize", path, "--pod", "prod/web", "--set", "c0.cpu=6")

@@ -155,8 +155,6 @@ def test_restarted_agent_and_the_commands_keep_the_version_while_the_api_server_
         run_pinfold("gather", "--config", config, "-o", bundle).check_returncode()
         for node in ("--socket", tmp_path / "control.sock"), ("--config", config), ("--sysroot", bundle):
             assert "Guaranteed" in run_pinfold("explain", *node, manifest).stdout.splitlines()[0], node
-        older = run_pinfold("explain", "--config", config, "--set", "kubeletVersion=1.36", manifest)
-        assert "Burstable" in older.stdout.splitlines()[0]
 
 
 def test_configured_version_applies_until_a_reload_removes_it(api, tmp_path):

@@ -9,7 +9,6 @@ Where to find what:
   backoff: `agent.process.worker`
 * pod sources: `sources/`
 * the devices of dynamic resource allocation: `resource_claims`
-* the kubelet's version: `node_version`
 * writes to the API server: `reports` (the thread), with `topology_object` and `placements`; `events`, `evictor`,
   `token_withdrawal`, `startup_taint`
 * reports to a queue accountant: `accountant_client`

@@ -14,7 +14,7 @@ from agent.setup.kubelet.version import apply_node_version, read_saved_version, 
 from agent.setup.sources import is_cluster_node, node_name, resolve_apiserver_connection
 
 if TYPE_CHECKING:
-    from agent.kube.node_version import NodeVersionPoller
+    from agent.daemon.observe.version_poller import NodeVersionPoller
 
 _log = logging.getLogger("pinfold")
 
@@ -39,8 +39,8 @@ class NodeVersion:
         """Start to read the Node, if the agent has one. This does not wait for the API server."""
         if not is_cluster_node(self._config):
             return
+        from agent.daemon.observe.version_poller import NodeVersionPoller
         from agent.kube.client import HTTPClient
-        from agent.kube.node_version import NodeVersionPoller
 
         server = HTTPClient(resolve_apiserver_connection(self._config))
         self._poller = NodeVersionPoller(server, node_name(self._config), partial(self._record, may_save=may_save))

@@ -144,6 +144,7 @@ def test_restarted_agent_and_the_commands_keep_the_version_while_the_api_server_
     with agent_of(api, tmp_path) as agent:
         wait_until_saved(agent, api.version)
         before = wait_until(agent.cpus)
+        run_pinfold("gather", "--config", config, "-o", bundle).check_returncode()
         agent.kill()
         api.hangs = True
         agent.start()
@@ -152,7 +153,6 @@ def test_restarted_agent_and_the_commands_keep_the_version_while_the_api_server_
         shown = json.loads(run_pinfold("config", "show", "--config", config, "-o", "json").stdout)
         assert shown["values"]["kubeletVersion"] == "1.37"
         assert shown["origins"]["kubeletVersion"] == "the Node (v1.37.2+k3s1)"
-        run_pinfold("gather", "--config", config, "-o", bundle).check_returncode()
         for node in ("--socket", tmp_path / "control.sock"), ("--config", config), ("--sysroot", bundle):
             assert "Guaranteed" in run_pinfold("explain", *node, manifest).stdout.splitlines()[0], node
 

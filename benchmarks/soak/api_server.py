@@ -21,7 +21,7 @@ class Pods:
     """The pods and their watch events, which survive server restarts. Thread-safe.
 
     last_event_about: the name of the pod of the newest Kubernetes Event.
-    has_node_been_read: whether the agent has requested its Node since the server last started.
+    has_node_been_read: whether the agent has checked its Node for the startup taint since the server last started.
     """
 
     def __init__(self) -> None:
@@ -101,7 +101,9 @@ def api_server(pods: Pods, port: int) -> Iterator[None]:
             parts = urlsplit(self.path)
             query = dict(parse_qsl(parts.query))
             if parts.path != "/api/v1/pods":
-                pods.has_node_been_read |= parts.path.startswith("/api/v1/nodes/")
+                # The poll of the kubelet's version, which has a timeout, keeps no connection.
+                if parts.path.startswith("/api/v1/nodes/") and "timeout" not in query:
+                    pods.has_node_been_read = True
                 self._respond(404, b"{}")
             elif query.get("watch") == "1":
                 self._watch(int(query["resourceVersion"]), float(query.get("timeoutSeconds", "300")))

@@ -22,6 +22,7 @@ from agent.process.worker import RetryLoop
 
 _SHORTEST_POLL_SECONDS = 1.0
 _LONGEST_POLL_SECONDS = 120.0
+_QUERY = {"resourceVersion": "0", "timeout": "10s"}  # from the cache, and a busy server may give up early
 _HINT = "the agent retries, and keeps its rules meanwhile; if it may not get its Node, allow that or set kubeletVersion"
 _log = logging.getLogger("pinfold")
 
@@ -49,7 +50,10 @@ class NodeVersionPoller:
         self._loop.run_now()
 
     def _poll(self) -> float:
-        response = self._server.get(self._path, {"resourceVersion": "0"}, limit=MAX_OBJECT_BYTES)
+        try:
+            response = self._server.get(self._path, _QUERY, limit=MAX_OBJECT_BYTES)
+        finally:
+            self._server.disconnect()  # rare polls do not justify one more open connection for each node
         node = Field(decode_object(response, self._path))
         version = node.get("status").get("nodeInfo").get("kubeletVersion").text()
         if not select_rules_version(version):

@@ -1,4 +1,4 @@
-"""The work that the shared containers of a pod get done within its CPU limit, beside release 0.5.0, in a virtual machine.
+"""The work that the shared containers of a pod get done within its CPU limit, beside release 0.6.0, in a virtual machine.
 
 Needs root and `make packages`. The unit of work is what one thread of the pod's exclusive container does in the same time.
 """
@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 from benchmarks.harness.figure import Figure, Scale
 from benchmarks.harness.problems import CannotRunError, WrongResultError
 from benchmarks.harness.row import Reference, Row
-from tests.node_vm.inside_budget import BASELINE, PODS
+from tests.node_vm.inside_budget import BASELINE, PODS, THREADS, TURNS
 from tests.node_vm.machine import Hardware
 from tests.node_vm.scenario import build_job, list_missing_prerequisites, run_scenario
 from tests.release.earlier import pack_release
@@ -46,8 +46,13 @@ def rows(scale: Scale) -> Iterator[Row]:
         raise WrongResultError(f"{seen['error']}\n{seen['logs'][-4000:]}")
     for (pod, (limit, exclusive, shared)), busy in product(PODS.items(), ("one", "all")):
         for what, counter in ("work", _BLOCKS), ("CPU time", _CPU_SECONDS):
-            ours, theirs = (
-                summarize(seen["measure"][f"{pod} {busy} {side}"], counter) for side in ("pinfold", BASELINE)
-            )
+            ours, theirs = (summarize(seen["busy"][f"{pod} {busy} {side}"], counter) for side in ("pinfold", BASELINE))
             title = f"{what}, limit {limit} with {exclusive} exclusive, {busy} of {shared} shared containers busy"
             yield Row(title, ours, "CPUs", Reference(BASELINE, theirs), compared="p50")
+    turns = seen["turns"]
+    if min(quotas := turns["quotas after a stop"]) < THREADS:
+        raise WrongResultError(f"the stopped agent has left lowered quotas: {quotas}")
+    for (count, seconds), side in product(TURNS, ("released", BASELINE)):
+        title = f"one turn, {count} shared containers alternate with {seconds} s of work, beside {side}"
+        reference = Reference(side, Figure.of(turns[f"{count} {side}"]))
+        yield Row(title, Figure.of(turns[f"{count} pinfold"]), "s", reference, compared="p50")

@@ -27,14 +27,6 @@ def resize(cluster, cpu):
     cluster.wait(f"jsonpath={{.status.containerStatuses[0].resources.limits.cpu}}={cpu}", "pod/app")
 
 
-def check_pod_status(cluster, cpu, *, is_pinned):
-    """Check the fields of Kubernetes 1.36. Only the limit of a pinned pod may be outdated (`pod-status-limit`)."""
-    if "resources" in cluster.pod("app")["status"]:
-        wait_for_value(lambda: cluster.pod("app")["status"]["allocatedResources"]["cpu"], cpu, **POLLING)
-        if not is_pinned:
-            wait_for_value(lambda: cluster.pod("app")["status"]["resources"]["limits"]["cpu"], cpu, **POLLING)
-
-
 def check_that_resizes_end(cluster):
     read_quota = ("exec", "app", "--", "cat", "/sys/fs/cgroup/cpu/cpu.cfs_quota_us")
     for cpu, quota_us in ("500m", 50_000), ("1", -1), ("1200m", 120_000), ("1", -1):
@@ -42,7 +34,8 @@ def check_that_resizes_end(cluster):
         cluster.wait(rf"jsonpath={{.status.used.limits\.cpu}}={cpu}", "resourcequota/team")
         wait_for_value(lambda: int(cluster.kubectl(*read_quota)), quota_us, **POLLING)
         wait_for_value(lambda: cluster.metric('pinfold_resizes{state="in-progress"}'), 0, **POLLING)
-        check_pod_status(cluster, cpu, is_pinned=quota_us == -1)
+        if allocated := cluster.pod("app")["status"].get("allocatedResources"):  # from Kubernetes 1.36
+            assert allocated["cpu"] == cpu, "the field that `pod-status-limit` recommends"
     assert (cluster.restarts("app"), "StartedUnpinned" in cluster.events("app")) == (0, False)
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -17,12 +17,16 @@ from agent.config.schema import Config
 from agent.display.terminal_text import unwrapped
 from agent.errors import BadInputError
 from agent.formats.stored.kubelet_files.handover import (
+    Export,
+    Forms,
     add_isolated_cpus_to_shared_pool,
+    describe_pod_level_losses,
+    drop_pod_level_allocations,
     export,
     forms_for,
 )
 from agent.migration.exporting import (
-    drop_full_pcpus_only_if_unsafe,
+    plan_export,
     reset_cgroups_for_kubelet,
     select_files_to_export,
     write_checkpoints,
@@ -33,13 +37,14 @@ from agent.migration.importing import (
     require_agent_and_kubelet_stopped,
     write_file_atomically,
 )
+from agent.migration.readmission import RESTORES_POD_LEVEL_SINCE
+from agent.migration.rollback import Rollback
 from agent.migration.settings import (
     RequiredKubeletSettings,
-    build_kubelet_settings,
     format_settings_yaml,
-    needs_pod_level_feature_gate,
 )
-from agent.model.versions import parse_minor_version
+from agent.model.state import State
+from agent.model.versions import is_version_at_least
 from agent.node.state.direct_access import read_state
 from agent.setup.kubelet.settings import discover_kubelet
 
@@ -74,7 +79,9 @@ from agent.setup.kubelet.settings import discover_kubelet
     help="Write the checkpoint files to this directory.  [default: the kubelet's root directory if --apply is set]",
 )
 @click.option(
-    "--force", is_flag=True, help="Overwrite existing files, and write files even if the kubelet would reject them."
+    "--force",
+    is_flag=True,
+    help="Overwrite existing files, and write files even if the kubelet would reject them or a pod.",
 )
 @add_config_options
 def export_command(
@@ -89,9 +96,9 @@ def export_command(
 ) -> int:
     """Convert pinfold's state to kubelet checkpoints, and list any data that is lost in the conversion.
 
-    To roll back to the kubelet's managers, stop the kubelet and the agent, run this command with --apply, set the kubelet's
-    policies, and start the kubelet. No container is moved or resized. The exit status is 1 if the kubelet would fail to start
-    with these checkpoints.
+    To roll back to the kubelet's managers, stop the kubelet and the agent, run this command with --apply, give the kubelet
+    the printed settings, and start it. They are weaker than pinfold's where the kubelet would otherwise terminate a running
+    pod. The exit status is 1 if the kubelet would still terminate a pod, or would fail to start.
 
     \b
     Examples:
@@ -101,28 +108,25 @@ def export_command(
     """
     values = load(config, parse_config_overrides(flags)).config if mode or config or flags else Config()
     state = read_state(state_path or Path(values.state.directory))
-    minor = parse_minor_version(kubelet_version) or 0
-    kubelet, theirs = Kubelet(Path()), dict[str, Any]()
-    if mode is not None:
-        kubelet, stopped = discover_kubelet(values), locate_kubelet(values, ignore_process=True).settings
-        theirs.update(stopped.values if stopped is not None else {})
-        target = target or kubelet.directory
-        pod_level_managers = pod_level_managers or needs_pod_level_feature_gate(values, theirs, minor)
-    if mode == "apply":
-        require_agent_and_kubelet_stopped(values, kubelet)
     forms = forms_for(kubelet_version, pod_level_managers=pod_level_managers)
-    made = export(add_isolated_cpus_to_shared_pool(state), forms)
+    kubelet = Kubelet(Path())
+    if mode is None:
+        has_gate = pod_level_managers or is_version_at_least(kubelet_version, RESTORES_POD_LEVEL_SINCE)
+        plan = Rollback(RequiredKubeletSettings({}), _convert(state, forms, has_gate=has_gate))
+    else:
+        kubelet, installed = discover_kubelet(values), locate_kubelet(values, ignore_process=True)
+        target = target or kubelet.directory
+        if mode == "apply":
+            require_agent_and_kubelet_stopped(values, kubelet)
+        restarted = kubelet if installed.settings is None else replace(installed, directory=kubelet.directory)
+        plan = plan_export(values, state, restarted, kubelet_version, pod_level_managers=pod_level_managers)
+    made, settings = plan.checkpoints, plan.settings
     for text in made.lost:
         print_line(f"lost: {text}")
-    if forms.pod_entries and (state.grants.cpu.pod_entries or state.grants.memory.pod_entries):
-        pod_level_managers = True
-        print_line("note: the kubelet starts with these files only if the feature gate PodLevelResourceManagers is on")
-    values = drop_full_pcpus_only_if_unsafe(values, state, print_line) if mode is not None else values
-    settings = build_kubelet_settings(values, theirs, minor, pod_level_managers=pod_level_managers)
-    for text in made.refused:
-        print_line(f"kubelet {kubelet_version} would fail to start: {text}")
+    for text in plan.obstacles:
+        print_line(f"kubelet {kubelet_version} {text}")
     files = select_files_to_export(made.files, state, target, print_line)
-    if target is None or (made.refused and not force):
+    if target is None or (plan.obstacles and not force):
         _print_file_sizes("not written: ", files)
     elif mode == "plan":
         _print_file_sizes(f"would write: {target}/", files)
@@ -144,7 +148,19 @@ def export_command(
         )
     else:
         _write_all_or_none(target, files, force=force, is_rollback=False)
-    return 1 if made.refused else 0
+    return 1 if plan.obstacles else 0
+
+
+def _convert(state: State, forms: Forms, *, has_gate: bool) -> Export:
+    """Convert the state alone, without the machine and the kubelet's settings."""
+    print_line("note: only --plan and --apply check that the kubelet keeps the running pods")
+    losses = [f"lost: {text}" for text in describe_pod_level_losses(state)]
+    if losses and has_gate and forms.pod_entries:
+        print_line("note: the kubelet starts with these files only if the feature gate PodLevelResourceManagers is on")
+    elif losses:
+        print_lines(losses)
+        state = drop_pod_level_allocations(state)
+    return export(add_isolated_cpus_to_shared_pool(state), forms)
 
 
 def _write_all_or_none(target: Path, files: Mapping[str, bytes], *, force: bool, is_rollback: bool) -> None:

@@ -5,7 +5,11 @@
 | importing.py | the kubelet's checkpoints become pinfold's state | `pinfold checkpoint import` |
 | exporting.py | pinfold's state becomes the kubelet's checkpoints | `pinfold checkpoint export` |
 | settings.py | which settings each side needs from the other | both |
-| controller.py | does either when the kubelet restarts with other policies | `pinfold checkpoint migrate` |
+| running_node.py | reads the pods and devices that a starting kubelet admits again | an export |
+| readmission.py | which of those pods the kubelet rejects with certain settings | rollback.py |
+| entries.py | checkpoint entries that leave the kubelet nothing to allocate | rollback.py |
+| rollback.py | the settings with which the kubelet keeps every pod | an export |
+| controller.py | imports or exports when the kubelet restarts with other policies | `pinfold checkpoint migrate` |
 | unpin.py | removes pinfold's cgroup settings while no agent runs | an export, `release`, `cleanup`, `uninstall` |
 | plugin_bridge.py | waits for the temporary device plugins in an upgrade from 0.4.0 | a hook of the chart |
 

@@ -18,26 +18,33 @@ from agent.config.kubelet.start import KubeletCommandLine
 from agent.config.schema import Config
 from agent.daemon.decide.rules import build_local_rules, read_machine
 from agent.errors import AgentError
+from agent.formats.stored.kubelet_files.handover import ALLOCATED_FILE
 from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient
 from agent.kube.objects import decode_json
 from agent.kube.paged_list import Object, list_items
 from agent.kube.report_parts import MAX_LIST
 from agent.log import log_event
-from agent.migration.exporting import Report, compute_rollback_kubelet_settings, export_state_to_kubelet
+from agent.migration.exporting import (
+    Report,
+    check_kubelet_settings,
+    compute_rollback_kubelet_settings,
+    export_state_to_kubelet,
+)
 from agent.migration.importing import (
     list_import_notes,
     read_kubelet_state,
     replace_kubelet_checkpoints,
     save_imported_state,
 )
+from agent.migration.rollback import with_cpu_policy_in_force
 from agent.migration.settings import (
     find_missing_kubelet_settings,
-    format_settings_yaml,
+    format_settings_inline,
 )
 from agent.model.cpuset import CPUSet
-from agent.node.state.direct_access import lock_state
-from agent.node.state.store import StateStore
+from agent.node.state.direct_access import lock_state, read_state
+from agent.node.state.store import NAME, StateStore
 from agent.policy.migration import MigrationStep, StaticPolicyFlags, decide_migration
 from agent.policy.repair.apply import plan_safe_steps
 from agent.serve.control_client import AgentNotRunningError, ControlClient, ControlSocketError
@@ -90,6 +97,7 @@ class MigrationController:
         self._node_info: NodeInfo | None = None
         self._command_line: KubeletCommandLine | None = None  # from the last poll that found the kubelet running
         self._next_check = -inf
+        self._file_versions: list[tuple[int, int]] = []
         self._is_ready = False
         self._logged = ""
 
@@ -104,41 +112,50 @@ class MigrationController:
                 self._import_or_export_state(kubelet, *_read_kubelet_policies(kubelet))
             elif kubelet.start != self._command_line or self._clock() >= self._next_check:
                 self._command_line, self._next_check = kubelet.start, self._clock() + _RETRY_SECONDS
-                self._check_migration_readiness(kubelet, *_read_kubelet_policies(kubelet))
+                self._check_migration_readiness(kubelet, self._get_node_info())
+                self._next_check = self._clock() + _CHECK_SECONDS
+            elif self._node_info is not None and self._read_file_versions(kubelet) != self._file_versions:
+                self._check_migration_readiness(kubelet, self._node_info)  # the safe settings depend on the pods
         except (AgentError, OSError) as error:
-            self._is_ready = False
+            self._is_ready, self._next_check = False, min(self._next_check, self._clock() + _RETRY_SECONDS)
             self._log_if_changed(logging.ERROR, f"cannot migrate: {error}", getattr(error, "hint", ""))
         return self._is_ready
 
-    def _check_migration_readiness(
-        self, kubelet: Kubelet, checkpoint_policies: StaticPolicyFlags, configured_policies: StaticPolicyFlags
-    ) -> None:
+    def _read_file_versions(self, kubelet: Kubelet) -> list[tuple[int, int]]:
+        """Return a value that changes whenever the agent or the kubelet saves a change of the pods."""
+        versions = []
+        for path in (Path(self._config.state.directory, NAME), kubelet.directory / ALLOCATED_FILE):
+            with suppress(FileNotFoundError):
+                status = path.stat()
+                versions.append((status.st_ino, status.st_mtime_ns))
+        return versions
+
+    def _check_migration_readiness(self, kubelet: Kubelet, facts: NodeInfo) -> None:
         """Check that the node can be migrated, and log the administrator's next step.
 
         Raises AgentError if a migration would change how the node behaves.
         """
-        config, facts = self._config, self._get_node_info()
+        config, self._file_versions = self._config, self._read_file_versions(kubelet)
+        checkpoint_policies, configured_policies = _read_kubelet_policies(kubelet)
         if any(checkpoint_policies):
             _check_import_preconditions(config, kubelet, facts)
             text = f"ready to import: restart the kubelet with {_OFF}, and without cpuManagerPolicyOptions"
             text = "; ".join((text, *migration_warnings(config, kubelet, read_machine(config))))
         else:
-            needed = compute_rollback_kubelet_settings(config, kubelet, facts.kubelet_version, self._report)
-            text = f"pinfold manages this node; to roll back, restart the kubelet with {_format_settings_inline(needed.values)}"
-            text = "; ".join((text, *needed.warnings))
+            text = f"pinfold manages this node; {_describe_rollback(config, kubelet, facts.kubelet_version)}"
         self._log_if_changed(
             logging.INFO,
             text
             if checkpoint_policies == configured_policies
             else f"waiting for the kubelet to restart with {configured_policies}",
         )
-        self._is_ready, self._next_check = True, self._clock() + _CHECK_SECONDS
+        self._is_ready = True
 
     def _import_or_export_state(
         self, kubelet: Kubelet, checkpoint_policies: StaticPolicyFlags, configured_policies: StaticPolicyFlags
     ) -> None:
         config = self._config
-        own = _detect_static_policies(config.model_dump())
+        own = _read_own_policies(config)
         step = decide_migration(checkpoint_policies, configured_policies, own)
         if step is MigrationStep.UNSUPPORTED:
             raise MigrationError(
@@ -156,6 +173,8 @@ class MigrationController:
             self._log_if_changed(logging.INFO, "imported the kubelet's allocations; the kubelet can start")
         elif step is MigrationStep.EXPORT:
             version = self._get_node_info().kubelet_version
+            # Check before the agent is stopped too: nothing would restart it while the kubelet is down.
+            check_kubelet_settings(config, read_state(Path(config.state.directory)), kubelet, version)
             with self._stop_agent_and_lock_state():
                 export_state_to_kubelet(config, kubelet, version, self._report)
             self._log_if_changed(logging.INFO, "exported pinfold's allocations; the kubelet can start")
@@ -179,6 +198,22 @@ class MigrationController:
         if text != self._logged:
             self._logged = text
             log_event(_log, level, text, hint=hint or None)
+
+
+def _describe_rollback(config: Config, kubelet: Kubelet, version: str) -> str:
+    obstacles: list[str] = []
+    needed = compute_rollback_kubelet_settings(config, kubelet, version, obstacles.append)
+    if obstacles:
+        return f"do not roll back now: {'; '.join(obstacles)}"
+    return "; ".join(
+        (f"to roll back, restart the kubelet with {format_settings_inline(needed.values)}", *needed.warnings)
+    )
+
+
+def _read_own_policies(config: Config) -> StaticPolicyFlags:
+    with suppress(AgentError):  # there may be no state before an import
+        config = with_cpu_policy_in_force(config, read_state(Path(config.state.directory)))
+    return _detect_static_policies(config.model_dump())
 
 
 def _read_kubelet_policies(kubelet: Kubelet) -> tuple[StaticPolicyFlags, StaticPolicyFlags]:
@@ -218,7 +253,7 @@ def _check_import_preconditions(config: Config, kubelet: Kubelet, node_info: Nod
         raise MigrationError(
             "some kubelet settings are missing from pinfold's configuration",
             hint="add these settings to `config` in the chart's values, or to the entry for this node's pool: "
-            f"{_format_settings_inline(missing)}",
+            f"{format_settings_inline(missing)}",
         )
     plan = plan_safe_steps(rules.managers, theirs.imported.grants, theirs.records, rules.policy_change_from(None))
     if plan.waiting:
@@ -227,10 +262,6 @@ def _check_import_preconditions(config: Config, kubelet: Kubelet, node_info: Nod
             + "; ".join(step.text for step in plan.waiting),
             hint="configure pinfold with the kubelet's reserved CPUs and memory; `pinfold config kubelet` shows them",
         )
-
-
-def _format_settings_inline(settings: Mapping[str, Any]) -> str:
-    return format_settings_yaml(settings, header="", single_line=True).strip()
 
 
 def read_node_info(config: Config) -> NodeInfo:

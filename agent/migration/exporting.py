@@ -5,20 +5,18 @@ Functions that take `report` call it with each line for the user.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from agent.config.kubelet.locate import Kubelet
+from agent.config.kubelet.merged import CONFIGZ
 from agent.config.schema import Config
 from agent.daemon.decide.rules import read_machine
 from agent.errors import AgentError, BadInputError
 from agent.file_types import exists
 from agent.formats.stored.kubelet_files.handover import (
     ALLOCATED_FILE,
-    add_isolated_cpus_to_shared_pool,
-    ended_by_whole_cores,
-    export,
-    forms_for,
 )
 from agent.migration.importing import (
     HANDED_BACK,
@@ -26,37 +24,81 @@ from agent.migration.importing import (
     has_none_policy,
     write_file_atomically,
 )
+from agent.migration.readmission import Settings
+from agent.migration.rollback import Rollback, find_wanted_settings, plan_rollback
+from agent.migration.running_node import read_running_node
 from agent.migration.settings import (
     RequiredKubeletSettings,
-    adopt_kubelet_cpu_reservation,
-    build_kubelet_settings,
-    needs_pod_level_feature_gate,
+    format_settings_inline,
 )
 from agent.model.state import State
-from agent.model.versions import parse_minor_version
 from agent.node.state.direct_access import read_state, read_state_file
-from agent.policy.cpumanager.options import FULL_PCPUS_ONLY
-from agent.policy.feature_gates import kubelet_has_pod_level_managers
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 
 Report = Callable[[str], None]
+_GATES = "featureGates"
+
+
+def plan_export(
+    config: Config, state: State, kubelet: Kubelet, version: str, *, pod_level_managers: bool = False
+) -> Rollback:
+    """Return the settings to give the kubelet, and the checkpoints for them. Raises AgentError."""
+    node, current = read_running_node(config, state, kubelet, version), _get_settings(kubelet)
+    wanted = find_wanted_settings(config, node, current, pod_level_managers=pod_level_managers)
+    plan = plan_rollback(node, current, wanted)
+    warnings = (*plan.settings.warnings, *_list_overriding_settings(kubelet, plan.settings.values))
+    return replace(plan, settings=replace(plan.settings, warnings=warnings))
+
+
+def _get_settings(kubelet: Kubelet) -> Settings:
+    return kubelet.settings.values if kubelet.settings is not None else {}
+
+
+def _list_overriding_settings(kubelet: Kubelet, values: Settings) -> Iterator[str]:
+    """Yield a warning for each setting that could stay in force although the kubelet's config file has `values`."""
+    if kubelet.settings is None:
+        yield (
+            "the kubelet's settings were not found, so its defaults are assumed: remove any topology policy, policy option "
+            "or feature gate of the resource managers that is not listed here"
+        )
+        return
+    current = kubelet.settings.values
+    changed = [key for key, value in values.items() if key != _GATES and value != current.get(key)]
+    gates = current.get(_GATES) or {}
+    changed += [f"{_GATES}.{name}" for name, on in values.get(_GATES, {}).items() if on != gates.get(name)]
+    for key in changed:
+        origin = kubelet.settings.origins.get(key, CONFIGZ)
+        if origin != CONFIGZ and not origin.startswith(f"{kubelet.file}:"):
+            yield f"{key} is set by {origin}: change it there"
+
+
+def check_kubelet_settings(config: Config, state: State, kubelet: Kubelet, version: str) -> Rollback:
+    """Return the rollback to a kubelet that already has its new settings. Raises BadInputError if they are unsafe."""
+    node = read_running_node(config, state, kubelet, version)
+    plan = plan_rollback(node, _get_settings(kubelet), RequiredKubeletSettings({}))
+    undo = "set the kubelet's policies back to none"
+    if plan.obstacles:
+        raise BadInputError(f"kubelet {version} {'; it '.join(plan.obstacles)}", hint=undo)
+    if plan.settings.values:
+        raise BadInputError(
+            f"the kubelet's new settings are unsafe: {'; '.join(plan.settings.warnings)}",
+            hint=f"add {format_settings_inline(plan.settings.values)} to the kubelet config, or {undo}",
+        )
+    return plan
 
 
 def export_state_to_kubelet(config: Config, kubelet: Kubelet, version: str, report: Report) -> None:
     """Export pinfold's allocations to the kubelet's checkpoint files.
 
     The kubelet must be stopped, and its config must already enable the static policies. The export is idempotent.
-    Raises AgentError.
+    Raises AgentError. If the kubelet would terminate a pod, nothing is written, so that it cannot start.
     """
     own = Path(config.state.directory)
-    state, theirs = read_state(own), kubelet.settings.values if kubelet.settings is not None else {}
-    has_gate = kubelet_has_pod_level_managers(theirs.get("featureGates") or {}, version)
-    made = export(add_isolated_cpus_to_shared_pool(state), forms_for(version, pod_level_managers=has_gate))
-    if made.refused:
-        raise BadInputError(
-            f"kubelet {version} would not start: {'; '.join(made.refused)}",
-            hint="set the kubelet's policies back to none, and delete the listed pods before the next attempt",
-        )
+    state = read_state(own)
+    plan = check_kubelet_settings(config, state, kubelet, version)
+    made = plan.checkpoints
+    for text in plan.settings.warnings:
+        report(f"warning: {text}")
     for text in made.lost:
         report(f"lost: {text}")
     # Write the files last, because the kubelet may start as soon as they exist.
@@ -74,13 +116,11 @@ def export_state_to_kubelet(config: Config, kubelet: Kubelet, version: str, repo
 def compute_rollback_kubelet_settings(
     config: Config, kubelet: Kubelet, version: str, report: Report
 ) -> RequiredKubeletSettings:
-    """Return the settings that the kubelet needs to take over pinfold's allocations. Raises BadInputError."""
-    theirs, minor = kubelet.settings.values if kubelet.settings is not None else {}, parse_minor_version(version) or 0
-    config = drop_full_pcpus_only_if_unsafe(config, read_state(Path(config.state.directory)), report)
-    config = adopt_kubelet_cpu_reservation(config, theirs)
-    return build_kubelet_settings(
-        config, theirs, minor, pod_level_managers=needs_pod_level_feature_gate(config, theirs, minor)
-    )
+    """Return the settings that the kubelet needs to take over, and report why it cannot do so now. Raises AgentError."""
+    plan = plan_export(config, read_state(Path(config.state.directory)), kubelet, version)
+    for text in plan.obstacles:
+        report(f"kubelet {version} {text}")
+    return plan.settings
 
 
 def select_files_to_export(
@@ -97,20 +137,6 @@ def select_files_to_export(
         report(f"skipped: {ALLOCATED_FILE}, which the kubelet maintains itself")
         return {name: data for name, data in files.items() if name != ALLOCATED_FILE}
     return files
-
-
-def drop_full_pcpus_only_if_unsafe(config: Config, state: State, report: Report) -> Config:
-    """Return the configuration without `full-pcpus-only` if that option would make the kubelet terminate running pods."""
-    if not (
-        ended := list(ended_by_whole_cores(add_isolated_cpus_to_shared_pool(state), read_machine(config).topology))
-    ):
-        return config
-    report(
-        f"warning: with {FULL_PCPUS_ONLY}, the kubelet would reject running pods at startup, and would terminate "
-        f"{', '.join(ended)}. Omit that option until the node is drained"
-    )
-    options = {name: text for name, text in config.cpuManagerPolicyOptions.items() if name != FULL_PCPUS_ONLY}
-    return config.model_copy(update={"cpuManagerPolicyOptions": options})
 
 
 def write_checkpoints(

@@ -18,6 +18,7 @@ from agent.config.load import LoadedConfig
 from agent.config.schema import Config
 from agent.errors import AgentError
 from agent.formats.stored.kubelet_files.handover import CPU_FILE, MEMORY_FILE, Imported
+from agent.migration.readmission import RESTORES_POD_LEVEL_SINCE
 from agent.model.cpuset import CPUSet
 from agent.model.pod import CPU, is_memory
 from agent.model.versions import OPTION_VERSIONS
@@ -209,17 +210,14 @@ class RequiredKubeletSettings:
 
 
 def needs_pod_level_feature_gate(config: Config, kubelet_values: Mapping[str, Any], minor: int) -> bool:
-    """Return whether the kubelet needs the feature gate PodLevelResourceManagers.
+    """Return whether a rollback should enable the kubelet's feature gate PodLevelResourceManagers.
 
-    In 1.36 the gate is alpha, so a 1.36 kubelet needs it only if it is explicitly enabled in pinfold's configuration or
-    the kubelet config.
+    Before 1.38 it never should, because each restart of the kubelet would move or terminate pods (kubernetes#140989).
     """
-    if minor < 36:
-        return False
-    named = config.featureGates.get(POD_LEVEL_MANAGERS) or _get_dict_setting(kubelet_values, _GATES).get(
-        POD_LEVEL_MANAGERS
+    has_pod_level_resources = _get_dict_setting(kubelet_values, _GATES).get("PodLevelResources", True)
+    return bool(
+        minor >= RESTORES_POD_LEVEL_SINCE and has_pod_level_resources and feature_gates(config)[POD_LEVEL_MANAGERS]
     )
-    return bool(named or (minor >= 37 and feature_gates(config).get(POD_LEVEL_MANAGERS)))
 
 
 def build_kubelet_settings(
@@ -305,3 +303,8 @@ def format_settings_yaml(settings: Mapping[str, Any], header: str = _HEADER, *, 
         section, _, key = RUNTIME.partition(".")
         plain[section] = {**(plain.get(section) or {}), key: plain.pop(RUNTIME)}
     return header + str(yaml.safe_dump(plain, sort_keys=False, default_flow_style=single_line, width=1 << 20))
+
+
+def format_settings_inline(settings: Mapping[str, Any]) -> str:
+    """Format the settings for a log line."""
+    return format_settings_yaml(settings, header="", single_line=True).strip()

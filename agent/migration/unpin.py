@@ -50,6 +50,16 @@ def _list_qos_and_pod_cgroups(hierarchy: Hierarchy, kubepods: KubepodsCgroup | N
     return [found[key] for key in sorted(found, key=lambda key: not isinstance(key, QOSCgroup))]
 
 
+def list_pods_with_cgroups(config: Config, state: State) -> list[str]:
+    """Return the UIDs of the kubelet's pods that have a cgroup, and so have not finished. Raises CgroupError."""
+    if not config.enforcement.backend_traits.enforces_allocations:
+        return []
+    hierarchy = detect_hierarchy(Path(config.enforcement.cgroupRoot))
+    if (top := _locate_kubepods_cgroup(hierarchy, config, state)) is None:
+        return []
+    return [key.pod for key in scan_kubepods_cgroups(hierarchy, top, {}) if isinstance(key, PodCgroup)]
+
+
 def find_cpu_restricted_cgroups(
     hierarchy: Hierarchy, online_cpus: CPUSet, kubepods: KubepodsCgroup | None
 ) -> Sequence[PurePosixPath]:

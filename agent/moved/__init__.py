@@ -342,6 +342,8 @@ NAMES: Mapping[str, str] = {
     "agent.formats.kube_object.KubeField": "agent.formats.parsing.fields.Field",
     "agent.formats.kube_object.KubeFieldError": "agent.formats.parsing.fields.FieldError",
     "agent.formats.kubelet_import.pair_notes": "agent.formats.stored.kubelet_files.handover._find_checkpoint_mismatches",
+    "agent.formats.kubelet_files.handover.ended_by_whole_cores": "agent.moved.earlier.ended_by_whole_cores",
+    "agent.formats.stored.kubelet_files.handover.ended_by_whole_cores": "agent.moved.earlier.ended_by_whole_cores",
     "agent.formats.manifests.ManifestPod": "agent.moved.earlier.ManifestPod",
     "agent.formats.node_pods.accepted": "agent.formats.workloads.node_pods._pod_with_allocated_resources",
     "agent.formats.numa_status.encode_numa": "agent.formats.results.status._encode_numa_nodes",

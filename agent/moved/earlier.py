@@ -7,15 +7,17 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from agent.formats.parsing.fields import Field, T
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUSet, union
 from agent.model.machine import CPUTopology, Machine
 from agent.model.pod import Pod
 from agent.model.queue import ClusterNode, Queue, QueueShares, ResourceQuantities
-from agent.model.state import CPUState, Grants, PodPhase, PodProblem, PodRecord, ResizeState, Shortfall
+from agent.model.state import CPUState, Grants, PodPhase, PodProblem, PodRecord, ResizeState, Shortfall, State
+from agent.model.versions import FULL_PCPUS_ONLY
 from agent.policy.admission.sharing import SharedPoolCause, find_sharing_reasons
 from agent.policy.cpumanager.assignment import PickOptions, _select_cpus_across_numa_nodes, _select_packed_cpus
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.differences import RESIZE_REASONS, Reason
+from agent.policy.go_text import parse_bool
 from agent.policy.managers import ManagerConfig, Managers, start
 from agent.policy.marks import RESIZE_PREFIX, SIZE_REASONS
 from agent.policy.pods.requests import SizingOptions
@@ -258,3 +260,18 @@ def why_not_pinned(managers: Managers, grants: Grants, record: PodRecord) -> str
         return ""
     reasons = find_sharing_reasons(record.pod, managers, (record, grants)).values()
     return next((str(each) for each in reasons if each.cause is SharedPoolCause.ADMITTED_EARLIER), "")
+
+
+def ended_by_whole_cores(state: State, topology: CPUTopology) -> Iterator[str]:
+    """Yield the running pods that a kubelet with `full-pcpus-only` terminates at startup with SMTAlignmentError.
+
+    At startup, the kubelet (observed with 1.34) admits each running pod as if it were new. A container passes only if
+    it requests a whole number of cores, and that many CPUs are free in addition to those that it already has.
+    """
+    if not parse_bool(state.policy.cpu_options.get(FULL_PCPUS_ONLY, "false")):
+        return
+    reserved = union(core for core in map(CPUSet, topology.core_masks.values()) if core & state.policy.reserved_cpus)
+    free = len(state.grants.cpu.default - reserved)
+    for uid, sets in state.grants.cpu.entries.items():
+        if any(len(cpus) % topology.cpus_per_core or len(cpus) > free for cpus in sets.values()):
+            yield state.pods[uid].pod.namespaced_name if uid in state.pods else uid

@@ -13,12 +13,14 @@ import pytest
 
 from agent.cli import main
 from agent.config.load import load
+from agent.formats.stored.kubelet_files.allocated_pods import PodAllocation, write_allocated_pods
 from agent.formats.stored.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
 from agent.formats.stored.state import decode, encode
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState, FirstGrant, State
 from agent.node.state.store import StateStore
 from agent.policy.host_isolation import IsolationTarget
+from tests.migration.rolled_back import CASES
 from tests.node.host.scripted_host import ScriptedHost, goal
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.serve.kubelets import Kubelet, serving
@@ -188,6 +190,38 @@ def test_export_omits_full_pcpus_only_option_that_would_terminate_a_pod(tmp_path
     run(capsys, "import", "--apply", *options)
     out = run(capsys, "export", "--kubelet-version", "1.36", "--apply", *options)[1]
     assert ("would terminate db" in out, "full-pcpus-only: 'true'" in out) == (ends, not ends)
+
+
+@pytest.mark.parametrize(("numa", "policy"), [("0", "restricted"), ("-1", "restricted"), ("1", "best-effort")])
+def test_export_plan_reads_the_kubelets_devices(tmp_path, capsys, numa, policy):
+    options = (*create_node_to_migrate(tmp_path), "--set", "topologyManagerPolicy=restricted")
+    run(capsys, "import", "--apply", *options)
+    entry = {"PodUID": "uid-a", "ContainerName": "app", "ResourceName": GPU, "DeviceIDs": {numa: ["gpu-0"]}}
+    devices = tmp_path / "node/var/lib/kubelet/device-plugins/kubelet_internal_checkpoint"
+    devices.parent.mkdir()
+    devices.write_text(json.dumps({"Data": {"PodDeviceEntries": [entry]}}))
+    status, out, _ = run(capsys, "export", "--kubelet-version", "1.36", "--plan", *options)
+    assert (status, f"  topologyManagerPolicy: {policy}\n" in out) == (0, True)
+
+
+def test_export_writes_nothing_if_no_setting_keeps_a_pod(tmp_path, capsys):
+    options = create_node_to_migrate(tmp_path)
+    run(capsys, "import", "--apply", *options)
+    allocated = write_allocated_pods({"uid-a": PodAllocation({"app": guaranteed("32").resources})})
+    (tmp_path / "node/var/lib/kubelet/allocated_pods_state").write_bytes(allocated)
+    before = list_files(tmp_path)
+    status, out, _ = run(capsys, "export", "--kubelet-version", "1.36", "--apply", *options)
+    assert (status, "kubelet 1.36 would terminate uid-a" in out, list_files(tmp_path)) == (1, True, before)
+
+
+@pytest.mark.parametrize(("version", "is_kept"), [("1.37", False), ("1.38", True)])
+def test_conversion_keeps_pod_level_allocations_only_for_a_kubelet_that_restores_them(
+    tmp_path, capsys, version, is_kept
+):
+    write_state_file(tmp_path / "state", CASES["pod-level allocations"].run().state)
+    out = run(capsys, "export", "--kubelet-version", version, "--state", tmp_path / "state", "--to", tmp_path)[1]
+    assert (b"podEntries" in (tmp_path / "cpu_manager_state").read_bytes()) == is_kept
+    assert ("lost: pod-level allocation" not in out) == is_kept
 
 
 def test_export_undoes_host_isolation(tmp_path, capsys):

@@ -8,8 +8,9 @@ from itertools import count
 import pytest
 
 from agent.config.schema import Config
+from agent.formats.stored.kubelet_files.allocated_pods import PodAllocation, write_allocated_pods
 from agent.formats.stored.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
-from agent.formats.stored.kubelet_files.handover import CPU_FILE, read_files
+from agent.formats.stored.kubelet_files.handover import ALLOCATED_FILE, CPU_FILE, read_files
 from agent.kube.access import AccessError
 from agent.migration.controller import MigrationController, NodeInfo
 from agent.model.cpuset import CPUSet
@@ -18,6 +19,7 @@ from agent.node.state.direct_access import read_state
 from agent.policy.migration import MigrationStep, StaticPolicyFlags, decide_migration
 from tests.config.kubelet.layouts import Host, document
 from tests.support.agents import Agent, launched, pod_text
+from tests.support.pods import guaranteed
 
 CONFIG = "/var/lib/kubelet/config.yaml"
 HELD = CPUState(CPUSet.parse("0-1,4-7"), {"uid-db": {"main": CPUSet.parse("2-3")}})
@@ -184,3 +186,44 @@ def test_rollback_is_blocked_when_kubelet_policies_do_not_match(tmp_path, logged
     assert not node.restart(STATIC | {"memoryManagerPolicy": "Static"})
     assert node.policy == "none"
     assert "to roll back, set cpuManagerPolicy: static and memoryManagerPolicy: None" in logged()
+
+
+STRICT = STATIC | {"topologyManagerPolicy": "single-numa-node"}
+
+
+def grow_db(node):
+    """Save the kubelet's record of a resize from 2 to 3 CPUs, which pinfold has not followed."""
+    allocated = {"uid-db": PodAllocation({"main": guaranteed("3").resources})}
+    node.state.with_name(ALLOCATED_FILE).write_bytes(write_allocated_pods(allocated))
+
+
+def test_logged_rollback_settings_follow_the_pods_at_once(tmp_path, logged):
+    node = Node(tmp_path, STRICT, **STRICT)
+    node.restart({})
+    migration = MigrationController(Config.model_validate(node.config), lambda: node.facts, lambda: 0.0)
+    migration.poll()
+    assert "best-effort" not in logged()
+    grow_db(node)
+    assert migration.poll()
+    assert "restart the kubelet with {cpuManagerPolicy: static, topologyManagerPolicy: best-effort" in logged()
+    assert "would terminate uid-db" in logged()
+
+
+def test_nothing_is_exported_to_a_kubelet_that_would_terminate_a_pod(tmp_path, logged):
+    node = Node(tmp_path, STRICT, **STRICT)
+    node.restart({})
+    grow_db(node)
+    assert not node.restart(STRICT)
+    assert node.policy == "none"
+    assert "add {topologyManagerPolicy: best-effort} to the kubelet config" in logged()
+    node.restart(STRICT | {"topologyManagerPolicy": "best-effort"})
+    assert read_files({CPU_FILE: node.state.read_bytes()}).grants.cpu == HELD
+
+
+def test_log_names_the_flag_that_overrides_a_rollback_setting(tmp_path, logged):
+    node = Node(tmp_path)
+    node.restart({})
+    grow_db(node)
+    node.put("/proc/700/cmdline", "\0".join(["kubelet", "--config", CONFIG, "--topology-manager-policy=restricted"]))
+    node.migration.poll()
+    assert "topologyManagerPolicy is set by the kubelet's --topology-manager-policy" in logged()

@@ -82,9 +82,10 @@ ALPHA, MANAGERS = "CPUManagerPolicyAlphaOptions", "PodLevelResourceManagers"
         (34, {"cpuManagerPolicyOptions": {"prefer-align-cpus-by-uncorecache": "true"}}, {}, None),
         (34, {"featureGates": {MANAGERS: True}}, {}, None),
         (36, {}, {}, None),
-        (36, {"featureGates": {MANAGERS: True}}, {}, {MANAGERS: True}),
-        (37, {}, {}, {MANAGERS: True}),
-        (37, {"featureGates": {MANAGERS: False}}, {}, None),
+        (36, {"featureGates": {MANAGERS: True}}, {}, None),
+        (37, {}, {}, None),
+        (38, {}, {}, {MANAGERS: True}),
+        (38, {"featureGates": {MANAGERS: False}}, {}, None),
         (32, {"featureGates": {"DisableCPUQuotaWithExclusiveCPUs": False}}, {}, None),
         (
             33,

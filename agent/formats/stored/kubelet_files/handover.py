@@ -30,7 +30,6 @@ from agent.formats.stored.kubelet_files.memory_manager import (
     write_memory_checkpoint,
 )
 from agent.model.cpuset import CPUSet, union
-from agent.model.machine import CPUTopology
 from agent.model.plurals import format_cpus
 from agent.model.pod import Pod
 from agent.model.state import (
@@ -45,10 +44,11 @@ from agent.model.state import (
     State,
 )
 from agent.model.versions import parse_minor_version
-from agent.policy.cpumanager.options import FULL_PCPUS_ONLY, STRICT_RESERVATION
+from agent.policy.cpumanager.options import STRICT_RESERVATION
 from agent.policy.go_text import parse_bool
 from agent.policy.memorymanager.static import MachineState
 from agent.policy.memorymanager.tables import count
+from agent.policy.peak import list_init_containers, sum_blocks
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 
 
@@ -108,9 +108,8 @@ class Export:
 
 def export(state: State, forms: Forms) -> Export:
     """Encode the state as kubelet checkpoint files in the given formats."""
-    cpu, memory = state.grants.cpu, state.grants.memory
-    if not forms.pod_entries:
-        cpu, memory = _drop_pod_level_cpus(cpu), _drop_pod_level_memory(memory)
+    grants = state.grants if forms.pod_entries else drop_pod_level_allocations(state).grants
+    cpu, memory = grants.cpu, grants.memory
     files = {CPU_FILE: write_cpu_checkpoint(state.policy.cpu_policy, cpu, forms.cpu)}
     if forms.memory is not None:
         files[MEMORY_FILE] = write_memory_checkpoint(state.policy.memory_policy, memory, forms.memory)
@@ -141,6 +140,11 @@ def add_isolated_cpus_to_shared_pool(state: State) -> State:
     return replace(state, grants=replace(state.grants, cpu=cpu))
 
 
+def drop_pod_level_allocations(state: State) -> State:
+    """Return the state for a kubelet without PodLevelResourceManagers. The containers keep their CPUs and NUMA nodes."""
+    return replace(state, grants=Grants(_drop_pod_level_cpus(state.grants.cpu), _drop_pod_level_memory(state)))
+
+
 def _drop_pod_level_cpus(cpu_allocations: CPUState) -> CPUState:
     """Return the CPU state without pod-level allocations.
 
@@ -152,10 +156,26 @@ def _drop_pod_level_cpus(cpu_allocations: CPUState) -> CPUState:
     )
 
 
-def _drop_pod_level_memory(memory: MemoryState) -> MemoryState:
+def _drop_pod_level_memory(state: State) -> MemoryState:
+    """Charge each pod's memory to its containers, but only once, although all in the pod shared pool list that whole pool."""
+    memory = state.grants.memory
     if not memory.pod_entries:
         return memory
-    left = replace(memory, pod_entries={})
+    entries = dict(memory.entries)
+    for uid in memory.pod_entries.keys() & entries.keys():
+        remaining = sum_blocks(memory.pod_entries[uid])
+        init = list_init_containers(state.pods[uid].pod) if uid in state.pods else ()
+        charged = {}
+        for name in sorted(
+            entries[uid], key=lambda name: name in init
+        ):  # the kubelet releases an init container's blocks
+            blocks = []
+            for block in entries[uid][name]:
+                blocks.append(replace(block, size=min(block.size, remaining[block.type])))
+                remaining[block.type] -= blocks[-1].size
+            charged[name] = tuple(blocks)
+        entries[uid] = charged
+    left = MemoryState(memory.machine, entries)
     return replace(left, machine=count(_clear_memory_allocations(memory.machine), left).machine)
 
 
@@ -170,11 +190,17 @@ def _clear_memory_allocations(machine: MachineState) -> MachineState:
     }
 
 
+def describe_pod_level_losses(state: State) -> Iterator[str]:
+    """Yield what `drop_pod_level_allocations` removes."""
+    for uid in {**state.grants.cpu.pod_entries, **state.grants.memory.pod_entries}:
+        name = state.pods[uid].pod.namespaced_name if uid in state.pods else uid
+        yield f"pod-level allocation of pod {name}: the target kubelet restores only container allocations"
+
+
 def _describe_export_losses(state: State, formats: Forms) -> Iterator[str]:
     names = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
     if not formats.pod_entries:
-        for uid in {**state.grants.cpu.pod_entries, **state.grants.memory.pod_entries}:
-            yield f"pod-level allocation of pod {names.get(uid, uid)}: the target kubelet supports only container allocations"
+        yield from describe_pod_level_losses(state)
     if formats.memory is None and state.grants.memory.entries:
         yield "all memory allocations: the target kubelet has no memory manager"
     for uid, record in state.pods.items():
@@ -192,21 +218,6 @@ def _describe_export_losses(state: State, formats: Forms) -> Iterator[str]:
     theirs = {uid for uid, record in state.pods.items() if admitted_by_kubelet(record.source)}
     if set(state.manifest_uids.values()) - theirs:
         yield "the UIDs generated for manifests: the kubelet generates new UIDs and treats those pods as new"
-
-
-def ended_by_whole_cores(state: State, topology: CPUTopology) -> Iterator[str]:
-    """Yield the running pods that a kubelet with `full-pcpus-only` terminates at startup with SMTAlignmentError.
-
-    At startup, the kubelet (observed with 1.34) admits each running pod as if it were new. A container passes only if
-    it requests a whole number of cores, and that many CPUs are free in addition to those that it already has.
-    """
-    if not parse_bool(state.policy.cpu_options.get(FULL_PCPUS_ONLY, "false")):
-        return
-    reserved = union(core for core in map(CPUSet, topology.core_masks.values()) if core & state.policy.reserved_cpus)
-    free = len(state.grants.cpu.default - reserved)
-    for uid, sets in state.grants.cpu.entries.items():
-        if any(len(cpus) % topology.cpus_per_core or len(cpus) > free for cpus in sets.values()):
-            yield state.pods[uid].pod.namespaced_name if uid in state.pods else uid
 
 
 def _predict_kubelet_startup_failures(state: State, cpu_checkpoint: CPUState) -> Iterator[str]:
@@ -381,7 +392,7 @@ def record_pods(
         static = not beside_kubelet and pod.annotations.get(_SOURCE_ANNOTATION) in _STATIC_POD_SOURCES
         if static and pod.node_name:
             pod = replace(pod, name=pod.name.removesuffix(f"-{pod.node_name.lower()}"))
-        pod = _with_allocated_resources(pod, imported.allocated.get(pod.uid))
+        pod = with_allocated_resources(pod, imported.allocated.get(pod.uid))
         source = "manifests" if static else "apiserver"
         records[pod.uid] = PodRecord(pod, PodPhase.RUNNING, source=source, first=FirstGrant.of(grants, pod.uid))
         if static:
@@ -389,7 +400,7 @@ def record_pods(
     return records, uids
 
 
-def _with_allocated_resources(pod: Pod, allocation: PodAllocation | None) -> Pod:
+def with_allocated_resources(pod: Pod, allocation: PodAllocation | None) -> Pod:
     """Return a copy of the pod whose requests and limits are the ones that the kubelet allocated."""
     if allocation is None:
         return pod

@@ -1,0 +1,250 @@
+"""After a rollback, a model of the kubelet starts and keeps every running pod."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from agent.config.schema import Config
+from agent.formats.stored.kubelet_files.allocated_pods import PodAllocation
+from agent.formats.stored.kubelet_files.handover import read_files
+from agent.migration.rollback import plan_rollback
+from agent.migration.running_node import list_running_pods
+from agent.migration.settings import RequiredKubeletSettings
+from agent.model.cpuset import CPUSet
+from agent.model.machine import RawCPU, discover
+from agent.model.state import MemoryBlock, PodProblem
+from tests.migration.rolled_back import (
+    BEST_EFFORT,
+    CASES,
+    GATE,
+    MEMORY,
+    NO_GATE,
+    POD_SCOPE,
+    RESTRICTED,
+    SINGLE,
+    STATIC,
+    WHOLE_CORES,
+    generate_nodes,
+    pinned,
+    pod_level,
+    run,
+    size,
+)
+from tests.policy.cpu_machines import regular
+from tests.support.nodes import GIB, machine, named
+from tests.support.pods import app, init, sized
+
+GPU = "example.com/gpu"
+
+
+def check_rollback(node, minor=36):
+    """Assert that no pod is harmed or moved, and that each weakened policy was harmful. Return the weakened settings."""
+    plan, wanted = node.plan(minor), node.current | node.wanted(minor).values
+    settings, files = node.current | plan.settings.values, plan.checkpoints.files
+    assert not plan.obstacles
+    assert not node.find_harm(settings, files, minor)
+    exported, text = read_files(files).grants.cpu, "\n".join(plan.settings.warnings)
+    assert sum(len(exported.held_by(uid)) for uid in exported.entries) == len(exported.held), "two pods share a CPU"
+    for uid, cpusets in node.state.grants.cpu.entries.items():
+        for name, cpus in cpusets.items():
+            if online := cpus & node.machine.topology.all:
+                assert exported.entries[uid][name] == online
+    weakened = {key: value for key, value in settings.items() if value != wanted.get(key)}
+    for key in weakened.keys() & {"topologyManagerPolicy", "topologyManagerScope", "cpuManagerPolicyOptions"}:
+        harm = node.find_harm(settings | {key: wanted[key]}, files, minor)
+        # How 1.38 checks a restored pod-level allocation is not known, so pinfold assumes more checks than the model.
+        assert harm or exported.pod_entries or read_files(files).grants.memory.pod_entries, (
+            f"no pod needs another {key}"
+        )
+        assert all(f"default/{name}" in text for name in harm.keys() - {"kubelet"})
+    # This is the check that the chart's migration makes once the kubelet has the settings.
+    again = plan_rollback(node.running(minor), settings, RequiredKubeletSettings({}))
+    assert (again.settings.values, again.checkpoints.files) == ({}, files)
+    return weakened
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_only_the_settings_that_would_harm_a_pod_are_weakened(name):
+    case = CASES[name]
+    node = case.run()
+    assert node.find_harm(*node.unchecked()).keys() == case.harmed
+    assert check_rollback(node, 36) == check_rollback(node, 37) == case.weakened
+    text = "\n".join(node.plan().settings.warnings)
+    assert all(f"default/{pod}" in text for pod in case.harmed)
+    assert ("to restore a weakened setting" in text) == bool(case.weakened)
+
+
+@pytest.mark.parametrize(
+    ("name", "warning"),
+    [
+        ("waiting resize", "pod default/a: container app has only 8 CPUs for a request of 10"),
+        ("waiting memory", "pod default/a: container app has less memory on NUMA node 0 than it requests"),
+        ("unplaced memory", "and has no pinned memory until the pod is recreated"),
+        ("no free CPUs", "pod default/b: container app has no exclusive CPUs"),
+        ("large pod shared pool", "pod default/a: its pod-level allocation is lost"),
+    ],
+)
+def test_pod_that_loses_its_pinning_is_named(name, warning):
+    assert warning in "\n".join(CASES[name].run().plan().settings.warnings)
+
+
+def test_memory_of_a_pod_shared_pool_is_charged_once():
+    memory = read_files(CASES["large pod shared pool"].run().safe()[1]).grants.memory
+    assert memory.machine[0].memory["memory"].reserved == 40 * GIB
+
+
+@pytest.mark.parametrize(("minor", "is_kept"), [(34, False), (37, False), (38, True)])
+def test_pod_level_allocation_and_its_gate_are_exported_from_1_38(minor, is_kept):
+    settings, files = run(SINGLE | POD_SCOPE | MEMORY, pod_level("a", 4, 2)).safe(minor)
+    assert ("featureGates" in settings, bool(read_files(files).grants.cpu.pod_entries)) == (is_kept, is_kept)
+
+
+@pytest.mark.parametrize(
+    ("current", "pod", "printed"),
+    [
+        (SINGLE | WHOLE_CORES | GATE, pinned("a", 2), {}),
+        (WHOLE_CORES, pinned("a", 3), {"cpuManagerPolicyOptions": {}}),
+        (SINGLE, pinned("a", 20), RESTRICTED),
+        (SINGLE | POD_SCOPE, named("a", app(*size(14)), app(*size(2), "b")), {"topologyManagerScope": "container"}),
+        (GATE, pod_level("a", 4, 2), NO_GATE),
+        (
+            {"featureGates": {"AllAlpha": True}},
+            pod_level("a", 4),
+            {"featureGates": {"AllAlpha": True} | NO_GATE["featureGates"]},
+        ),
+        (MEMORY, pinned("a", 2), {"memoryManagerPolicy": "None"}),
+    ],
+)
+def test_setting_that_only_the_kubelet_has_is_overridden_if_it_is_harmful(current, pod, printed):
+    node = replace(run({}, pod), current=current)
+    check_rollback(node)
+    assert node.plan().settings.values == STATIC | printed
+
+
+def test_align_by_socket_is_taken_into_account():
+    option = {
+        "cpuManagerPolicyOptions": {"align-by-socket": "true"},
+        "featureGates": {"CPUManagerPolicyAlphaOptions": True},
+    }
+    node = run(option, *(pinned(name, 5) for name in "ab"), machine=machine(regular(32, sockets=2, numa=4)))
+    assert check_rollback(replace(node, current=RESTRICTED)) == {}
+    assert replace(node, current=SINGLE).plan().settings.values["topologyManagerPolicy"] == "none"
+
+
+@pytest.mark.parametrize(
+    ("count", "minor", "printed"),
+    [
+        (8, 36, {}),
+        (12, 36, {"topologyManagerPolicyOptions": {"max-allowable-numa-nodes": "12"}}),
+        (12, 30, {"topologyManagerPolicy": "none"}),
+        (24, 36, {"topologyManagerPolicy": "none"}),
+    ],
+)
+def test_kubelet_starts_on_many_numa_nodes(count, minor, printed):
+    node = run(BEST_EFFORT, pinned("a", 2), machine=machine(regular(4 * count, numa=count)))
+    assert node.plan(minor).settings.values == STATIC | BEST_EFFORT | printed
+    assert not node.find_harm(*node.safe(minor))
+
+
+@pytest.mark.parametrize(
+    ("masks", "weakened"), [((0b01,), {}), ((0b11,), {}), ((0b10,), BEST_EFFORT), ((0b01, 0b10), BEST_EFFORT)]
+)
+def test_device_on_another_numa_node_weakens_the_policy(masks, weakened):
+    assert check_rollback(replace(run(SINGLE, pinned("a", 2)), devices={("a", "app"): {GPU: masks}})) == weakened
+
+
+@pytest.mark.parametrize(("mark", "printed"), [(None, SINGLE), (PodProblem("Misaligned", ""), BEST_EFFORT)])
+def test_unknown_devices_count_as_remote_only_in_a_marked_pod(mark, printed):
+    node = run(SINGLE, pinned("a", 2))
+    record = replace(node.state.pods["a"], pod=pinned("a", 2, f"64Mi {GPU}=1"), degraded=mark)
+    node = replace(node, state=replace(node.state, pods={"a": record}), devices=None)
+    assert node.plan().settings.values == STATIC | printed
+
+
+def test_settings_suit_a_machine_with_sparse_numa_nodes_and_uneven_cores():
+    topology = discover(RawCPU(cpu, cpu // 2, 0, cpu // 4 * 8) for cpu in range(7))
+    settings = {
+        "reservedSystemCPUs": "",
+        "kubeReserved": {"cpu": "1"},
+        "topologyManagerPolicyOptions": {"prefer-closest-numa-nodes": "true"},
+    }
+    node = run(BEST_EFFORT | settings, pinned("a", 2), machine=machine(topology))
+    assert check_rollback(node) == {
+        "topologyManagerPolicyOptions": {},
+        "reservedSystemCPUs": str(node.state.policy.reserved_cpus),
+    }
+
+
+def test_finished_init_container_without_an_allocation_reuses_that_of_its_pod():
+    node = run(SINGLE | POD_SCOPE | MEMORY, pinned("a", 4))
+    adopted = replace(node.state.pods["a"], pod=named("a", init(*size(2)), app(*size(4))))
+    node = replace(node, state=replace(node.state, pods={"a": adopted}))
+    assert check_rollback(node) == {}
+    assert read_files(node.safe()[1]).grants.cpu.default == node.state.grants.cpu.default
+
+
+def test_memory_block_within_a_group_gets_the_whole_group():
+    node = run(BEST_EFFORT | MEMORY, pinned("a", 2, "70Gi"), pinned("b", 2, "1Gi"))
+    grants = node.state.grants
+    memory = replace(
+        grants.memory, entries={**grants.memory.entries, "b": {"app": (MemoryBlock("memory", GIB, 0b01),)}}
+    )
+    node = replace(node, state=replace(node.state, grants=replace(grants, memory=memory)))
+    assert "kubelet" in node.find_harm(*node.unchecked())
+    assert check_rollback(node) == {}
+
+
+def test_pods_keep_their_cpus_if_the_policies_have_been_disabled():
+    node = replace(run(MEMORY, pinned("a", 2)), config=Config())
+    check_rollback(node)
+    assert node.plan().settings.values == STATIC
+
+
+def test_strict_reservation_is_omitted_if_the_shared_pool_is_empty():
+    strict = Config.model_validate(STATIC | {"cpuManagerPolicyOptions": {"strict-cpu-reservation": "true"}})
+    assert check_rollback(replace(run({}, pinned("a", 30)), config=strict)) == {"cpuManagerPolicyOptions": {}}
+
+
+def test_pod_that_no_setting_saves_is_an_obstacle():
+    (obstacle,) = run({}, pinned("a", 30), named("web", app("cpu=2"))).plan().obstacles
+    assert obstacle.startswith("would terminate default/web: the node's allocatable cpu")
+
+
+def test_reservation_that_exceeds_its_numa_node_is_an_obstacle():
+    settings = {
+        "reservedMemory": [{"numaNode": 0, "limits": {"memory": "71780Mi"}}],
+        "kubeReserved": {"memory": "70Gi"},
+    }
+    (obstacle,) = run(MEMORY | settings).plan().obstacles
+    assert "reservedMemory exceeds the memory of NUMA node 0" in obstacle
+
+
+def test_pod_that_started_while_the_agent_was_down_gets_the_cpus_of_one_that_ended():
+    node = run(SINGLE, pinned("a", 14), pinned("finished", 16))
+    allocated = dict.fromkeys(("new", "finished"), PodAllocation({"app": sized(*size(2))}))
+    running = replace(node.running(36), pods=list_running_pods(node.state, allocated, ["a", "new"]))
+    entries = read_files(plan_rollback(running, {}, node.wanted(36)).checkpoints.files).grants.cpu.entries
+    assert entries == {"a": node.state.grants.cpu.entries["a"], "new": {"app": CPUSet.parse("8,24")}}
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param(range(1), id="quick"),
+        pytest.param(range(1, 12), id="long", marks=pytest.mark.long),
+        pytest.param(range(1000), id="exhaustive", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_every_state_of_the_lifetime_model_can_be_rolled_back(seeds):
+    for seed in seeds:
+        for index, node in enumerate(generate_nodes(seed)):
+            print("seed", seed, "state", index)
+            minor = 36 + index % 3
+            if node.plan(minor).obstacles:
+                # The machine has lost so much that the pods exceed it. Even the model's kubelet has no room for them.
+                assert node.plan(minor).terminated
+                assert node.find_harm(*node.safe(minor), minor)
+            else:
+                check_rollback(node, minor)

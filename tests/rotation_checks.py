@@ -255,9 +255,15 @@ CHECKS = {
     ),
     "migration": Check(
         "5",
-        3,
+        5,
         "cluster",
-        ("agent/migration/", "agent/policy/migration.py", "docs/guides/migration.md", "tests/e2e/test_migration.py"),
+        (
+            "agent/migration/",
+            "agent/policy/migration.py",
+            "docs/guides/migration.md",
+            "tests/e2e/test_migration.py",
+            "tests/e2e/test_readmission.py",
+        ),
     ),
     "nspawn": Check(
         "5",

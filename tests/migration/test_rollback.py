@@ -90,6 +90,13 @@ def test_pod_that_loses_its_pinning_is_named(name, warning):
     assert warning in "\n".join(CASES[name].run().plan().settings.warnings)
 
 
+def test_empty_entries_of_a_rollback_are_not_imported_as_allocations():
+    case = CASES["no free CPUs"]
+    files = run(case.settings | MEMORY, *case.pods).safe()[1]
+    assert b'"b":{"app":""}' in files["cpu_manager_state"]
+    assert read_files(files).grants.holders == ("a",)
+
+
 def test_memory_of_a_pod_shared_pool_is_charged_once():
     memory = read_files(CASES["large pod shared pool"].run().safe()[1]).grants.memory
     assert memory.machine[0].memory["memory"].reserved == 40 * GIB

@@ -281,6 +281,7 @@ def read_files(
         cpu_state(cpu, containers) if cpu is not None else CPUState(),
         memory_state(memory) if memory is not None else MemoryState(),
     )
+    grants = _drop_empty_entries(grants)
     cpu_policy = cpu.content()["policyName"] if cpu is not None else "none"
     memory_policy = memory.content()["policyName"] if memory is not None else "None"
     notes = [*_collect_file_warnings(readings), *_find_checkpoint_mismatches(grants, cpu_policy, memory_policy)]
@@ -292,6 +293,17 @@ def read_files(
     found = allocations(allocated) if allocated is not None else {}
     missing = tuple(name for name in (CPU_FILE, MEMORY_FILE) if name not in files)
     return Imported(grants, cpu_policy, memory_policy, found, tuple(notes), missing)
+
+
+def _drop_empty_entries(grants: Grants) -> Grants:
+    """Remove the entries that an export wrote only to keep the kubelet from allocating, so that those pods are admitted anew."""
+    cpus: dict[str, dict[str, CPUSet]] = {}
+    for uid, cpusets in grants.cpu.entries.items():
+        for name, cpuset in cpusets.items():
+            if cpuset:
+                cpus.setdefault(uid, {})[name] = cpuset
+    memory = {uid: blocks for uid, blocks in grants.memory.entries.items() if uid in cpus or any(blocks.values())}
+    return Grants(replace(grants.cpu, entries=cpus), replace(grants.memory, entries=memory))
 
 
 _KNOWN_FIELDS = {

@@ -114,11 +114,11 @@ def export_command(
         has_gate = pod_level_managers or is_version_at_least(kubelet_version, RESTORES_POD_LEVEL_SINCE)
         plan = Rollback(RequiredKubeletSettings({}), _convert(state, forms, has_gate=has_gate))
     else:
-        kubelet, installed = discover_kubelet(values), locate_kubelet(values, ignore_process=True)
+        kubelet = discover_kubelet(values)
         target = target or kubelet.directory
         if mode == "apply":
             require_agent_and_kubelet_stopped(values, kubelet)
-        restarted = kubelet if installed.settings is None else replace(installed, directory=kubelet.directory)
+        restarted = _find_next_kubelet(values, kubelet)
         plan = plan_export(values, state, restarted, kubelet_version, pod_level_managers=pod_level_managers)
     made, settings = plan.checkpoints, plan.settings
     for text in made.lost:
@@ -149,6 +149,14 @@ def export_command(
     else:
         _write_all_or_none(target, files, force=force, is_rollback=False)
     return 1 if plan.obstacles else 0
+
+
+def _find_next_kubelet(config: Config, running: Kubelet) -> Kubelet:
+    """Return the kubelet as it will start: with the flags of its unit, or else with those of its process."""
+    installed = locate_kubelet(config, ignore_process=True)
+    if installed.start is None:
+        installed = locate_kubelet(config)
+    return running if installed.settings is None else replace(installed, directory=running.directory)
 
 
 def _convert(state: State, forms: Forms, *, has_gate: bool) -> Export:

@@ -204,6 +204,17 @@ def test_export_plan_reads_the_kubelets_devices(tmp_path, capsys, numa, policy):
     assert (status, f"  topologyManagerPolicy: {policy}\n" in out) == (0, True)
 
 
+def test_export_plan_reads_the_flags_of_a_kubelet_without_a_unit(tmp_path, capsys):
+    options = create_node_to_migrate(tmp_path)
+    run(capsys, "import", "--apply", *options)
+    process = tmp_path / "node/proc/7"
+    process.mkdir(parents=True)
+    (process / "comm").write_text("kubelet\n")
+    (process / "cmdline").write_text("kubelet\0--cpu-manager-policy=none")
+    out = run(capsys, "export", "--kubelet-version", "1.36", "--plan", *options)[1]
+    assert "cpuManagerPolicy is set by the kubelet's --cpu-manager-policy" in out
+
+
 def test_export_writes_nothing_if_no_setting_keeps_a_pod(tmp_path, capsys):
     options = create_node_to_migrate(tmp_path)
     run(capsys, "import", "--apply", *options)

@@ -72,6 +72,9 @@ class _Handler(BaseHTTPRequestHandler):
         query = parse_qs(url.query)
         *_, resource, name = url.path.removesuffix("/status").split("/")
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if "sendInitialEvents" in query:  # as without the feature WatchList; the kubelet then lists and watches
+            self.send_error(422)
+            return
         if "watch" in query:
             self._watch(self.server.events if name == "pods" else [], int(query.get("resourceVersion", ["0"])[0]))
             return

@@ -29,6 +29,8 @@ from tests.support.reports import BatchedReader, BriefReports, shows_only_outcom
 from tests.support.scratch import is_scratch, scratch_directory
 from tests.support.shared import SHARED
 
+pytest.register_assert_rewrite("tests.policy.reconcile.lifetime_model")
+
 YOUNG_OBJECTS = 100_000  # allocations between two garbage collections; Python's default is 700
 MAX_WORKERS = 8  # each one collects all tests, and needs 0.5 GiB of memory
 SLOW_MODULE = re.compile(r"^pytestmark = \[?pytest\.mark\.(long|real|shared)\b", re.MULTILINE)

@@ -10,8 +10,6 @@ import pytest
 REPOSITORY = Path(__file__).resolve().parents[1]
 # Parsing every module would take seconds. This also finds the imports of scripts that are kept in strings.
 IMPORT = re.compile(r"^ *(?:from|import) tests\b[^(#\n]*(?:\([^)]*\))?", re.MULTILINE)
-# The lifetime model is defined beside its tests, and the tests of a rollback need its states.
-ALLOWED = {"tests/migration/rolled_back.py": ["test_lifetime_model"]}
 
 
 def imported_test_modules(source):
@@ -35,7 +33,6 @@ def test_every_form_of_import_is_found(statement):
 def test_no_module_imports_a_test_module(directory):
     importers = {}
     for path in (REPOSITORY / directory).rglob("*.py"):
-        name, modules = str(path.relative_to(REPOSITORY)), imported_test_modules(path.read_text())
-        if modules != ALLOWED.get(name, []):
-            importers[name] = modules
+        if modules := imported_test_modules(path.read_text()):
+            importers[str(path.relative_to(REPOSITORY))] = modules
     assert not importers, "move the helpers into a module beside the tests, or into tests/support"

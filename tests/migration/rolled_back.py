@@ -19,7 +19,7 @@ from agent.policy.reconcile.observation import DesiredPod, Observation
 from agent.policy.resize.state import Actuation
 from tests.migration.starting_kubelet import Kubelet
 from tests.node.machine.sysfs_machines import FIXTURES
-from tests.policy.reconcile.test_lifetime_model import STEPS, Life
+from tests.policy.reconcile.lifetime_model import STEPS, Life
 from tests.support.machines import read_machine
 from tests.support.nodes import named
 from tests.support.pods import app, guaranteed, init, sidecar, sized

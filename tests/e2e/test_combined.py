@@ -229,10 +229,12 @@ class Mix:
             totals = expected.queue_totals(pods, name)
             assert {key: found.get((name, *key), 0) for key in totals} == totals, name
             room = max(limit - totals["allocated", "cpu"], 0)
-            for each in [
-                each for each in pods if each.queue == name and each.phase == "Running" and not each.names_claim
-            ][:1]:
-                assert "exceeds limit" in self._patch_cpus(each, each.effective + room + 1, "?dryRun=All")
+            running = [each for each in pods if each.queue == name and each.phase == "Running" and not each.names_claim]
+            for each in running[:1]:
+                refusal = self._patch_cpus(each, each.effective + room + 1, "?dryRun=All")
+                if "enough allocatable resources" in refusal:
+                    continue  # API server 1.36 rejects a size beyond the node's before it calls a webhook
+                assert "exceeds limit" in refusal
                 assert self._patch_cpus(each, each.effective + room, "?dryRun=All") == ""
                 self.seen["limits checked"] += 1
 

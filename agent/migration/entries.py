@@ -15,13 +15,19 @@ from agent.model.cpuset import CPUSet, NodeMask, node_ids, node_mask, union, uni
 from agent.model.derived import without_keys
 from agent.model.machine import CPUTopology
 from agent.model.plurals import format_count, format_cpus, format_numa_nodes
-from agent.model.pod import Container, ContainerKind, Pod
+from agent.model.pod import CPU, Container, ContainerKind, Pod
+from agent.model.quantity import ZERO
 from agent.model.state import Blocks, CPUState, FirstGrant, Grants, MemoryState, nodes_of
 from agent.policy.cpumanager.static import numa_nodes_of
 from agent.policy.memorymanager.static import MachineState, charge, fresh_machine_state
-from agent.policy.memorymanager.tables import charged_blocks, count, find_memory_groups
+from agent.policy.memorymanager.tables import count, find_memory_groups
 from agent.policy.pods.requests import pod_level_resources_set
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+
+_NEEDS_GATE = (
+    "a new pod with spec.resources is not pinned, because that needs the feature gate PodLevelResourceManagers, "
+    "which is safe from kubelet 1.38"
+)
 
 
 def build_entries(kubelet: StartingKubelet) -> Grants:
@@ -96,7 +102,7 @@ def _build_memory_state(kubelet: StartingKubelet, held: MemoryState) -> MemorySt
     """Return the blocks, with the tables that the kubelet recomputes from them when it starts."""
     if kubelet.managers.memory is None:
         return MemoryState()
-    machine = fresh_machine_state(kubelet.managers.memory)
+    machine: MachineState = fresh_machine_state(kubelet.managers.memory)
     groups = find_memory_groups(MemoryState(count(machine, held).machine))
     entries: dict[str, dict[str, Blocks]] = {}
     for uid, containers in held.entries.items():
@@ -105,11 +111,27 @@ def _build_memory_state(kubelet: StartingKubelet, held: MemoryState) -> MemorySt
         for name in kubelet.requests_of(record.pod).memory:
             entries.setdefault(record.pod.uid, {}).setdefault(name, ())
     pod_entries = {uid: _fit_blocks(blocks, machine, groups) for uid, blocks in held.pod_entries.items()}
-    memory = MemoryState({}, entries, pod_entries)
-    for uid in entries:
-        for block in charged_blocks(memory, uid):
-            machine = charge(machine, block.nodes, block.type, block.size)
-    return replace(memory, machine=machine)
+    for uid, containers in entries.items():
+        if uid in pod_entries:
+            pod_entries[uid], machine = _charge_what_fits(machine, pod_entries[uid])
+            continue
+        for name, blocks in containers.items():
+            entries[uid][name], machine = _charge_what_fits(machine, blocks)
+    return MemoryState(machine, entries, pod_entries)
+
+
+def _charge_what_fits(machine: MachineState, blocks: Blocks) -> tuple[Blocks, MachineState]:
+    """Return the blocks, reduced to the free memory, and the tables with them.
+
+    The kubelet would release a larger block in full, and reject its own tables at its next start.
+    """
+    charged = []
+    for block in blocks:
+        free = sum(max(machine[node].memory[block.type].free, 0) for node in node_ids(block.nodes))
+        size = min(block.size, free)
+        charged.append(replace(block, size=size))
+        machine = charge(machine, block.nodes, block.type, size)
+    return tuple(charged), machine
 
 
 def _fit_blocks(blocks: Blocks, machine: MachineState, groups: frozenset[NodeMask]) -> Blocks:
@@ -134,13 +156,14 @@ def describe_changes(kubelet: StartingKubelet, grants: Grants) -> Iterator[str]:
         is_pod_level = pod.uid in before.cpu.pod_entries or pod.uid in before.memory.pod_entries
         is_ignored = pod_level_resources_set(pod) and not kubelet.managers.gates.pod_level_resource_managers
         if is_ignored and pod.uid in before.holders:
+            if record.degraded:
+                changes.append(f"its allocation stays degraded ({record.degraded.reason})")
             loss = "its pod-level allocation is lost, but " if is_pod_level else ""
-            changes.append(
-                f"{loss}its containers keep their CPUs; a new pod with spec.resources is not pinned, because that "
-                "needs the feature gate PodLevelResourceManagers, which is safe from kubelet 1.38"
-            )
+            changes.append(f"{loss}its containers keep their CPUs; {_NEEDS_GATE}")
+        elif is_ignored and record.unplaced:
+            changes.append(f"it stays in the shared pool; {_NEEDS_GATE}")
         for container in pod.containers:
-            facts = " and ".join(_describe_container(kubelet, grants, pod, container.name))
+            facts = " and ".join(_describe_container(kubelet, grants, pod, container))
             if facts and container.kind is not ContainerKind.INIT:
                 changes.append(f"container {container.name} {facts} until the pod is recreated")
         if changes:
@@ -151,14 +174,15 @@ def describe_changes(kubelet: StartingKubelet, grants: Grants) -> Iterator[str]:
             yield f"pod {record.pod.namespaced_name}: loses its allocation, because the kubelet does not run it"
 
 
-def _describe_container(kubelet: StartingKubelet, grants: Grants, pod: Pod, name: str) -> Iterator[str]:
-    requests = kubelet.requests_of(pod)
+def _describe_container(kubelet: StartingKubelet, grants: Grants, pod: Pod, container: Container) -> Iterator[str]:
+    requests, name = kubelet.requests_of(pod), container.name
+    cpu_request = container.resources.requests.get(CPU, ZERO)
     before, after = FirstGrant.of(kubelet.node.state.grants, pod.uid), FirstGrant.of(grants, pod.uid)
     cpus, wanted = after.cpus.get(name, CPUSet()), requests.cpus.get(name, 0)
     if not cpus and (wanted or before.cpus.get(name)):
         yield "has no exclusive CPUs (and can run on those of other pods)"
-    elif len(cpus) < wanted:
-        yield f"has only {format_count(len(cpus), 'CPU')} for a request of {wanted}"
+    elif cpus and 1000 * len(cpus) < cpu_request.milli_value():
+        yield f"has only {format_count(len(cpus), 'CPU')} for a request of {cpu_request}"
     elif cpus != before.cpus.get(name, CPUSet()):
         yield f"runs on {format_cpus(cpus)}"
     blocks, request = after.memory.get(name, ()), requests.memory.get(name, {})

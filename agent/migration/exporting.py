@@ -51,7 +51,7 @@ def plan_export(
 
 
 def _get_settings(kubelet: Kubelet) -> Settings:
-    return kubelet.settings.values if kubelet.settings is not None else {}
+    return {**kubelet.settings.values, **kubelet.settings.node} if kubelet.settings is not None else {}
 
 
 def _list_overriding_settings(kubelet: Kubelet, values: Settings) -> Iterator[str]:
@@ -62,7 +62,7 @@ def _list_overriding_settings(kubelet: Kubelet, values: Settings) -> Iterator[st
             "or feature gate of the resource managers that is not listed here"
         )
         return
-    current = kubelet.settings.values
+    current = _get_settings(kubelet)
     changed = [key for key, value in values.items() if key != _GATES and value != current.get(key)]
     gates = current.get(_GATES) or {}
     changed += [f"{_GATES}.{name}" for name, on in values.get(_GATES, {}).items() if on != gates.get(name)]

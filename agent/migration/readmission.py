@@ -190,7 +190,11 @@ def _has_preferred_hint(kubelet: StartingKubelet, grants: Grants, pod: Pod, cont
             if len(own) != requests.cpus.get(container.name, 0):
                 return False
             cpus |= own
-    memory_hints = [block.nodes for block in _find_hinting_blocks(kubelet, grants, pod, containers[0])]
+    # The restart of a container deletes the blocks of the init containers, so the next container can become the first.
+    lasting = [container for container in containers if container.kind is not ContainerKind.INIT]
+    memory_hints: list[NodeMask] = []
+    for first in (containers[0], *lasting[:1]):
+        memory_hints += [block.nodes for block in _find_hinting_blocks(kubelet, grants, pod, first)]
     devices: dict[str, list[NodeMask]] = {}
     for container in containers:
         for resource, masks in (kubelet.node.devices or {}).get((pod.uid, container.name), {}).items():

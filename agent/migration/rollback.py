@@ -9,13 +9,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from agent.config.kubelet.keys import MANAGER_KEYS, RESERVATION_KEYS
+from agent.config.kubelet.keys import MANAGER_KEYS, RESERVATION_KEYS, RESERVED_CGROUP_KEYS
 from agent.config.kubelet.merged import DEFAULT_EVICTION_HARD
 from agent.config.schema import Config
 from agent.errors import AgentError
 from agent.formats.stored.kubelet_files.handover import Export, add_isolated_cpus_to_shared_pool, export, forms_for
 from agent.migration.entries import build_entries, describe_changes
 from agent.migration.readmission import (
+    RESTORES_POD_LEVEL_SINCE,
     RunningNode,
     Settings,
     StartingKubelet,
@@ -119,16 +120,31 @@ def plan_rollback(node: RunningNode, current: Settings, wanted: RequiredKubeletS
     warnings = [*wanted.warnings, *(change.reason for change in changes)]
     if any(change.is_temporary for change in changes):
         warnings.append(_RESTORE)
-    warnings += describe_changes(kubelet, grants)
+    unseen = list(_warn_about_unseen_pods(node))
+    warnings += [*describe_changes(kubelet, grants), *_warn_about_gate(kubelet), *unseen]
     pods = {uid: replace(record, unplaced=None) for uid, record in node.state.pods.items()}  # they now have entries
     state = replace(node.state, policy=policy_in_force(managers, managers.config), grants=grants, pods=pods)
     checkpoints = export(state, forms_for(version, pod_level_managers=managers.gates.pod_level_resource_managers))
     checkpoints = replace(checkpoints, refused=(*checkpoints.refused, *_find_excessive_reservations(kubelet)))
-    terminated = [
-        f"{_join_pods(rejected)}: the node's allocatable {resource} would not hold all pods; move or shrink a pod first"
-        for resource, rejected in find_pods_without_room(kubelet).items()
-    ]
+    terminated = []
+    for resource, rejected in find_pods_without_room(kubelet).items():
+        cause = f"{_join_pods(rejected)}: the node's allocatable {resource} would not hold all pods"
+        terminated.append("; ".join((cause, "move or shrink a pod first", *unseen)))
     return Rollback(RequiredKubeletSettings(values, tuple(warnings)), checkpoints, tuple(terminated))
+
+
+def _warn_about_unseen_pods(node: RunningNode) -> Iterator[str]:
+    """The kubelet's checkpoints do not say which containers are init containers, and omit those before 1.36."""
+    if pods := _join_pods(record.pod for record in node.pods if not record.pod.name):
+        yield f"the agent has not seen {pods}: if there are init containers, start the agent once and plan again"
+
+
+def _warn_about_gate(kubelet: StartingKubelet) -> Iterator[str]:
+    if kubelet.managers.gates.pod_level_resource_managers and kubelet.node.minor < RESTORES_POD_LEVEL_SINCE:
+        yield (
+            f"set {POD_LEVEL_MANAGERS} to false before a Guaranteed pod with spec.resources arrives: "
+            f"a restart of kubelet 1.{kubelet.node.minor} could move or terminate that pod"
+        )
 
 
 def _find_next_change(kubelet: StartingKubelet, current: Settings) -> _Change | None:
@@ -139,6 +155,7 @@ def _find_next_change(kubelet: StartingKubelet, current: Settings) -> _Change | 
         or _disable_pod_level_managers(kubelet)
         or _reserve_fewer_cpus(kubelet)
         or _list_reserved_cpus(kubelet)
+        or _omit_reserved_cgroups(kubelet)
         or _keep_memory_reservation(kubelet, current)
         or _omit_cpu_option(kubelet)
         or _relax_topology_policy(kubelet)
@@ -211,6 +228,20 @@ def _list_reserved_cpus(kubelet: StartingKubelet) -> _Change | None:
         return None
     reason = "the cores differ in size, so the kubelet could reserve the CPU of a pod unless it has reservedSystemCPUs"
     return _Change({"reservedSystemCPUs": str(manager.reserved)}, reason, is_temporary=False)
+
+
+def _omit_reserved_cgroups(kubelet: StartingKubelet) -> _Change | None:
+    keys = [key for key in RESERVED_CGROUP_KEYS if kubelet.settings.get(key)]
+    if not keys or not kubelet.settings.get("reservedSystemCPUs"):
+        return None
+    values: dict[str, Any] = dict.fromkeys(keys, "")
+    reason = f"with reservedSystemCPUs, the kubelet starts only without {' and '.join(keys)}"
+    enforced = kubelet.settings.get("enforceNodeAllocatable") or []
+    remaining = [name for name in enforced if name in ("pods", "none")]
+    if remaining != enforced:
+        values["enforceNodeAllocatable"] = remaining or ["none"]
+        reason += ", so it no longer limits the reserved cgroups"
+    return _Change(values, reason, is_temporary=False)
 
 
 def _keep_memory_reservation(kubelet: StartingKubelet, current: Settings) -> _Change | None:

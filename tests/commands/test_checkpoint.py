@@ -210,8 +210,11 @@ def test_export_plan_reads_the_flags_of_a_kubelet_without_a_unit(tmp_path, capsy
     process = tmp_path / "node/proc/7"
     process.mkdir(parents=True)
     (process / "comm").write_text("kubelet\n")
-    (process / "cmdline").write_text("kubelet\0--cpu-manager-policy=none")
+    flags = "--cpu-manager-policy=none --kube-reserved-cgroup=/runtime --enforce-node-allocatable=pods,kube-reserved"
+    (process / "cmdline").write_text("\0".join(["kubelet", *flags.split()]))
     out = run(capsys, "export", "--kubelet-version", "1.36", "--plan", *options)[1]
+    assert "  kubeReservedCgroup: ''\n  enforceNodeAllocatable:\n  - pods\n" in out
+    assert "kubeReservedCgroup is set by the kubelet's --kube-reserved-cgroup" in out
     assert "cpuManagerPolicy is set by the kubelet's --cpu-manager-policy" in out
 
 

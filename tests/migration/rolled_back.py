@@ -71,6 +71,12 @@ class Node:
     def find_harm(self, settings, files, minor=36):
         return Kubelet(self.machine, minor, settings, files, self.devices).find_harm(self.pods)
 
+    def find_harm_now_or_later(self, settings, files, minor=36):
+        """Include the topology policy's verdict at another start of the kubelet, after all containers have restarted."""
+        later = Kubelet(self.machine, minor, settings, files, self.devices)
+        later.has_restarted_containers = True
+        return later.find_harm(self.pods) | self.find_harm(settings, files, minor)
+
 
 def run(settings, *pods, machine=None) -> Node:
     """Return a node whose kubelet has admitted these pods. A repeated name is a resize."""

@@ -75,6 +75,7 @@ class Kubelet:
         self.policy = settings.get("topologyManagerPolicy", "none")
         self.is_pod_scope = self.policy != "none" and settings.get("topologyManagerScope") == "pod"
         self.has_static_memory = settings.get("memoryManagerPolicy") == "Static"
+        self.has_restarted_containers = False  # a restart deletes the memory entries of the pod's init containers
         self.cpus = machine.topology.cpus
         self.shared = parse_cpus(self.cpu["defaultCpuSet"])
         self.reserved = parse_cpus(settings.get("reservedSystemCPUs", ""))
@@ -107,7 +108,9 @@ class Kubelet:
         for entry in self.cpu.get("podEntries", {}).values() if self.has_gate else ():
             held |= parse_cpus(entry["cpuSet"])
         hidden = self.reserved if "strict-cpu-reservation" in self.options else set()
+        reserved_cgroup = self.settings.get("systemReservedCgroup") or self.settings.get("kubeReservedCgroup")
         checks = {
+            "reserved CPUs and cgroups": not (self.settings.get("reservedSystemCPUs") and reserved_cgroup),
             "too many NUMA nodes": self.policy == "none" or len(self.machine.numa_nodes) <= limit,
             "another CPU policy": self.cpu["policyName"] == self.settings.get("cpuManagerPolicy"),
             "another memory policy": self.memory["policyName"] == self.settings.get("memoryManagerPolicy", "None"),
@@ -234,7 +237,10 @@ class Kubelet:
         if not self.has_static_memory:
             return []
         kinds = {kind for kind in containers[-1].resources.requests if kind.startswith(("memory", "hugepages-"))}
-        blocks = self.memory["entries"][pod.uid][containers[0].name]
+        first = containers[0]
+        if self.has_restarted_containers:
+            first = next((container for container in containers if container.kind is not ContainerKind.INIT), first)
+        blocks = self.memory["entries"][pod.uid][first.name]
         if len(blocks) != len(kinds) or any(
             block["size"] != peak_request(containers, block["type"]) for block in blocks
         ):

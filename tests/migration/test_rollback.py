@@ -44,7 +44,7 @@ def check_rollback(node, minor=36):
     plan, wanted = node.plan(minor), node.current | node.wanted(minor).values
     settings, files = node.current | plan.settings.values, plan.checkpoints.files
     assert not plan.obstacles
-    assert not node.find_harm(settings, files, minor)
+    assert not node.find_harm_now_or_later(settings, files, minor)
     exported, text = read_files(files).grants.cpu, "\n".join(plan.settings.warnings)
     assert sum(len(exported.held_by(uid)) for uid in exported.entries) == len(exported.held), "two pods share a CPU"
     for uid, cpusets in node.state.grants.cpu.entries.items():
@@ -53,7 +53,7 @@ def check_rollback(node, minor=36):
                 assert exported.entries[uid][name] == online
     weakened = {key: value for key, value in settings.items() if value != wanted.get(key)}
     for key in weakened.keys() & {"topologyManagerPolicy", "topologyManagerScope", "cpuManagerPolicyOptions"}:
-        harm = node.find_harm(settings | {key: wanted[key]}, files, minor)
+        harm = node.find_harm_now_or_later(settings | {key: wanted[key]}, files, minor)
         # How 1.38 checks a restored pod-level allocation is not known, so pinfold assumes more checks than the model.
         assert harm or exported.pod_entries or read_files(files).grants.memory.pod_entries, (
             f"no pod needs another {key}"
@@ -90,6 +90,56 @@ def test_pod_that_loses_its_pinning_is_named(name, warning):
     assert warning in "\n".join(CASES[name].run().plan().settings.warnings)
 
 
+@pytest.mark.parametrize(
+    ("pods", "warning"),
+    [
+        ([pod_level("a", 4, 2), pinned("b", 10), pod_level("a", 12, 10)], "has only 2 CPUs for a request of 10"),
+        ([pod_level("a", 4), pinned("b", 10), pod_level("a", 12)], "its allocation stays degraded"),
+        ([pinned("b", 10), pinned("c", 12), pod_level("a", 6, 2)], "pod default/a: it stays in the shared pool"),
+    ],
+)
+def test_pod_level_pod_that_lacks_cpus_is_named(pods, warning):
+    assert warning in "\n".join(run(SINGLE | POD_SCOPE, *pods).plan().settings.warnings)
+
+
+def test_gate_that_endangers_only_later_pods_gets_a_warning():
+    node = run(GATE, pinned("a", 2))
+    assert "set PodLevelResourceManagers to false" in node.plan(37).settings.warnings[0]
+    assert not node.plan(38).settings.warnings
+
+
+def plan_after_outage(node, uid, **cpus):
+    """Plan for a node whose kubelet has started or resized a pod while the agent was down."""
+    allocated = {uid: PodAllocation({name: sized(*size(count)) for name, count in cpus.items()})}
+    pods = list_running_pods(node.state, allocated, [*node.state.pods, uid])
+    return plan_rollback(replace(node.running(36), pods=pods), {}, node.wanted(36))
+
+
+def test_resize_to_a_fraction_that_the_agent_has_missed_is_named():
+    (warning,) = plan_after_outage(run(SINGLE, pinned("a", 2)), "a", app="7500m").settings.warnings
+    assert "has only 2 CPUs for a request of 7500m" in warning
+
+
+def test_pod_whose_init_containers_are_unknown_comes_with_a_remedy():
+    node = run(SINGLE, pinned("a", 14))
+    assert "start the agent once" in plan_after_outage(node, "new", init=10, main=10).obstacles[0]
+    assert "start the agent once" in plan_after_outage(node, "new", main=2).settings.warnings[-1]
+
+
+def test_policy_admits_a_shrunk_pod_after_the_kubelet_has_dropped_its_init_container():
+    sizes = [named("a", init(*size(1)), app(*size(cpus, "70Gi"))) for cpus in (18, 2)]
+    assert check_rollback(run(RESTRICTED | POD_SCOPE | MEMORY, *sizes)) == BEST_EFFORT
+
+
+def test_blocks_on_an_overcommitted_numa_node_add_up_to_its_table():
+    node = run(SINGLE | MEMORY, pinned("a", 2, "25Gi"), pinned("b", 2, "25Gi"))
+    node = replace(node, config=Config.model_validate(STATIC | SINGLE | CASES["full memory"].settings))
+    assert check_rollback(node) == {}
+    memory = read_files(node.safe()[1]).grants.memory
+    assert sum(memory.entries[uid]["app"][0].size for uid in "ab") == memory.machine[0].memory["memory"].reserved
+    assert "pod default/b: container app has less memory" in node.plan().settings.warnings[0]
+
+
 def test_empty_entries_of_a_rollback_are_not_imported_as_allocations():
     case = CASES["no free CPUs"]
     files = run(case.settings | MEMORY, *case.pods).safe()[1]
@@ -122,6 +172,12 @@ def test_pod_level_allocation_and_its_gate_are_exported_from_1_38(minor, is_kept
             {"featureGates": {"AllAlpha": True} | NO_GATE["featureGates"]},
         ),
         (MEMORY, pinned("a", 2), {"memoryManagerPolicy": "None"}),
+        ({"kubeReservedCgroup": "/runtime"}, pinned("a", 2), {"kubeReservedCgroup": ""}),
+        (
+            {"systemReservedCgroup": "/system", "enforceNodeAllocatable": ["pods", "system-reserved-compressible"]},
+            pinned("a", 2),
+            {"systemReservedCgroup": "", "enforceNodeAllocatable": ["pods"]},
+        ),
     ],
 )
 def test_setting_that_only_the_kubelet_has_is_overridden_if_it_is_harmful(current, pod, printed):

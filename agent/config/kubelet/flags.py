@@ -78,6 +78,10 @@ def _split_flags(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
             yield name, text if given else next(left, "")
 
 
+def _parse_list(text: str) -> list[str]:
+    return [part for part in text.split(",") if part]
+
+
 def _parse_map(text: str, separator: str = "=") -> dict[str, str]:
     pairs = [part.partition(separator) for part in text.split(",") if part]
     if any(not found for _, found, _ in pairs):
@@ -148,4 +152,7 @@ _KEYS: Mapping[str, tuple[str, Callable[[str], Any]]] = {
     "cgroup-root": ("cgroupRoot", str),
     "cgroups-per-qos": ("cgroupsPerQOS", _parse_boolean),
     "address": ("address", str),
+    "system-reserved-cgroup": ("systemReservedCgroup", str),
+    "kube-reserved-cgroup": ("kubeReservedCgroup", str),
+    "enforce-node-allocatable": ("enforceNodeAllocatable", _parse_list),
 }

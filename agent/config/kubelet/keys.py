@@ -16,6 +16,8 @@ MANAGER_KEYS = (
 RESERVATION_KEYS = ("systemReserved", "kubeReserved", "evictionHard")
 KUBELET_KEYS = (*MANAGER_KEYS, *RESERVATION_KEYS, "featureGates")
 
+RESERVED_CGROUP_KEYS = ("systemReservedCgroup", "kubeReservedCgroup")
+
 # Node settings that the kubelet still owns when pinfold runs.
 NODE_KEYS = (
     "cpuCFSQuota",
@@ -26,6 +28,8 @@ NODE_KEYS = (
     "cgroupsPerQOS",
     "containerRuntimeEndpoint",
     "address",
+    *RESERVED_CGROUP_KEYS,
+    "enforceNodeAllocatable",
 )
 
 # Keys whose values pinfold does not need. Only two of them affect cgroups or allocatable resources: cgroupDriver, which
@@ -44,8 +48,8 @@ kubeAPIQPS kubeAPIBurst serializeImagePulls maxParallelImagePulls evictionSoft e
 evictionPressureTransitionPeriod evictionMaxPodGracePeriod evictionMinimumReclaim mergeDefaultEvictionSettings
 enableControllerAttachDetach protectKernelDefaults makeIPTablesUtilChains iptablesMasqueradeBit iptablesDropBit
 failSwapOn memorySwap containerLogMaxSize containerLogMaxFiles containerLogMaxWorkers containerLogMonitorInterval
-configMapAndSecretChangeDetectionStrategy showHiddenMetricsForVersion systemReservedCgroup kubeReservedCgroup
-enforceNodeAllocatable allowedUnsafeSysctls defaultPodSysctls volumePluginDir providerID kernelMemcgNotification logging
+configMapAndSecretChangeDetectionStrategy showHiddenMetricsForVersion
+allowedUnsafeSysctls defaultPodSysctls volumePluginDir providerID kernelMemcgNotification logging
 enableSystemLogHandler enableSystemLogQuery shutdownGracePeriod shutdownGracePeriodCriticalPods
 shutdownGracePeriodByPodPriority crashLoopBackOff enableProfilingHandler enableDebugFlagsHandler seccompDefault
 memoryThrottlingFactor memoryReservationPolicy registerWithTaints registerNode tracing localStorageCapacityIsolation

@@ -22,9 +22,11 @@ _LISTS = {
     "csidrivers": ("storage.k8s.io/v1", "CSIDriverList"),
     "runtimeclasses": ("node.k8s.io/v1", "RuntimeClassList"),
 }
+# The kubelet exits after 140 s if its Node does not own its CSINode.
+_CSI_METADATA = {"name": "node", "ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": "node"}]}
 _OBJECTS = {
     "nodes": _NODE | {"status": _NODE_STATUS},
-    "csinodes": _NODE | {"apiVersion": "storage.k8s.io/v1", "kind": "CSINode"},
+    "csinodes": {"apiVersion": "storage.k8s.io/v1", "kind": "CSINode", "metadata": _CSI_METADATA},
     "leases": _NODE | {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease"},
 }
 

@@ -128,7 +128,7 @@ def test_container_is_pinned_with_a_warning_if_its_drop_in_cannot_be_written(nod
 
 @pytest.mark.parametrize("is_own", [False, True])
 def test_systemd_writes_a_container_that_the_agent_may_not_write(node, is_own):
-    node.kernel.run(SCOPE, os.getpid() if is_own else 8)
+    node.kernel.run(SCOPE, os.getpid() if is_own else os.getpid() + 1)
     node.kernel.fail["cpuset.cpus"] = errno.EROFS
     node.writer.write(SCOPE, NARROW)
     assert (node.says(SCOPE), node.asked) == ("0-2", ["SetUnitProperties"])

@@ -109,9 +109,8 @@ def _find_actual_requests(pod: Pod) -> CPUMemory | None:
     if own is not None and pod.status.resources is not None:
         reported = pod.status.resources.requests
         requests = dict(subtract_overhead(pod, reported))
-        if MEMORY in reported and reported[MEMORY] == own.requests.get(
-            MEMORY
-        ):  # the kubelet has copied it from the spec
+        is_copied_from_spec = MEMORY in reported and reported[MEMORY] == own.requests.get(MEMORY)
+        if is_copied_from_spec:  # the kubelet has added no overhead
             requests[MEMORY] = reported[MEMORY]
         own = replace(own, requests=requests)
     elif not actual:

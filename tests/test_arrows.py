@@ -1,4 +1,4 @@
-"""Imports follow the layers in docs/architecture.md, and the pure packages do no I/O."""
+"""Imports follow the layers in INTERNALS.md, and the pure packages do no I/O."""
 
 from __future__ import annotations
 

@@ -2,5 +2,5 @@
 
 `server` starts all components, and `service` holds the state that the threads share. `webhook`, `api`, `grpc` and
 `metrics` handle requests, and `objects` reads the cluster. `store` saves a resize's reservation before the webhook responds.
-A standby uses `forwarding` to reach the Lease holder. docs/architecture.md lists the threads and the lock order.
+A standby uses `forwarding` to reach the Lease holder. INTERNALS.md lists the threads and the lock order.
 """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from pathlib import Path
@@ -11,11 +12,21 @@ import click
 from agent.commands.output import print_document, print_line, print_lines, terminal_width
 from agent.display.terminal_text import labelled, unwrapped
 from agent.errors import AgentError, BadInputError
-from agent.manual import DATA_FORMATS, MERGED_PAGES, find_pages, section_of
+from agent.manual import ATTACHMENT_SECTION, DATA_FORMATS, MERGED_PAGES, find_pages, section_of
 
 _PACKAGE = Path(__file__).resolve().parents[1]
 _FIRST_PAGE = "try"
-_SECTION_ORDER = ("start here", "", "guides", "concepts", "reference")  # other directories follow in alphabetical order
+# The headings of the list, by directory.
+_SECTIONS = {
+    "start": "Start here",
+    "": "Overview",
+    "guides": "Guides",
+    "concepts": "Concepts",
+    "reference": "Reference",
+    "monitoring": "Monitoring",
+    ATTACHMENT_SECTION: "Files",
+    "optional": "Optional parts (alpha; off by default)",
+}
 
 
 def find_manual_directory() -> Path:
@@ -83,15 +94,22 @@ def _select_page(pages: Mapping[str, Path], page_name: str) -> Path:
 
 def _format_page_index(directory: Path, pages: Mapping[str, Path]) -> Iterator[str]:
     """Yield the lines that list the pages by section, with their titles."""
-    sections: dict[str, list[str]] = {section: [] for section in _SECTION_ORDER}
+    sections: dict[str, list[str]] = {section: [] for section in _SECTIONS}
     width = max(map(len, pages))
-    for name, path in pages.items():
-        section = _SECTION_ORDER[0] if name == _FIRST_PAGE else section_of(path, directory)
+    for name in _in_reading_order(directory, pages):
+        path = pages[name]
+        section = "start" if name == _FIRST_PAGE else section_of(path, directory)
         sections.setdefault(section, []).append(labelled(f"  {name:<{width}}  ", _read_page_title(path)))
     for section, lines in sections.items():
         if lines:
-            yield from (f"{section.capitalize() or 'Overview'}:", *lines, "")
+            yield from (f"{_SECTIONS.get(section, section)}:", *lines, "")
     yield "To read a page, run `pinfold docs PAGE`."
+
+
+def _in_reading_order(directory: Path, pages: Mapping[str, Path]) -> list[str]:
+    """Return the names of the pages in the order in which the manual's index links to them, and then the other names."""
+    linked = re.findall(r"([\w-]+)\.md\)", (directory / "README.md").read_text(encoding="utf-8"))
+    return [name for name in dict.fromkeys(["README", *linked, *pages]) if name in pages]
 
 
 def _read_page_title(path: Path) -> str:

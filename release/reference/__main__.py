@@ -1,4 +1,4 @@
-"""Regenerate the reference pages, JSON Schemas and samples in docs/reference."""
+"""Regenerate the reference pages, JSON Schemas and samples in docs."""
 
 from __future__ import annotations
 
@@ -7,31 +7,34 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from release.reference import REFERENCE, commands, configuration, grpc, http, limits, metrics, schemas
+from release.reference import DOCS, commands, configuration, grpc, http, limits, metrics, schemas
 from release.reference.markdown import fill_regions
 
 PAGES = {
-    "commands.md": commands.regions,
-    "configuration.md": configuration.regions,
-    "grpc.md": grpc.regions,
-    "http.md": http.regions,
-    "limits.md": limits.regions,
-    "metrics.md": metrics.regions,
-    "schemas.md": schemas.regions,
+    "reference/commands.md": commands.regions,
+    "reference/configuration.md": configuration.regions,
+    "reference/grpc.md": grpc.regions,
+    "reference/http.md": http.regions,
+    "reference/limits.md": limits.regions,
+    "reference/metrics.md": metrics.regions,
+    "reference/schemas.md": schemas.regions,
+    "optional/queue-configuration.md": configuration.queue_regions,
+    "optional/queue-grpc.md": grpc.queue_regions,
 }
 
 
 def generate(directory: Path) -> dict[Path, str]:
-    """Return the up-to-date content of every generated file in a directory."""
+    """Return the up-to-date content of every generated file of the manual in `directory`."""
     pages = {name: fill_regions(_read(directory / name), regions()) for name, regions in PAGES.items()}
-    return {directory / name: text for name, text in (pages | schemas.files()).items()}
+    files = {f"reference/{name}": text for name, text in schemas.files().items()}
+    return {directory / name: text for name, text in (pages | files).items()}
 
 
 def _read(path: Path) -> str:
     return path.read_text(encoding="utf-8") if path.exists() else ""
 
 
-def main(arguments: Sequence[str] | None = None, directory: Path = REFERENCE) -> int:
+def main(arguments: Sequence[str] | None = None, directory: Path = DOCS) -> int:
     """Update or check the generated files, and return the exit status."""
     parser = argparse.ArgumentParser(prog="python -m release.reference", description=__doc__)
     parser.add_argument("--check", action="store_true", help="write nothing; exit 1 if a file is out of date")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from agent.config.schema import Config, Section
 from agent.daemon.decide.rules import is_reloadable
 from release.reference.config_schema import config_schema
@@ -9,6 +11,9 @@ from release.reference.markdown import blocks, fold_repeated_keys, link_pages, t
 from release.reference.schema_rows import Row, literal, rows
 
 _HEADER = ("Key", "Type", "Default", "Reload", "Description")
+_CREDENTIALS = "**TLS and tokens**"
+_DURATIONS = "**Durations**"
+_CREDENTIAL_KEY = re.compile(r"tls|certificate|\.auth\b|(clientCA|\.key|caFile|keyFile|tokenFile)$", re.IGNORECASE)
 
 
 def regions() -> dict[str, str]:
@@ -17,22 +22,38 @@ def regions() -> dict[str, str]:
     sections = [name for name, field in Config.model_fields.items() if isinstance(field.default, Section)]
     return {
         "managers": table(_HEADER, [_cells(row) for row in keys if _top(row) not in sections]),
-        "sections": _sections(keys, sections),
+        "sections": blocks(*(blocks(f"## {name}", _section(keys, name)) for name in sections if name != "queues")),
     }
+
+
+def queue_regions() -> dict[str, str]:
+    """Return the generated region of queue-configuration.md."""
+    return {"queues": _section(list(rows(config_schema())), "queues")}
 
 
 def _top(row: Row) -> str:
     return row.key.partition(".")[0]
 
 
-def _sections(keys: list[Row], names: list[str]) -> str:
-    folded = fold_repeated_keys([_cells(row) for row in keys])
-    descriptions = {row.key: row.schema["description"] for row in keys}
+def _section(keys: list[Row], name: str) -> str:
+    """Return a section's description and tables. The keys that few nodes set come last, in tables of their own."""
+    groups: dict[str, list[tuple[str, ...]]] = {"": [], _CREDENTIALS: [], _DURATIONS: []}
     parts = []
-    for name in names:
-        members = [cells for cells in folded if cells[0].startswith(f"`{name}.")]
-        parts += [f"## {name}", link_pages(descriptions[name]), table(_HEADER, members)]
+    for row in keys:
+        if row.key == name:
+            parts.append(link_pages(row.schema["description"]))
+        elif _top(row) == name:
+            groups[_group(row.key)].append(_cells(row))
+    for caption, members in groups.items():
+        if members:
+            parts += [caption, table(_HEADER, fold_repeated_keys(members))]
     return blocks(*parts)
+
+
+def _group(key: str) -> str:
+    if _CREDENTIAL_KEY.search(key):
+        return _CREDENTIALS
+    return _DURATIONS if key.endswith("Seconds") else ""
 
 
 def _cells(row: Row) -> tuple[str, ...]:

@@ -18,24 +18,25 @@ from agent.proto.generate import run_protoc
 from release.reference import ROOT
 from release.reference.markdown import blocks, link_pages, table
 
-_FILES = {
-    "node": "agent/proto/node_v1.proto",
-    "podresources": "agent/proto/podresources_v1.proto",
-    "queues": "agent/proto/queues_v1.proto",
-}
-
 # Comments by location. A location is a path of field numbers and indexes in descriptor.proto.
 Comments = dict[tuple[int, ...], str]
 
 
 def regions() -> dict[str, str]:
     """Return the generated regions of the page."""
+    return {"node": _describe(_compile("node_v1.proto")), "podresources": _describe(_compile("podresources_v1.proto"))}
+
+
+def queue_regions() -> dict[str, str]:
+    """Return the generated region of queue-grpc.md."""
+    return {"queues": _describe(_compile("queues_v1.proto"))}
+
+
+def _compile(name: str) -> FileDescriptorProto:
     with tempfile.TemporaryDirectory() as directory:
         output = Path(directory) / "descriptors"
-        sources = [ROOT / name for name in _FILES.values()]
-        run_protoc(sources, "--include_source_info", f"--descriptor_set_out={output}")
-        files = {each.name: each for each in FileDescriptorSet.FromString(output.read_bytes()).file}
-    return {region: _describe(files[name]) for region, name in _FILES.items()}
+        run_protoc([ROOT / "agent/proto" / name], "--include_source_info", f"--descriptor_set_out={output}")
+        return FileDescriptorSet.FromString(output.read_bytes()).file[0]
 
 
 def _describe(file: FileDescriptorProto) -> str:

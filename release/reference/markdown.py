@@ -78,13 +78,12 @@ def one_line(text: str) -> str:
 
 
 def link_pages(text: str) -> str:
-    """Turn each "see `pinfold docs PAGE`" into a link from docs/reference. Raises ValueError for an unknown page."""
+    """Turn each "see `pinfold docs PAGE`" into a link from a directory of docs. Raises ValueError for an unknown page."""
 
     def link(match: re.Match[str]) -> str:
         page = min(DOCS.rglob(f"{match[1]}.md"), default=None)
         if page is None:
             raise ValueError(f"{match[0]}: no such page")
-        path = f"../{page.relative_to(DOCS)}".removeprefix("../reference/")
-        return f"[{page.name}]({path})"
+        return f"[{page.name}](../{page.relative_to(DOCS)})"
 
     return _DOCS_COMMAND.sub(link, one_line(text))

@@ -36,7 +36,9 @@ def test_page_names_are_unique() -> None:
 
 def test_page_list_shows_titles_grouped_by_section(capsys: pytest.CaptureFixture[str]) -> None:
     status, output, _ = docs(capsys)
-    sections = {block.partition(":\n")[0]: block.splitlines()[1:] for block in output.split("\n\n")}
+    sections = {
+        block.partition(":\n")[0].partition(" parts")[0]: block.splitlines()[1:] for block in output.split("\n\n")
+    }
     assert status == 0
     assert list(sections)[:5] == ["Start here", "Overview", "Guides", "Concepts", "Reference"]
     assert [line.split(maxsplit=1) for line in sections["Start here"]] == [["try", "Try pinfold"]]
@@ -44,6 +46,13 @@ def test_page_list_shows_titles_grouped_by_section(capsys: pytest.CaptureFixture
         lines = sections["Overview" if page.parent == MANUAL else page.parent.name.capitalize()]
         title = dict(line.split(maxsplit=1) for line in lines)[page.stem]
         assert f"# {title}" in page.read_text(encoding="utf-8").splitlines()
+
+
+def test_page_list_follows_the_index_and_ends_with_the_optional_parts(capsys: pytest.CaptureFixture[str]) -> None:
+    output = docs(capsys)[1]
+    *_, optional, _ = output.split("\n\n")
+    assert optional.startswith("Optional parts (alpha; off by default):\n  devices ")
+    assert output.index("\n  kubernetes ") < output.index("\n  upgrade ") < output.index("\n  troubleshooting ")
 
 
 @pytest.mark.parametrize("name", ["resize", "Resize", "resize.md", "../guides/resize.md#limits"])

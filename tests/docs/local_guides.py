@@ -11,13 +11,13 @@ from pathlib import Path
 from tests.e2e.guide import HEADINGS as CLUSTER_HEADINGS
 from tests.support.agents import PATIENCE_SECONDS
 from tests.support.waiting import wait_until
-from tests.systemd.document import GUIDES, Block, blocks, matches, sections
+from tests.systemd.document import Block, blocks, guide_path, matches, sections
 from tests.systemd.guide_sections import HEADINGS as SYSTEMD_HEADINGS
 
 # The sections that other test directories run. tests/node_vm runs the whole standalone guide.
 RUN_ELSEWHERE = {
     (page, heading)
-    for headings in (CLUSTER_HEADINGS, SYSTEMD_HEADINGS, {"standalone.md": sections(GUIDES / "standalone.md")})
+    for headings in (CLUSTER_HEADINGS, SYSTEMD_HEADINGS, {"standalone.md": sections(guide_path("standalone.md"))})
     for page, each in headings.items()
     for heading in each
 }
@@ -26,7 +26,7 @@ RUN_ELSEWHERE = {
 def local_blocks(page: str) -> list[Block]:
     """Return the `sh` blocks of a guide that no other test directory runs."""
     return [
-        each for each in blocks(GUIDES / page) if each.language == "sh" and (page, each.heading) not in RUN_ELSEWHERE
+        each for each in blocks(guide_path(page)) if each.language == "sh" and (page, each.heading) not in RUN_ELSEWHERE
     ]
 
 

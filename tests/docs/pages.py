@@ -10,7 +10,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = (
-    *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md")),
+    *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md", "INTERNALS.md")),
+    *(ROOT / name for name in ("benchmarks/README.md", "fixtures/kai/README.md")),
     *(ROOT / name for name in ("checkpoints/FORMATS.md", "examples/kubernetes/README.md", "tests/README.md")),
     *sorted((ROOT / "docs").rglob("*.md")),
 )

@@ -22,7 +22,7 @@ from tests.e2e.guide import HEADINGS as CLUSTER_HEADINGS
 from tests.e2e.guide import INSTALLATION
 from tests.support.agents import pod_text, running
 from tests.support.ports import reserve_port
-from tests.systemd.document import GUIDES, blocks, matches, sections, select
+from tests.systemd.document import blocks, guide_path, list_guides, matches, sections, select
 from tests.systemd.guide_sections import HEADINGS as SYSTEMD_HEADINGS
 
 # The guides that this module runs, with the CPU request of each pod that exists before their first command.
@@ -30,6 +30,7 @@ INITIAL_PODS: dict[str, dict[str, str]] = {
     "explain.md": {},
     "preferences.md": {},
     "queues.md": {},
+    "reconfigure.md": {"web": "2"},
     "troubleshooting.md": {"web": "2"},
     "upgrade.md": {"web": "2"},
 }
@@ -66,12 +67,12 @@ def test_commands_print_what_the_guide_shows(page: str, tmp_path: Path) -> None:
 
 
 def test_every_shell_block_is_run_by_a_test() -> None:
-    pages = [path.name for path in GUIDES.glob("*.md")]
+    pages = [path.name for path in list_guides()]
     assert [page for page in pages if local_blocks(page) and page not in (*INITIAL_PODS, *TRIAL_GUIDES)] == []
     other = {
         (page, block.heading)
         for page in pages
-        for block in blocks(GUIDES / page)
+        for block in blocks(guide_path(page))
         if block.language not in ("sh", "text", "yaml", "toml")
         and (block.language != "python" or page not in TRIAL_GUIDES)
     }
@@ -89,7 +90,7 @@ def test_e2e_tests_run_every_selected_guide_section() -> None:
     ("tier", "headings"),
     [
         ("systemd/inside.py", select(SYSTEMD_HEADINGS)),
-        ("node_vm/inside_services.py", sections(GUIDES / "standalone.md")),
+        ("node_vm/inside_services.py", sections(guide_path("standalone.md"))),
     ],
     ids=["systemd", "node_vm"],
 )

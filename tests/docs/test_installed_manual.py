@@ -16,15 +16,16 @@ from agent.manual import ATTACHMENTS, find_pages
 from hatch_build import relink, write_manual
 from release import deb, deb_tree
 from tests.docs.pages import ROOT, dead_links, fenced, marked
+from tests.systemd.document import list_guides
 
-# The names that `pinfold docs` accepted in 0.2.0.
+# The names that `pinfold docs` has accepted in a release.
 RELEASED_PAGES = """
 README accountant alerts.yaml allocation architecture commands compatibility config.schema.json configuration dashboard.json
 differences distributions enforcement explain glossary grpc guarantees helm host-isolation http install interference isolcpus
 kubectl kubelet kubernetes limits metrics migration monitoring performance pod-level policies queue-rules queues
 report.sample.json report.schema.json reports resize resizing schemas security standalone state status.sample.json
 troubleshooting upgrade claims cpu-preferences device-plugin devices evictions explain-output isolation occupancy pins
-preferences queue-input reclaim scheduler scheduling teams try
+preferences queue-input reclaim scheduler scheduling teams try host-queues manifests
 """
 
 
@@ -117,6 +118,6 @@ def test_every_released_page_name_opens_a_page(capsys: pytest.CaptureFixture[str
 
 
 def test_no_command_in_a_guide_or_concept_needs_the_fixtures() -> None:
-    pages = [*(ROOT / "docs/guides").glob("*.md"), *(ROOT / "docs/concepts").glob("*.md")]
+    pages = [*list_guides(), *(ROOT / "docs/concepts").glob("*.md")]
     texts = {page.name: [*fenced(page), *marked(page)] for page in pages}
     assert [name for name, each in texts.items() if any("fixtures/" in text for text in each)] == []

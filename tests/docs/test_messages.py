@@ -1,4 +1,4 @@
-"""Checks that the messages which the guides explain, and the paths which docs/architecture.md names, exist."""
+"""Checks that the messages which the guides explain, and the paths which INTERNALS.md names, exist."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.docs.pages import ROOT, literals, marked
+from tests.systemd.document import guide_path
 
 # Text that reaches pinfold's messages from elsewhere: a gRPC status code, an errno name, an HTTP status, the API server's
 # or the runtime's words.
@@ -22,7 +23,7 @@ _ASSEMBLED = {
 
 def fragments(page: str) -> Iterator[str]:
     """Yield the fixed parts of the messages in the first column of a guide's tables. `...` marks a variable part."""
-    for line in (ROOT / "docs/guides" / page).read_text(encoding="utf-8").splitlines():
+    for line in guide_path(page).read_text(encoding="utf-8").splitlines():
         if line.startswith("| `"):
             for message in re.findall(r"`([^`]+)`", line.split(" | ")[0]):
                 yield from filter(None, (part.strip(" :,") for part in message.split("...")))
@@ -43,7 +44,7 @@ def test_messages_quoted_in_docs_exist_in_the_source(source_text: str, page: str
     assert [part for part in found if part not in _EXTERNAL and _ASSEMBLED.get(part, part) not in source_text] == []
 
 
-def test_paths_named_in_the_architecture_page_exist() -> None:
-    names = {text for text in marked(ROOT / "docs/architecture.md") if re.fullmatch(r"[\w/]+(\.py|/)", text)}
+def test_paths_named_in_the_internals_page_exist() -> None:
+    names = {text for text in marked(ROOT / "INTERNALS.md") if re.fullmatch(r"[\w/]+(\.py|/)", text)}
     assert names
     assert [each for each in names if not (ROOT / each).exists() and not (ROOT / "agent" / each).exists()] == []

@@ -10,7 +10,7 @@ import pytest
 
 from agent.cli import COMMANDS
 from agent.proto import node_v1_pb2, podresources_v1_pb2, queues_v1_pb2
-from release.reference import REFERENCE, ROOT, commands, limits
+from release.reference import DOCS, REFERENCE, ROOT, commands, limits
 from release.reference.__main__ import PAGES, main
 from release.reference.markdown import fill_regions, fold_repeated_keys, link_pages, table
 
@@ -19,8 +19,9 @@ REGION = "before\n<!-- BEGIN GENERATED a -->\nold\n<!-- END GENERATED -->\nafter
 
 @pytest.fixture(autouse=True)
 def _without_protoc(monkeypatch):
-    """The default suite does not install protoc. `make lint` checks the page that needs it."""
-    monkeypatch.delitem(PAGES, "grpc.md")
+    """The default suite does not install protoc. `make lint` checks the pages that need it."""
+    monkeypatch.delitem(PAGES, "reference/grpc.md")
+    monkeypatch.delitem(PAGES, "optional/queue-grpc.md")
 
 
 def test_committed_reference_is_up_to_date(capsys):
@@ -29,8 +30,8 @@ def test_committed_reference_is_up_to_date(capsys):
 
 @pytest.mark.long
 def test_generator_detects_and_regenerates_outdated_files(tmp_path, capsys):
-    directory = shutil.copytree(REFERENCE, tmp_path / "reference")
-    page, schema = directory / "configuration.md", directory / "report.schema.json"
+    directory = shutil.copytree(DOCS, tmp_path / "docs")
+    page, schema = directory / "reference/configuration.md", directory / "reference/report.schema.json"
     current = page.read_text()
     page.write_text(current.replace("| `node.root` |", "| `.root` |"))
     schema.unlink()
@@ -119,7 +120,7 @@ def test_documented_environment_variables_occur_in_the_source():
 
 @pytest.mark.parametrize("module", [node_v1_pb2, podresources_v1_pb2, queues_v1_pb2], ids=lambda each: each.__name__)
 def test_grpc_reference_describes_every_method_and_field(module):
-    page = (REFERENCE / "grpc.md").read_text()
+    page = (REFERENCE / "grpc.md").read_text() + (DOCS / "optional/queue-grpc.md").read_text()
     for service in module.DESCRIPTOR.services_by_name.values():
         for method in service.methods:
             assert re.search(rf"^\| `{service.full_name}/{method.name}` \|.*\. \|$", page, re.MULTILINE), method.name

@@ -16,7 +16,7 @@ from tests.docs.local_guides import Terminal, local_blocks
 from tests.support.agents import PATIENCE_SECONDS
 from tests.support.ports import reserve_port
 from tests.support.waiting import wait_until
-from tests.systemd.document import GUIDES, Block, bash_blocks, blocks, matches
+from tests.systemd.document import Block, bash_blocks, blocks, guide_path, matches
 
 pytestmark = [
     pytest.mark.long,
@@ -70,7 +70,7 @@ class Reader:
     @contextmanager
     def program(self, page: str) -> Iterator[tuple[Callable[[], str], str]]:
         """Run a guide's program, and yield its output so far and the output that the guide shows."""
-        (block,) = (each for each in blocks(GUIDES / page) if each.language == "python")
+        (block,) = (each for each in blocks(guide_path(page)) if each.language == "python")
         (self.directory / "program.py").write_text(block.text)
         with self.in_other_terminal("python3 program.py") as output:
             wait_until(lambda: output().endswith("\n"), output)

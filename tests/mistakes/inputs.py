@@ -16,10 +16,11 @@ from agent.config.schema import Config
 from agent.model.queue import QUEUE_LABEL
 from agent.policy.pods.known_keys import Place, list_known_keys
 from tests.docs.pages import ROOT, command_lines, fenced, marked
+from tests.systemd.document import list_guides
 
 PAGES = (
     ROOT / "README.md",
-    *sorted((ROOT / "docs/guides").glob("*.md")),
+    *list_guides(),
     *(ROOT / "docs/reference" / name for name in ("configuration.md", "helm.md")),
     ROOT / "examples/kubernetes/README.md",
 )

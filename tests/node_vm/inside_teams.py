@@ -1,4 +1,4 @@
-"""Guest steps for `test_interference.py`, whose boot they share: the services of docs/guides/teams.md."""
+"""Guest steps for `test_interference.py`, whose boot they share: the services of docs/optional/teams.md."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Interference on cgroup v2 with PSI: the agent's measurements, and the causes that `pinfold explain` reports.
 
 Timings under emulation are unrealistic, but the guest kernel accounts for CPU time as on a real machine.
-The same boot then runs the services of docs/guides/teams.md.
+The same boot then runs the services of docs/optional/teams.md.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import pytest
 
 from agent.model.cpuset import CPUSet
 from tests.node_vm.scenario import Seen, run_scenario, step
-from tests.systemd.document import GUIDES, bash_blocks, sections
+from tests.systemd.document import bash_blocks, guide_path, sections
 
 pytestmark = [pytest.mark.long, pytest.mark.exhaustive("vm:interference"), pytest.mark.timeout(1800)]
 
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.long, pytest.mark.exhaustive("vm:interference"), pytes
 def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
     boots = ("systemd.cpu_affinity=0-1",)  # the test decides what runs on exclusive CPUs
     guides = {
-        "queues": sections(GUIDES / "teams.md")["1. Define the queues"],
+        "queues": sections(guide_path("teams.md"))["1. Define the queues"],
         "services": bash_blocks("teams.md", "4. Add services"),
     }
     return run_scenario(

@@ -17,7 +17,7 @@ from release.deb import make
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.release.earlier import pack_release
 from tests.systemd.cache import PYTHON, run
-from tests.systemd.document import GUIDES, sections, select
+from tests.systemd.document import guide_path, sections, select
 from tests.twin import host
 from tests.twin.compare import unexplained
 
@@ -39,7 +39,7 @@ def everything(pinfold_job: Path, package: Path, tmp_path_factory: pytest.TempPa
             "upgrade.md": ("Upgrade the Debian package", "Remove the Debian package"),
         }
     )
-    guides["queues"] = sections(GUIDES / "teams.md")["1. Define the queues"]
+    guides["queues"] = sections(guide_path("teams.md"))["1. Define the queues"]
     return run_scenario("inside_isolcpus", pinfold_job, directory, files, boots=["isolcpus=4-7"], guides=guides)
 
 

@@ -30,7 +30,7 @@ DIFFERENT = [
     "topology-33",
     "topology-35",
     "fractions-12",
-]  # docs/concepts/queue-rules.md lists the differences
+]  # docs/optional/queue-rules.md lists the differences
 
 
 @pytest.mark.long

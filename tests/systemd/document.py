@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 GUIDES = Path(__file__).resolve().parents[2] / "docs/guides"
+# The guides among the pages of docs/optional.
+OPTIONAL_GUIDES = ("devices.md", "host-isolation.md", "queues.md", "scheduling.md", "teams.md")
 _HEADING_OR_BLOCK = re.compile(r"^##+ ([^\n]+)$|^```(\w*)\n(.*?)\n```$", re.MULTILINE | re.DOTALL)
 
 
@@ -28,6 +30,16 @@ class Block:
     language: str
     text: str
     output: str = ""
+
+
+def guide_path(page: str) -> Path:
+    """Return the path of the guide with this file name."""
+    return GUIDES.with_name("optional") / page if page in OPTIONAL_GUIDES else GUIDES / page
+
+
+def list_guides() -> list[Path]:
+    """Return the paths of all guides, sorted by file name."""
+    return sorted([*GUIDES.glob("*.md"), *map(guide_path, OPTIONAL_GUIDES)], key=lambda path: path.name)
 
 
 def blocks(path: Path) -> list[Block]:
@@ -60,12 +72,12 @@ def select(headings: dict[str, tuple[str, ...]]) -> dict[str, list[str]]:
 
     Raises KeyError if a section is missing or has no `sh` block.
     """
-    return {heading: sections(GUIDES / page)[heading] for page, each in headings.items() for heading in each}
+    return {heading: sections(guide_path(page))[heading] for page, each in headings.items() for heading in each}
 
 
 def bash_blocks(page: str, heading: str) -> list[str]:
     """Return the `bash` blocks of one section of a guide. Raises KeyError if the section has none."""
-    return sections(GUIDES / page, "bash")[heading]
+    return sections(guide_path(page), "bash")[heading]
 
 
 def matches(shown: str, printed: str) -> bool:

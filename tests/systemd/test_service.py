@@ -25,7 +25,7 @@ from release.bundle import build_wheel
 from tests.release.earlier import extract_release
 from tests.systemd.cache import REPOSITORY, dependency_wheels, root_file_system
 from tests.systemd.container import boot
-from tests.systemd.document import GUIDES, blocks, matches, select
+from tests.systemd.document import blocks, guide_path, matches, select
 from tests.systemd.guide_sections import HEADINGS
 
 # The first run on a machine builds a root file system.
@@ -115,7 +115,7 @@ def test_every_selected_guide_section_is_run(everything: Seen) -> None:
 
 def test_commands_print_what_the_guides_show(everything: Seen) -> None:
     printed = {each["commands"]: each["said"] for seen in everything.values() for each in seen.get("ran", ())}
-    shown = [block for page in HEADINGS for block in blocks(GUIDES / page) if block.output and block.text in printed]
+    shown = [block for page in HEADINGS for block in blocks(guide_path(page)) if block.output and block.text in printed]
     assert shown
     assert [printed[block.text] for block in shown if not matches(block.output, printed[block.text])] == []
 

@@ -2,7 +2,7 @@
 
 Source: KAI-Scheduler plugins/proportion/resource_division. Upstream iterates over hash maps. Here siblings are
 processed in name order, so results are deterministic; upstream's differ only in the last bits of float sums (see
-`docs/concepts/queue-rules.md`).
+`docs/optional/queue-rules.md`).
 """
 
 from __future__ import annotations

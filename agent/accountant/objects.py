@@ -18,6 +18,7 @@ from agent.formats.queues.queue_objects import QueueObjects, joined
 from agent.formats.queues.queue_warnings import ObjectWarning
 from agent.kube.access import ConnectionSettings
 from agent.log import log_event
+from agent.model.problems import Problem
 from agent.model.queue import QUEUE_LABEL
 from agent.queues.accounting.known_objects import PodChanges
 from agent.queues.accounting.mistakes import Mistakes, find_mistakes
@@ -200,7 +201,7 @@ class QueueObjectPoller:
         if cluster is not None:
             health_checks.register_probe("apiserver", lambda: _check_api_server(cluster, service))
 
-    def problems(self) -> list[str]:
+    def problems(self) -> list[Problem]:
         """Return the mistakes in the files, each with its remedy. Any thread may call this."""
         errors = filter(None, [self._service.file_error])
         return Mistakes((*errors, *self._mistakes.errors), (*self._mistakes.warnings, *self._unused)).problems()

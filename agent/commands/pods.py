@@ -34,14 +34,14 @@ def resolve_pod_name(
     known_names: set[str],
     where: str = "on this node",
     *,
-    problems: Sequence[str] = (),
+    problems: Sequence[Problem] = (),
 ) -> str:
     """Return the known "NAMESPACE/NAME" that a pod argument means. Raises NoSuchPodError."""
     candidates = full_names(name, namespace)
     for each in candidates:
         if each in known_names:
             return each
-    known_names = known_names.union(*(Problem.of(problem).pods for problem in problems))
+    known_names = known_names.union(*(problem.pods for problem in problems))
     known_names.difference_update(candidates)
     raise NoSuchPodError(
         f"pod {candidates[-1]} not found {where}{explain_missing_pod(problems, candidates)}",

@@ -70,14 +70,14 @@ class ConfigWatch:
         )
         self._reading = _Reading(loaded)
         self._compared: tuple[object, object] = (None, None)  # the reading and the rules that `_problems` describes
-        self._problems: tuple[str, ...] = ()
+        self._problems: tuple[Problem, ...] = ()
 
     def check(self, calls: BoundedCalls) -> None:
         """Read the files if they have changed. While the disk hangs, the previous result is kept."""
         with suppress(TimeoutError):
             self._reading = calls.run("configuration", self._read_if_changed)
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[Problem, ...]:
         """Return the problems as of the last check or reload, and log the new ones."""
         if self._compared[0] is not self._reading or self._compared[1] is not self.rules.rules:
             self._compared = self._reading, self.rules.rules
@@ -114,7 +114,7 @@ class ConfigWatch:
             text = "; ".join(str(error).splitlines())
             return last if text == last.error else _Reading(last.loaded, text)
 
-    def _describe_difference(self) -> str:
+    def _describe_difference(self) -> Problem | None:
         if error := self._reading.error:
             advice = hint_for_deployment(
                 on_host="correct the files, and verify them with `pinfold config check`", in_pod=_IN_POD
@@ -140,9 +140,9 @@ def _stamp_files(path: Path | None) -> tuple[object, ...] | None:
     return files, *((each.st_ino, each.st_size, each.st_mtime_ns, each.st_ctime_ns) for each in stats)
 
 
-def _format_difference(keys: Sequence[str], files: Sequence[Path]) -> str:
+def _format_difference(keys: Sequence[str], files: Sequence[Path]) -> Problem | None:
     if not keys:
-        return ""
+        return None
     names = join_names(keys, _MAX_KEYS)
     on_host = (
         "run `pinfold config reload`"

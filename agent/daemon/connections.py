@@ -15,6 +15,7 @@ from agent.daemon.observe.devices import DeviceWatch
 from agent.daemon.observe.interference import InterferenceMeter
 from agent.daemon.observe.observer import PodSources
 from agent.daemon.publish.publisher import Publisher
+from agent.model.problems import Problem
 from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
@@ -56,5 +57,5 @@ class LoopOutputs:
     host: HostIsolation | None = None
     restart: Callable[[ContainerCgroup], None] | None = None  # stops a container that started unpinned
     recreate_sockets: Callable[[], str] = lambda: ""  # recreates removed socket files; returns the error, if any
-    server_problems: Callable[[], Sequence[str]] = lambda: ()  # those that do not affect readiness
+    server_problems: Callable[[], Sequence[Problem]] = lambda: ()  # those that do not affect readiness
     page: str = ""  # the URL of the status page

@@ -30,7 +30,7 @@ from agent.formats.workloads.pod_names import full_names, similar_pod
 from agent.log import log_event
 from agent.model.cpuset import CPUSet
 from agent.model.pod import ContainerKind, Pod
-from agent.model.problems import explain_missing_pod
+from agent.model.problems import Problem, explain_missing_pod
 from agent.model.state import PodRecord, ResizeState, State
 from agent.model.verdicts import format_cause
 from agent.node.machine.processes import Process
@@ -340,7 +340,7 @@ class ControlMethods:
 
 
 def find_admitted_pod(
-    state: State, rejected: Mapping[str, Refused], name: str, get_problems: Callable[[], Sequence[str]] = lambda: ()
+    state: State, rejected: Mapping[str, Refused], name: str, get_problems: Callable[[], Sequence[Problem]] = lambda: ()
 ) -> PodRecord:
     """Return the admitted pod with this [NAMESPACE/]NAME. Raises UnknownPodError."""
     here = {record.pod.namespaced_name: record for record in state.pods.values()}

@@ -76,7 +76,7 @@ class Feature:
         """Add to what the status and the reports show. PodResources is already published."""
         return view
 
-    def problems(self) -> Sequence[str]:
+    def problems(self) -> Sequence[Problem]:
         """Return the problems to list in the status."""
         return ()
 
@@ -142,8 +142,8 @@ class Features:
             view = self._call(feature, "add_to_view", feature.add_to_view, view) or view
         return view
 
-    def problems(self) -> list[str]:
-        problems: list[str] = []
+    def problems(self) -> list[Problem]:
+        problems: list[Problem] = []
         for feature in self.all:
             problems += self._call(feature, "problems", feature.problems) or ()
         failures = [_describe_failure(name, error).escaped() for (name, _), error in self._failures.items()]

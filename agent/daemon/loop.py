@@ -36,6 +36,7 @@ from agent.daemon.status import NodeStatus
 from agent.errors import AgentError
 from agent.formats.served.podresources import Answers
 from agent.kube.sources.manifests import ManifestListing
+from agent.model.problems import Problem
 from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.cgroups.names import ContainerCgroup
@@ -115,7 +116,7 @@ class Daemon:
             read_host_units=self._avoid_host_units,
         )
         self._queries = ControlQueries(inbox, inputs, outputs, lambda: state_manager.snapshot, self._status.meter)
-        self._warnings: tuple[str, ...] = ()  # the problems that were last published
+        self._warnings: tuple[Problem, ...] = ()  # the problems that were last published
         self._has_adopted = False  # whether the containers that ran before the agent started have been adopted
         self._heartbeat = self._last_poll = self._last_resync = time.monotonic()
 

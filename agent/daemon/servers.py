@@ -92,7 +92,7 @@ class AgentServers:
         """Recreate the sockets whose file was removed; return the error, if any."""
         return self._listening.recreate_missing()
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[Problem, ...]:
         """Return the servers' problems that do not affect readiness, one sentence each."""
         problems = self._tokens.problems()
         if error := self._get_certificate_error():

@@ -55,7 +55,7 @@ class NodeStatus:
         self._verifier = ContainerVerifier(enforcement)
         self._memory = MemoryWatch(enforcement)
         self._widened: Mapping[str, PodProblem] = {}
-        self._recovery_problem = ""
+        self._recovery_problem: Problem | None = None
         self.meter = inputs.meter or InterferenceMeter(enforcement)
         self.shared_limits = SharedLimitMeter(enforcement)
         self.seen = Observation()  # the inputs of the last decision
@@ -134,7 +134,7 @@ class NodeStatus:
         )
         return self._features.add_to_view(view)
 
-    def list_problems(self) -> tuple[str, ...]:
+    def list_problems(self) -> tuple[Problem, ...]:
         """Return the problems that do not affect readiness, one sentence each."""
         snapshot = self._state_manager.snapshot
         problems = [self._recovery_problem, *sorted(self._problems.warnings.values())]
@@ -146,7 +146,7 @@ class NodeStatus:
         problems += self._waiting.list_rejected_edits()
         problems += self._memory.problems(snapshot)
         if self._inputs.gate is not None:
-            problems.append(self._inputs.gate.problem)
+            problems.append(Problem.of(self._inputs.gate.problem))
         problems += self._outputs.server_problems()
-        problems.append(isolcpus_warning(self._state_manager.managers))
-        return tuple(self._observer.add_manifest_files(Problem.of(problem)) for problem in problems if problem)
+        problems.append(isolcpus_warning(self._state_manager.managers) or None)
+        return tuple(self._observer.add_manifest_files(problem) for problem in problems if problem)

@@ -45,7 +45,7 @@ class AgentPlugin:
         self._on_change = on_change
         self._server = TokenServer(directory.agent_socket, is_stalled)
         self._tasks: list[asyncio.Task[None]] = []
-        self.problem: str = _NO_LIST
+        self.problem: Problem | None = _NO_LIST
 
     @property
     def has_process(self) -> bool:
@@ -95,9 +95,9 @@ class AgentPlugin:
                 if server.devices is None:
                     self._set_problem(_NO_LIST)
                 elif server.followers and server.report is not None:
-                    self._set_problem(server.report)
+                    self._set_problem(Problem(server.report) if server.report else None)
                 elif is_registered(self._directory, server):
-                    self._set_problem("")
+                    self._set_problem(None)
                 else:
                     await self._register_unless_a_process_does()
                     continue
@@ -133,7 +133,7 @@ class AgentPlugin:
             self._on_change()
             await asyncio.to_thread(share_cpu_weight, followers - {""})
 
-    def _set_problem(self, problem: str) -> None:
+    def _set_problem(self, problem: Problem | None) -> None:
         if problem != self.problem:
             self.problem = problem
             log_problem(problem)

@@ -66,7 +66,7 @@ async def switch(directory: PluginDirectory, socket: Path, end_old_streams: Call
         await _send_registration(directory, socket)
 
 
-def describe_failure(error: Exception) -> str:
+def describe_failure(error: Exception) -> Problem:
     """Return the problem that `pinfold status` shows for a failed registration."""
     remedy = error.hint if isinstance(error, AgentError) else "check the kubelet's log"
     return Problem(
@@ -74,7 +74,7 @@ def describe_failure(error: Exception) -> str:
     )
 
 
-def log_problem(problem: str) -> None:
+def log_problem(problem: str | None) -> None:
     if problem:
         log_event(_log, logging.WARNING, "the device plugin has a problem", error=problem)
     else:

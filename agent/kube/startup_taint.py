@@ -20,6 +20,7 @@ from agent.kube.access import AccessError
 from agent.kube.client import HTTPClient, StatusError
 from agent.kube.objects import MAX_OBJECT_BYTES, WRONG_SERVER_HINT, decode_object
 from agent.kube.report_parts import MANAGER, encode_body
+from agent.model.problems import Problem
 from agent.policy.startup_taint import STARTUP_TAINT
 from agent.process.worker import RetryLoop
 
@@ -41,12 +42,12 @@ def poll_seconds(uptime_seconds: float) -> float:
 class StartupTaintRemover:
     """Removes every taint with the startup taint's key, in the thread `worker`. Any thread may read the public attributes.
 
-    get_reason: returns why the taint must stay; "" if it can be removed.
+    get_reason: returns why the taint must stay; None if it can be removed.
     on_change: called when `problem` has changed.
     """
 
     def __init__(
-        self, server: HTTPClient, node: str, get_reason: Callable[[], str], on_change: Callable[[], None]
+        self, server: HTTPClient, node: str, get_reason: Callable[[], Problem | None], on_change: Callable[[], None]
     ) -> None:
         self._server = server
         self._node = node
@@ -58,7 +59,7 @@ class StartupTaintRemover:
         self._has_logged_failure = False
         self.is_tainted = False
         """Whether the Node had the taint when it was last read."""
-        self.problem = ""
+        self.problem: Problem | None = None
         """Why the Node still has the taint; empty if it has none."""
         self.worker = RetryLoop(
             "startup-taint", self._step, self._record_failure, server.abort, max_backoff_seconds=_LONGEST_POLL_SECONDS
@@ -72,7 +73,7 @@ class StartupTaintRemover:
             now = time.monotonic()
             self._read_at = now + poll_seconds(now - self._started_at) * random.uniform(0.8, 1.0)
         if not self.is_tainted:
-            self._report("")
+            self._report(None)
             return max(self._read_at - time.monotonic(), 0.0)
         if reason := self._get_reason():
             self._report(reason)
@@ -116,14 +117,16 @@ class StartupTaintRemover:
             self.worker.record_crash(error, _LONGEST_POLL_SECONDS)
         elif self.is_tainted:
             is_denied = isinstance(error, StatusError) and error.status == HTTPStatus.FORBIDDEN
-            failure = f"it cannot be removed: {error} ({_DENIED_HINT if is_denied else _RETRY_HINT})"
+            failure = Problem(f"it cannot be removed: {error}", remedy=_DENIED_HINT if is_denied else _RETRY_HINT)
             self._report(self._get_reason() or failure, logging.WARNING)
         elif not self._has_logged_failure:  # not a problem of the node, because most nodes never have the taint
             self._has_logged_failure = True
             _log.warning("cannot check for a startup taint", extra={"facts": {"error": error, "hint": error.hint}})
 
-    def _report(self, reason: str, level: int = logging.INFO) -> None:
-        problem = reason and f"the startup taint keeps new pods off the node, because {reason}"
+    def _report(self, reason: Problem | None, level: int = logging.INFO) -> None:
+        problem = reason and Problem(
+            f"the startup taint keeps new pods off the node, because {reason}", remedy=reason.remedy
+        )
         if problem != self.problem:
             self.problem = problem
             self._on_change()

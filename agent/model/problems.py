@@ -98,22 +98,22 @@ def advise(
     return Problem(f"{finding}; {remedy}", kind, pods, files=files, remedy=remedy)
 
 
-def limit_problems(problems: Sequence[str], limit: int, subject: str) -> list[Problem]:
+def limit_problems(problems: Sequence[Problem], limit: int, subject: str) -> list[Problem]:
     """Return the first problems, and one that stands for the others and has their pods."""
-    shown = list(map(Problem.of, problems[:limit]))
-    if omitted := list(map(Problem.of, problems[limit:])):
+    shown = list(problems[:limit])
+    if omitted := problems[limit:]:
         pods = [pod for problem in omitted for pod in problem.pods]
         message = f"{len(omitted)} more problems with {subject} are not shown"
         shown.append(Problem(message, omitted[0].kind, pods, remedy="fix the others first"))
     return shown
 
 
-def select_for_pods(problems: Iterable[str], pods: Collection[str]) -> list[Problem]:
+def select_for_pods(problems: Iterable[Problem], pods: Collection[str]) -> list[Problem]:
     """Return the problems that concern one of these pods."""
-    return [problem for problem in map(Problem.of, problems) if problem.concerns(pods)]
+    return [problem for problem in problems if problem.concerns(pods)]
 
 
-def explain_missing_pod(problems: Sequence[str], names: Collection[str]) -> str:
+def explain_missing_pod(problems: Sequence[Problem], names: Collection[str]) -> str:
     """Return what to append to "pod not found". `names` are the meanings of the user's argument."""
     causes = select_for_pods(problems, [*names, UNKNOWN_POD])
     return "".join(f"; problem: {problem}" for problem in causes)

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Literal
 
 from agent.errors import BadInputError
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
-from agent.model.problems import advise
+from agent.model.problems import Problem, advise
 from agent.model.state import PolicyInForce
 from agent.model.versions import ResizeRule, is_version_at_least
 from agent.policy.cpumanager import static as cpu_static
@@ -244,7 +245,7 @@ def why_nothing_is_pinned(managers: Managers) -> str:
     return ""
 
 
-def isolcpus_warning(managers: Managers) -> str:
+def isolcpus_warning(managers: Managers) -> Problem | Literal[""]:
     """Return a warning with a suggested fix if the configuration conflicts with `isolcpus=`; otherwise return ""."""
     isolated, cpu = managers.machine.isolated & managers.machine.topology.all, managers.cpu
     if cpu is not None and cpu.isolated:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from agent.model.occupancy import Pinning
 from agent.model.podresources import NO_DEVICES, NodeDevices
+from agent.model.problems import Problem
 from agent.model.state import PodProblem
 from agent.policy.cgroups.verification import NodeVerification
 from agent.policy.memorymanager.hugepages import FreeHugepages
@@ -19,7 +20,7 @@ class AgentRuntimeStatus:
     ready: bool = True
     paused: bool = False
     released: bool = False
-    problems: tuple[str, ...] = ()  # one sentence each
+    problems: tuple[Problem, ...] = ()  # one sentence each
     verification: NodeVerification = field(default_factory=NodeVerification)
     misaligned: Mapping[str, PodProblem] = field(default_factory=dict)  # pods with misaligned devices, by UID
     late_starts: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # by UID: containers that started unpinned

@@ -71,7 +71,7 @@ class HealthChecks:
         """Return the results of the liveness checks by name."""
         return {name: probe() for name, (probe, live) in self._probes.items() if live}
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[Problem, ...]:
         """Return the failing checks, each formatted as "check: reason"."""
         failed = []
         for name, check in self.readiness_results().items():

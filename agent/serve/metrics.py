@@ -62,7 +62,7 @@ class NodeMetricsInput:
     released: bool = False
     interference: NodeInterference = field(default_factory=NodeInterference)
     has_startup_taint: bool = False
-    problems: Sequence[str] = ()  # those of `pinfold status`
+    problems: Sequence[Problem] = ()  # those of `pinfold status`
 
 
 def _kubelet_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
@@ -139,7 +139,7 @@ def _pinfold_gauges(snapshot: NodeMetricsInput) -> Iterator[Metric]:
         marked,
     )
     yield build_gauge_family("pinfold_refused_pods", "Pods that are currently rejected.", [({}, snapshot.rejected)])
-    kinds = Counter(Problem.of(problem).kind for problem in snapshot.problems)
+    kinds = Counter(problem.kind for problem in snapshot.problems)
     yield build_gauge_family(
         "pinfold_problems",
         "Problems that `pinfold status` lists, by kind.",

@@ -16,7 +16,7 @@ from agent.formats.stored.evictions import encode_eviction
 from agent.model.eviction import Eviction, StopEffect
 from agent.model.occupancy import BoundPod, Occupancy, PendingPod
 from agent.model.pod import Pod
-from agent.model.problems import select_for_pods
+from agent.model.problems import Problem, select_for_pods
 from agent.model.queue import QUEUE_LABEL
 from agent.model.state import Epoch, State
 from agent.policy.cgroups.intents import LoweredLimits
@@ -74,7 +74,7 @@ class NodeView(AgentRuntimeStatus):
         """The state with the marks that are not saved. No decision may use it."""
         return add_marks(self.state, self.widened)
 
-    def with_failed_checks(self, failed: tuple[str, ...]) -> NodeView:
+    def with_failed_checks(self, failed: tuple[Problem, ...]) -> NodeView:
         """Return the view with these results of the health checks, which can change while the loop is blocked."""
         problems = (*failed, *self.problems[self.failed_checks :])
         return replace(self, problems=problems, ready=not failed, failed_checks=len(failed))

@@ -63,7 +63,7 @@ RESERVATIONS = {
 }
 
 
-def find_ignored_settings(loaded: LoadedConfig) -> tuple[str, ...]:
+def find_ignored_settings(loaded: LoadedConfig) -> tuple[Problem, ...]:
     """Return one sentence for each ignored setting or file. Values from the kubelet config are not checked."""
     blank = "a section without a value is off; write {} to turn it on, or null to keep it off"
     faults = [(key, blank) for key in loaded.blank_sections]

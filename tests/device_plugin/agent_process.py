@@ -16,7 +16,9 @@ from agent.serve.loop import ServingLoop
 
 def main(directory, problem_file):
     with ServingLoop() as loop:
-        plugin = AgentPlugin(loop, PluginDirectory(directory), lambda: problem_file.write_text(f"[{plugin.problem}]"))
+        plugin = AgentPlugin(
+            loop, PluginDirectory(directory), lambda: problem_file.write_text(f"[{plugin.problem or ''}]")
+        )
         plugin.start()
         for line in sys.stdin:
             plugin.publish([CPUToken(f"0-{index}", 0 if index < int(line) else None, True) for index in range(64)])

@@ -45,7 +45,7 @@ class Node:
         """Publish a new list, and wait until the kubelet has it and the agent sees no problem."""
         free = next(self._amounts)
         self.agent.publish(tokens(free))
-        wait_for_value(lambda: (self.kubelet.healthy(), self.agent.problem), ({0: free}, ""))
+        wait_for_value(lambda: (self.kubelet.healthy(), self.agent.problem), ({0: free}, None))
         return free
 
     def start_process(self, *flags):

@@ -74,7 +74,7 @@ def test_agent_takes_over_from_a_killed_process_and_shows_its_problems(node):
     process = node.start_process()
     node.start_agent()
     node.agent.publish(tokens(9))
-    wait_until(lambda: f"{node.directory.kubelet_socket}: no such socket" in node.agent.problem)
+    wait_until(lambda: f"{node.directory.kubelet_socket}: no such socket" in str(node.agent.problem))
     with node.kubelet.running():
         node.update()
         process.kill()
@@ -341,7 +341,7 @@ def test_unusable_saved_list_is_not_advertised(node, content):
         node.agent.publish(tokens(3))
         wait_for_value(node.kubelet.healthy, {0: 3})
         if content is None:
-            wait_until(lambda: node.agent.problem.startswith(f"{saved}: Is a directory; after a reboot"))
+            wait_until(lambda: str(node.agent.problem).startswith(f"{saved}: Is a directory; after a reboot"))
         else:
             wait_until(lambda: saved.read_bytes() != content and not node.agent.problem)
 

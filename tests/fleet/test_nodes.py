@@ -127,7 +127,9 @@ def test_damaged_annotation_is_reported(key: str, value: str | None, reason: str
 
 def test_reason_for_observing_is_shown_once() -> None:
     worker, why = Worker(), "the kubelet runs with cpuManagerPolicy static"
-    worker.show(verification=NodeVerification(disabled=why), problems=(f"observe-only mode, no pod is pinned: {why}",))
+    worker.show(
+        verification=NodeVerification(disabled=why), problems=(Problem(f"observe-only mode, no pod is pinned: {why}"),)
+    )
     assert cells(worker, "STATUS", "REASON") == ["Degraded,Observing", f"observe-only mode, no pod is pinned: {why}"]
 
 
@@ -139,7 +141,9 @@ def test_misspelt_label_of_a_pod_does_not_degrade_the_node() -> None:
 
 def test_unrelated_problem_does_not_hide_the_reason_for_observing() -> None:
     worker = Worker()
-    worker.show(verification=NodeVerification(disabled="enforcement.backend is none"), problems=("the disk is full",))
+    worker.show(
+        verification=NodeVerification(disabled="enforcement.backend is none"), problems=(Problem("the disk is full"),)
+    )
     assert worker.node_view().reason.split("; ") == [
         "no pod is pinned: enforcement.backend is none",
         "the disk is full",

@@ -10,6 +10,7 @@ import pytest
 from agent.kube.access import ConnectionSettings
 from agent.kube.client import HTTPClient
 from agent.kube.startup_taint import StartupTaintRemover, poll_seconds
+from agent.model.problems import Problem
 from tests.kube.servers import served
 from tests.kube.tainted_node import DEDICATED, STARTUP, TaintedNode
 from tests.support.waiting import wait_for_value, wait_until
@@ -18,7 +19,7 @@ UNREACHABLE = {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "
 
 
 @contextmanager
-def removing(answer, get_reason=lambda: "", timeout_seconds=30.0):
+def removing(answer, get_reason=lambda: None, timeout_seconds=30.0):
     with served(answer) as server:
         client = HTTPClient(ConnectionSettings(server.url, timeout_seconds=timeout_seconds))
         remover = StartupTaintRemover(client, "n1", get_reason, lambda: None)
@@ -35,26 +36,26 @@ def test_taint_is_removed_with_any_value_and_effect_and_other_taints_stay():
     node = TaintedNode([STARTUP, UNREACHABLE, STARTUP | {"effect": "NoExecute", "value": "true"}, similar])
     with removing(node.answer) as remover:
         wait_for_value(lambda: (node.taints, remover.is_tainted), ([UNREACHABLE, similar], False))
-    assert (len(node.patches), remover.problem) == (1, "")
+    assert (len(node.patches), remover.problem) == (1, None)
 
 
 def test_taint_stays_while_there_is_a_reason():
-    node, reasons = TaintedNode([STARTUP]), ["it rains"]
+    node, reasons = TaintedNode([STARTUP]), [Problem("it rains")]
     with removing(node.answer, lambda: reasons[-1]) as remover:
-        wait_until(lambda: remover.problem.endswith("because it rains"))
-        reasons.append("it snows")
-        wait_until(lambda: remover.problem.endswith("because it snows"))
+        wait_until(lambda: str(remover.problem).endswith("because it rains"))
+        reasons.append(Problem("it snows"))
+        wait_until(lambda: str(remover.problem).endswith("because it snows"))
         assert (remover.is_tainted, node.patches) == (True, [])
-        reasons.append("")
-        wait_for_value(lambda: (node.taints, remover.problem), ([], ""))
+        reasons.append(None)
+        wait_for_value(lambda: (node.taints, remover.problem), ([], None))
 
 
 def test_problem_ends_when_an_administrator_removes_the_taint():
     node = TaintedNode([STARTUP])
-    with removing(node.answer, lambda: "it rains") as remover:
+    with removing(node.answer, lambda: Problem("it rains")) as remover:
         wait_until(lambda: remover.problem)
         node.taints = []
-        wait_for_value(lambda: (remover.is_tainted, remover.problem), (False, ""))
+        wait_for_value(lambda: (remover.is_tainted, remover.problem), (False, None))
 
 
 def test_taint_that_another_program_adds_during_the_removal_stays():
@@ -70,7 +71,7 @@ def test_node_is_not_written_until_the_taint_appears(taints):
     node = TaintedNode(taints)
     with removing(node.answer) as remover:
         wait_until(lambda: node.reads)
-        assert (node.patches, remover.problem) == ([], "")
+        assert (node.patches, remover.problem) == ([], None)
         node.add(STARTUP)
         wait_for_value(lambda: node.taints, taints or [])
 
@@ -85,17 +86,18 @@ def test_node_is_not_written_until_the_taint_appears(taints):
 def test_denied_removal_is_a_problem_until_it_succeeds(status, message, hint):
     node = TaintedNode([STARTUP], before_patch=lambda: (status, message))
     with removing(node.answer) as remover:
-        wait_until(lambda: f"{message} ({hint}" in remover.problem)
+        wait_until(lambda: f"{message} ({hint}" in str(remover.problem))
+        assert remover.problem.remedy.startswith(hint)
         assert remover.is_tainted
         node.before_patch = lambda: None
-        wait_for_value(lambda: (node.taints, remover.problem), ([], ""))
+        wait_for_value(lambda: (node.taints, remover.problem), ([], None))
 
 
 def test_taint_that_a_webhook_restores_is_a_problem():
     node = TaintedNode([STARTUP])
     node.after_patch = lambda: node.add(STARTUP)
     with removing(node.answer) as remover:
-        wait_until(lambda: "has restored the taint" in remover.problem)
+        wait_until(lambda: "has restored the taint" in str(remover.problem))
 
 
 @pytest.mark.parametrize(("status", "body"), [(403, {"message": "forbidden"}), (200, {"items": []}), (200, [])])
@@ -108,7 +110,7 @@ def test_node_that_cannot_be_read_is_logged_once_and_is_no_problem(status, body,
 
     with removing(answer) as remover:
         wait_until(lambda: len(reads) > 2)
-    assert (remover.is_tainted, remover.problem) == (False, "")
+    assert (remover.is_tainted, remover.problem) == (False, None)
     assert caplog.messages == ["cannot check for a startup taint"]
 
 
@@ -123,7 +125,7 @@ def hanging_patches():
 
 def test_removal_is_repeated_after_the_api_server_has_hung():
     with hanging_patches() as node, removing(node.answer, timeout_seconds=0.3) as remover:
-        wait_until(lambda: "timed out" in remover.problem)
+        wait_until(lambda: "timed out" in str(remover.problem))
         node.before_patch = lambda: None
         wait_for_value(lambda: node.taints, [])
 

@@ -16,6 +16,7 @@ import pytest
 import yaml
 
 from agent.formats.served.heartbeat import Heartbeat
+from agent.model.problems import Problem
 from tests.e2e import packages
 from tests.fleet.agents import Worker, agent_pod, small
 from tests.kube.tainted_node import DEDICATED, STARTUP
@@ -34,7 +35,7 @@ def server() -> APIServer:
     """A cluster in which n1 has a pinned pod, n2 reports a problem with control characters, and n3 has no agent."""
     pods = (named("db", guaranteed("4")), replace(named("web", app()), namespace="team", labels={"tier": "front"}))
     first, second, bare = Worker(small(), *pods), Worker(name="n2"), Worker(name="n3")
-    second.show(problems=("NRI: \x1b[2Jgone\nn9 Ready",))
+    second.show(problems=(Problem("NRI: \x1b[2Jgone\nn9 Ready"),))
     return APIServer(
         {
             "nodes": [first.node({"pool": "db"}), second.node(), bare.node()],
@@ -117,7 +118,7 @@ def test_tables_fit_the_terminal_also_for_a_large_node(tmp_path: Path, command: 
     machine = node(regular(256, numa=8), memory_policy="Static", topology_policy="single-numa-node")
     large = Worker(machine, *pods, name="ip-10-0-123-45.eu-west-1.compute.internal")
     troubled = Worker(name="東京データセンター第二計算ノード")
-    troubled.show(problems=("NRI: \x1b[2Jthe connection to the container runtime was lost",))
+    troubled.show(problems=(Problem("NRI: \x1b[2Jthe connection to the container runtime was lost"),))
     server = APIServer(
         {
             "nodes": [each.node() for each in (large, troubled)],

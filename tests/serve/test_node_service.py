@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.client import connect, watch
+from agent.model.problems import Problem
 from agent.proto import node_v1_pb2 as v1
 from agent.serve import node_service as node_feed
 from agent.serve.loop import ServingLoop
@@ -70,7 +71,7 @@ def test_watch_sends_full_state_then_changes(served: Served) -> None:
     removed = next(events)
     assert (pod_names(removed.state), list(removed.removed_uids)) == ([], ["a"])
 
-    served.show(replace(served.view, ready=False, problems=("the disk is full",)))
+    served.show(replace(served.view, ready=False, problems=(Problem("the disk is full"),)))
     unready = next(events)
     assert (unready.state.node.ready, list(unready.state.node.problems)) == (False, ["the disk is full"])
     assert (pod_names(unready.state), list(unready.order)) == ([], [])

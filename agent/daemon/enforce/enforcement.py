@@ -89,7 +89,7 @@ class Enforcement:
     affinities: AffinityReader = field(default_factory=AffinityReader)
     observe_reason: str = ""  # the reason for observe-only mode, in which allocations are not applied
     # returns a description of any other manager that pins CPUs on this node
-    conflicting_manager: Callable[[], str] = lambda: ""
+    conflicting_manager: Callable[[], Problem | None] = lambda: None
     # for each exclusive container of a kubelet pod: whether it was unpinned when first observed
     found_unpinned: dict[ContainerCgroup, bool] = field(default_factory=dict)
     running_containers: Collection[ContainerCgroup] = ()  # kubelet containers that the pod status reports as running
@@ -103,7 +103,7 @@ class Enforcement:
     _stale: set[str] = field(default_factory=set)  # UIDs of the pods that make an `apply` due, and that it visits
     _locked: set[PodCgroup] = field(default_factory=set)  # they stay without a cpuset, as under a static kubelet
     _intents: tuple[EnforcementTarget, Intents] | None = None
-    _kubepods_problems: tuple[str, ...] = ()
+    _kubepods_problems: tuple[Problem, ...] = ()
 
     def __post_init__(self) -> None:
         self.own = OwnCgroups(self.exec_cgroups, self.slices)
@@ -515,9 +515,9 @@ class Enforcement:
         self._kubepods_problems = (advise(finding, "restart the kubelet to add them"),) if missing else ()
         return missing
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[Problem, ...]:
         """Return a message for each problem that prevents pinning or could revert it."""
-        problems: list[str] = []
+        problems: list[Problem] = []
         if self.observe_reason:
             remedy = "to let pinfold pin them, see `pinfold docs migration`"
             problems.append(Problem(describe_observe_only_mode(self.observe_reason), remedy=remedy))

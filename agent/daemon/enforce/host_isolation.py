@@ -200,7 +200,7 @@ class HostIsolation:
         """Return by PID the CPUs that services' processes have chosen, which a change of their cpuset may have reset."""
         return {str(affinity.pid): str(affinity.cpus) for affinity in self._isolator.remembered_affinities}
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[Problem, ...]:
         """Return a message for each host isolation failure, such as IRQs that could not be moved or restored."""
         stalled = (
             ("host isolation: a write to a host setting or to the state directory is hanging",)
@@ -303,7 +303,7 @@ class HostIsolation:
         log_event(_log, logging.INFO, event, exclusive=str(goal.exclusive), writes=len(result.written), first=first)
 
 
-def _describe_problems(report: _IsolationPassResult) -> Iterator[str]:
+def _describe_problems(report: _IsolationPassResult) -> Iterator[Problem]:
     for part, found in report.result.parts.items():
         yield from (Problem(f"host isolation: {each}", remedy=each.hint) for each in found.warnings)
         # `ConfinedUnits` reports the conflicts, which also exist without host isolation.

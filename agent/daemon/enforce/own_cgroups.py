@@ -28,7 +28,7 @@ class OwnCgroups:
 
     exec_cgroups: ExecCgroups | None
     slices: WorkloadSlices | None
-    problems: tuple[str, ...] = ()
+    problems: tuple[Problem, ...] = ()
     _machine: Machine | None = None  # whose CPUs the parent cgroup has
 
     def prepare(self, target: EnforcementTarget, intents: Intents) -> Mapping[CgroupKey, AgentError]:

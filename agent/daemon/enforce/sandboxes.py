@@ -16,7 +16,7 @@ from agent.daemon.decide.state import Snapshot
 from agent.daemon.decide.target import EnforcementTarget
 from agent.daemon.features import Feature
 from agent.log import log_event
-from agent.model.problems import advise
+from agent.model.problems import Problem, advise
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.sandboxes import compute_released_spec_settings, compute_spec_settings, is_sandboxed_handler
@@ -63,7 +63,7 @@ class SandboxUpdater(Feature):
         # owned by the thread, and keyed by container ID
         self._is_sandboxed: dict[str, bool] = {}
         self._sent: dict[str, Settings] = {}
-        self._problem = ""
+        self._problem: Problem | None = None
         self._loop = RetryLoop("sandboxes", self._send_changes, self._report_failure, lambda: None, eager=True)
         self.worker = self._loop.worker
 
@@ -82,7 +82,7 @@ class SandboxUpdater(Feature):
             self._desired = (snapshot.enforcement_target, keys) if keys else None
             self._loop.run_now()
 
-    def problems(self) -> Sequence[str]:
+    def problems(self) -> Sequence[Problem]:
         """Return why a sandbox does not have its settings, if an update has failed."""
         return (self._problem,) if self._problem else ()
 
@@ -101,7 +101,7 @@ class SandboxUpdater(Feature):
                     failures.append(CgroupError(f"container {key.container} of pod {name}", str(error)))
         if failures:
             raise failures[0]
-        self._problem = ""
+        self._problem = None
         return _IDLE_SECONDS
 
     def _select_sandboxed(self, keys: Collection[ContainerCgroup]) -> list[ContainerCgroup]:

@@ -56,7 +56,7 @@ class QueueAccess(Feature):
     read_for_reclaim: Callable[[], HostQueues | None] = lambda: None
     is_remote: bool = False  # the node's reports ask a separate accountant
     review: QueueReview | None = None
-    get_object_problems: Callable[[], Sequence[str]] = lambda: ()  # the mistakes in `queues.objects`
+    get_object_problems: Callable[[], Sequence[Problem]] = lambda: ()  # the mistakes in `queues.objects`
     object_files: Sequence[str] = ()
     accountant_label: str = ""  # the agent's own accountant also limits the pods with this label
     add_evictions: Callable[[QueueInputs], QueueInputs] = lambda queues: queues  # set by `HostReclaim`
@@ -95,7 +95,7 @@ class QueueAccess(Feature):
         """Return the problems of the queue objects, and of the pods in queues."""
         of_objects = [
             Problem(problem, ProblemKind.QUEUES, files=self.object_files, remedy=problem.remedy).escaped()
-            for problem in map(Problem.of, self.get_object_problems())
+            for problem in self.get_object_problems()
         ]
         of_pods = self.review.problems if self.review is not None else ()
         return [*limit_problems(of_objects, _MAX_PROBLEMS, "queues"), *limit_problems(of_pods, _MAX_PROBLEMS, "queues")]

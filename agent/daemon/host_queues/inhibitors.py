@@ -25,7 +25,7 @@ class StartInhibitors:
         self._files = files
         self._calls = calls
         self._lost = sorted(list_inhibitors(directory).difference(recorded))
-        self._breaches: dict[str, str] = {}  # by UID
+        self._breaches: dict[str, Problem] = {}  # by UID
         self.may_exist = True
 
     def set(self, uids: Collection[str]) -> None:
@@ -49,7 +49,7 @@ class StartInhibitors:
             f"{inhibitor_path(self._directory, uid)}, and that systemd sees this path, also at boot",
         )
 
-    def problems(self) -> list[str]:
+    def problems(self) -> list[Problem]:
         """Return a message for each inhibitor that had no eviction at the agent's start, or that has not worked."""
         hint = "start its service and the units that depend on it yourself, and then restart the agent"
         lost = [_describe(uid, f"the record of the eviction of {uid} is lost", hint) for uid in self._lost]

@@ -49,6 +49,7 @@ if TYPE_CHECKING:
 _CHECK_SECONDS = 10.0  # how often to ask systemd about the units of waiting victims, and about obstacles
 _SLOW_SECONDS = 2.0  # after a longer reading of the units, queries and checks use its result for a while
 _REST_FACTOR = 4  # that while, in multiples of the reading's duration
+_DISK_HINT = "check the free space and the permissions of the state directory"
 _OVERDUE_SECONDS = 120.0  # after the grace period, a stop is a problem; systemd's default timeout is 90 s
 _log = logging.getLogger("pinfold")
 
@@ -83,8 +84,8 @@ class HostReclaim(Feature):
         self._stopper = stopper or WorkloadStopper(enforcement.hierarchy, enforcement.exec_cgroups, enforcement.slices)
         self._file = EvictionsFile(state_manager.directory, state_manager.file_ops)
         self._calls = state_manager.calls or BoundedCalls()
-        self._errors: tuple[str, ...] = ()
-        self._load_errors: tuple[str, ...] = ()
+        self._errors: tuple[Problem, ...] = ()
+        self._load_errors: tuple[Problem, ...] = ()
         self._checked_seconds = -math.inf  # when systemd was last asked without a change to carry out
         self._is_queried = False
         self.stop_effects: Mapping[str, StopEffect] = {}  # as last read
@@ -102,7 +103,7 @@ class HostReclaim(Feature):
         is_stopping = any(eviction.phase is EvictionPhase.STOPPING for eviction in self.evictions)
         return is_stopping or self._is_queried or bool(self._errors)
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[Problem, ...]:
         """Return a message for each step that has failed."""
         return (*self._load_errors, *self._inhibitors.problems(), *self._errors)
 
@@ -128,7 +129,7 @@ class HostReclaim(Feature):
     def after_decision(self, snapshot: Snapshot, seen: Observation) -> None:
         """Begin the next reclaim, stop its victims, and start those that may return."""
         manager = self._manager
-        errors: list[str] = []
+        errors: list[Problem] = []
         waiting = find_waiting_pods(manager.state, manager.rejected)
         if not waiting and not self.evictions and not self._errors and not self._inhibitors.may_exist:
             return
@@ -149,7 +150,8 @@ class HostReclaim(Feature):
         try:
             self._inhibitors.set(inhibited)
         except OSError as error:
-            errors.append(f"{manager.directory}: {error.strerror}; evicted services cannot be held or let go")
+            message = f"{manager.directory}: {error.strerror}; evicted services cannot be held or let go"
+            errors.append(Problem(message, files=[manager.directory], remedy=_DISK_HINT))
         with self._resting_if_slow():
             self._stop_victims(inhibited, seen.now_seconds, errors, is_check_due=is_check_due)
         self._give_back(inhibited, errors)
@@ -175,7 +177,13 @@ class HostReclaim(Feature):
     # --- the decision ---
 
     def _decide(
-        self, seen: Observation, queues: QueueInputs, waiting: Sequence[Pod], errors: list[str], *, is_check_due: bool
+        self,
+        seen: Observation,
+        queues: QueueInputs,
+        waiting: Sequence[Pod],
+        errors: list[Problem],
+        *,
+        is_check_due: bool,
     ) -> None:
         """Begin the next reclaim. systemd is asked only if there are victims, or if its last answer may prevent them."""
         manager = self._manager
@@ -226,7 +234,7 @@ class HostReclaim(Feature):
         pods = index_pods(admitted, (rejection.pod for rejection in self._manager.rejected.values()))
         return describe_harm(replace(plan.effect, pins=plan.stopped_pins), pods, self._queues, eviction.reclaimer)
 
-    def _find_inhibited(self, seen: Observation, errors: list[str]) -> dict[str, Pod | None]:
+    def _find_inhibited(self, seen: Observation, errors: list[Problem]) -> dict[str, Pod | None]:
         """Return the evicted pins that may not run, by UID. The pod is None if its manifest cannot be read."""
         state = self._manager.state
         wanted = {desired.pod.uid: desired.pod for desired in seen.wanted}
@@ -251,7 +259,7 @@ class HostReclaim(Feature):
         directory = self._manager.rules.options.manifests
         return directory is not None and os.path.lexists(directory / manifest_name(eviction.pod.partition("/")[2]))
 
-    def _is_applied(self, eviction: Eviction, errors: list[str]) -> bool:
+    def _is_applied(self, eviction: Eviction, errors: list[Problem]) -> bool:
         try:
             if not self._enforcement.plan_writes(self._manager.snapshot.enforcement_target, [eviction.uid]):
                 return True
@@ -266,7 +274,7 @@ class HostReclaim(Feature):
         return False
 
     def _stop_victims(
-        self, inhibited: Mapping[str, Pod | None], now: float, errors: list[str], *, is_check_due: bool
+        self, inhibited: Mapping[str, Pod | None], now: float, errors: list[Problem], *, is_check_due: bool
     ) -> None:
         for index, eviction in enumerate(self.evictions):
             try:
@@ -279,7 +287,7 @@ class HostReclaim(Feature):
                     Problem(f"cannot stop evicted pod {eviction.pod}: {error}", pods=[eviction.pod], remedy=error.hint)
                 )
 
-    def _stop_victim(self, index: int, now: float, errors: list[str]) -> None:
+    def _stop_victim(self, index: int, now: float, errors: list[Problem]) -> None:
         eviction = self.evictions[index]
         pod = self._manager.state.pods[eviction.uid].pod
         if is_host_workload(pod.uid) and self._is_released:
@@ -309,7 +317,7 @@ class HostReclaim(Feature):
             self._replace(index, signalled_seconds=now)
 
     def _keep_stopped(
-        self, index: int, inhibited: Mapping[str, Pod | None], errors: list[str], *, is_check_due: bool
+        self, index: int, inhibited: Mapping[str, Pod | None], errors: list[Problem], *, is_check_due: bool
     ) -> None:
         """Stop what was started despite the inhibitor: a trigger, a container, or a service whose drop-in is older."""
         eviction = self.evictions[index]
@@ -340,7 +348,7 @@ class HostReclaim(Feature):
             units = tuple(replace(saved, is_cancelled=saved.name in cancelled) for saved in eviction.saved_units)
             self._replace(index, units=units)
 
-    def _stop(self, index: int, pod: Pod, plan: StopPlan, errors: list[str]) -> bool:
+    def _stop(self, index: int, pod: Pod, plan: StopPlan, errors: list[Problem]) -> bool:
         """Save the units that a plan adds, and then stop the pod. Return False if they cannot be saved."""
         before = self.evictions
         after = (*before[:index], _with_plan(before[index], pod, plan, is_first=False), *before[index + 1 :])
@@ -357,7 +365,7 @@ class HostReclaim(Feature):
 
     # --- the return ---
 
-    def _give_back(self, inhibited: Mapping[str, Pod | None], errors: list[str]) -> None:
+    def _give_back(self, inhibited: Mapping[str, Pod | None], errors: list[Problem]) -> None:
         """Start the units of the victims that are admitted again, unpinned or released."""
         returned = [
             eviction
@@ -387,13 +395,14 @@ class HostReclaim(Feature):
             deferred=", ".join(dict(plan.deferred)) or None,
         )
 
-    def _save(self, evictions: tuple[Eviction, ...], errors: list[str]) -> bool:
+    def _save(self, evictions: tuple[Eviction, ...], errors: list[Problem]) -> bool:
         if evictions != self._saved:
             self._saved = None
             try:
                 self._calls.run("evictions", partial(self._file.save, evictions))
             except OSError as error:
-                errors.append(f"{self._file.path}: {error.strerror}; no pod is evicted until the file can be written")
+                message = f"{self._file.path}: {error.strerror}; no pod is evicted until the file can be written"
+                errors.append(Problem(message, files=[self._file.path], remedy=_DISK_HINT))
                 return False
             self._saved = evictions
         return True

@@ -52,7 +52,7 @@ class QueueReview:
         self._calls = state_manager.calls or BoundedCalls()
         self._file = QueueRejectionsFile(state_manager.directory, state_manager.file_ops)
         self._saved: frozenset[str] | None = None  # None if the file's content is uncertain
-        self._load_error = ""  # set while the unusable file is still in place
+        self._load_error: Problem | None = None  # set while the unusable file is still in place
         self.is_record_lost = False  # until all pods that may have been rejected are known
         self.problems: tuple[Problem, ...] = ()
         try:
@@ -95,10 +95,10 @@ class QueueReview:
             self.is_record_lost = False
         save_error = self._save()
         found = (self._describe_damage(), save_error, *problems)
-        self.problems = tuple(Problem.of(problem).escaped() for problem in found if problem)
+        self.problems = tuple(problem.escaped() for problem in found if problem)
 
-    def _describe_damage(self) -> str:
-        """Return the problem of an unusable file, or "". It lasts until that file is deleted, also across restarts."""
+    def _describe_damage(self) -> Problem | None:
+        """Return the problem of an unusable file, or None. It lasts until that file is deleted, also across restarts."""
         path, kept = self._file.path, self._file.damaged_path
         if self._load_error or not os.path.lexists(kept):
             return self._load_error
@@ -107,15 +107,15 @@ class QueueReview:
             f"{path} could not be used, and is kept as {kept.name}", ProblemKind.QUEUES, files=[path], remedy=remedy
         )
 
-    def _save(self) -> str:
-        """Save the rejections if they have changed. Return the problem, or ""."""
+    def _save(self) -> Problem | None:
+        """Save the rejections if they have changed. Return the problem, or None."""
         if self.rejected == self._saved or self._is_read_only:
-            return ""
+            return None
         self._saved = None
         try:
             if self._load_error:
                 self._calls.run("queue rejections", self._file.set_aside)
-                self._load_error = ""
+                self._load_error = None
             self._calls.run("queue rejections", partial(self._file.save, self.rejected))
         except OSError as error:
             advice = "check the disk; a restart would forget which pods the queues have rejected"
@@ -123,4 +123,4 @@ class QueueReview:
                 f"{self._file.path}: {error.strerror}", ProblemKind.QUEUES, files=[self._file.path], remedy=advice
             )
         self._saved = self.rejected
-        return ""
+        return None

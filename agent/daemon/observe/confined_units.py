@@ -129,7 +129,7 @@ class ConfinedUnits:
                 self._confinements = self._isolator.read_confinements(workloads)[0]
                 self._stamp, self._read_at, self._read_error = stamp, now, ""
 
-    def problems(self, snapshot: Snapshot) -> tuple[str, ...]:
+    def problems(self, snapshot: Snapshot) -> tuple[Problem, ...]:
         """Return a message for each unit that has only exclusive CPUs, or why they are unknown. A new one is also logged."""
         watched = self._get_watched()
         confinements = () if snapshot.mode is Mode.RELEASED else self._confinements if watched is None else watched

@@ -11,7 +11,7 @@ from agent.daemon.decide.state import StateManager
 from agent.log import log_event
 from agent.model.plurals import format_count
 from agent.model.podresources import CPU_TOKENS, NO_DEVICES, NodeDevices, PassedDevices
-from agent.model.problems import ProblemKind, advise
+from agent.model.problems import Problem, ProblemKind, advise
 from agent.model.state import PodProblem, State
 from agent.policy.reconcile.devices import (
     DEVICES_ELSEWHERE,
@@ -120,7 +120,7 @@ class DeviceWatch:
             self._devices = replace(devices, wait_began=began)
         return self._devices
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[Problem, ...]:
         """Return a problem if pods have CPU tokens although the device plugin is disabled."""
         pods = self._state_manager.state.pods
         names = [pods[uid].pod.namespaced_name for uid in self._devices.tokens if uid in pods]

@@ -21,7 +21,7 @@ from agent.kube.sources.manifests import ManifestListing
 from agent.model.cpuset import format_list
 from agent.model.derived import without_key
 from agent.model.pod import MEMORY, Pod
-from agent.model.problems import advise
+from agent.model.problems import Problem, advise
 from agent.model.state import PodPhase, PodRecord, ResizeState, nodes_of
 from agent.model.verdicts import format_cause
 from agent.node.cgroups.errors import CgroupError, CgroupTimeoutError
@@ -72,16 +72,16 @@ class PinWatch(Feature):
         self._manager = manager
         self._enforcement = enforcement
         self._slices = enforcement.slices
-        self._outdated: tuple[str, ...] = ()
+        self._outdated: tuple[Problem, ...] = ()
         self._clock = clock
         # A unit that is missing after a reboot needs no grace period.
         self._is_first_check_of_boot = manager.rules.has_rebooted_since(manager.state)
         self._is_thorough = False
         self._grace_seconds = MISSING_UNIT_SECONDS
         self._checked: object = None  # the pins that `update` last checked; None if a check is due
-        self._missing: Mapping[str, str] = {}  # the problem of each pin without a unit, by UID
+        self._missing: Mapping[str, Problem] = {}  # the problem of each pin without a unit, by UID
         self._idle_since: Mapping[str, float] = {}  # of those pins that have no process either
-        self._orphans: tuple[str, ...] = ()
+        self._orphans: tuple[Problem, ...] = ()
 
     def refresh(self, query: Query | None) -> bool:
         """Make the next iteration check the pins again, because systemd restarts a service without notifying the agent.
@@ -180,7 +180,7 @@ class PinWatch(Feature):
         """Return the UIDs of the pins that have no unit and no process, and must give way to other pods."""
         return tuple(uid for uid, since in self._idle_since.items() if self._clock() - since >= self._grace_seconds)
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[Problem, ...]:
         """Return a message for each pin without a unit or with a failure, and each outdated or orphaned drop-in."""
         failures = self._slices.health.problems() if self._slices is not None else ()
         return (*self._missing.values(), *failures, *self._orphans, *self._outdated)
@@ -267,7 +267,7 @@ def _lowers_memory_limit(record: PodRecord) -> bool:
 
 
 def confirm_pod_pinned(
-    pod: Pod, state_manager: StateManager, enforcement: Enforcement, problems: Sequence[str]
+    pod: Pod, state_manager: StateManager, enforcement: Enforcement, problems: Sequence[Problem]
 ) -> None:
     """Check that the pod is admitted with the requested resources, and that its systemd slice enforces the allocation.
 

@@ -162,7 +162,7 @@ class PodSources:
         """Look up a pod by UID in the latest data from the pod sources. Thread-safe."""
         return next((each for source in self._sources for each in source.view().wanted if each.pod.uid == uid), None)
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[Problem, ...]:
         """Return one problem message for each invalid object in the sources, and for each key of pods that has no effect."""
         views = [source.view() for source in self._sources]
         ignored_keys: dict[str, Sequence[LintFinding]] = {}
@@ -255,7 +255,7 @@ class InputCollector:
         self.handlers: Handlers = ()  # those with which to decide on the last observation
         self.has_waiting_pods = False  # whether a pod, an edit or a resize was not accepted in the last iteration
         self._listing = ManifestListing()
-        self._rejected_edits: tuple[str, ...] = ()  # rejected manifest edits; their pods keep running unchanged
+        self._rejected_edits: tuple[Problem, ...] = ()  # rejected manifest edits; their pods keep running unchanged
         self._terminations: Mapping[str, Problem] = {}  # by UID, of the pods that the next decision may terminate
         self._kept_unlisted: Sequence[str] = ()  # the pods that any invalid manifest may define
         self._manifests_read: float | None = None
@@ -286,7 +286,7 @@ class InputCollector:
             return self._calls.run("manifests", self.manifests.list_pods)
         except TimeoutError as error:
             problem = f"{self.manifests.path}: {error.strerror}; pods from this directory keep their allocations"
-            return ManifestListing(self._listing.pods, (problem,), readable=False)
+            return ManifestListing(self._listing.pods, (Problem(problem),), readable=False)
 
     def invalidate(self) -> None:
         """Record that an input has changed, so that the next reconcile iteration is not skipped."""
@@ -372,13 +372,13 @@ class InputCollector:
         self._sources.refresh()
         self._devices.refresh()
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[Problem, ...]:
         """Return one message for each problem with a manifest or with an object from another pod source, or with devices."""
         listing = self._listing
         # if the directory is unreadable, its failing health check has these messages
-        manifests: list[str] = []
+        manifests: list[Problem] = []
         if listing.readable:
-            manifests += (Problem.of(problem).with_pods(self._kept_unlisted) for problem in listing.problems)
+            manifests += (problem.with_pods(self._kept_unlisted) for problem in listing.problems)
             manifests += (*listing.notes, *self._rejected_edits)
             for uid, problem in self._terminations.items():
                 record = self._state_manager.state.pods.get(uid)

@@ -17,6 +17,7 @@ from agent.formats.served.podresources import Answers, AnswersEncoder
 from agent.model.cpuset import CPUSet
 from agent.model.occupancy import BoundPod, Pinning
 from agent.model.podresources import PassedDevices
+from agent.model.problems import Problem
 from agent.model.state import State
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.mode import Mode
@@ -86,7 +87,7 @@ class Publisher:
         """Record that a cgroup change made by another program was reverted."""
         self._drift.append(description)
 
-    def publish(self, view: NodeView, problems: tuple[str, ...], *, has_pending_changes: bool) -> None:
+    def publish(self, view: NodeView, problems: tuple[Problem, ...], *, has_pending_changes: bool) -> None:
         """Complete a view of the node, and publish it to the local servers and report targets.
 
         has_pending_changes: whether a configuration, topology or mode change is not applied yet.

@@ -121,11 +121,11 @@ class DeliveryStatus:
             self._on_change()
 
     @property
-    def problem(self) -> str:
-        """Why reports do not arrive, and what to do; "" if they do."""
+    def problem(self) -> Problem | None:
+        """Why reports do not arrive, and what to do; None if they do."""
         error = self._failure or self._obstacle
         if error is None:
-            return ""
+            return None
         return Problem(
             f"reports are not delivered to reports.{self.name}: {error}", ProblemKind.REPORTS, remedy=error.hint
         )
@@ -189,7 +189,7 @@ class Reporter:
         }
         self.report: Occupancy | None = None
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[Problem, ...]:
         """Return one message for each destination that does not receive the reports."""
         remote = (target.status for target in self._targets if isinstance(target, RemoteSink))
         return tuple(filter(None, (each.problem for each in (*self._statuses.values(), *remote))))

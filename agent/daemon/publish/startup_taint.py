@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from agent.config.schema import Config
 from agent.daemon.decide.state import Snapshot
+from agent.model.problems import Problem
 from agent.node.state.mode import Mode
 from agent.policy.startup_taint import why_taint_stays
 from agent.process.own_pod import own_pod_name
@@ -55,12 +56,12 @@ class StartupTaint:
         """Return whether the Node is known to have the taint."""
         return self._remover is not None and self._remover.is_tainted
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[Problem, ...]:
         """Return why the Node still has the taint, if it does."""
-        problem = self._remover.problem if self._remover is not None else ""
+        problem = self._remover.problem if self._remover is not None else None
         return (problem,) if problem else ()
 
-    def _find_reason(self) -> str:
+    def _find_reason(self) -> Problem | None:
         mode = self._get_snapshot().mode
         return why_taint_stays(
             is_ready=self._health_checks.is_ready(),

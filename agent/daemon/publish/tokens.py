@@ -59,15 +59,14 @@ class TokenAdvertiser:
         self._tokens: tuple[CPUToken, ...] = ()
         self._published: tuple[tuple[CPUToken, ...], str, bool] | None = None
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[Problem, ...]:
         """Return why the kubelet does not get the current tokens, if it should."""
         if self._plugin is None:
             return ()
-        messages = [self._plugin.problem]
+        problems = [self._plugin.problem]
         if self._config.devicePlugin is None and self._plugin.has_process and own_pod_name() is None:
-            messages.append(_STRAY_PROCESS)  # the chart removes its process itself
-        problems = map(Problem.of, filter(None, messages))
-        return tuple(Problem(problem, ProblemKind.CPU_TOKENS, remedy=problem.remedy) for problem in problems)
+            problems.append(_STRAY_PROCESS)  # the chart removes its process itself
+        return tuple(Problem(problem, ProblemKind.CPU_TOKENS, remedy=problem.remedy) for problem in problems if problem)
 
     def advertise(self, view: NodeView) -> None:
         """Advertise the tokens of this view. Starts the server when it is first needed."""

@@ -54,7 +54,7 @@ class DeletedPod:
 @dataclass(frozen=True, slots=True)
 class _PodEntry:
     pod: NodePod | None = None
-    problem: str = ""
+    problem: Problem | None = None
     ignored_keys: tuple[LintFinding, ...] = ()
 
     @property
@@ -120,7 +120,7 @@ class PodCache:
     queue_label: str = QUEUE_LABEL  # the configurable label to keep
     _entries: dict[str, _PodEntry] = field(default_factory=dict)
     _deleted: tuple[str, ...] = ()  # UIDs, the newest last
-    _problems: dict[str, str] = field(default_factory=dict, init=False)
+    _problems: dict[str, Problem] = field(default_factory=dict, init=False)
     # by UID, with the pod's name; `_ignored_by_name` is derived from it, and None after a change
     _ignored_keys: dict[str, tuple[str, tuple[LintFinding, ...]]] = field(default_factory=dict, init=False)
     _ignored_by_name: Mapping[str, tuple[LintFinding, ...]] | None = field(default=None, init=False)

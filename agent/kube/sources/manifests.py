@@ -38,8 +38,8 @@ class ManifestListing:
     """The pods and problems found in the manifest directory."""
 
     pods: tuple[DesiredPod, ...] = ()
-    problems: tuple[str, ...] = ()  # "FILE[:LINE]: message", one per error
-    notes: tuple[str, ...] = ()  # warnings about fields and files that have no effect; the pods still run
+    problems: tuple[Problem, ...] = ()  # "FILE[:LINE]: message", one per error
+    notes: tuple[Problem, ...] = ()  # warnings about fields and files that have no effect; the pods still run
     readable: bool = True  # False if the directory cannot be listed; `pods` then has the last known pods
     files: Mapping[str, str] = field(default_factory=dict, compare=False)  # each pod's path, by "namespace/name"
 
@@ -66,8 +66,8 @@ class ManifestDirectory:
     _files: dict[str, _CachedManifestFile] = field(default_factory=dict)
     _last: ManifestListing = field(default_factory=ManifestListing)
     _near: list[DesiredPod] = field(default_factory=list)  # the pods whose device was not found
-    _skipped: tuple[str, ...] = ()
-    _ignored: tuple[str, ...] = ()  # files that contain pods but are ignored because of their names
+    _skipped: tuple[Problem, ...] = ()
+    _ignored: tuple[Problem, ...] = ()  # files that contain pods but are ignored because of their names
     # for other files: whether each contains a pod
     _others: dict[str, tuple[_Signature, bool]] = field(default_factory=dict)
 
@@ -81,7 +81,7 @@ class ManifestDirectory:
             problem = (
                 f"{_display_path(self.path)}: {error.strerror}{make}; pods from this directory keep their allocations"
             )
-            return ManifestListing(self._last.pods, (problem,), readable=False)
+            return ManifestListing(self._last.pods, (Problem(problem),), readable=False)
         changed = found.keys() != self._files.keys() or any(
             self._files[name].signature != signature for name, signature in found.items()
         )
@@ -114,7 +114,7 @@ class ManifestDirectory:
 
     def _scan_directory(self) -> Mapping[str, _Signature]:
         found: dict[str, _Signature] = {}
-        passed_over: list[str] = []
+        passed_over: list[Problem] = []
         self.on_device = os.major(self.path.stat().st_dev) != 0
         with os.scandir(self.path) as entries:
             files = sorted(
@@ -145,7 +145,7 @@ class ManifestDirectory:
         self._skipped = tuple(passed_over)
         return found
 
-    def _ignored_file_warnings(self, entries: Iterable[os.DirEntry[str]]) -> Iterable[str]:
+    def _ignored_file_warnings(self, entries: Iterable[os.DirEntry[str]]) -> Iterable[Problem]:
         """Yield warnings about ignored manifests: files with an unsupported extension, and files in subdirectories.
 
         Users may expect these files to be read, because the kubelet accepts any extension.
@@ -209,7 +209,7 @@ class ManifestDirectory:
         earlier = (each for each in before.pods if problems and each.pod.namespaced_name not in names)
         return _CachedManifestFile(signature, (*found.pods, *earlier), problems, signature)
 
-    def _ignored_field_warnings(self) -> Iterable[str]:
+    def _ignored_field_warnings(self) -> Iterable[Problem]:
         for name, file in self._files.items():
             for pod in file.pods:
                 for each in pod.findings:
@@ -219,7 +219,7 @@ class ManifestDirectory:
                     if kind is ProblemKind.MANIFESTS or is_problem(each):
                         yield Problem(text, kind, [pod.pod.namespaced_name], remedy=each.advice)
 
-    def _duplicate_pod_errors(self) -> Iterable[str]:
+    def _duplicate_pod_errors(self) -> Iterable[Problem]:
         first: dict[str, str] = {}
         for name, file in self._files.items():
             for each in file.pods:

@@ -35,7 +35,7 @@ class SourceView:
     wanted: tuple[DesiredPod, ...] = ()
     synced: bool = False  # the source has been read at least once
     fault: str = ""  # the current read error; empty while the source is reachable
-    problems: tuple[str, ...] = ()  # one message for each invalid object
+    problems: tuple[Problem, ...] = ()  # one message for each invalid object
     # the labels and annotations without an effect, by "namespace/name"; other pods are omitted
     ignored_keys: Mapping[str, tuple[LintFinding, ...]] = field(default_factory=dict)
     instances: Mapping[str, ContainerCgroup] = field(default_factory=dict)  # by container id
@@ -175,7 +175,7 @@ def _select_decision_inputs(desired_pod: DesiredPod) -> DesiredPod:
     return replace(desired_pod, pod=strip_metadata(desired_pod.pod), resize=resize)
 
 
-def _format_source_error(error: Exception) -> str:
+def _format_source_error(error: Exception) -> Problem:
     if isinstance(error, AgentError):
         return Problem.from_error(error)
     _log.error("a pod source failed", exc_info=error)

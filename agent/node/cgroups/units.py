@@ -160,7 +160,7 @@ class UnitWriter:
         except SystemdError:
             return CPUSet()
 
-    def list_warnings(self) -> tuple[str, ...]:
+    def list_warnings(self) -> tuple[Problem, ...]:
         """Return a warning if settings are not stored for systemd, and one if systemd had to write a container."""
         unstored = "written directly, bypassing systemd, so a daemon-reload briefly reverts the settings"
         reset = "written through systemd, which resets memory.oom.group and revokes devices that a hook added"

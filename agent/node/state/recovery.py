@@ -28,12 +28,12 @@ class RecoveryNote:
         checkpoint = f"on {now:%Y-%m-%d at %H:%M} UTC, the checkpoint {self.directory / file_names.STATE}"
         self.unsaved = f"{checkpoint} {damage}, and the state was recovered from {origin}"
 
-    def check(self) -> str:
-        """Save a new note if that is possible. Return the problem, or "" if there is no note."""
+    def check(self) -> Problem | None:
+        """Save a new note if that is possible. Return the problem, or None if there is no note."""
         path = self.directory / file_names.RECOVERY
         text = self.unsaved
         if not text and not self.files.exists(path):
-            return ""
+            return None
         with suppress(OSError):
             if self.unsaved:
                 replace_file(self.files, path, f"{text}\n".encode(errors="replace"))

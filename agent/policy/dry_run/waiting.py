@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
+from agent.model.problems import Problem
 from agent.model.state import PodRecord, ResizeState, State
 from agent.policy.dry_run.remedies import RemedyFinder
 from agent.policy.managers import Managers
@@ -94,7 +95,7 @@ class WaitingPods:
         )
         return {uid: finder.find(uid).hint for uid in finder.waiting}
 
-    def list_rejected_edits(self) -> list[str]:
+    def list_rejected_edits(self) -> list[Problem]:
         """Describe each pod that does not follow its manifest, and will not without a change."""
         reasons = {
             name: (rejection.message, rejection.hint)

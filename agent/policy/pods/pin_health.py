@@ -52,7 +52,7 @@ class PinReading:
         )
         return advise(kills, remedy, ProblemKind.MEMORY, [self.pod.namespaced_name])
 
-    def describe_failure(self) -> str:
+    def describe_failure(self) -> Problem:
         """Describe the failed unit and the next steps."""
         service = systemd_service_for_pod(self.pod)
         return advise(
@@ -93,7 +93,7 @@ class PinHealth:
                 killed[uid] = self.killed_seconds[uid]
         return PinHealth(found, killed, total)
 
-    def problems(self) -> Iterator[str]:
+    def problems(self) -> Iterator[Problem]:
         """Describe the recent OOM kills and the failed units."""
         for uid, each in self.readings.items():
             if uid in self.killed_seconds:
@@ -101,7 +101,7 @@ class PinHealth:
             if each.failure:
                 yield each.describe_failure()
 
-    def notes(self, uid: str) -> Iterator[str]:
+    def notes(self, uid: str) -> Iterator[Problem]:
         """Describe all OOM kills of one pin, and its failed unit."""
         if (each := self.readings.get(uid)) is not None:
             if each.oom_kills:

@@ -31,7 +31,7 @@ def keep_running(
     *,
     is_paused: bool = False,
     handlers: Handlers = (),
-) -> tuple[list[DesiredPod], tuple[str, ...]]:
+) -> tuple[list[DesiredPod], tuple[Problem, ...]]:
     """Return the desired pods, keeping the running version of any pod whose edited manifest would be rejected.
 
     The second result has one message per rejected edit. Rejected edits are checked again whenever the state changes.
@@ -41,7 +41,7 @@ def keep_running(
         return [], ()
     running = {record.pod.namespaced_name: record for record in state.pods.values()}
     kept: list[DesiredPod] = []
-    rejected: list[str] = []
+    rejected: list[Problem] = []
     for desired in wanted:
         name = desired.pod.namespaced_name
         record = running.get(name)

@@ -26,11 +26,11 @@ class Mistakes:
     errors: tuple[AgentError, ...] = ()  # files and objects that cannot be used
     warnings: tuple[ObjectWarning, ...] = ()
 
-    def problems(self) -> list[str]:
+    def problems(self) -> list[Problem]:
         """Return the messages for the agent's status."""
         return [
             *map(Problem.from_error, self.errors),
-            *(warning.text for warning in self.warnings if warning.is_problem),
+            *(Problem(warning.text) for warning in self.warnings if warning.is_problem),
         ]
 
 

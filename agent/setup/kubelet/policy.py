@@ -119,8 +119,8 @@ class KubeletPolicyWatch:
         self._kubelet = get_kubelet
         self._known: dict[Path, tuple[int, str]] = {}
 
-    def describe_conflict(self) -> str:
-        """Describe the kubelet policy that conflicts with pinfold; empty if there is none.
+    def describe_conflict(self) -> Problem | None:
+        """Describe the kubelet policy that conflicts with pinfold; None if there is none.
 
         The kubelet's state files are cached, and re-read only when they change.
         """
@@ -135,7 +135,7 @@ class KubeletPolicyWatch:
             if origin := next((where for where, policy in origins.items() if policy == pinning), ""):
                 conflict = PolicyConflict(key, pinning, origin)
                 return Problem(f"{conflict} and pins the same containers as pinfold", remedy=KubeletConflictError.hint)
-        return ""
+        return None
 
 
 def detect_kubelet_policy(kubelet: Kubelet) -> KubeletPolicy:

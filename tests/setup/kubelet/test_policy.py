@@ -122,16 +122,16 @@ def test_queries_configz_when_kubelet_directory_is_missing(tmp_path: Path, share
 
 def test_detects_kubelet_that_enables_pinning_later(tmp_path: Path) -> None:
     state, watch = tmp_path / "cpu_manager_state", KubeletPolicyWatch(lambda: Kubelet(tmp_path))
-    assert watch.describe_conflict() == ""
+    assert watch.describe_conflict() is None
     state.write_text('{"policyName":"none"}')
-    assert watch.describe_conflict() == ""
+    assert watch.describe_conflict() is None
     state.write_text('{"policyName":"static"}')
     os.utime(state, (1, 1))
     assert watch.describe_conflict().startswith(
         f"{state}: the kubelet runs with cpuManagerPolicy static and pins the same"
     )
     state.unlink()
-    assert watch.describe_conflict() == ""
+    assert watch.describe_conflict() is None
 
 
 def test_agents_pod_detects_a_static_kubelet_without_its_files_and_configz(tmp_path, monkeypatch):

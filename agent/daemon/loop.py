@@ -168,6 +168,8 @@ class Daemon:
         self.inbox.reject_pending(AgentError("the agent is stopping", hint="retry after the agent has restarted"))
         with self._problems.catching_errors("enforcement"):
             self._restore_shared_quotas()
+            if self._enforcement.loaded is not None:
+                self._enforcement.loaded.load_all()
 
     def _restore_shared_quotas(self) -> None:
         """Raise the quotas that were lowered for a pod's current load, because nothing will follow that load any more."""

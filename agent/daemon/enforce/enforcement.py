@@ -14,6 +14,7 @@ from pathlib import Path, PurePosixPath
 from agent.daemon.decide.target import EnforcementTarget, compute_cgroup_intents
 from agent.daemon.enforce.inheritance import Inheritance
 from agent.daemon.enforce.last_pass import LastPass, SteadyPass
+from agent.daemon.enforce.loaded_cpusets import LoadedCpusets
 from agent.daemon.enforce.narrowing import Narrowing, NarrowingPass
 from agent.daemon.enforce.own_cgroups import OwnCgroups
 from agent.daemon.enforce.reader import CgroupReader, Located, TaskLocations
@@ -99,6 +100,7 @@ class Enforcement:
     lowered_limits: LoweredLimits = field(default_factory=dict)  # of pods that have exceeded their CPU limit
     added_cpus: AddedCPUs = field(default_factory=dict)  # what other NRI plugins have added to containers' cpusets
     own: OwnCgroups = field(init=False)
+    loaded: LoadedCpusets | None = field(init=False)  # None without `units`
     _last: LastPass = field(default_factory=LastPass)
     _stale: set[str] = field(default_factory=set)  # UIDs of the pods that make an `apply` due, and that it visits
     _locked: set[PodCgroup] = field(default_factory=set)  # they stay without a cpuset, as under a static kubelet
@@ -107,6 +109,7 @@ class Enforcement:
 
     def __post_init__(self) -> None:
         self.own = OwnCgroups(self.exec_cgroups, self.slices)
+        self.loaded = LoadedCpusets(self.units) if self.units is not None else None
         if self.tasks is None and self.hierarchy is not None:
             self.tasks = TaskFinder(self.hierarchy)
 
@@ -172,6 +175,18 @@ class Enforcement:
         only_changes: read only the pods that have changed since the last call, if the change cannot affect others. A change of
             the shared pool is written to the others, unless they inherit it.
         """
+        is_periodic = self._last.target is None
+        result = self._run_passes(target, only_changes=only_changes)
+        if self.loaded is not None:
+            self.loaded.follow(target.state)
+            result = replace(result, drift=self.loaded.name_writers(result.drift))
+            self.loaded.load_some(self.located.seen.paths, is_idle=is_periodic and not result.written)
+            if target.released:
+                self.loaded.load_all()
+        return result
+
+    def _run_passes(self, target: EnforcementTarget, *, only_changes: bool) -> EnforcementResult:
+        """Run one pass, and a second one over all cgroups if the first has changed what they need."""
         widened = self.narrowing.widened.keys()
         first = self._run_pass(target, only_changes=only_changes)
         if first.faults or self._kubepods_problems:
@@ -344,7 +359,7 @@ class Enforcement:
         scope: the UIDs of the pods that were read; None for all.
         """
         intents = adjust_settings_for_task_locations(self.get_intents(target), seen.groups, tasks)
-        if self.inheritance is not None and self.units is not None:  # each write of a pod's slice is a call to systemd
+        if self.inheritance is not None and self.units is not None:  # systemd must load each new cpuset of a slice
             intents = detach_pinned_pods(intents, seen.paths, tasks)
         narrowing = self.narrowing
         if self.hierarchy is not None:

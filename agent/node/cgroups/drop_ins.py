@@ -1,4 +1,4 @@
-"""Stores the cgroup settings of a container's scope as drop-in files, which systemd reads at its next daemon-reload.
+"""Stores the cgroup settings of a scope or a pod's slice as drop-in files, which systemd reads at its next daemon-reload.
 
 Setting a property would make systemd rewrite the whole cgroup from the unit. That clears `memory.oom.group`, and revokes
 the devices that a hook or a hotplug agent added to the device filter.
@@ -19,7 +19,7 @@ from agent.node.cgroups.errors import CgroupError
 from agent.node.state.files import FileOps, replace_file
 
 TRANSIENT_UNITS = "run/systemd/transient"
-_HEADER = "# Written by pinfold, so that the setting survives `systemctl daemon-reload`.\n[Scope]\n"
+_HEADER = "# Written by pinfold, so that the setting survives `systemctl daemon-reload`.\n"
 _OWN_FILES = ("50-AllowedCPUs.conf", "50-AllowedMemoryNodes.conf", "50-CPUQuota.conf")
 _RECENT_SECONDS = 2.0  # systemd writes a drop-in first, and the cgroup later in the same call
 
@@ -38,38 +38,43 @@ class DropIns:
 
     def __init__(self, root: Path) -> None:
         self._directory = root / TRANSIENT_UNITS
-        self._units: set[str] = set()  # the scopes that may have files of pinfold
+        self._units: set[str] = set()  # the units that may have files of pinfold
         self._is_listed = False  # whether `_units` includes those of previous agent processes
 
+    def is_transient(self, unit: str) -> bool:
+        """Return whether the unit runs, and systemd stores its properties in this directory."""
+        return exists(self._directory / unit)
+
     def store(self, unit: str, assignments: Mapping[str, str]) -> None:
-        """Write one drop-in for each setting. Do nothing if the scope has stopped. Raises DropInError.
+        """Write one drop-in for each setting. Do nothing if the unit has stopped. Raises DropInError.
 
         assignments: the lines of each setting, by its name.
         """
-        if not exists(self._directory / unit):
+        if not self.is_transient(unit):
             return
         self._units.add(unit)
         directory = self._directory / f"{unit}.d"
+        section = "[Slice]" if unit.endswith(".slice") else "[Scope]"
         try:
             directory.mkdir(0o755, exist_ok=True)
             for name, lines in assignments.items():
-                replace_file(
-                    FileOps(), directory / f"50-{name}.conf", f"{_HEADER}{lines}\n".encode(), 0o644, sync=False
-                )
+                content = f"{_HEADER}{section}\n{lines}\n".encode()
+                replace_file(FileOps(), directory / f"50-{name}.conf", content, 0o644, sync=False)
         except OSError as error:
-            if exists(self._directory / unit):
+            if self.is_transient(unit):
                 raise DropInError(directory, f"cannot write a drop-in: {error.strerror}") from error
 
     def remove_orphans(self, running: Collection[str]) -> None:
-        """Remove pinfold's files of scopes that have stopped. systemd removes only the drop-ins that it has loaded.
+        """Remove pinfold's files of units that have stopped. systemd removes only the drop-ins that it has loaded.
 
-        running: scopes that need not be checked.
+        running: units that need not be checked.
         """
         if not self._is_listed:
             self._is_listed = True
-            self._units.update(each.name.removesuffix(".d") for each in self._directory.glob("*.scope.d"))
+            for pattern in ("*.scope.d", "*-pod*.slice.d"):
+                self._units.update(path.name.removesuffix(".d") for path in self._directory.glob(pattern))
         for unit in self._units.difference(running):
-            if exists(self._directory / unit):
+            if self.is_transient(unit):
                 continue
             self._units.remove(unit)
             for path in (self._directory / f"{unit}.d" / name for name in _OWN_FILES):

@@ -3,6 +3,7 @@
 - A container's scope belongs to the runtime. It is written directly, and the settings are stored in drop-in files.
 - A slice, or a scope of `pinfold exec`, is written through unit properties. The kubelet updates its slices through systemd,
   which would otherwise revert the cpuset each time.
+- If only the CPUs of a kubelet pod's slice change, it is written like a scope. `load_cpusets` sets the property later.
 - A cgroup that systemd does not manage is written directly.
 
 If a setting cannot be stored, it is still written directly. A daemon-reload would revert it, so the agent warns meanwhile.
@@ -11,7 +12,7 @@ If a setting cannot be stored, it is still written directly. A daemon-reload wou
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -45,6 +46,11 @@ def is_runtime_scope(group: PurePosixPath) -> bool:
     return group.suffix == ".scope" and unit_of(group) is not None and parse_cgroup(group) is not None
 
 
+def _is_pod_slice(group: PurePosixPath) -> bool:
+    parsed = parse_cgroup(group)
+    return group.suffix == ".slice" and parsed is not None and bool(parsed.uid)
+
+
 class UnitWriter:
     """Writes cgroup settings, and stores them for systemd.
 
@@ -72,6 +78,12 @@ class UnitWriter:
         self._fresh: set[PurePosixPath] = set()  # the cgroups written since the settings were last persisted
         self._not_persisted: dict[PurePosixPath, CgroupError] = {}
         self._reset: dict[PurePosixPath, CgroupError] = {}  # the containers that only systemd could write
+        self._unloaded: dict[PurePosixPath, CPUSet] = {}
+
+    @property
+    def unloaded(self) -> Collection[PurePosixPath]:
+        """The pods' slices whose CPUs are only in a drop-in, oldest first. An update through systemd would revert them."""
+        return self._unloaded.keys()
 
     def observe(self, group: PurePosixPath, settings_to_read: Settings = EVERY_SETTING) -> Observed:
         try:
@@ -91,7 +103,8 @@ class UnitWriter:
         Raises CgroupError if the cgroup cannot be written, and ValueError for an empty cpuset.
         """
         if not is_runtime_scope(group):
-            self._write_through_systemd(group, settings)
+            if not self._write_pod_cpus(group, settings):
+                self._write_through_systemd(group, settings)
             return
         try:
             self.write_scope(group, settings)
@@ -105,6 +118,17 @@ class UnitWriter:
         """Write a container's scope and its drop-ins without calling systemd. Raises the same errors as `write`."""
         self._store(group, settings, self._write_drop_ins)  # first, so that a reload in between reverts nothing
         self._hierarchy.write(group, settings)
+
+    def load_cpusets(self, groups: Iterable[PurePosixPath]) -> None:
+        """Set the CPUs of some `unloaded` slices as properties. Stop at the first error, because systemd may hang."""
+        for group in groups:
+            if self._is_migrating():
+                return
+            cpus = self._unloaded.pop(group, None)
+            if cpus is not None and self._drop_ins.is_transient(group.name):  # otherwise the pod has ended
+                self._store(group, Settings(cpus), self._set_properties)
+                if group in self._not_persisted:
+                    return
 
     def persist_as_properties(self, settings: Mapping[PurePosixPath, Settings]) -> None:
         """Store the current settings of these cgroups for systemd, unless they are already stored."""
@@ -124,6 +148,7 @@ class UnitWriter:
         self._stored = {group: stored for group, stored in self._stored.items() if group in here}
         self._not_persisted = {group: error for group, error in self._not_persisted.items() if group in here}
         self._reset = {group: error for group, error in self._reset.items() if group in here}
+        self._unloaded = {group: cpus for group, cpus in self._unloaded.items() if group in here}
         self._drop_ins.remove_orphans({group.name for group in here})
 
     def has_stored_cpus(self, group: PurePosixPath) -> bool:
@@ -151,6 +176,7 @@ class UnitWriter:
                 if not cpus <= self._hierarchy.observe(group).effective:
                     self._hierarchy.write(group, Settings(cpus=cpus))
         self._stored = {}
+        self._unloaded = {}
         self._drop_ins.remove_orphans(())
 
     def read_loaded_cpus(self, group: PurePosixPath) -> CPUSet:
@@ -170,6 +196,20 @@ class UnitWriter:
             if (error := next(iter(errors.values()), None)) is not None
         )
 
+    def _write_pod_cpus(self, group: PurePosixPath, settings: Settings) -> bool:
+        """Write the CPUs of a pod's slice without calling systemd. Return False if this write needs systemd."""
+        cpus = settings.cpus
+        if not cpus or settings != Settings(cpus, inherits=settings.inherits) or not _is_pod_slice(group):
+            return False
+        if group in self._not_persisted or not self._drop_ins.is_transient(group.name):
+            return False
+        self._unloaded[group] = cpus
+        try:
+            self.write_scope(group, settings)
+        except (NoControllerError, CgroupPermissionError):
+            return False
+        return group not in self._not_persisted
+
     def _write_through_systemd(self, group: PurePosixPath, settings: Settings) -> None:
         """Set the unit's properties, and write directly whatever the cgroup still lacks."""
         unit = unit_of(group)
@@ -180,6 +220,7 @@ class UnitWriter:
                 self._hierarchy.write(group, Settings(mems=settings.mems))
         if self._is_migrating():
             self._stored.pop(group, None)
+            self._unloaded.pop(group, None)
             settings = lacking(self.observe(group), settings)
         elif unit is not None:
             self._store(group, settings, self._set_properties)
@@ -216,6 +257,8 @@ class UnitWriter:
         self._drop_ins.store(group.name, assignments_of(settings))
 
     def _set_properties(self, group: PurePosixPath, settings: Settings) -> None:
+        # systemd applies all properties in each call, so it must not be left with older CPUs.
+        settings = Settings(self._unloaded.pop(group, None)).overlaid(settings)
         self._call_systemd(group, properties_of(settings), settings)
 
     def _call_systemd(self, group: PurePosixPath, properties: Sequence[Property], changing: Settings) -> None:

@@ -5,92 +5,22 @@ from __future__ import annotations
 import errno
 import os
 import random
-import time
-from contextlib import ExitStack, contextmanager
-from pathlib import PurePosixPath
+from contextlib import ExitStack
 
 import pytest
 
 from agent.config.schema import Config
 from agent.daemon.decide.rules import ConfiguredRules
-from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.enforce.inheritance import Inheritance
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
-from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.cgroups.kubepods import KubeletCgroups
-from agent.node.cgroups.units import UnitWriter
 from agent.policy.cgroups.names import ContainerCgroup, Driver, KubepodsCgroup
-from tests.daemon.scripted_node import Node, iterate
-from tests.node.cgroups.scripted_units import Subtree
+from tests.daemon.scripted_node import iterate
+from tests.daemon.systemd_node import BEST_EFFORT, BURSTABLE, KERNELS, OLD_LINUX, SystemdNode, pin_pod
 from tests.node.machine.sysfs_tree import regular, write_tree
 from tests.policy.nodes import machine, managers
 
 ALL, POOL = "0-7", "0,2-7"
-OLD_LINUX = (5, 10)
-KERNELS = [OLD_LINUX, (6, 1), (7, 3)]
-BURSTABLE, BEST_EFFORT = QOSClass.BURSTABLE, QOSClass.BEST_EFFORT
-
-
-class SystemdNode(Node):
-    """A node with the systemd driver. `containers` has the cgroups of each pod's containers."""
-
-    def __init__(self, folder):
-        super().__init__(folder)
-        self.systemd = Subtree(folder)
-        self.systemd.kernel = self.kernel
-        self.containers = {}
-
-    def start_pod(self, name, qos=QOSClass.GUARANTEED, **cpus):
-        if qos is QOSClass.GUARANTEED:
-            self.containers[name] = self.run_pod(name, **cpus)
-            return self.containers[name][0]
-        parent, (instance,) = self.cgroup(self.top.pod_cgroup_path(qos, name)), self.list_pod(name, app="0.1")
-        self.pods[name]["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "10m"}} if qos is BURSTABLE else {}
-        self.containers[name] = [self.cgroup(parent / f"crio-{instance}.scope", tasks=True)]
-        return self.containers[name][0]
-
-    def end_pod(self, name):
-        parent = self.containers.pop(name)[0].parent
-        for pid in self.hierarchy.list_pids(parent):
-            self.kernel.end(pid)
-        self.hierarchy.remove(parent)
-        del self.pods[name]
-
-    def configured(self, group):
-        return self.kernel.read(self.kernel.root / group / "cpuset.cpus")
-
-    def effective(self, group):
-        return self.kernel.read(self.kernel.root / group / "cpuset.cpus.effective")
-
-    def look(self):
-        self.daemon.call("look", {})
-
-    def list_unapplied(self):
-        pods = self.daemon.call("status", {"cached": True})["pods"]
-        return [pod["name"] for pod in pods for entry in pod["containers"] if entry["enforcement"] != "applied"]
-
-    @contextmanager
-    def running(self, *, inherits=True, has_systemd=True, **options):
-        groups = KubeletCgroups(self.hierarchy)
-        units = UnitWriter(self.hierarchy, self.systemd.bus, files=self.kernel) if has_systemd else None
-        persist = units and units.persist_as_properties
-        self.enforcement = Enforcement(
-            enforcer=CgroupEnforcer(units or self.hierarchy, groups.find, time.monotonic, on_converged=persist),
-            hierarchy=self.hierarchy,
-            files=self.files,
-            kubelet=groups,
-            units=units,
-            inheritance=Inheritance(self.hierarchy, groups, units) if inherits else None,
-        )
-        with (
-            self.systemd.manager.listening(),
-            self.agent(enforcement=self.enforcement, resync_seconds=3600.0, **options),
-        ):
-            self.look()
-            self.look()
-            yield self
 
 
 @pytest.fixture
@@ -100,15 +30,6 @@ def node(tmp_path):
     return node
 
 
-def pin_pod(node):
-    """Start a pod with one exclusive CPU, and return the calls to systemd and the cgroups that were written."""
-    node.start_pod("pinned", app="1")
-    node.kernel.writes.clear()
-    node.systemd.manager.calls.clear()
-    iterate(node)
-    return len(node.systemd.asked), {PurePosixPath(path).parent for path, _ in node.kernel.writes}
-
-
 @pytest.mark.parametrize("neighbors", [0, 20])
 def test_cost_of_a_pinned_pod_does_not_depend_on_its_neighbors(node, neighbors):
     for number in range(neighbors):
@@ -116,7 +37,7 @@ def test_cost_of_a_pinned_pod_does_not_depend_on_its_neighbors(node, neighbors):
     with node.running():
         calls, written = pin_pod(node)
         (own,) = node.containers.pop("pinned")
-        assert (calls, written) == (4, {node.web.parents[1], node.batch.parents[1], own.parent, own})
+        assert (calls, written) == (3, {node.web.parents[1], node.batch.parents[1], own.parent, own})
         assert {node.effective(group) for (group,) in node.containers.values()} == {POOL}
         assert node.list_unapplied() == []
 
@@ -127,7 +48,7 @@ def test_pool_change_writes_no_pod_whose_containers_all_have_exclusive_cpus(node
     neighbors = [node.start_pod(f"other{number}", app="1") for number in range(4)]
     with node.running():
         calls, written = pin_pod(node)
-        assert (calls, written & {group.parent for group in neighbors}) == (4, set())
+        assert (calls, written & {group.parent for group in neighbors}) == (3, set())
         for group in neighbors:
             assert CPUSet.parse(node.effective(group.parent)) == CPUSet.parse(f"0,{node.effective(group)}")
         assert node.list_unapplied() == []
@@ -276,6 +197,7 @@ def test_pod_with_pinned_memory_follows_every_change_on_an_old_kernel(node, pod_
         iterate(node)
         assert [len(CPUSet.parse(node.effective(group))) for group in (app, side)] == [exclusive, shared]
         assert (node.list_unapplied(), node.daemon.call("status", {})["problems"]) == ([], [])
+        node.look()  # systemd loads the cpusets
         node.kernel.writes.clear()
         node.look()
         assert (node.kernel.writes, node.daemon._outputs.publisher.snapshots.read()[1].drift) == ([], ())

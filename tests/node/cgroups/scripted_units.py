@@ -12,6 +12,7 @@ from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy
 from agent.node.cgroups.systemd import TIMEOUT_SECONDS, SystemdBus
 from agent.node.cgroups.units import UnitWriter
 from agent.policy.cgroups.settings import Settings
+from agent.policy.cgroups.systemd_units import id_bytes
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.cgroups.scripted_manager import Answer, RefusalError, ScriptedManager
 
@@ -35,6 +36,7 @@ class Subtree:
         self.writer = UnitWriter(self.hierarchy, self.bus, files=self.kernel)
         self.properties: dict[PurePosixPath, dict[str, Any]] = {}
         self.exec = ExecCgroups(self.hierarchy, units=ExecUnits(self.hierarchy, self.bus, self.writer))
+        self.transient = root / "run/systemd/transient"
         self.lost: set[str] = set()
         self.refuses = ""
 
@@ -62,13 +64,15 @@ class Subtree:
             self.kernel.run(inside / unit, pid)
 
     def tell(self, group: PurePosixPath, said: dict[str, Any]) -> None:
-        for name, file in (("AllowedCPUs", "cpuset.cpus"), ("AllowedMemoryNodes", "cpuset.mems")):
-            if name in said and name not in self.lost:
-                ids = CPUSet(int.from_bytes(said[name][1], "little"))
-                with suppress(OSError):  # systemd only logs a value that the kernel rejects
-                    self.kernel.write(self.kernel.root / group / file, str(ids))
         known = self.properties.setdefault(group, {})
         known |= {name: value for name, (_, value) in said.items()}
+        for name, file in (("AllowedCPUs", "cpuset.cpus"), ("AllowedMemoryNodes", "cpuset.mems")):
+            if name in said:  # systemd replaces the drop-in
+                (self.transient / f"{group.name}.d/50-{name}.conf").unlink(missing_ok=True)
+            if name in known and name not in self.lost:
+                ids = CPUSet(int.from_bytes(known[name], "little"))
+                with suppress(OSError):  # systemd only logs a value that the kernel rejects
+                    self.kernel.write(self.kernel.root / group / file, str(ids))
         per_second = known.get("CPUQuotaPerSecUSec", INFINITY)
         quota = "max" if per_second == INFINITY else per_second // 10
         files = {"cpu.weight": known.get("CPUWeight", 100), "cpu.max": f"{quota} 100000", "io.weight": "default 100"}
@@ -76,6 +80,14 @@ class Subtree:
         for file, value in files.items():
             if (path := self.kernel.root / group / file).exists() and self.kernel.read(path) != str(value):
                 self.kernel.write(path, str(value))
+
+    def reload(self, group: PurePosixPath) -> None:
+        """Do to one slice what a daemon-reload does: read the drop-in with its CPUs, and apply all properties."""
+        path = self.transient / f"{group.name}.d/50-AllowedCPUs.conf"
+        said = {}
+        if path.exists() and "\n[Slice]\n" in (text := path.read_text()):
+            said["AllowedCPUs"] = ("ay", id_bytes(CPUSet.parse(text.rpartition("=")[2])))
+        self.tell(group, said)
 
     def group(self, unit: str) -> PurePosixPath:
         (found,) = self.kernel.root.rglob(unit.replace("\\", "[\\]"))

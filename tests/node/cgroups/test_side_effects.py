@@ -68,6 +68,7 @@ def node(tmp_path):
 )
 def test_other_settings_are_kept(node, group, operation):
     operation(node.writer, group)
+    node.writer.load_cpusets([group])
     assert node.others(group) == WRITTEN_DIRECTLY
     assert node.asked == (["SetUnitProperties"] if group == POD else []), "a call would revoke a container's devices"
 
@@ -76,13 +77,13 @@ def test_resize_by_the_kubelet_during_a_write_is_not_reverted(node):
     act = node.manager.act
 
     def resize_first(member, body):
-        (node.units / f"{POD.name}.d").mkdir()
         (node.units / f"{POD.name}.d/50-MemoryMax.conf").touch()
         node.tell(POD, {"MemoryMax": ("t", 8192)})
         return act(member, body)
 
     node.manager.act = resize_first
     node.writer.write(POD, NARROW)
+    node.writer.load_cpusets([POD])
     assert (node.says(POD, "memory.max"), node.says(POD, "cpu.max")) == ("8192", "12340 100000")
 
 

@@ -1,0 +1,77 @@
+"""Decides when systemd is told about the cpusets that were written directly to the pods' slices.
+
+A change of the shared pool can affect a hundred slices, and each call to systemd takes up to 10 ms. So they are written
+directly, with a drop-in for the next daemon-reload. But when the kubelet resizes a pod, systemd applies the cpuset that it
+has loaded. A pod that is new or being resized is therefore loaded at once, and the others a few at a time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from pathlib import PurePosixPath
+
+from agent.model.derived import find_changed_keys
+from agent.model.state import State
+from agent.node.cgroups.units import UnitWriter
+from agent.policy.cgroups.drift import Drift
+from agent.policy.cgroups.names import CgroupKey, PodCgroup
+
+CALLS_PER_PASS = 3  # the next start may have to wait for them
+
+
+def find_resized_pods(before: State, after: State) -> set[str]:
+    """Return the UIDs of the pods that are new, or whose size or exclusive CPUs have changed."""
+    uids = set(find_changed_keys(before.grants.cpu.entries, after.grants.cpu.entries))
+    uids.update(find_changed_keys(before.grants.cpu.pod_entries, after.grants.cpu.pod_entries))
+    for uid in find_changed_keys(before.pods, after.pods):
+        old = before.pods.get(uid)
+        new = after.pods.get(uid)
+        if old is None or new is None or (old.pod, old.resize) != (new.pod, new.resize):
+            uids.add(uid)
+    return uids
+
+
+class LoadedCpusets:
+    """Spreads the calls to systemd over the passes."""
+
+    def __init__(self, units: UnitWriter) -> None:
+        self._units = units
+        self._state: State | None = None
+        self._urgent: set[str] = set()  # UIDs
+
+    def follow(self, state: State) -> None:
+        """Note the pods whose slices the kubelet is about to update, or has just updated."""
+        if self._state is not None and state is not self._state:
+            self._urgent |= find_resized_pods(self._state, state)
+            self._urgent.intersection_update(state.pods)
+        self._state = state
+
+    def name_writers(self, drifts: Iterable[Drift]) -> tuple[Drift, ...]:
+        """Attribute the reverted cpuset of a resized pod to the kubelet, so that it causes no warning."""
+        named = []
+        for drift in drifts:
+            is_expected = isinstance(drift.key, PodCgroup) and drift.key.pod in self._urgent and drift.setting == "cpus"
+            named.append(replace(drift, writer="kubelet") if is_expected else drift)
+        return tuple(named)
+
+    def load_some(self, paths: Mapping[CgroupKey, PurePosixPath], *, is_idle: bool) -> None:
+        """Load the urgent cpusets. After a periodic pass that had nothing to write (`is_idle`), also load the oldest others."""
+        unloaded = self._units.unloaded
+        groups: list[PurePosixPath] = []
+        for uid in sorted(self._urgent):
+            group = paths.get(PodCgroup(uid))
+            if group is None:  # the kubelet has not created it yet
+                continue
+            if group in unloaded:
+                if len(groups) == CALLS_PER_PASS:
+                    continue
+                groups.append(group)
+            self._urgent.remove(uid)
+        if is_idle:
+            groups += unloaded
+        self._units.load_cpusets(groups[:CALLS_PER_PASS])
+
+    def load_all(self) -> None:
+        """Load every cpuset, because no later pass will repair what a resize reverts."""
+        self._units.load_cpusets(list(self._units.unloaded))

@@ -1,0 +1,138 @@
+"""A change of the shared pool bypasses systemd, which must not revert it. `vm:kubelet` has the real systemd."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from agent.daemon.enforce.loaded_cpusets import CALLS_PER_PASS
+from tests.daemon.scripted_node import iterate
+from tests.daemon.systemd_node import BEST_EFFORT, BURSTABLE, KERNELS, SystemdNode, pin_pod
+
+FRACTIONS = 8
+
+
+@pytest.fixture
+def node(tmp_path):
+    node = SystemdNode(tmp_path)
+    node.start_pod("web", BURSTABLE)
+    node.start_pod("batch", BEST_EFFORT)
+    node.start_pod("db", app="1", side="0.1")
+    for number in range(FRACTIONS):
+        node.start_pod(f"fraction{number}", app="0.1")
+    return node
+
+
+def slice_of(node, name):
+    return node.containers[name][0].parent
+
+
+def update_slices(node, *names):
+    """Update slices as the kubelet does in a resize."""
+    for name in names:
+        node.systemd.tell(slice_of(node, name), {"CPUWeight": ("t", 50)})
+
+
+def list_misplaced(node):
+    cpu = node.manager.state.grants.cpu
+    misplaced = []
+    for name, groups in node.containers.items():
+        for container, group in zip(("app", "side"), groups, strict=False):
+            if node.effective(group) != str(cpu.entries.get(name, {}).get(container, cpu.default)):
+                misplaced.append(f"{name}/{container}")
+    return misplaced
+
+
+def test_new_pinned_pod_costs_three_calls_beside_guaranteed_neighbors(node):
+    with node.running():
+        calls, _ = pin_pod(node)
+        assert (calls, list_misplaced(node)) == (3, [])
+
+
+def test_periodic_passes_load_the_cpusets_a_few_at_a_time(node):
+    with node.running():
+        pin_pod(node)
+        for expected in (CALLS_PER_PASS, CALLS_PER_PASS, CALLS_PER_PASS, 0):
+            node.systemd.manager.calls.clear()
+            node.look()
+            assert len(node.systemd.asked) == expected
+        update_slices(node, *node.containers)
+        assert list_misplaced(node) == []
+
+
+def test_resize_after_the_agent_has_stopped_reverts_nothing(node):
+    with node.running():
+        pin_pod(node)
+    update_slices(node, *node.containers)
+    assert list_misplaced(node) == []
+
+
+def test_resize_after_a_release_confines_nothing(node):
+    with node.running():
+        node.daemon.call("release", {"apply": True})
+        update_slices(node, *node.containers)
+        assert {node.effective(groups[0]) for groups in node.containers.values()} == {"0-7"}
+
+
+def test_stop_does_not_call_a_failing_systemd_for_every_pod(node):
+    with node.running():
+        pin_pod(node)
+        node.systemd.refuses = "not now"
+        node.systemd.manager.calls.clear()
+    assert len(node.systemd.asked) == 1
+
+
+def test_cpuset_that_a_resize_reverts_is_attributed_to_the_kubelet(node):
+    with node.running():
+        pin_pod(node)
+        update_slices(node, "fraction0")
+        assert list_misplaced(node) == ["fraction0/app"]
+        node.list_pod("fraction0", app="0.2")
+        iterate(node)
+        (drift,) = node.daemon._outputs.publisher.snapshots.read()[1].drift
+        assert drift.endswith("cpus was changed by kubelet")
+
+
+def test_ended_pod_is_not_loaded_and_leaves_no_drop_in(node):
+    unit = slice_of(node, "fraction0").name
+    with node.running():
+        pin_pod(node)
+        assert (node.systemd.transient / f"{unit}.d").exists()
+        node.end_pod("fraction0")
+        node.look()
+        node.look()
+    assert unit not in [body[0] for _, body in node.systemd.manager.calls]
+    assert not (node.systemd.transient / f"{unit}.d").exists()
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 5))])
+@pytest.mark.parametrize("linux", KERNELS, ids=str)
+def test_containers_keep_their_cpus_through_turnover_resizes_and_reloads(node, linux, seed):
+    node.kernel.linux = linux
+    draw = random.Random(seed)
+
+    def follow():
+        node.systemd.manager.calls.clear()
+        iterate(node)
+        assert len(node.systemd.asked) <= 8
+
+    with node.running():
+        for step in range(8):
+            if step % 2:
+                node.end_pod(f"pinned{step - 1}")
+            else:
+                node.start_pod(f"pinned{step}", app=draw.choice("123"), side="0.1")
+            follow()
+            event = draw.choice(("reload", "db", f"fraction{step}"))
+            if event == "reload":
+                for name in node.containers:
+                    node.systemd.reload(slice_of(node, name))
+            else:
+                sizes = {"app": draw.choice("12"), "side": f"0.2{step}"} if event == "db" else {"app": "0.2"}
+                if draw.random() < 0.5:  # the kubelet is faster than the agent
+                    update_slices(node, event)
+                node.list_pod(event, **sizes)
+                follow()
+                update_slices(node, event)
+            assert list_misplaced(node) == []

@@ -132,6 +132,12 @@ CHECKS = {
             "tests/node_vm/test_node.py",
         ),
     ),
+    "slices": Check(
+        "3",
+        4,
+        "vm:kubelet",
+        ("agent/daemon/enforce/loaded_cpusets.py", "agent/node/cgroups/drop_ins.py", "tests/node_vm/inside_slices.py"),
+    ),
     "stalled-watch": Check(
         "3", 3, "cluster", ("agent/accountant/kind_watch.py", "agent/kube/list_watch.py", "tests/e2e/inside_queues.py")
     ),

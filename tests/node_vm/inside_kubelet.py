@@ -554,6 +554,7 @@ def after_reboot() -> Any:
 if __name__ == "__main__":
     from tests.node_vm.inside_memory import memory_with_pinfold, memory_without_pinfold
     from tests.node_vm.inside_rewrites import rewrites
+    from tests.node_vm.inside_slices import slices
     from tests.node_vm.inside_twin import twin_cri, twin_kubelet, twin_pinfold
 
     run_steps(
@@ -568,6 +569,7 @@ if __name__ == "__main__":
             twin_kubelet,
             memory_without_pinfold,
             memory_with_pinfold,
+            slices,
             twin_cri,
             twin_pinfold,
         ],

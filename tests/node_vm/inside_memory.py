@@ -25,6 +25,15 @@ from tests.node_vm.inside_twin import PERIOD, list_cgroups, reset_node_for_pinfo
 
 KUBELET_UNIT = Path("/etc/systemd/system/kubelet.service")
 SETTINGS = "enforcement: {periodSeconds: 5}\nsources: {manifests: {path: /run/pins}}\n"
+POD_DEFAULTS = {
+    "nodeName": "node",
+    "hostNetwork": True,
+    "enableServiceLinks": False,
+    "dnsPolicy": "Default",
+    "securityContext": {},
+    "restartPolicy": "Always",
+    "terminationGracePeriodSeconds": 1,
+}
 HUGE_MIB = 16
 CACHE_MIB = 750
 PROGRAM_MIB = 12  # of a limit, for the interpreter and its page tables
@@ -77,16 +86,7 @@ def set_size(server: APIServer, name: str, cpu: str, mib: int) -> Path:
     size = {"cpu": cpu, "memory": f"{mib}Mi"} | ({"hugepages-2Mi": f"{HUGE_MIB}Mi"} if name == "dpdk" else {})
     resources = {"resources": {"requests": size, "limits": size}}
     container = describe_container(name, "exec sleep 100000")
-    spec = {
-        "nodeName": "node",
-        "hostNetwork": True,
-        "enableServiceLinks": False,
-        "dnsPolicy": "Default",
-        "securityContext": {},
-        "restartPolicy": "Always",
-        "terminationGracePeriodSeconds": 1,
-        "containers": [container | resources],
-    }
+    spec = POD_DEFAULTS | {"containers": [container | resources]}
     if name == "db":
         spec["initContainers"] = [describe_container("init", "true") | {"resources": guaranteed("1")}]
     if name == "near":

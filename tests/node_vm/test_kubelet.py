@@ -336,6 +336,16 @@ def test_oom_killer_spares_the_pod_of_the_chart(everything: Seen) -> None:
     assert step(everything, "daemonset")["oom_score_adj"] == -997
 
 
+@pytest.mark.exhaustive("slices")
+def test_systemd_does_not_revert_a_shared_pool_that_was_written_directly(everything: Seen) -> None:
+    seen = step(everything, "slices")
+    first, _ = seen["events"]["restart"]
+    assert seen["loaded"].replace(" ", ",") != first["half"], "systemd was called for a neighbor"
+    assert (seen["first"]["cpus"], seen["problems"]) == (first["visitor"], [])
+    for event, (before, after) in seen["events"].items():
+        assert after == before, event
+
+
 @pytest.mark.exhaustive("real-pages")
 class TestRealPages:
     @pytest.fixture

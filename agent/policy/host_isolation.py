@@ -13,8 +13,9 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from functools import cached_property
 from itertools import product
 from pathlib import PurePosixPath
 
@@ -52,7 +53,7 @@ Key = tuple[
 _DEFAULT_IRQ_KEY: Key = (IsolationTarget.INTERRUPTS, DEFAULT_IRQ)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class DesiredIsolation:
     """The desired host isolation. With the default values, nothing is isolated and all original affinities are restored."""
 
@@ -61,6 +62,11 @@ class DesiredIsolation:
     nodes: Mapping[int, CPUSet] = field(default_factory=dict)  # the online CPUs of each NUMA node
     workloads: frozenset[PurePosixPath] = frozenset()  # see `workload_cgroups`
     boot_isolated: CPUSet = field(default_factory=CPUSet)  # the CPUs of `isolcpus=`; host activity is not moved to them
+
+    @cached_property
+    def free(self) -> CPUSet:
+        """The online CPUs that are not exclusive."""
+        return union(self.nodes.values()) - self.exclusive
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +178,24 @@ def plan_affinity_writes(
     return OriginalHostAffinities(saved, irqs if has_interrupts else {}, originals.bans), tuple(writes)
 
 
+def must_move_irq(originals: OriginalHostAffinities, irq: AffinitySetting, desired: DesiredIsolation) -> bool:
+    """Return whether an IRQ needs another affinity, or is still delivered to an exclusive CPU."""
+    _, _, wanted = _plan_mask(originals, irq, desired)
+    return wanted != irq.cpus or (not irq.exempt and bool(irq.effective & desired.exclusive))
+
+
+def keep_earlier_irq_defaults(
+    before: OriginalHostAffinities, planned: OriginalHostAffinities
+) -> OriginalHostAffinities:
+    """Keep the default affinities that pinfold has replaced. A new IRQ that has not been read yet may have one of them."""
+    old = before.saved.get(_DEFAULT_IRQ_KEY)
+    new = planned.saved.get(_DEFAULT_IRQ_KEY)
+    if old is None or new is None or old.original != new.original:
+        return planned
+    default = SavedAffinity(new.original, new.written | old.written)
+    return replace(planned, saved={**planned.saved, _DEFAULT_IRQ_KEY: default})
+
+
 def _original_affinity(originals: OriginalHostAffinities, setting: AffinitySetting) -> CPUSet:
     """Return the CPU affinity that a host cgroup, IRQ or workqueue would have without pinfold."""
     if setting.key[0] is IsolationTarget.INTERRUPTS and _is_new_irq(originals, setting):
@@ -223,11 +247,12 @@ def _plan_mask(originals: OriginalHostAffinities, setting: AffinitySetting, desi
     original = _original_affinity(originals, setting)
     if setting.key[0] not in desired.parts or setting.exempt or not original & desired.exclusive:
         return setting, original, original
-    free = union(desired.nodes.values()) - desired.exclusive
-    rest = free - desired.boot_isolated
+    rest = desired.free - desired.boot_isolated
+    if remaining := original & rest:
+        return setting, original, remaining
     # An x86 CPU has about 200 interrupt vectors, so IRQs are never all moved to the same few CPUs.
-    near = union(cpus for cpus in desired.nodes.values() if cpus & original)
-    return setting, original, original & rest or near & rest or rest or free or original
+    near = union(cpus for cpus in desired.nodes.values() if cpus.mask & original.mask)
+    return setting, original, near & rest or rest or desired.free or original
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,7 +273,7 @@ def _plan_cpusets(
     affinities = {each.cgroup: each.cpus for each in units.confinements if each.setting == AFFINITY}
     affinities |= units.confined_services
     configured = {each.cgroup: each.cpus for each in units.confinements if each.setting == ALLOWED_CPUS}
-    free = union(desired.nodes.values()) - desired.exclusive
+    free = desired.free
     is_on = IsolationTarget.SERVICES in desired.parts
 
     def plan(setting: AffinitySetting, original: CPUSet, parent: _PlannedCgroup) -> tuple[CPUSet, _PlannedCgroup]:

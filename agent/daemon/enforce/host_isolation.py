@@ -48,6 +48,7 @@ _log = logging.getLogger("pinfold")
 _WAIT_SECONDS = 2.0  # maximum time after a goal change for which container starts wait for isolation
 _POLL_SECONDS = 1.0  # poll interval for irqbalance restarts, and for cgroup changes that inotify has missed
 _RESYNC_SECONDS = 20.0  # interval of the full resync; reading 1,000 IRQs is too slow to do every second
+_MAX_IRQ_AGE_SECONDS = 60.0  # how long a series of allocations may postpone the reading of all IRQs
 _LONGEST_REST_SECONDS = 0.1
 _STALLED_SECONDS = 10.0
 _CONTESTED_SECONDS = 120.0  # if IRQs are moved back twice within this time, another program is writing them
@@ -128,6 +129,7 @@ class HostIsolation:
         self._requested = self._completed = 0  # the number of isolation passes requested and completed
         self._behind_since = inf  # the time of the oldest request that no pass has completed yet
         self._busy_since = inf  # when the pass in progress began
+        self._irqs_read_at = -inf  # when a pass last read all IRQs
         self._report = _IsolationPassResult(DesiredIsolation(), IsolationResult())
         self._irq_repairs = deque([-inf, -inf], maxlen=2)  # the last times at which IRQ affinity drift was reverted
         # a previous agent process changed host settings and did not restore them
@@ -202,12 +204,11 @@ class HostIsolation:
 
     def problems(self) -> tuple[Problem, ...]:
         """Return a message for each host isolation failure, such as IRQs that could not be moved or restored."""
-        stalled = (
-            ("host isolation: a write to a host setting or to the state directory is hanging",)
-            if self._is_stalled()
-            else ()
-        )
-        return (*stalled, *_describe_problems(self._report))
+        problems = tuple(_describe_problems(self._report))
+        if self._is_stalled():
+            message = "host isolation: a write to a host setting or to the state directory is hanging"
+            return (Problem(message, remedy="check the kernel's log and the disk"), *problems)
+        return problems
 
     def stop(self) -> None:
         """Stop the worker thread without restoring the host settings, because the containers stay pinned."""
@@ -219,6 +220,11 @@ class HostIsolation:
 
     def _is_stalled(self) -> bool:
         return time.monotonic() - self._busy_since > _STALLED_SECONDS
+
+    def _is_awaited(self) -> bool:
+        """Return whether a container's start may be waiting for the pass in progress, or for the next one."""
+        is_overdue = time.monotonic() - self._irqs_read_at > _MAX_IRQ_AGE_SECONDS
+        return self._requested != self._completed and bool(self._goal.exclusive) and not is_overdue
 
     def _request_isolation_pass(self, goal: DesiredIsolation) -> None:
         with self._changed:
@@ -249,9 +255,15 @@ class HostIsolation:
                 only = None if is_full else IsolationTarget.SERVICES
                 # A starting container must not wait for unit files that are watched and unchanged.
                 units_changed = has_changed or began >= resync or self.confinements() is None
-                latest = self._isolator.apply(goal, only=only, units_changed=units_changed)
-                result = latest if is_full else replace(latest, parts={**result.parts, **latest.parts})
-                if is_full:  # the program that caused the drift may still be writing
+                latest = self._isolator.apply(goal, only=only, units_changed=units_changed, is_awaited=self._is_awaited)
+                if not is_full:
+                    latest = replace(latest, parts={**result.parts, **latest.parts}, is_partial=result.is_partial)
+                result = latest
+                if result.is_partial:
+                    resync = min(resync, time.monotonic() + _POLL_SECONDS)
+                elif is_full:
+                    self._irqs_read_at = time.monotonic()
+                    # the program that caused the drift may still be writing
                     resync = time.monotonic() + (_POLL_SECONDS if result.written else _RESYNC_SECONDS)
                 previous, has_changed = polled, watch.watch(self._list_watched_paths(goal, result.layout))
                 self._log_writes(goal, result)
@@ -295,7 +307,7 @@ class HostIsolation:
         if not result.written:
             return
         event = "host isolated" if goal.exclusive else "host restored"
-        if goal.exclusive and goal == self._report.goal:
+        if goal.exclusive and goal == self._report.goal and not self._report.result.is_partial:
             event = "host isolation repaired"
             if any(each.setting.key[0] is IsolationTarget.INTERRUPTS for each in result.written):
                 self._irq_repairs.append(time.monotonic())

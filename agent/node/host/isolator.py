@@ -37,7 +37,9 @@ from agent.policy.host_isolation import (
     OriginalHostAffinities,
     affinity_setting_name,
     find_needed_cpus,
+    keep_earlier_irq_defaults,
     list_explained_affinities,
+    must_move_irq,
     original_cpus,
     plan_affinity_writes,
 )
@@ -101,6 +103,7 @@ class IsolationResult:
     written: Sequence[AffinityWrite] = ()
     record_error: HostRecordError | None = None
     layout: HostLayout | None = None  # None if the cgroups or the units were not read
+    is_partial: bool = False  # whether some IRQs were not read again
 
 
 @dataclass(slots=True)
@@ -111,6 +114,7 @@ class _Reading:
     settings: dict[Key, AffinitySetting] = field(default_factory=dict)
     unknown: list[Key] = field(default_factory=list)  # the settings that were not read
     layout: HostLayout | None = None
+    is_partial: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +166,7 @@ class Isolator:
         self._unmovable: set[tuple[Key, tuple[str, ...]]] = set()
         # IRQs that are delivered outside their affinity -> their count of interrupts when this was first seen
         self._misdelivered: dict[AffinitySetting, int | None] = {}
+        self._irqs: dict[Key, AffinitySetting] = {}  # as they were last read
         self._sent: dict[int, _SentBan] = {}  # by irqbalance's PID
 
     def apply(
@@ -171,11 +176,14 @@ class Isolator:
         dry_run: bool = False,
         only: IsolationTarget | None = None,
         units_changed: bool = True,
+        is_awaited: Callable[[], bool] = lambda: False,
     ) -> IsolationResult:
         """Write the host CPU settings that differ from `desired`. Failures are returned in the result, not raised.
 
         only: the part to check; None for all.
         units_changed: False if no unit file has changed since the last pass.
+        is_awaited: returns whether a container's start may be waiting. From then on, only new IRQs are read, and those that
+            must move according to their last reading.
         """
         try:
             record = self._load_original_settings()
@@ -183,10 +191,12 @@ class Isolator:
             return IsolationResult(
                 {part: TargetIsolationResult(failed={RECORD: error}) for part in desired.parts}, record_error=error
             )
-        reading = self._read_settings(record, desired, only, units_changed=units_changed)
+        reading = self._read_settings(record, desired, only, is_awaited, units_changed=units_changed)
         parts, settings, unknown, layout = reading.parts, reading.settings, reading.unknown, reading.layout
         units = (layout or HostLayout()).units
         planned, writes = plan_affinity_writes(record, list(settings.values()), desired, unknown, units)
+        if reading.is_partial:
+            planned = keep_earlier_irq_defaults(record, planned)
         if dry_run:
             return IsolationResult(parts, writes, self._damage, layout)
         unsaved = self._save_original_settings(planned)
@@ -199,17 +209,19 @@ class Isolator:
                     written.append(write)
             except AgentError as error:
                 parts[write.setting.key[0]].failed[str(write.setting)] = error
-        if writes and unsaved is None:  # forget the replaced values, which an administrator may set later
+        # Forget the replaced values, which an administrator may set later. A start does not wait for that.
+        if writes and unsaved is None and not reading.is_partial:
             current = [each for each in settings.values() if not self._is_unmovable_irq(each)]
             needs = HostUnits(units.confinements)
-            unsaved = self._save_original_settings(plan_affinity_writes(planned, current, desired, unknown, needs)[0])
+            settled, _ = plan_affinity_writes(planned, current, desired, unknown, needs)
+            unsaved = self._save_original_settings(settled)
         for part in desired.parts & parts.keys():
             of_part = [each for each in settings.values() if each.key[0] is part]
             if part is _SERVICES:
                 _record_cgroup_status(of_part, desired, layout or HostLayout(), planned.saved, parts[part])
             else:
                 self._record_mask_status(of_part, desired, planned.saved, parts[part])
-        return IsolationResult(parts, written, unsaved or self._damage, layout)
+        return IsolationResult(parts, written, unsaved or self._damage, layout, reading.is_partial)
 
     def read_confinements(
         self, workloads: Collection[PurePosixPath], *, asks_systemd: bool = False
@@ -323,9 +335,18 @@ class Isolator:
         originals: OriginalHostAffinities,
         desired: DesiredIsolation,
         only: IsolationTarget | None,
+        is_awaited: Callable[[], bool],
         *,
         units_changed: bool,
     ) -> _Reading:
+        def recall(key: Key) -> AffinitySetting | None:
+            irq = self._irqs.get(key)
+            if irq is None or not is_awaited():
+                return None
+            return irq if self._is_unmovable_irq(irq) or not must_move_irq(originals, irq, desired) else None
+
+        if IsolationTarget.INTERRUPTS not in desired.parts:  # a restore reads all, and later passes read none
+            self._irqs = {}
         found = _Reading()
         for part in IsolationTarget:
             saved = [name for each, name in originals.saved if each is part]
@@ -333,7 +354,10 @@ class Isolator:
             if only not in (None, part) or (part not in desired.parts and not saved):
                 found.unknown += known
                 continue
-            reading = self.settings.read(part, desired.workloads, saved)
+            reading = self.settings.read(part, desired.workloads, saved, recall)
+            found.is_partial |= reading.is_partial
+            if part is IsolationTarget.INTERRUPTS and part in desired.parts:
+                self._irqs = {irq.key: irq for irq in reading.settings if irq.key[1] != DEFAULT_IRQ}
             result = found.parts[part] = TargetIsolationResult()
             if reading.error is not None:
                 result.failed[part] = reading.error
@@ -407,10 +431,13 @@ class Isolator:
         except UnmovableIRQError:
             self._unmovable.add((setting.key, setting.handlers))
             return False
+        is_irq = self._irqs.pop(setting.key, None) is not None  # its last reading is void, even if the next one fails
         if (after := self.settings.read_setting(setting.key)) is None:
             del settings[setting.key]
             return False
         settings[setting.key] = replace(after, exempt=setting.exempt)
+        if is_irq:
+            self._irqs[setting.key] = after
         if after.cpus == setting.cpus:
             raise HostSettingError(
                 f"the kernel accepted CPUs {str(write.cpus)!r}, but the setting is still {str(after.cpus)!r}"

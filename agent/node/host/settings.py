@@ -88,6 +88,7 @@ class TargetSettings:
     unreadable: dict[Key, HostSettingError] = field(default_factory=dict)
     error: HostSettingError | None = None  # set if the settings cannot be listed
     cgroups: list[str] = field(default_factory=list)  # all cgroups of the host, including those without a cpuset
+    is_partial: bool = False  # whether some settings are from an earlier reading
 
 
 class HostSettings:
@@ -112,11 +113,16 @@ class HostSettings:
         return self.root / name
 
     def read(
-        self, target: IsolationTarget, workload_cgroups: Collection[PurePosixPath], saved_cgroups: Collection[str]
+        self,
+        target: IsolationTarget,
+        workload_cgroups: Collection[PurePosixPath],
+        saved_cgroups: Collection[str],
+        recall: Callable[[Key], AffinitySetting | None] = lambda key: None,
     ) -> TargetSettings:
         """Read all CPU settings of the host's services, IRQs or workqueues.
 
         saved_cgroups: the cgroups whose original settings were saved. They are read even if pods now run in them.
+        recall: returns an earlier reading of an IRQ that need not be read again.
         """
         reading = TargetSettings()
         try:
@@ -124,7 +130,11 @@ class HostSettings:
                 self._add_cgroups(reading, workload_cgroups, saved_cgroups)
             else:
                 for name in self._list_irqs() if target is IsolationTarget.INTERRUPTS else [""]:
-                    self._add_setting(reading, (target, name))
+                    if (earlier := recall((target, name))) is None:
+                        self._add_setting(reading, (target, name))
+                    else:
+                        reading.settings.append(earlier)
+                        reading.is_partial = True
         except HostSettingError as error:
             return TargetSettings(error=error)
         return reading

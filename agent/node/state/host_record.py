@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import cache
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -74,8 +75,14 @@ class HostRecordFile:
             raise HostRecordError(f"{self.path}: {error.strerror}") from error
 
     def _encode(self, record: OriginalHostAffinities) -> dict[str, Any]:
+        to_text = cache(CPUSet.__str__)  # hundreds of IRQs have the same CPUs
         saved = [
-            {"part": part, "name": name, "original": str(each.original), "written": sorted(map(str, each.written))}
+            {
+                "part": part,
+                "name": name,
+                "original": to_text(each.original),
+                "written": sorted(map(to_text, each.written)),
+            }
             for (part, name), each in record.saved.items()
         ]
         bans = {pid: str(cpus) for pid, cpus in record.bans.items()}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import itertools
 import json
+import random
 import shutil
 from dataclasses import replace
 
@@ -356,3 +357,39 @@ def test_pass_for_the_services_keeps_the_saved_irqs(host):
     assert list(isolator.apply(goal("2"), only=IsolationTarget.SERVICES).parts) == [IsolationTarget.SERVICES]
     host.isolator().apply(DesiredIsolation())
     assert host.values() == before
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_passes_before_starts_have_the_effect_of_full_passes(host, tmp_path, seed):
+    rng, twin = random.Random(seed), ScriptedHost(tmp_path)
+    quick, full = host.isolator(), twin.isolator()
+    for number in range(40, 50):
+        affinity = rng.choice([host.values()["default"], str(rng.randrange(8))])
+        host.irq(number, "new", affinity)
+        twin.irq(number, "new", affinity)
+        desired = goal(str(CPUSet.of(rng.sample(range(1, 8), rng.randint(1, 4)))), IsolationTarget.INTERRUPTS)
+        quick.apply(desired, is_awaited=lambda: True)
+        full.apply(desired)
+        assert host.values() == twin.values()
+    host.isolator().apply(DesiredIsolation())
+    full.apply(DesiredIsolation())
+    assert host.values() == twin.values()
+
+
+def test_reused_irq_number_that_passes_before_starts_have_skipped_is_restored(host):
+    isolator = host.isolator()
+    isolator.apply(goal("2"))
+    host.irq(26, "another-device", host.values()["default"])
+    for cpus in ("2-3", "2-4"):
+        assert isolator.apply(goal(cpus), is_awaited=lambda: True).is_partial
+    isolator.apply(DesiredIsolation())
+    assert host.values()["26"] == "0-7"
+
+
+def test_pass_stops_reading_all_irqs_when_a_start_begins_to_wait(host):
+    isolator, answers = host.isolator(), iter([False])
+    isolator.apply(goal("3"))
+    host.irq(24, "eth0", "3")
+    host.irq(26, "ahci", "3")
+    result = isolator.apply(goal("3"), is_awaited=lambda: next(answers, True))
+    assert ([str(write.setting) for write in result.written], result.is_partial) == (["IRQ 24 (eth0)"], True)

@@ -25,7 +25,7 @@ from agent.daemon.enforce.starts import PendingStarts, StartRequest
 from agent.daemon.features import Feature, Features
 from agent.daemon.inbox import ChangedInput, ControlRequest, Inbox
 from agent.daemon.initial_state import read_running_container_cpusets
-from agent.daemon.observe.confined_units import BEFORE_ALLOCATING_SECONDS, asks_for_new_cpus
+from agent.daemon.observe.confined_units import BEFORE_ALLOCATING_SECONDS
 from agent.daemon.observe.devices import DeviceWatch
 from agent.daemon.observe.observer import InputCollector
 from agent.daemon.problems import ProblemReporter
@@ -320,14 +320,16 @@ class Daemon:
         started: the `time.perf_counter()` before the observation, for the metric of admission latency.
         """
         before = self._state_manager.snapshot
-        self._avoid_host_units(BEFORE_ALLOCATING_SECONDS if asks_for_new_cpus(before, seen) else None)
+        self._avoid_host_units(None)
         to_adopt = None
         if not self._has_adopted:
             to_adopt = read_running_container_cpusets(self._enforcement)
             if self._gate is not None:
                 self._gate.assume_added_cpus(to_adopt)
                 self._follow_added_cpus()
-        decisions = self._state_manager.reconcile(seen, to_adopt, self._observer.handlers)
+        decisions = self._state_manager.reconcile(
+            seen, to_adopt, self._observer.handlers, partial(self._avoid_host_units, BEFORE_ALLOCATING_SECONDS)
+        )
         self._features.record_handler_failures(self._state_manager.failures)
         if not seen.silent_sources:
             self._has_adopted = True

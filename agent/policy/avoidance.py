@@ -49,6 +49,13 @@ def with_confined_cpus(managers: Managers, confinements: Iterable[Confinement]) 
     return replace(managers, config=replace(managers.config, confined_cpus=confined))
 
 
+def allocates_new_cpus(before: CPUState, after: CPUState) -> bool:
+    """Return whether any pod gets an exclusive CPU that it did not have. The host's units affect no other decision."""
+    if after is before:
+        return False
+    return any(after.held_by(uid) - before.held_by(uid) for uid in {*after.entries, *after.pod_entries})
+
+
 def avoid_confined_cpus(
     managers: Managers,
     grants: Grants,

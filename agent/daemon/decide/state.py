@@ -22,6 +22,7 @@ from agent.node.state.files import FileOps
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.recovery import RecoveryNote
 from agent.node.state.store import NewerStateFileError, StateStore, StateWriteError, needs_saving
+from agent.policy.avoidance import allocates_new_cpus
 from agent.policy.host_isolation import IsolationTarget
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
@@ -229,12 +230,18 @@ class StateManager:
         return self._write is not None and self._write.call.elapsed_seconds < _SLOW_WRITE_SECONDS
 
     def reconcile(
-        self, observation: Observation, running: Running | None = None, handlers: Handlers = ()
+        self,
+        observation: Observation,
+        running: Running | None = None,
+        handlers: Handlers = (),
+        before_allocation: Callable[[], None] = lambda: None,
     ) -> tuple[Decision, ...]:
         """Make the allocation decisions for the observed pods, and save the result.
 
         running: the cpusets of the running containers. Containers that are missing from the state are adopted with these
             cpusets. None once adoption is complete.
+        before_allocation: called once if the decisions allocate exclusive CPUs. If it calls `replace_preferences`, they are
+            made again.
         """
         self._check_state_writable()
         state, repair = (self.state, self.repair) if self._is_repaired else self._apply_safe_repairs(self.rules)
@@ -264,6 +271,11 @@ class StateManager:
             repair = _plan_safe_steps(self.rules, after)
             after = with_safe_steps(after, repair, self.rules.policy_change_since(after))
             steps += repair.steps
+        if allocates_new_cpus(self.state.grants.cpu, after.grants.cpu):
+            rules = self.rules
+            before_allocation()
+            if self.rules is not rules:
+                return self.reconcile(observation, running, handlers)
         if after is not self.state:
             after = replace(after, generation=self.state.generation + 1)
 

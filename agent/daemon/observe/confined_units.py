@@ -27,11 +27,9 @@ from agent.node.host.settings import HostSettingError
 from agent.node.host.units import UnitSettings, UnitsPendingError
 from agent.node.state.mode import Mode
 from agent.policy.avoidance import with_confined_cpus
-from agent.policy.eligibility import exclusive_requests
 from agent.policy.host_isolation import workload_cgroups
 from agent.policy.host_units.confinement import CONFLICT_HINT, Confinement, describe_conflicts
 from agent.policy.managers import Managers
-from agent.policy.reconcile.observation import Observation
 from agent.process.bounded_calls import BoundedCalls
 
 _log = logging.getLogger("pinfold")
@@ -61,13 +59,6 @@ def avoid_local_units(managers: Managers, config: Config) -> Managers:
         with suppress(AgentError):  # the agent, too, decides without this preference then
             return with_confined_cpus(managers, read_confined_units(config)[0])
     return managers
-
-
-def asks_for_new_cpus(snapshot: Snapshot, seen: Observation) -> bool:
-    """Return whether a pod that is new, changed or waiting requests exclusive CPUs."""
-    pods = seen.wanted if seen.scope is None else seen.scope.wanted
-    requests = (exclusive_requests(each.pod, snapshot.rules.managers.gates) for each in pods if not each.terminal)
-    return any(each.cpus or each.pod_cpus for each in requests)
 
 
 class ConfinedUnits:
@@ -124,7 +115,7 @@ class ConfinedUnits:
 
     def _read_if_changed(self, workloads: frozenset[PurePosixPath], max_age_seconds: float) -> None:
         with self._reading:
-            now, stamp = time.monotonic(), self._isolator.units.files.read_stamp()
+            now, stamp = time.monotonic(), self._isolator.units.files.read_stamp(workloads)
             if stamp != self._stamp or now - self._read_at >= max_age_seconds:
                 self._confinements = self._isolator.read_confinements(workloads)[0]
                 self._stamp, self._read_at, self._read_error = stamp, now, ""

@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
-from agent.model.cpuset import CPUListError, CPUSet
+from agent.model.cpuset import CPUListError, CPUSet, union
 from agent.node.cgroups.files import CgroupFiles, KernelCgroupFiles
 from agent.policy.host_units.confinement import parent_cgroup
 from agent.policy.host_units.own_affinity import CgroupProcesses, find_own_affinities
@@ -69,11 +70,16 @@ class AffinityReader:
         return found
 
     def _read_processes(self, pids: Iterable[int], allowed: CPUSet, inherited: CPUSet) -> Mapping[int, CPUSet]:
-        found, usual = {}, {frozenset(each): each for each in (allowed, inherited)}
+        found = {}
         for pid in pids:
-            if ids := frozenset(self._read_ids(pid)):
-                # Threads that divide the CPUs among themselves do not confine their process.
-                found[pid] = usual.get(ids) or CPUSet.of(ids.union(*self.read_threads(pid)))
+            if not (ids := self._read_ids(pid)):
+                continue
+            if ids == _to_ids(allowed):
+                found[pid] = allowed
+            elif ids == _to_ids(inherited):
+                found[pid] = inherited
+            else:  # threads that divide the CPUs among themselves do not confine their process
+                found[pid] = CPUSet.of(ids) | union(self.read_threads(pid))
         return found
 
     def _read_ids(self, thread: int) -> Set[int]:
@@ -102,3 +108,8 @@ class AffinityReader:
             fields = self._files.read(f"{self._proc}/{pid}/stat").rpartition(")")[2].split()
             return bool(int(fields[6]) & _KERNEL_THREAD)
         return False
+
+
+@lru_cache(maxsize=8)  # nearly all cgroups have the same CPUs
+def _to_ids(cpus: CPUSet) -> frozenset[int]:
+    return frozenset(cpus)

@@ -33,6 +33,7 @@ _SEARCH_PATH = (  # systemd.unit(5), in order of precedence
     *("run/systemd/system.attached", "run/systemd/generator", "usr/local/lib/systemd/system", "lib/systemd/system"),
     *("usr/lib/systemd/system", "run/systemd/generator.late"),
 )
+_WITH_POD_UNITS = ("run/systemd/system.control", "run/systemd/transient")  # every container changes these
 _MANAGER_PATH = ("etc/systemd", RUNTIME_DIRECTORY, "usr/local/lib/systemd", "usr/lib/systemd")
 _TYPES = tuple(each.removeprefix(".") for each in WITH_CGROUP)
 _MAX_BYTES = 1 << 20
@@ -59,9 +60,24 @@ class UnitFileReader:
         self._root = str(root).rstrip("/")
         self._decoded: dict[str, tuple[_Version, tuple[Assignment, ...]]] = {}
 
-    def read_stamp(self) -> list[int]:
-        """Return a value that changes with a daemon-reload, a new unit or a transient unit. Much cheaper than `scan`."""
-        return [self.read_directory_time(name) for name in (RUNTIME_DIRECTORY, *_SEARCH_PATH)]
+    def read_stamp(self, workloads: Collection[PurePosixPath]) -> list[object]:
+        """Return a value that changes with a daemon-reload or a new unit, but not with pods. Much cheaper than `scan`."""
+        stamp: list[object] = []
+        for directory in (RUNTIME_DIRECTORY, *_SEARCH_PATH):
+            if directory in _WITH_POD_UNITS:
+                stamp.append(self._list_host_files(directory, workloads))
+            else:
+                stamp.append(self.read_directory_time(directory))
+        return stamp
+
+    def _list_host_files(self, directory: str, workloads: Collection[PurePosixPath]) -> dict[str, int]:
+        """Return when each entry of a directory last changed, except for those of pods."""
+        times = {}
+        with suppress(OSError), os.scandir(f"{self._root}/{directory}") as entries:
+            for entry in entries:
+                if not is_pod_unit(entry.name, workloads):
+                    times[entry.name] = self.read_directory_time(f"{directory}/{entry.name}")
+        return times
 
     def read_directory_time(self, name: str) -> int:
         """Return when a directory last changed; 0 if it does not exist."""

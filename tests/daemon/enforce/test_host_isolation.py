@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import errno
+import itertools
+import os
+import re
 import threading
 import time
 from pathlib import PurePosixPath
@@ -22,9 +25,11 @@ from agent.daemon.observe import confined_units
 from agent.daemon.observe.confined_units import ConfinedUnits
 from agent.daemon.preflight import config_warnings
 from agent.daemon.queries import ControlQueries
+from agent.node.host.isolator import Isolator
 from agent.node.state.host_record import NAME
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.host_isolation import workload_cgroups
+from agent.process.bounded_calls import BoundedCalls
 from tests.daemon.simulation import Simulation
 from tests.node.host.scripted_host import ScriptedHost
 from tests.support.faults import nothing
@@ -389,3 +394,91 @@ def test_units_that_cannot_be_read_are_a_problem_until_a_retry_succeeds(tmp_path
         assert node.call("status")["problems"] == []
     finally:
         node.kill()
+
+
+def record_irq_reads(node, monkeypatch):
+    """Return a set that collects the numbers of the IRQs that are read."""
+    numbers, read = set(), node.host.read
+
+    def read_and_record(path):
+        if irq := re.search(r"/proc/irq/(\d+)/", path):
+            numbers.add(int(irq[1]))
+        return read(path)
+
+    monkeypatch.setattr(node.host, "read", read_and_record)
+    return numbers
+
+
+@pytest.fixture
+def many_irqs(node, monkeypatch):
+    """The node with IRQs 100 to 119 on CPU 7, and without periodic passes."""
+    for name in ("_WAIT_SECONDS", "_POLL_SECONDS", "_RESYNC_SECONDS"):
+        monkeypatch.setattr(host_isolation, name, 3600.0)
+    for number in range(100, 120):
+        node.host.irq(number, "queue", "7")
+    node.restart()
+    node.settled()
+    return node
+
+
+def test_only_the_irqs_that_must_move_are_read_before_a_start(many_irqs, monkeypatch):
+    numbers = record_irq_reads(many_irqs, monkeypatch)
+    many_irqs.apply("cache", cpu="2")
+    assert many_irqs.start_container("cache", 120) is StartOutcome.PINNED
+    assert numbers == {24, 25, 30}
+    assert many_irqs.host.values()["24"] == "0,4-7"
+
+
+def test_irq_that_had_moved_unseen_leaves_the_cpus_after_the_start(many_irqs, monkeypatch):
+    monkeypatch.setattr(host_isolation, "_POLL_SECONDS", 0.01)
+    many_irqs.host.irq(100, "queue", "3")
+    many_irqs.apply("cache", cpu="2")
+    wait_until(lambda: many_irqs.host.values()["100"] == "0")
+
+
+@pytest.fixture
+def scans(node, monkeypatch):
+    """The scans of the units of the node, on which host isolation is off."""
+    calls, scan = [], Isolator.read_confinements
+    node.reads_units = True
+    node.configure(enforcement={"hostIsolation": False})
+    node.restart()
+    monkeypatch.setattr(Isolator, "read_confinements", lambda *arguments: calls.append(1) or scan(*arguments))
+    return calls
+
+
+@pytest.mark.parametrize("waiting", [None, "new", "db"], ids=["nothing waits", "a pod waits", "a resize waits"])
+def test_units_are_scanned_once_for_an_allocation_and_for_nothing_else(node, scans, waiting):
+    def count_scans(event, *arguments):
+        scans.clear()
+        node.host.put("run/systemd/reloaded", "")
+        os.utime(node.host.root / "run/systemd", ns=(0, next(ticks)))  # no earlier scan is valid
+        event(*arguments)
+        return len(scans)
+
+    ticks = itertools.count(1)
+    assert count_scans(node.apply, "cache", "2") == 1
+    if waiting:
+        assert count_scans(node.apply, waiting, "7") == 0
+    assert count_scans(node.apply, "web", "") == 0
+    assert count_scans(node.run_containers) == 0
+    assert count_scans(node.delete, "web") == 0
+    assert count_scans(node.apply, "cache", "2", 2) == 0  # more memory
+    assert count_scans(node.delete, "cache") == (waiting == "db")
+    assert node.granted() == {"db": "1-7" if waiting == "db" else "1"}
+
+
+def test_units_of_pods_do_not_outdate_a_scan(node, scans):
+    def read_after_adding(unit):
+        node.host.unit(unit, directory="run/systemd/transient")
+        node.inputs["units"].read(BoundedCalls(), max_age_seconds=3600.0)
+        return len(scans)
+
+    units = ("job.service", f"cri-containerd-{'a' * 64}.scope", "kubepods-pod1.slice", "other.service")
+    assert list(map(read_after_adding, units)) == [1, 1, 1, 2]
+
+
+def test_allocation_avoids_a_unit_that_only_its_own_scan_finds(node, scans):
+    node.host.unit("later.service", "AllowedCPUs=5")  # user.slice has 1-4
+    node.apply("cache")
+    assert (node.granted()["cache"], len(scans)) == ("6", 1)

@@ -13,7 +13,7 @@ import select
 import sys
 import threading
 from datetime import UTC, datetime
-from typing import TextIO
+from typing import NamedTuple, TextIO
 
 from agent.display.table import Tone, toned
 from agent.model.safe_text import visible
@@ -25,15 +25,32 @@ _TONES = {logging.WARNING: Tone.WARNING, logging.ERROR: Tone.BAD, logging.CRITIC
 _PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 
 
+class ForPrograms(NamedTuple):
+    """A field's value for JSON and the journal. A terminal shows `for_people` instead, or omits the field if that is empty."""
+
+    text: str
+    for_people: str = ""
+
+
 def log_event(logger: logging.Logger, level: int, event: str, **fields: object) -> None:
     """Log an event with structured fields. Fields that are None or empty are omitted."""
-    kept = {key: value for key, value in fields.items() if value not in (None, "")}
-    logger.log(level, event, extra={"facts": kept})
+    facts: dict[str, object] = {}
+    for_people = {}
+    for key, value in fields.items():
+        if isinstance(value, ForPrograms):
+            facts[key], for_people[key] = value
+        else:
+            facts[key] = value
+    logger.log(level, event, extra={"facts": _without_empty_fields(facts), "for_people": for_people})
 
 
-def _record_fields(record: logging.LogRecord) -> dict[str, object]:
+def _without_empty_fields(fields: dict[str, object]) -> dict[str, object]:
+    return {key: value for key, value in fields.items() if value not in (None, "")}
+
+
+def _record_fields(record: logging.LogRecord, *, is_terminal: bool = False) -> dict[str, object]:
     facts: dict[str, object] = getattr(record, "facts", {})
-    return facts
+    return _without_empty_fields(facts | getattr(record, "for_people", {})) if is_terminal else facts
 
 
 def _format_value(value: object) -> str:
@@ -50,10 +67,11 @@ class PlainFormatter(logging.Formatter):
         self._colored = not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
     def format(self, record: logging.LogRecord) -> str:
+        fields = _record_fields(record, is_terminal=not self._journal)
         text = " ".join(
             [
                 visible(record.getMessage()),
-                *(f"{key}={_format_value(value)}" for key, value in _record_fields(record).items()),
+                *(f"{key}={_format_value(value)}" for key, value in fields.items()),
             ]
         )
         if record.exc_info:

@@ -15,7 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.log import PlainFormatter, is_journal_stream
+from agent.log import JSONFormatter, PlainFormatter, is_journal_stream
+from tests.policy.nodes import machine, managers, pod
+from tests.support.start_gate import gated
+from tests.support.state_managers import rules
 
 REFUSED = [sys.executable, "-m", "agent", "config", "show", "--set", "cpuManagerPolicie=static"]
 
@@ -181,3 +184,16 @@ def test_log_event_names_contain_no_formatted_values() -> None:
     assert [
         f"{name}:{call.lineno}" for name, call in calls if call.args[1:] or isinstance(call.args[0], ast.JoinedStr)
     ] == []
+
+
+def test_terminal_shows_a_resize_by_its_sizes_and_programs_get_the_event(tmp_path, caplog):
+    with caplog.at_level(logging.INFO), gated(tmp_path, rules(managers(machine({0: "0-7"})))) as node:
+        node.list_pod(pod("web", cpu="2"))
+        node.list_pod(pod("web", cpu="3"))
+        cpus = node.daemon.call("status", {})["pods"][-1]["containers"][0]["cpus"]
+    (record,) = [record for record in caplog.records if record.msg == "resize-completed"]
+    assert (
+        PlainFormatter(journal=False).format(record).endswith(f"resize-completed pod=test/pod-web cpu=2->3 cpus={cpus}")
+    )
+    for formatter in JSONFormatter(), PlainFormatter(journal=True):
+        assert "Pod resize completed: {" in formatter.format(record)

@@ -388,7 +388,7 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
             purpose = "what it has lost" if pod.get("degradedReason") in SHORTAGE_REASONS else "its resize"
             yield f"{name} " + toned("reserves", Tone.WARNING) + f" for {purpose}: {amounts}"
         for reason in _list_shared_pool_reasons(pod, per_container=all_reasons):
-            yield f"{name} shares CPUs: {reason}"
+            yield f"{name} shares CPUs: {format_cause(reason)}"
         if has_interference(pod):
             yield f"{name} " + toned("disturbed", Tone.WARNING) + f": `pinfold explain {name}` shows the cause"
     for pod in status["refused"]:
@@ -415,7 +415,9 @@ def _list_shared_pool_reasons(pod: Mapping[str, Any], *, per_container: bool) ->
 
     per_container: return one reason per container instead of one for the whole pod.
     """
-    reasons = dict.fromkeys(each.get("whyShared", "") for each in (pod["containers"] if per_container else [pod]))
+    # a container in a pod shared pool is pinned, and its row says so
+    unpinned = [container for container in pod["containers"] if container["isolation"] != Isolation.POD]
+    reasons = dict.fromkeys(each.get("whyShared", "") for each in (unpinned if per_container else [pod]))
     return [each for each in reasons if each and each not in map(pod.get, POD_MARKS)]
 
 

@@ -24,6 +24,7 @@ from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices
 from agent.model.safe_text import visible
 from agent.model.state import PodRecord, State
+from agent.model.verdicts import format_cause
 from agent.policy.admission.lint import LintFinding, lint_limit_excess
 from agent.policy.admission.placements import find_allocated_limit_excess, with_shared_pool
 from agent.policy.allocation.result import AdmissionResult
@@ -248,7 +249,7 @@ def _build_explanation(managers: Managers, run: DryRun, template: PodTemplate | 
             heading,
             *(f"  {each}" for each in counted),
             *details,
-            *(f"  {note}" if isinstance(note, LintNote) else f"  note: {note}" for note in notes),
+            *(f"  {note}" if isinstance(note, LintNote) else f"  note: {format_cause(note)}" for note in notes),
         ]
         return "\n".join(map(visible, lines))
 

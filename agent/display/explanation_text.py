@@ -57,7 +57,7 @@ def render_explanation(
             cores = f"  cores: {format_core_types(types)}" if types else ""
             yield f"  {placed.container}  {format_cpus(placed.cpus)} ({placed.isolation.words}){cores}{memory}"
         if derivation.reason:
-            yield f"  unplaced: {derivation.reason}: {derivation.message}"
+            yield f"  unplaced: {derivation.reason}: {format_cause(derivation.message)}"
         yield from _render_shared_pool_reasons(derivation.shared)
     else:
         yield f"  {derivation.reason}: {format_cause(derivation.message)}"

@@ -21,12 +21,13 @@ def format_occupancy(report: Mapping[str, Any], *, wide: bool = False, width: in
     wide: also show each container, the CPU IDs and hugepages.
     width: the columns that the tables must fit in.
     """
-    totals = ", ".join(
-        f"{name} {_format_quantity(name, report['totals'].get(name, '0'))} of {_format_quantity(name, allocatable)}"
-        for name in ("cpu", "memory")
-        if (allocatable := report["allocatable"].get(name))
-    )
-    yield f"node {report['node']}, effective of allocatable: {totals}"
+    totals = []
+    if cpus := report["allocatable"].get("cpu"):
+        totals.append(f"{_format_cpu_count(report['totals'].get('cpu', '0'))} of {_format_cpu_count(cpus)} CPUs")
+    if memory := report["allocatable"].get("memory"):
+        occupied = _format_quantity("memory", report["totals"].get("memory", "0"))
+        totals.append(f"{occupied} of {_format_quantity('memory', memory)} of memory")
+    yield f"node {report['node']}" + (f": pods occupy {' and '.join(totals)}" if totals else "")
     yield ""
     yield from format_report_pods(report, wide=wide, width=width)
     yield ""
@@ -120,3 +121,7 @@ def _format_amount(resource: str, amount: int) -> str:
 
 def _format_quantity(resource: str, quantity: str) -> str:
     return format_bytes(Quantity.parse(quantity).value()) if _is_bytes(resource) else quantity
+
+
+def _format_cpu_count(quantity: str) -> str:
+    return f"{Quantity.parse(quantity).milli_value() / 1000:.10g}"

@@ -20,6 +20,7 @@ from agent.fleet.status import AgentMode, parse_annotation
 from agent.fleet.workloads import Workload
 from agent.formats.stored.decision_record import with_core_facts
 from agent.model.cpuset import CPUSet, node_mask
+from agent.model.kubelet_texts import describe_cause
 from agent.model.pod import Container, Pod, ResourceRequirements, add
 from agent.model.podresources import CPU_TOKENS, PodDevices
 from agent.model.queue import ClusterNode
@@ -37,7 +38,6 @@ from agent.policy.node_fit import NodeCapacity, OutOfResource, check_node_fit
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.devices import asks_for_a_place
 from agent.policy.reconcile.tokens.device_choice import Prediction, predict_admission
-from agent.policy.refusal import describe_cause
 from agent.queues.scheduler.node_fit import NodeFacts, NodeNeeds, why_not
 
 

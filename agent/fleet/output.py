@@ -12,6 +12,7 @@ from agent.fleet.nodes import FleetNode
 from agent.fleet.pods import FleetPod
 from agent.fleet.status import AgentMode, ContainerPinning, PodState, encode_pinning
 from agent.model.byte_sizes import format_bytes
+from agent.model.kubelet_texts import write_sentences
 from agent.model.plurals import format_count
 from agent.model.pod import CPU, MEMORY, is_hugepages
 
@@ -157,7 +158,7 @@ def build_pod_output(pod: FleetPod, *, with_namespace: bool, is_named: bool = Fa
         "NUMA": str(pinning.cpu_nodes) or absent,
         "MEMORY-NUMA": str(pinning.memory_nodes) or absent,
         "CONTAINERS": ";".join(map(_format_container_cpus, pinning.containers)) or absent,
-        "REASON": pinning.reason,
+        "REASON": write_sentences(pinning.reason),
     }
     value = {
         **_build_object_header("PodStatus", pod.name, namespace=pod.namespace),
@@ -182,7 +183,7 @@ def build_fit_output(workload: str, fit: NodeFit, *, with_workload: bool) -> Out
         "BASIS": NONE if fit.fits is FitVerdict.UNKNOWN else "estimate" if fit.estimate else "exact",
         "CPUS": UNKNOWN if fit.fits is FitVerdict.YES and fit.cpus is None else str(fit.cpus or NONE),
         "NUMA": str(fit.numa_nodes or NONE),
-        "REASON": "; ".join(filter(None, [fit.reason, *estimate])),
+        "REASON": "; ".join(filter(None, [write_sentences(fit.reason), *estimate])),
     }
     value = {
         **_build_object_header("NodeFit", fit.node),

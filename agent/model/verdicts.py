@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 
+from agent.model.kubelet_texts import write_sentences
 from agent.model.plurals import replace_cores_with_cpus
 
 _VERDICT = re.compile(r"^(?:(?:resize|admission) rejected: pod \S+ (?:\((PodGroup \S+)\))?|Resize is infeasible: )")
@@ -19,4 +20,4 @@ def strip_verdict(message: str) -> str:
 
 def format_cause(message: str) -> str:
     """Return a message for a reader who has just seen the pod's name and the verdict."""
-    return replace_cores_with_cpus(strip_verdict(message)).replace("Resize is infeasible for ", "not supported for ")
+    return replace_cores_with_cpus(write_sentences(strip_verdict(message)))

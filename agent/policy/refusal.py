@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from typing import NamedTuple
 
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.pod import CPU, MEMORY
-
-_KUBELET_WRAPPER = re.compile(r"Allocate failed due to (.*?), which is unexpected")
 
 
 class Shortage(NamedTuple):
@@ -126,11 +123,3 @@ class MemoryAllocationError(AllocationError):
     """A failure of the memory manager to allocate memory or hugepages."""
 
     failed_manager = MEMORY
-
-
-def describe_cause(message: str) -> str:
-    """Return a rejection's message without the kubelet's wording for an AllocationError.
-
-    The kubelet calls a full node "unexpected". For a pod that is only unplaced, or only simulated, that is an ordinary result.
-    """
-    return _KUBELET_WRAPPER.sub(r"\1", message)

@@ -70,7 +70,7 @@ def test_demo_fits_80_columns_and_three_screens(output: str) -> None:
         (5, "6 of 6 containers have the same CPUs and memory"),
         (6, "default/training: pod-level CPUs 4-6,20-22; trainer on 4-5,20-21"),
         (7, "would fit: cpu 16 instead of 18"),
-        (7, "NUMA node 0 has 3 of 14 assignable CPUs free"),
+        (7, "needs 18 exclusive CPUs (free: 3 on NUMA 0,"),
         (8, "default/database cpu 9 5 5 9 0 default/database resize deferred"),
         (8, "queue prod (priority 200), in CPUs: charged 9,"),
         (9, "allocated 9 CPUs + growth 4 CPUs exceeds limit 12 CPUs"),

@@ -185,3 +185,19 @@ def test_suggested_pod_level_resources_pin_the_main_container(tmp_path, capsys, 
     status, output = run(capsys, *command)
     assert status == 0
     assert re.search(r"main  CPUs \S+ \(exclusive", output), output
+
+
+def test_status_has_sentences_and_its_json_has_the_kubelets_texts(tmp_path, capsys):
+    spec = {"resources": {"limits": {"cpu": 4, "memory": "1Gi"}}, "containers": [{"name": "main", "image": "none"}]}
+    config = {"topologyManagerPolicy": "best-effort", "topologyManagerScope": "pod"}
+    with running(tmp_path, featureGates={"PodLevelResourceManagers": True}, **config) as agent:
+        agent.manifest(
+            "db", yaml.safe_dump({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "db"}, "spec": spec})
+        )
+        agent.manifest("large", pod_text("large", "40"))
+        status = agent.until(lambda now: now["refused"] and now["pods"])
+        text = run(capsys, "status", f"--socket={tmp_path / 'control.sock'}", "db", "large")[1]
+    assert status["refused"][0]["message"].startswith("Allocate failed due to not enough cpus")
+    assert "UnexpectedAdmissionError: needs 40 exclusive CPUs; 27 are free" in text
+    assert "pod shared pool" in text
+    assert "shares CPUs" not in text

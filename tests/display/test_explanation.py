@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-
 from agent.display.explanation import explain
 from agent.model.pod import Pod
 from agent.serve.node_view import NodeView
@@ -45,9 +43,9 @@ def test_rejection_message_counts_only_assignable_cpus() -> None:
     assert lines[0] == "pod default/late  Guaranteed, rejected"
     assert "NUMA 0: 3 of 7 assignable CPUs free; allocated to default/a (4 CPUs)" in lines
     assert "NUMA 1: 3 of 8 assignable CPUs free; allocated to default/b (5 CPUs)" in lines
-    # The kubelet-style message and the table must agree on each NUMA node's total.
+    # The message and the table must agree on each NUMA node.
     (message,) = (line for line in lines if line.startswith("TopologyAffinityError"))
-    assert re.findall(r"3 of (\d+) assignable", message) == ["7", "8"]
+    assert message.endswith("(free: 3 on NUMA 0, 3 on NUMA 1)")
 
 
 def test_running_pod_is_reported_as_already_admitted() -> None:

@@ -100,7 +100,7 @@ def test_pod_is_pending_while_a_non_exclusive_init_container_runs() -> None:
 @pytest.mark.parametrize(
     ("config", "containers", "status", "reason"),
     [
-        ({}, [guaranteed("4")], "Unplaced", "Topology locality"),
+        ({}, [guaranteed("4")], "Unplaced", "cannot be NUMA-aligned"),
         ({}, [app()], "Shared", "QoS class BestEffort"),
         (
             {},
@@ -189,7 +189,7 @@ def test_pod_on_a_full_node_is_not_described_as_unexpected() -> None:
         Worker(small(topology_policy="none"), named("db", guaranteed("4")), named("web", guaranteed("4"))), "web"
     )
     assert found["STATUS"] == "Unplaced"
-    assert found["REASON"].startswith("not enough cpus available to satisfy request: requested=4, available=3")
+    assert found["REASON"].startswith("needs 4 exclusive CPUs; 3 are free")
     assert "unexpected" not in found["REASON"]
 
 

@@ -82,7 +82,7 @@ def test_page_keeps_updating_after_agent_restart(agent: Agent, browser: Browser)
     agent.manifest("huge", pod_text("huge", "200"))
     text = browser.until(_TEXT, lambda text: "Rejected pods (1)" in text)
     assert "default/huge" in text
-    assert "Requests 200 exclusive CPUs (29 free, at most 16 on one NUMA node)" in text
+    assert "needs 200 exclusive CPUs" in text
     assert browser.complaints() == []
 
     agent.kill()

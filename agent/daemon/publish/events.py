@@ -17,9 +17,10 @@ from agent.daemon.enforce.enforcement import EnforcementResult
 from agent.daemon.initial_state import APPLY, describe_pending_repairs, log_repair_steps
 from agent.daemon.problems import ProblemReporter
 from agent.errors import AgentError
-from agent.log import log_event
+from agent.log import ForPrograms, log_event
 from agent.model.plurals import format_count
 from agent.model.state import State
+from agent.model.verdicts import format_cause
 from agent.node.cgroups.errors import CgroupBusyError, CgroupTimeoutError, PartitionError
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.mode import Mode
@@ -29,6 +30,7 @@ from agent.policy.dry_run.remedies import RemedyFinder
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
 from agent.policy.reconcile.events import PodEvent, PodEvents
 from agent.policy.reconcile.observation import Decision, DecisionKind
+from agent.policy.reconcile.resize_events import describe_size_changes
 from agent.process.bounded_calls import BoundedCalls
 from agent.serve.counts import ResizeMetrics, count_decision
 from agent.serve.series import Counters
@@ -196,20 +198,24 @@ class EventRecorder:
 
     def _log_decision(self, decision: Decision) -> None:
         pod = decision.pod
-        entries = self._state_manager.state.grants.cpu.entries.get(pod.uid, {})
-        cpus = (
-            " ".join(f"{name}:{cpus}" for name, cpus in entries.items())
-            if decision.event is DecisionKind.ADMITTED
-            else ""
-        )
+        allocated = self._state_manager.state.grants.cpu
+        cpus = ""
+        if decision.event is DecisionKind.ADMITTED:
+            cpus = " ".join(f"{name}:{cpus}" for name, cpus in allocated.entries.get(pod.uid, {}).items())
+        elif decision.event in (DecisionKind.RESIZE_STARTED, DecisionKind.RESIZE_COMPLETED):
+            cpus = str(allocated.held_by(pod.uid))
+        sizes, cause = {}, decision.message
+        if decision.before is not None:
+            sizes, cause = describe_size_changes(decision.before, pod), decision.cause
         log_event(
             _log,
             logging.WARNING if decision.event in WARNINGS or decision.reason == HUGEPAGES_IN_USE else logging.INFO,
             str(decision.event),
             pod=pod.namespaced_name,
-            uid=pod.uid,
+            uid=ForPrograms(pod.uid),
+            **sizes,
             cpus=cpus,
             reason=decision.reason,
-            message=decision.message,
+            message=ForPrograms(decision.message, format_cause(cause)),
             hint=decision.hint,
         )

@@ -9,6 +9,7 @@ from agent.display.interference import has_interference
 from agent.display.page.html_text import query_value, safe
 from agent.display.table import POD_MARKS
 from agent.model.cpuset import CPUSet
+from agent.model.kubelet_texts import write_sentences
 from agent.model.plurals import replace_cores_with_cpus
 
 # a pod's status omits the last key if it is empty
@@ -39,9 +40,14 @@ def get_free_amount(numa_node: Mapping[str, Any], resource: str) -> int:
 
 
 def truncate_message(text: str) -> str:
-    """Return a message in the page's units, and cut it off if it is too long."""
-    text = replace_cores_with_cpus(text)
+    """Return a message in the page's words and units, and cut it off if it is too long."""
+    text = replace_cores_with_cpus(write_sentences(text))
     return text if len(text) <= _MAX_MESSAGE_LENGTH else text[:_MAX_MESSAGE_LENGTH] + " …"
+
+
+def render_hint(hint: str) -> str:
+    """Render a hint as a labeled paragraph, or "" if there is none."""
+    return f'<p class="wrap"><b>Hint:</b> {safe(truncate_message(hint))}</p>' if hint else ""
 
 
 def render_color_swatch(classes: str) -> str:

@@ -140,7 +140,7 @@ def _render_shared_row(pod: PodStatus) -> str:
     reason = pod.get("whyShared") or next(filter(None, (each.get("whyShared") for each in pod["containers"])), "")
     return (
         f"<tr {render_search_attributes(pod, 'shared')}>{_render_name_cell(pod)}{_render_cell('qos', pod['qos'])}"
-        + _render_cell("reason", reason.removeprefix(f"QoS class {pod['qos']}: "))
+        + _render_cell("reason", format_cause(reason).removeprefix(f"QoS class {pod['qos']}: "))
         + f'<td class="state-column">{" ".join(_render_badges(pod))}</td></tr>'
     )
 
@@ -152,7 +152,7 @@ def _render_badges(pod: PodStatus) -> Iterator[str]:
             yield _render_badge("bad", summarize_measurement(reading), "interference on the pod's exclusive CPUs")
     for mark, word in PAGE_MARKS.items():
         if pod.get(mark):
-            yield _render_badge("bad" if mark == "notApplied" else "warn", word, pod[mark])
+            yield _render_badge("bad" if mark == "notApplied" else "warn", word, format_cause(pod[mark]))
     if pod["resize"] != "none":
         yield _render_badge("warn", f"resize {pod['resize']}", format_cause(pod["resizeMessage"]))
     if claimed := pod.get("claimedDevices"):

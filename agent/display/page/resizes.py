@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from agent.display.page.html_text import safe
-from agent.display.page.parts import format_pod_name, render_search_attributes
+from agent.display.page.parts import format_pod_name, render_hint, render_search_attributes
 from agent.model.byte_sizes import format_compared_bytes
 from agent.model.pod import Pod, ResourceRequirements, is_memory
 from agent.model.quantity import Quantity
@@ -28,8 +28,9 @@ def render_resizes(pods: Sequence[Mapping[str, Any]], records: Mapping[str, PodR
 
 
 def _render_resize(pod: Mapping[str, Any], record: PodRecord | None) -> str:
-    lines = ["" if record is None else "; ".join(_describe_changes(record)), pod["resizeMessage"], pod["resizeHint"]]
+    lines = ["" if record is None else "; ".join(_describe_changes(record)), pod["resizeMessage"]]
     paragraphs = "".join(f'<p class="wrap">{safe(format_cause(line))}</p>' for line in lines if line)
+    paragraphs += render_hint(pod["resizeHint"])
     return (
         f'<div class="refusal" {render_search_attributes(pod)}><h3 class="wrap">{safe(format_pod_name(pod))} '
         f'<span class="pill warn">{safe(pod["resize"])}</span></h3>{paragraphs}</div>'

@@ -202,7 +202,9 @@ class AdmissionDraft:
                 self.managers.cpu, free, count, affinity.affinity, reusable, min_numa_nodes=forced, requests=requests
             )
         except NotEnoughCPUs as error:
-            raise AllocationError(str(error), hint=error.hint, shortage=Shortage()) from error
+            taken = count - error.requested  # the kubelet's text omits the CPUs that were found within the affinity
+            note = f"; in total: requested={count}, available={error.available + taken}" if taken else ""
+            raise AllocationError(str(error), hint=error.hint, note=note, shortage=Shortage()) from error
 
     def commit(self, grants: Grants) -> Grants:
         """Return a copy of the node's allocations (`grants`) that includes this pod's allocation."""

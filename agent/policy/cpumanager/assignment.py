@@ -43,6 +43,8 @@ class NotEnoughCPUs(AgentError):  # noqa: N818 - a negative result, not a failur
 
     def __init__(self, requested: int, available: int) -> None:
         super().__init__(f"not enough cpus available to satisfy request: requested={requested}, available={available}")
+        self.requested = requested
+        self.available = available
 
 
 def take_cpus(

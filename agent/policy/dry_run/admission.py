@@ -13,7 +13,7 @@ from agent.model.podresources import CPU_TOKENS, NO_DEVICES, NodeDevices, PodDev
 from agent.model.quantity import Quantity
 from agent.model.resource_claims import NO_CLAIMS, ClaimedDevice
 from agent.model.state import Grants, PodRecord, ResizeState, State
-from agent.model.verdicts import format_cause
+from agent.model.verdicts import strip_verdict
 from agent.policy.admission.advice import advised
 from agent.policy.admission.device_preferences import find_uncounted_preferences, lint_device_preferences
 from agent.policy.admission.explain import Derivation, derive
@@ -340,7 +340,7 @@ def _with_remedies(node: NodeSnapshot, derivation: Derivation) -> Derivation:
 def _describe_resize(record: PodRecord) -> Iterator[str]:
     resize = record.resize
     if resize.state is not ResizeState.NONE:
-        why = format_cause(resize.message or resize.error)
+        why = strip_verdict(resize.message or resize.error)
         yield f"resize {resize.state}" + (f": {why}" if why else "")
 
 

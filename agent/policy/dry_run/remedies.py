@@ -104,8 +104,7 @@ class RemedyFinder:
         for record in in_the_way:
             if self.fits_if_recreated(record.pod.uid):
                 return f"recreate {record.pod.namespaced_name}"
-        pod = in_the_way[0].pod
-        return f"{'unpin' if is_host_workload(pod.uid) else 'delete'} {pod.namespaced_name}"
+        return f"it would fit without {in_the_way[0].pod.namespaced_name}"
 
     def _list_neighbors(self, uid: str) -> tuple[list[PodRecord], bool]:
         """Return the largest pods, preferably on the pod's NUMA nodes, and whether those are all.

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 
+from agent.model.kubelet_texts import describe_cause
 from agent.model.plurals import format_count
 from agent.model.pod import Pod
 from agent.model.state import PodRecord, State
@@ -17,7 +18,6 @@ from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.reconcile.beside_kubelet import reject_if_exclusive
 from agent.policy.reconcile.tokens.device_choice import DeviceInventory, predict_admission
-from agent.policy.refusal import describe_cause
 
 _MAX_TRIED = 1000  # on one node, whatever its maxPods
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from agent.model.kubelet_texts import describe_cause
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, PodProblem, PodRecord, ResizeState, Shortfall
 from agent.policy.allocation.result import AdmissionResult
@@ -17,7 +18,6 @@ from agent.policy.grants import holds
 from agent.policy.pod_sources import KUBELET_SOURCES as KUBELET_SOURCES
 from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile.observation import DesiredPod
-from agent.policy.refusal import describe_cause
 from agent.policy.resize.decide import describe
 from agent.policy.resize.pinned import PinnedResizeRefusal
 from agent.policy.resize.state import same_sizes

@@ -195,10 +195,14 @@ def settle(state: State, done: Actuation) -> Plan:
         pods[uid] = after
         if after.resize.actual is None:
             text = resize_events.completed(after.pod, before.generation)
-            decisions.append(Decision(DecisionKind.RESIZE_COMPLETED, after.pod, message=text))
+            decisions.append(Decision(DecisionKind.RESIZE_COMPLETED, after.pod, message=text, before=before.actual))
         elif after.resize.error != before.error:
             text = resize_events.failed(after.pod, before.generation, after.resize.error)
-            decisions.append(Decision(DecisionKind.RESIZE_ERROR, after.pod, message=text))
+            decisions.append(
+                Decision(
+                    DecisionKind.RESIZE_ERROR, after.pod, message=text, before=before.actual, cause=after.resize.error
+                )
+            )
     if pods == state.pods:
         return Plan(state)
     return Plan(replace(state, pods=pods, generation=state.generation + 1), decisions=tuple(decisions))

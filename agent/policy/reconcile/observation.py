@@ -65,12 +65,13 @@ class Decision:
     reason: str = ""
     message: str = ""  # for a resize: the message of the kubelet's Event
     hint: str = ""
-    before: Pod | None = None  # the pod before the requested resize
+    before: Pod | None = None  # for a resize: the pod at its previous size
     devices: PodDevices | None = None  # the pod's known devices when it was placed
     reserved: tuple[ResizeReservation, ...] = ()  # what waiting resizes had reserved at that time
     failed_manager: str = ""  # the resource manager that has rejected the pod
     held_by: str = ""  # the end of `message`, if it names the resizes that hold what the pod lacks
     claimed: tuple[ClaimedDevice, ...] = ()  # of an admission; `devices` has them only if the pod fits beside them
+    cause: str = ""  # why a resize waits or has failed
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from agent.model.pod import Container, ContainerKind, Pod, ResourceRequirements
 from agent.model.state import PodRecord, ResizeState
 from agent.model.verdicts import strip_verdict
+from agent.policy.pods.requests import SizingOptions, pod_limits, pod_requests
 from agent.policy.reconcile.observation import Decision, DecisionKind
 from agent.policy.resize.state import same_sizes
 
@@ -80,6 +81,18 @@ def _encode_resources(resources: ResourceRequirements) -> dict[str, dict[str, st
     }
 
 
+def describe_size_changes(before: Pod, after: Pod) -> dict[str, str]:
+    """Return the log fields for the pod's changed totals, such as {"cpu": "6->15"}. A limit that changes alike is omitted."""
+    fields: dict[str, str] = {}
+    for suffix, add_up in (("", pod_requests), ("_limit", pod_limits)):
+        old, new = add_up(before, SizingOptions()), add_up(after, SizingOptions())
+        for resource in ("cpu", "memory"):
+            change = f"{old.get(resource, 'none')}->{new.get(resource, 'none')}"
+            if old.get(resource) != new.get(resource) and change != fields.get(resource):
+                fields[resource + suffix] = change
+    return fields
+
+
 def resize_decisions(before: PodRecord, after: PodRecord) -> Iterator[Decision]:
     """Yield the resize decisions that a kubelet made between two versions of a pod's record."""
     was, now, pod = before.resize, after.resize, after.pod
@@ -92,10 +105,13 @@ def resize_decisions(before: PodRecord, after: PodRecord) -> Iterator[Decision]:
             yield Decision(DecisionKind.RESIZE_REQUESTED, wanted, before=before.pod)
     if now.state in WAITING and (now.state is not was.state or now.generation != was.generation):
         event = _WAITING_DECISIONS[now.state]
-        yield Decision(event, wanted, message=waits(wanted, now.generation, now.state, "deferred", now.message))
+        text = waits(wanted, now.generation, now.state, "deferred", now.message)
+        yield Decision(event, wanted, message=text, before=pod, cause=now.message)
     if not same_sizes(pod, before.pod):
-        yield Decision(DecisionKind.RESIZE_STARTED, pod, message=started(pod, now.generation))
+        yield Decision(DecisionKind.RESIZE_STARTED, pod, message=started(pod, now.generation), before=before.pod)
     if now.actual is not None and now.error and not was.error:
-        yield Decision(DecisionKind.RESIZE_ERROR, pod, message=failed(pod, now.generation, now.error))
+        text = failed(pod, now.generation, now.error)
+        yield Decision(DecisionKind.RESIZE_ERROR, pod, message=text, before=now.actual, cause=now.error)
     if now.actual is None and (was.actual is not None or not same_sizes(pod, before.pod)):
-        yield Decision(DecisionKind.RESIZE_COMPLETED, pod, message=completed(pod, now.generation))
+        text = completed(pod, now.generation)
+        yield Decision(DecisionKind.RESIZE_COMPLETED, pod, message=text, before=was.actual or before.pod)

@@ -551,7 +551,9 @@ def _reject_resize(run: Reconciliation, record: PodRecord, result: ResizeResult)
         run.resized |= resize.state is ResizeState.DEFERRED
         event = DecisionKind.RESIZE_DEFERRED if result.state is ResizeState.DEFERRED else DecisionKind.RESIZE_INFEASIBLE
         text = resize_events.waits(resize.desired, resize.generation, result.state, result.reason, result.message)
-        run.say(event, resize.desired, result.reason, text)
+        run.decisions.append(
+            Decision(event, resize.desired, result.reason, text, before=record.pod, cause=result.message)
+        )
 
 
 def decide_in_place(run: Reconciliation, record: PodRecord, desired: Pod, free: Grants) -> ResizeResult:
@@ -575,11 +577,13 @@ def start_resize(
     trigger: what has caused the retry of a deferred resize.
     """
     pod = resized.pod
+    before = run.state.pods[pod.uid].pod
     run.hold_resized(result.grants, free, pod.uid)
     if is_host_workload(pod.uid):  # a `pinfold pin` pod may shrink below its initial allocation
         resized = replace(resized, first=resized.first.within(run.state.grants, pod.uid))
     run.put(resized)
-    run.say(DecisionKind.RESIZE_STARTED, pod, trigger, resize_events.started(pod, resized.resize.generation))
+    text = resize_events.started(pod, resized.resize.generation)
+    run.decisions.append(Decision(DecisionKind.RESIZE_STARTED, pod, trigger, text, before=before))
 
 
 def place(run: Reconciliation, *, retry: bool) -> None:

@@ -11,6 +11,7 @@ from functools import wraps
 from typing import ParamSpec
 
 from agent.display.table import Cell, FittedTable, TableLayout, Tone, fit_table
+from agent.model.kubelet_texts import write_sentences
 from agent.model.plurals import format_count, replace_cores_with_cpus
 from agent.model.pod import CPU, MEMORY, Pod
 from agent.model.queue import (
@@ -59,11 +60,11 @@ _LEGEND = {
 
 
 def _in_cpus(format_lines: Callable[_P, Iterator[str]]) -> Callable[_P, Iterator[str]]:
-    """Decorate a function whose lines quote the messages of the queue rules, so that they count CPUs as the tables do."""
+    """Decorate a function whose lines quote the messages of queues and nodes, so that they count CPUs as the tables do."""
 
     @wraps(format_lines)
     def format_lines_in_cpus(*args: _P.args, **kwargs: _P.kwargs) -> Iterator[str]:
-        return map(replace_cores_with_cpus, format_lines(*args, **kwargs))
+        return (replace_cores_with_cpus(write_sentences(line)) for line in format_lines(*args, **kwargs))
 
     return format_lines_in_cpus
 

@@ -52,8 +52,8 @@ def test_strict_hugepage_check_rejects_pod_until_hugepages_are_free(tmp_path: Pa
 @pytest.mark.parametrize(
     ("rule", "status", "said"),
     [
-        ("refuse", 1, "not enough free hugepages, hugepages-2Mi: requested=67108864, actually free=16777216"),
-        ("warn", 0, "note: too few free hugepages, hugepages-2Mi: requested=67108864, actually free=16777216"),
+        ("refuse", 1, "needs 64 MiB of hugepages-2Mi, but the kernel has 16 MiB free"),
+        ("warn", 0, "note: too few free hugepages, needs 64 MiB of hugepages-2Mi, but the kernel has 16 MiB free"),
         ("ignore", 0, ""),
     ],
 )

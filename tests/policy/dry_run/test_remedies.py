@@ -120,4 +120,4 @@ def test_each_remedy_ends_the_resize(seeds):
                 apply_remedy(trial, name, remedy)
                 assert not lacks_its_size(trial, name), (seed, name, remedy)
                 applied[re.match(r"\w+ \w+", remedy)[0]] += 1
-    assert len(applied) == 4, applied
+    assert len(applied) == 5, applied

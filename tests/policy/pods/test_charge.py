@@ -47,8 +47,9 @@ def test_rejection_names_deferred_resize_that_reserves_the_resources(
     (refused,) = deferred.want(pod("new", requests))
     assert refused.reason == reason
     assert refused.message.endswith(f"; held by the deferred resize of default/cache ({held})")
-    assert ("withdraw the deferred resize" in refused.hint) is withdrawing_helps
-    assert refused.message in explain(deferred.managers, deferred.node, deferred.state, pod("new", requests)).text
+    told = explain(deferred.managers, deferred.node, deferred.state, pod("new", requests)).encoded
+    assert ("withdraw the deferred resize" in told["hint"]) is withdrawing_helps
+    assert told["message"] == refused.message
 
 
 def test_pod_is_admitted_if_it_fits_alongside_deferred_resize(deferred: Node) -> None:
@@ -63,7 +64,7 @@ def test_rejection_omits_unrelated_resize(host: Node) -> None:
 
 def test_explain_output_mentions_resize_of_running_pod(deferred: Node) -> None:
     text = explain(deferred.managers, deferred.node, deferred.state, deferred.record("cache").pod).text
-    assert "note: resize deferred: Node didn't have enough resource: cpu" in text
+    assert "note: resize deferred: needs " in text
 
 
 @pytest.mark.parametrize("edit", ["cpu=4 memory=28Gi", "cpu=99 memory=28Gi", "cpu=4 memory=32Gi"])

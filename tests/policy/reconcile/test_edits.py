@@ -34,7 +34,7 @@ def edited_manifest(pod: Pod, source: str = "manifests") -> DesiredPod:
     ("pod", "why"),
     [
         pytest.param(named("a"), "spec.containers: Required value", id="no containers"),
-        pytest.param(named("a", guaranteed("6")), "not enough cpus available", id="does not fit with the other pods"),
+        pytest.param(named("a", guaranteed("6")), "needs 6 exclusive CPUs", id="does not fit with the other pods"),
         pytest.param(named("a", app("hugepages-2Mi=3Mi", "hugepages-2Mi=3Mi")), "hugepages-2Mi", id="half a hugepage"),
     ],
 )

@@ -32,6 +32,7 @@ BENCHMARKS = {
     "gate": "start of a container that waits for its CPUs (root)",
     "gate_busy": "what the gate adds to a start on a saturated shared pool (root)",
     "gate_explain": "what the gate adds to a start while `pinfold explain` checks 1,000 workloads",
+    "large_node": "container starts on a simulated node with 768 CPUs and 250 pods, compared with release 0.6.0 (root)",
     "devices": "pods that get their CPUs beside their devices, compared with the static kubelet (root)",
     "startup": "startup CPU time in the image, compared with release 0.1.0",
     "podresources": "PodResources over a unix socket",

@@ -33,7 +33,9 @@ def cells(row: Row) -> tuple[str, ...]:
         reference = f"{row.reference.name}: {other}{_times(row.reference_ratio)}"
     if row.target is not None:
         target = row.target.text
-        verdict = "met" if row.met else f"missed, {row.target.missed_by(figure):.1f}x the target"
+        verdict = "met" if row.met else "missed"
+        if not row.met and row.target.limit:
+            verdict += f", {row.target.missed_by(figure):.1f}x the target"
     if figure.count == 1:
         return row.what, amount(figure.p50, unit), "", "", reference, target, verdict
     spread = f"{amount(figure.least, unit)} to {amount(figure.most, unit)}"

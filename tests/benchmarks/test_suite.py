@@ -32,6 +32,7 @@ NEED_ROOT = (
     "gate_busy",
     "idle_cgroups",
     "idle_release",
+    "large_node",
     "latency",
     "pod_event_cgroups",
     "startup",
@@ -104,6 +105,10 @@ def test_result_row_compares_timing_with_reference_and_target() -> None:
         "": "missed, 2.0x the target",
     }
     assert Row.decode(ROW.encode()) == ROW
+
+
+def test_missed_target_of_zero_has_no_ratio() -> None:
+    assert cells(Row("late starts", Figure.of([2]), "", target=Target("none", "most", 0)))[-1] == "missed"
 
 
 def test_tables_omit_empty_columns() -> None:

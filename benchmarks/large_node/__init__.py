@@ -1,0 +1,6 @@
+"""Container starts on a large, busy node: the real agent, with everything around it simulated.
+
+- The node: `kernel`, `host`, `systemd`, `runtime`, `pod_api`, `kubelet` and `pods`. `node` assembles them.
+- A run: `namespaces` runs the `scenario` for some `options`. `launcher` starts the agent on the simulated kernel.
+- The result: all parts write to one `journal`, which `replay` evaluates afterwards.
+"""

@@ -1,0 +1,94 @@
+"""A kubelet that admits every pod and every resize, drives the runtime, and records how long each container waits."""
+
+from __future__ import annotations
+
+import time
+
+from agent.proto import podresources_v1_pb2 as v1
+from benchmarks.harness.problems import WrongResultError
+from benchmarks.large_node.journal import Kind, record
+from benchmarks.large_node.options import Size
+from benchmarks.large_node.pod_api import PodAPI
+from benchmarks.large_node.pods import APP, INIT, NAMESPACE, Pod
+from benchmarks.large_node.runtime import Runtime
+from tests.serve.kubelets import Kubelet as PodResources
+
+_RETRY_SECONDS = 1.0  # a lower bound: a real kubelet retries at its next relist, or after a back-off of 10 s
+_ATTEMPTS = 60
+
+
+class Kubelet:
+    """The kubelet. Each pod may be driven by its own thread."""
+
+    def __init__(self, size: Size, runtime: Runtime, api: PodAPI) -> None:
+        self.pod_resources = PodResources()
+        self._size = size
+        self._runtime = runtime
+        self._api = api
+
+    def add_running_pod(self, pod: Pod) -> None:
+        """Add a pod that started before the agent."""
+        self.pod_resources.pods.append(_list_resources(pod))
+        self._runtime.run_sandbox(pod)
+        for name in pod.cpu_millis:
+            self._runtime.create_container(pod, name)
+            self._runtime.start_container(pod, name)
+        self._runtime.stop_container(pod, INIT)
+        self._api.publish(pod, pod.cpu_millis)
+
+    def run_pod(self, pod: Pod) -> None:
+        """Bind a pod, and start its containers one after another. Raises WrongResultError if one stays held."""
+        self._prepare_pod(pod)
+        for name in pod.cpu_millis:
+            waited = self._create_container(pod, name)
+            time.sleep(self._size.container_seconds)
+            waited += self._runtime.start_container(pod, name)
+            record(Kind.WAITED, pod.cgroup(name), waited)
+            if name == INIT:
+                self._runtime.stop_container(pod, name)
+                self._api.publish(pod, [INIT])
+        self._api.publish(pod, pod.cpu_millis)
+
+    def add_waiting_pod(self, pod: Pod) -> None:
+        """Bind a pod for which the node has no room."""
+        self._prepare_pod(pod)
+        self.retry_waiting_pod(pod)
+
+    def retry_waiting_pod(self, pod: Pod) -> None:
+        """Try to create the first container. Raises WrongResultError if the agent allows it."""
+        if self._runtime.create_container(pod, next(iter(pod.cpu_millis))):
+            raise WrongResultError(f"pod {pod.name} was not held, although its CPUs are not free")
+        self._api.publish(pod, ())
+
+    def resize_pod(self, resized: Pod) -> None:
+        self._runtime.update_container(resized, APP)
+        self._api.publish(resized, resized.cpu_millis)
+
+    def update_status(self, pod: Pod) -> None:
+        """Publish a running pod again, as after a change of its readiness."""
+        self._api.publish(pod, pod.cpu_millis)
+
+    def delete_pod(self, pod: Pod) -> None:
+        self._runtime.remove_sandbox(pod)
+        self.pod_resources.pods.remove(_list_resources(pod))
+        self._api.delete(pod)
+
+    def _prepare_pod(self, pod: Pod) -> None:
+        self.pod_resources.pods.append(_list_resources(pod))
+        self._api.publish(pod, ())
+        time.sleep(self._size.sandbox_seconds)
+        self._runtime.run_sandbox(pod)
+        time.sleep(self._size.sandbox_seconds)
+
+    def _create_container(self, pod: Pod, name: str) -> float:
+        """Return the seconds from the first attempt to the creation."""
+        began = time.monotonic()
+        for _ in range(_ATTEMPTS):
+            if self._runtime.create_container(pod, name):
+                return time.monotonic() - began
+            time.sleep(_RETRY_SECONDS)
+        raise WrongResultError(f"container {name} of pod {pod.name} is still held after {_ATTEMPTS} attempts")
+
+
+def _list_resources(pod: Pod) -> v1.PodResources:
+    return v1.PodResources(name=pod.name, namespace=NAMESPACE)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -57,5 +57,6 @@ class LoopOutputs:
     host: HostIsolation | None = None
     restart: Callable[[ContainerCgroup], None] | None = None  # stops a container that started unpinned
     recreate_sockets: Callable[[], str] = lambda: ""  # recreates removed socket files; returns the error, if any
-    server_problems: Callable[[], Sequence[Problem]] = lambda: ()  # those that do not affect readiness
+    # by the name of a part: returns its problems that do not affect readiness
+    problem_sources: Mapping[str, Callable[[], Sequence[Problem]]] = field(default_factory=dict)
     page: str = ""  # the URL of the status page

@@ -13,7 +13,6 @@ from agent.daemon.decide.state import StateManager
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.host_isolation import HostIsolation, HostRestoreResult
 from agent.daemon.features import Features, Query
-from agent.daemon.observe.confined_units import BEFORE_ALLOCATING_SECONDS
 from agent.daemon.observe.host_workloads import (
     PinWatch,
     confirm_pod_pinned,
@@ -78,7 +77,6 @@ class ControlMethods:
     reconcile: ReconcileCallback
     stop: Callable[[], None]  # stops the agent, like SIGTERM
     host: HostIsolation | None
-    read_host_units: Callable[[float | None], None]
 
     @property
     def pins(self) -> PinWatch:
@@ -88,7 +86,6 @@ class ControlMethods:
         """Handle one control request and return its response. Any AgentError is sent to the client unchanged."""
         match method:
             case _ if method == REFRESH:
-                self.read_host_units(None)
                 query = Query(shows_running_pods=bool(params.get("pins")), explains=bool(params.get("explain")))
                 if self.features.refresh(query):
                     self.reconcile()
@@ -183,7 +180,7 @@ class ControlMethods:
         own = self.state_manager.directory.resolve()
         if Path(directory) != own:
             return {"directory": str(own), "steps": None}
-        self.read_host_units(BEFORE_ALLOCATING_SECONDS)
+        self.features.before_allocation()
         abandoned = self._find_abandoned_pins()
         if not apply:
             return {"directory": str(own), "steps": encode_steps(self.state_manager.plan_repair(abandoned))}

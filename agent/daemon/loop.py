@@ -25,8 +25,10 @@ from agent.daemon.enforce.starts import PendingStarts, StartRequest
 from agent.daemon.features import Feature, Features
 from agent.daemon.inbox import ChangedInput, ControlRequest, Inbox
 from agent.daemon.initial_state import read_running_container_cpusets
-from agent.daemon.observe.confined_units import BEFORE_ALLOCATING_SECONDS
+from agent.daemon.observe.confined_units import UnitAvoidance
 from agent.daemon.observe.devices import DeviceWatch
+from agent.daemon.observe.interference import InterferenceMeter
+from agent.daemon.observe.memory import MemoryWatch
 from agent.daemon.observe.observer import InputCollector
 from agent.daemon.problems import ProblemReporter
 from agent.daemon.publish.events import EventRecorder
@@ -37,6 +39,7 @@ from agent.errors import AgentError
 from agent.formats.served.podresources import Answers
 from agent.kube.sources.manifests import ManifestListing
 from agent.model.problems import Problem
+from agent.model.state import State
 from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.interference import NodeInterference
 from agent.policy.cgroups.names import ContainerCgroup
@@ -79,6 +82,11 @@ class Daemon:
         self._gate = inputs.gate
         self._calls = calls
         self._problems = problems
+        self._desired = DesiredSettings(state_manager, inputs.rules, problems, enforcement.check_kubepods_cpuset)
+        self._meter = inputs.meter or InterferenceMeter(enforcement)
+        features = [*features, self._meter, MemoryWatch(state_manager, enforcement, outputs.announce)]
+        if inputs.units is not None:
+            features.append(UnitAvoidance(inputs.units, state_manager, self._desired, calls))
         self._features = Features(features)
         self._devices = inputs.devices or DeviceWatch(state_manager)
         self._observer = InputCollector(
@@ -92,7 +100,6 @@ class Daemon:
             get_runtime_containers=lambda: inputs.gate.instances if inputs.gate is not None else {},
             features=self._features,
         )
-        self._desired = DesiredSettings(state_manager, inputs.rules, problems, enforcement.check_kubepods_cpuset)
         self._starts = PendingStarts(state_manager, enforcement, outputs.host, self._widen_neighbors)
         self._recorder = EventRecorder(
             state_manager, outputs.counters, problems, outputs.decision_log, outputs.announce, calls
@@ -113,9 +120,8 @@ class Daemon:
             self._run_iteration,
             stop=inbox.stop,
             host=outputs.host,
-            read_host_units=self._avoid_host_units,
         )
-        self._queries = ControlQueries(inbox, inputs, outputs, lambda: state_manager.snapshot, self._status.meter)
+        self._queries = ControlQueries(inbox, inputs, outputs, lambda: state_manager.snapshot, self._meter)
         self._warnings: tuple[Problem, ...] = ()  # the problems that were last published
         self._has_adopted = False  # whether the containers that ran before the agent started have been adopted
         self._heartbeat = self._last_poll = self._last_resync = time.monotonic()
@@ -136,7 +142,7 @@ class Daemon:
 
     def interference(self) -> NodeInterference:
         """Return the latest measurements of interference on the exclusive CPUs."""
-        return self._status.meter.interference
+        return self._meter.interference
 
     def _check_liveness(self) -> HealthCheckResult:
         stalled_seconds = time.monotonic() - self._heartbeat
@@ -320,7 +326,6 @@ class Daemon:
         started: the `time.perf_counter()` before the observation, for the metric of admission latency.
         """
         before = self._state_manager.snapshot
-        self._avoid_host_units(None)
         to_adopt = None
         if not self._has_adopted:
             to_adopt = read_running_container_cpusets(self._enforcement)
@@ -328,9 +333,9 @@ class Daemon:
                 self._gate.assume_added_cpus(to_adopt)
                 self._follow_added_cpus()
         decisions = self._state_manager.reconcile(
-            seen, to_adopt, self._observer.handlers, partial(self._avoid_host_units, BEFORE_ALLOCATING_SECONDS)
+            seen, to_adopt, self._observer.handlers, self._features.before_allocation
         )
-        self._features.record_handler_failures(self._state_manager.failures)
+        self._features.record_decision_failures({**self._state_manager.failures, **self._state_manager.failed_hints})
         if not seen.silent_sources:
             self._has_adopted = True
         self._problems.clear("decision")
@@ -338,8 +343,8 @@ class Daemon:
         with self._problems.catching_errors("decision"):  # the decisions are saved, so they count in any case
             if not self._outputs.publisher.observe_only:  # a preview is neither logged nor counted, and needs no repair
                 self._recorder.record_state_repairs()
-                self._recorder.record_decisions(before.state, decisions, time.perf_counter() - started)
-                self._devices.report_misaligned(self._outputs.announce)
+                self._record_decisions(before.state, decisions, time.perf_counter() - started)
+                self._features.call("devices", "events", self._devices.report_misaligned, self._outputs.announce)
             self._devices.follow_pods(seen.wanted)
         return decisions
 
@@ -348,11 +353,11 @@ class Daemon:
         snapshot = self._state_manager.snapshot
         target = snapshot.enforcement_target
         if self._outputs.host is not None:
-            with self._problems.step("host isolation"):
-                self._outputs.host.update(snapshot)
+            self._features.call("host isolation", "update", self._outputs.host.update, snapshot)
         if resync:
-            with self._problems.step("shared CPU limits"):
-                self._status.shared_limits.sample(target, time.monotonic())
+            self._features.call(
+                "shared CPU limits", "sample", self._status.shared_limits.sample, target, time.monotonic()
+            )
             self._enforcement.invalidate_cache()
         elif not self._enforcement.needs_apply(target):
             return
@@ -364,7 +369,8 @@ class Daemon:
             for description in self._recorder.record_drift(result):
                 self._outputs.publisher.record_reverted_drift(description)
             self._status.mispinned = len(result.faults) + len(result.starved)
-            self._recorder.record_enforcement(result, parent_error, self._enforcement.problems())
+            warnings = self._features.call("cgroups", "problems", self._enforcement.problems)
+            self._recorder.record_enforcement(result, parent_error, warnings or ())
             try:
                 self._features.after_cgroup_writes(snapshot, self._enforcement.located.tasks)
                 self._recorder.log_decisions(self._state_manager.save_resize_results(result.actuation))
@@ -382,6 +388,8 @@ class Daemon:
                 self._problems.update_status()
                 self._warnings = self._status.list_problems()
             publisher.publish(view, self._warnings, has_pending_changes=bool(self._desired.pending_description))
+        with contextlib.suppress(LookupError):  # no view has been published yet
+            self._features.after_publish(publisher.snapshots.read()[1])
 
     # --- the smaller steps ---
 
@@ -404,7 +412,7 @@ class Daemon:
             before = self._state_manager.state
             if late_write := self._state_manager.complete_write():
                 decisions, write_seconds = late_write
-                self._recorder.record_decisions(before, decisions, write_seconds)
+                self._record_decisions(before, decisions, write_seconds)
             self._desired.apply()
             is_applied = not self._desired.pending_description
         self._problems.report_pending_changes(self._desired.pending_description)
@@ -422,10 +430,8 @@ class Daemon:
         if self._gate is not None:
             self._enforcement.set_added_cpus(self._gate.added_cpus)
 
-    def _avoid_host_units(self, max_age_seconds: float | None) -> None:
-        """Make allocations avoid the CPUs to which systemd units are confined. With None, any earlier reading will do."""
-        if self._inputs.units is not None:
-            self._desired.avoid(self._inputs.units.read(self._calls, max_age_seconds))
+    def _record_decisions(self, before: State, decisions: tuple[Decision, ...], seconds: float) -> None:
+        self._features.call("log of decisions", "record", self._recorder.record_decisions, before, decisions, seconds)
 
     def _maintain_files(self, *, resync: bool, has_decided: bool) -> None:
         """Copy the state to the kubelet's formats. A resync also looks for files that were removed or edited."""
@@ -434,6 +440,6 @@ class Daemon:
         if resync:
             with self._problems.step("periodic checks"):
                 self._status.check_sockets()
-                self._inputs.check_config(self._calls)
+                self._features.call("configuration check", "read", self._inputs.check_config, self._calls)
                 if has_decided:
                     self._status.check_storage()

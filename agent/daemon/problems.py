@@ -11,7 +11,7 @@ from typing import Protocol
 from agent.errors import AgentError
 from agent.log import log_event
 from agent.model.plurals import format_count
-from agent.model.problems import Problem, ProblemKind
+from agent.model.problems import BUG_HINT, Problem, ProblemKind
 from agent.model.safe_text import visible
 from agent.model.state import State
 from agent.node.cgroups.errors import CgroupError
@@ -20,7 +20,6 @@ from agent.node.state.store import NewerStateFileError, StateWriteError
 from agent.serve.health import HealthCheckResult, HealthChecks
 from agent.serve.series import Counters
 
-BUG_HINT = "running pods keep their allocations; please report this bug with the output of `pinfold gather`"
 _log = logging.getLogger("pinfold")
 
 

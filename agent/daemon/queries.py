@@ -13,6 +13,7 @@ from agent import __version__
 from agent.daemon.connections import LoopInputs, LoopOutputs
 from agent.daemon.control import REFRESH, find_admitted_pod
 from agent.daemon.decide.state import Snapshot
+from agent.daemon.features import Features
 from agent.daemon.inbox import Inbox, RequestCancelledError
 from agent.daemon.observe.confined_units import FOR_STATUS_SECONDS
 from agent.daemon.observe.interference import InterferenceMeter
@@ -51,12 +52,16 @@ class ControlQueries:
             return self._get_interference_inputs(str(params.get("pod")))
         is_new_pod = method == "snapshot" or "manifest" in params
         # read before the refresh, so that the view lists the problem of each part that is not isolated
-        isolation = self.outputs.host.status() if method == "status" and self.outputs.host is not None else None
+        isolation, parts = None, Features()
+        if method == "status" and self.outputs.host is not None:
+            isolation = parts.call("host isolation", "status", self.outputs.host.status)
         if params.get("cached") is not True:
             request = {"pins": not is_new_pod, "explain": method == "explain"}
             self._refresh(FOR_STATUS_SECONDS if method == "status" else 0.0, caller, request)
         view = self.outputs.publisher.snapshots.read()[1].with_preview
         if method == "status":
+            if failures := [problem for problem in parts.problems() if problem not in view.problems]:
+                view = replace(view, problems=(*view.problems, *failures))
             return self._build_status(view, isolation)
         if method == "snapshot":
             from agent.replay.snapshot import encode_snapshot

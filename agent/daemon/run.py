@@ -181,6 +181,7 @@ def run(
                     lambda: state_manager.rejected,
                     stack,
                 )
+            yield serving.tokens
             yield PinWatch(state_manager, enforcement)
             access = None
             if state_manager.rules.options.has_accountant:
@@ -226,13 +227,13 @@ def run(
             host=host if state_manager.frozen is None else None,
             restart=start_restart_worker(config.enforcement.runtimeEndpoint, stack) if restarts else None,
             recreate_sockets=serving.recreate_sockets,
-            server_problems=lambda: (
-                *taint.problems(),
-                *serving.problems(),
-                *reporter.problems(),
-                *(events.problems() if events is not None else ()),
-                *files.problems(),
-            ),
+            problem_sources={
+                "startup taint": taint.problems,
+                "servers": serving.problems,
+                "reports": reporter.problems,
+                "events": events.problems if events is not None else tuple,
+                "configuration check": files.problems,
+            },
             page=status_page_url(config),
         )
         daemon = Daemon(inbox, state_manager, enforcement, inputs, outputs, features)

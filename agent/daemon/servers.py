@@ -59,6 +59,7 @@ class AgentServers:
     resources: the PodResources server, which the reconcile loop updates.
     views: the node snapshots that the reconcile loop publishes for the other servers.
     devices: the client of the upstream PodResources server, if one is configured.
+    tokens: the device plugin, which is a feature of the reconcile loop.
     """
 
     def __init__(
@@ -84,8 +85,7 @@ class AgentServers:
         self.resources = PodResourcesServer(loop, podresources_endpoints(config))
         self.devices = _build_upstream_client(config, loop, get_snapshot, inbox.notify, get_kubelet)
         self.views = NodeSnapshots()
-        self._tokens = TokenAdvertiser(config, loop, inbox.notify, inbox.is_loop_stalled)
-        self.views.add_listener(self._tokens.advertise)
+        self.tokens = TokenAdvertiser(config, loop, inbox.notify, inbox.is_loop_stalled)
         self._listening = SocketRecreator(())
 
     def recreate_sockets(self) -> str:
@@ -94,10 +94,9 @@ class AgentServers:
 
     def problems(self) -> tuple[Problem, ...]:
         """Return the servers' problems that do not affect readiness, one sentence each."""
-        problems = self._tokens.problems()
         if error := self._get_certificate_error():
-            problems += (Problem(error, remedy="replace the files; the previous certificate stays in use"),)
-        return problems
+            return (Problem(error, remedy="replace the files; the previous certificate stays in use"),)
+        return ()
 
     def start(self, daemon: Daemon, http_sockets: HTTPSockets, stack: ExitStack) -> None:
         """Run the first reconcile iteration, then start all servers.
@@ -107,7 +106,7 @@ class AgentServers:
         if self.devices is not None:  # first, so that the devices are usually known before any pod source responds
             self.devices.start()
             stack.callback(self.devices.stop)
-        stack.callback(self._tokens.stop)
+        stack.callback(self.tokens.stop)
         self.resources.start(daemon.run_first_iteration())
         stack.callback(self.resources.stop)
         service = self._start_node_service(stack)

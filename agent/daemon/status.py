@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Sequence
 
 from agent.daemon.connections import LoopInputs, LoopOutputs
 from agent.daemon.decide.state import StateManager
@@ -11,13 +11,10 @@ from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.late_starts import UnpinnedStartTracker
 from agent.daemon.enforce.verification import ContainerVerifier
 from agent.daemon.features import Features
-from agent.daemon.observe.interference import InterferenceMeter
-from agent.daemon.observe.memory import MemoryWatch
 from agent.daemon.observe.observer import InputCollector
 from agent.daemon.observe.shared_limits import SharedLimitMeter
 from agent.daemon.problems import ProblemReporter
 from agent.model.problems import Problem, ProblemKind
-from agent.model.state import PodProblem
 from agent.node.state.mode import Mode
 from agent.node.state.store import detect_storage_problem
 from agent.policy.dry_run.waiting import WaitingPods
@@ -28,7 +25,7 @@ from agent.serve.node_view import NodeView
 
 
 class NodeStatus:
-    """What the agent knows about the node besides its state. Used only by the reconcile loop, except for `meter`."""
+    """What the agent knows about the node besides its state. Used only by the reconcile loop."""
 
     def __init__(
         self,
@@ -53,10 +50,7 @@ class NodeStatus:
             state_manager, inputs.gate, inputs.sources.find_pod, problems, calls, outputs.announce, outputs.restart
         )
         self._verifier = ContainerVerifier(enforcement)
-        self._memory = MemoryWatch(enforcement)
-        self._widened: Mapping[str, PodProblem] = {}
         self._recovery_problem: Problem | None = None
-        self.meter = inputs.meter or InterferenceMeter(enforcement)
         self.shared_limits = SharedLimitMeter(enforcement)
         self.seen = Observation()  # the inputs of the last decision
         self.follows_pods = False  # whether that decision was saved, and knew the pods of all sources
@@ -70,14 +64,9 @@ class NodeStatus:
             self._verifier.update(snapshot, self._observer.unreachable)
             running = self._enforcement.running_containers
             self._late.update(self._enforcement.found_unpinned, running, all_sources_synced=all_sources_synced)
-            self.meter.update(snapshot.enforcement_target, sample=resync)
-        with self._problems.step("memory marks"):
-            self._widened = self._memory.find_marks(snapshot)
-            for event in self._memory.list_events(snapshot):
-                self._outputs.announce(event)
+        self._features.check_containers(snapshot)
         if resync:
-            with self._problems.step("memory"):
-                self._memory.sample(snapshot, time.monotonic())
+            self._features.sample(snapshot, time.monotonic())
 
     def check_sockets(self) -> None:
         """Recreate the socket files that were removed."""
@@ -112,6 +101,8 @@ class NodeStatus:
             manager.managers, manager.node_capacity, manager.state, self.seen, manager.rejected, handlers
         )
         self._waiting = self._waiting.follow(waiting)
+        target = manager.snapshot.enforcement_target
+        lowered_limits = self._features.call("shared CPU limits", "view", self.shared_limits.list_shown, target)
         view = NodeView(
             state=manager.state,
             managers=manager.managers,
@@ -123,30 +114,34 @@ class NodeStatus:
             released=manager.mode is Mode.RELEASED,
             devices=manager.devices,
             misaligned=manager.misaligned,
-            widened=self._widened,
             follows_pods=self.follows_pods,
             mispinned=self.mispinned,
             late_starts=self._late.containers_by_pod(),
             verification=self._verifier.verification,
-            lowered_limits=self.shared_limits.list_shown(manager.snapshot.enforcement_target),
-            missing_memory=self._memory.missing_bytes,
-            hugepages=manager.rules.options.reported_hugepages(),
+            lowered_limits=lowered_limits or {},
+            hugepages=self._features.call("free hugepages", "view", manager.rules.options.reported_hugepages),
         )
         return self._features.add_to_view(view)
 
     def list_problems(self) -> tuple[Problem, ...]:
-        """Return the problems that do not affect readiness, one sentence each."""
-        snapshot = self._state_manager.snapshot
+        """Return the problems that do not affect readiness, one sentence each. A part that fails hides only its own."""
+        sources: dict[str, Callable[[], Sequence[Problem]]] = {
+            "pod sources": self._observer.problems,
+            "cgroups": self._enforcement.problems,
+            "rejected edits": self._waiting.list_rejected_edits,
+            "isolcpus check": self._check_isolcpus,
+            **self._outputs.problem_sources,
+        }
+        if self._outputs.host is not None:
+            sources["host isolation"] = self._outputs.host.problems
         problems = [self._recovery_problem, *sorted(self._problems.warnings.values())]
-        for part in (self._observer, self._enforcement, self._outputs.host, self._features):
-            if part is not None:
-                problems += part.problems()
-        if self._inputs.units is not None:
-            problems += self._inputs.units.problems(snapshot)
-        problems += self._waiting.list_rejected_edits()
-        problems += self._memory.problems(snapshot)
         if self._inputs.gate is not None:
             problems.append(Problem.of(self._inputs.gate.problem))
-        problems += self._outputs.server_problems()
-        problems.append(isolcpus_warning(self._state_manager.managers) or None)
+        for name, list_problems in sources.items():
+            problems += self._features.call(name, "problems", list_problems) or ()
+        problems += self._features.problems()  # last, because they include the failures above
         return tuple(self._observer.add_manifest_files(problem) for problem in problems if problem)
+
+    def _check_isolcpus(self) -> list[Problem]:
+        warning = isolcpus_warning(self._state_manager.managers)
+        return [warning] if warning else []

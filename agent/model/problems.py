@@ -9,6 +9,7 @@ from typing import Self
 from agent.errors import AgentError
 from agent.model.safe_text import visible
 
+BUG_HINT = "running pods keep their allocations; please report this bug with the output of `pinfold gather`"
 UNKNOWN_POD = "?/?"  # in `Problem.pods`: a pod whose name cannot be read
 
 
@@ -96,6 +97,17 @@ def advise(
 ) -> Problem:
     """Return a problem whose message is "finding; remedy"."""
     return Problem(f"{finding}; {remedy}", kind, pods, files=files, remedy=remedy)
+
+
+def describe_failure(part: str, error: Exception, effect: str = "") -> Problem:
+    """Return the problem of an exception that was contained in one part of the agent.
+
+    effect: what a bug in that part means for pods, if anything.
+    """
+    if isinstance(error, AgentError):
+        return Problem(f"{part}: {error}", remedy=error.hint).escaped()
+    message = f"{part}: internal error: {type(error).__name__}: {error}"
+    return Problem(f"{message}; {effect}" if effect else message, remedy=BUG_HINT).escaped()
 
 
 def limit_problems(problems: Sequence[Problem], limit: int, subject: str) -> list[Problem]:

@@ -15,7 +15,7 @@ from agent.model.cpuset import CPUSet, union
 from agent.model.state import CPUState, Grants, nodes_of
 from agent.policy.cpumanager.static import CPUManager, cpus_of_numa_nodes, numa_nodes_of
 from agent.policy.host_units.confinement import Confinement, is_narrow
-from agent.policy.managers import Managers
+from agent.policy.managers import Managers, PlacementHint
 from agent.policy.topologymanager.hints import Hint
 
 _MAX_ATTEMPTS = 16  # for one request; each costs as much as the first decision
@@ -72,7 +72,7 @@ def avoid_confined_cpus(
     decide: repeats the request; returns None if it is rejected.
     has_devices: whether the pod has devices, or is where its scheduler expects it. It then stays on the NUMA nodes of `usual`.
     """
-    if managers.cpu is None or not managers.config.confined_cpus:
+    if managers.cpu is None or not managers.config.confined_cpus or managers.ignored_hint is PlacementHint.HOST_UNITS:
         return usual, usual.grants
     search = _Search(managers, managers.cpu, grants, uid, decide, has_devices, usual, usual, usual.grants)
     search.run()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from enum import StrEnum
 from typing import Literal
 
 from agent.errors import BadInputError
@@ -67,6 +68,14 @@ class ManagerConfig:
     removes_pod_quotas: bool = True
 
 
+class PlacementHint(StrEnum):
+    """What steers an allocation, but is never needed for one."""
+
+    HOST_UNITS = "avoidance of host units"
+    PREDICTION = "the scheduler's prediction"
+    CLAIMS = "alignment with claimed devices"
+
+
 @dataclass(frozen=True, slots=True)
 class Managers:
     """A node's configured CPU, memory and topology managers, with its machine model and feature gates."""
@@ -78,6 +87,7 @@ class Managers:
     memory: MemoryManager | None  # None with the policy `None`
     min_shared_cpus: int = 0
     config: ManagerConfig = field(default_factory=ManagerConfig)  # the configuration that they were started with
+    ignored_hint: PlacementHint | None = None  # set only for a decision that has failed with that hint
 
     @property
     def online_isolated_cpus(self) -> CPUSet:

@@ -30,7 +30,7 @@ from tests.support.nodes import named
 from tests.support.pods import guaranteed
 
 FEATURES = (ClaimWatch, SandboxUpdater, EvictionScheduler, PinWatch, QueueAccess, HostReclaim)
-HOOKS = [name for name in vars(Feature) if not name.startswith("_")]
+HOOKS = [name for name in vars(Feature) if not name.startswith("_") and name != "delays_pods"]
 READ_QUEUES = "agent.accountant.service.AccountantService.host_queues"
 INNER_FUNCTIONS = [
     READ_QUEUES,

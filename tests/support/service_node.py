@@ -12,13 +12,13 @@ from pathlib import PurePosixPath
 
 from agent.commands.pin import HostClients, pin_workload, unpin_workload
 from agent.daemon.decide.state import LoopOptions
+from agent.daemon.enforce.contained_slices import ContainedSlices
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.model.cpuset import CPUSet
 from agent.model.quantity import Quantity
 from agent.node.cgroups.enforcer import CgroupEnforcer
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import detect_hierarchy
-from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.systemd import SystemdBus
 from agent.node.cgroups.units import UnitWriter
 from agent.node.host.processes import AffinityReader
@@ -159,7 +159,7 @@ class Node:
         self.active.clear()
 
     def enforcement(self):
-        slices = WorkloadSlices(self.hierarchy, ROOT, self.bus, self.saved, self.host.units)
+        slices = ContainedSlices(self.hierarchy, ROOT, self.bus, self.saved, self.host.units)
         units = UnitWriter(self.hierarchy, self.bus)
         enforcer = CgroupEnforcer(units, slices.find, time.monotonic, on_converged=units.persist_as_properties)
         cgroups = ExecCgroups(self.hierarchy)

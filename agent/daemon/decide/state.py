@@ -32,8 +32,9 @@ from agent.policy.reconcile.adoption import Running, recover
 from agent.policy.reconcile.claim_admission import list_device_choices
 from agent.policy.reconcile.decide import decide, settle, start_container
 from agent.policy.reconcile.devices import are_devices_known
-from agent.policy.reconcile.observation import Decision, Observation, Refused
+from agent.policy.reconcile.observation import Decision, Observation, Plan, Refused
 from agent.policy.reconcile.steps import Handlers
+from agent.policy.reconcile.suspension import contain_hint_errors
 from agent.policy.repair.apply import (
     plan_repair,
     plan_safe_steps,
@@ -170,6 +171,7 @@ class StateManager:
         self.saved_mode: Mode | None = self.mode  # None if the content of the mode file is uncertain
         self.rejected: Mapping[str, Refused] = {}
         self.failures: Mapping[str, Exception] = {}  # the admission handlers that the last decision has suspended
+        self.failed_hints: Mapping[str, Exception] = {}  # the placement hints that the last allocation had to ignore
         self.misaligned: Mapping[str, PodProblem] = {}  # pods whose devices and CPUs are not NUMA-aligned, by UID
         self.bound: tuple[BoundPod, ...] = ()  # pods that an API server has bound to this node, as last observed
         self.devices = NO_DEVICES  # as last observed
@@ -249,29 +251,16 @@ class StateManager:
         retry = self.snapshot is not self._decided  # any other commit may have freed resources for rejected pods
         if observation.hugepages is not None and observation.hugepages.rule is FreeHugepagesRule.REFUSE:
             retry = retry or observation.hugepages != self._hugepages
-        adopted: tuple[Decision, ...] = ()
         fitted = state.grants
-        if running is not None:
-            state, adopted = recover(
-                self.managers, self.node_capacity, state, observation, running, self.rejected, handlers
-            )
-        plan = decide(
-            self.managers,
-            self.node_capacity,
-            state,
-            observation,
-            self.rejected,
-            retry=retry or bool(adopted or self.failures),  # a suspended handler's pods may have missed a release
-            handlers=handlers,
-            amounts=self._amounts,
-            tolerance_bytes=self.rules.tolerance_bytes,
-        )
+        make_plan = partial(self._adopt_and_decide, state, observation, running, handlers, retry=retry)
+        plan, failed_hints = contain_hint_errors(self.managers, make_plan)
         after = plan.state
         if repair.waiting and after.grants != fitted:  # a pod that awaits a repair may have terminated
             repair = _plan_safe_steps(self.rules, after)
             after = with_safe_steps(after, repair, self.rules.policy_change_since(after))
             steps += repair.steps
-        if allocates_new_cpus(self.state.grants.cpu, after.grants.cpu):
+        is_allocating = allocates_new_cpus(self.state.grants.cpu, after.grants.cpu)
+        if is_allocating:
             rules = self.rules
             before_allocation()
             if self.rules is not rules:
@@ -283,17 +272,45 @@ class StateManager:
             self._record_repairs(repair, steps)
             self.rejected, self.misaligned, self.devices = plan.refused, plan.misaligned, observation.devices
             self.failures = plan.failures
+            if failed_hints or is_allocating:
+                self.failed_hints = failed_hints
             bound = bound_pods(observation.wanted)
             self.bound = self.bound if bound == self.bound else bound
             self._decided = self.snapshot
             self._hugepages = observation.hugepages
-            return (*adopted, *plan.decisions)
+            return plan.decisions
 
         stopped = set()
         for desired in observation.wanted:
             if desired.pod.terminating and not desired.running:
                 stopped.add(desired.pod.uid)
         return self._commit_state(after, self.rules, on_commit, frozenset(stopped))
+
+    def _adopt_and_decide(
+        self,
+        state: State,
+        observation: Observation,
+        running: Running | None,
+        handlers: Handlers,
+        managers: Managers,
+        *,
+        retry: bool,
+    ) -> Plan:
+        adopted: tuple[Decision, ...] = ()
+        if running is not None:
+            state, adopted = recover(managers, self.node_capacity, state, observation, running, self.rejected, handlers)
+        plan = decide(
+            managers,
+            self.node_capacity,
+            state,
+            observation,
+            self.rejected,
+            retry=retry or bool(adopted or self.failures),  # a suspended handler's pods may have missed a release
+            handlers=handlers,
+            amounts=self._amounts,
+            tolerance_bytes=self.rules.tolerance_bytes,
+        )
+        return replace(plan, decisions=(*adopted, *plan.decisions))
 
     def save_resize_results(self, results: Actuation) -> tuple[Decision, ...]:
         """Save the outcome of completed and failed resizes in the state."""

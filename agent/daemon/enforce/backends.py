@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from agent.config.kubelet.locate import Kubelet
 from agent.config.load import ConfigError
 from agent.config.schema import Config, EnforcementSection
+from agent.daemon.enforce.contained_slices import ContainedSlices
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.inheritance import Inheritance
 from agent.log import log_event
@@ -27,7 +28,6 @@ from agent.node.cgroups.files import KernelCgroupFiles, TimeLimitedCgroupFiles
 from agent.node.cgroups.hierarchy import Hierarchy, detect_hierarchy, write_cpus_in_batch
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.node.cgroups.recording import RecordingCgroupFiles
-from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.systemd import SystemdBus
 from agent.node.cgroups.units import SystemdDetection, UnitWriter, detect_systemd
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
@@ -110,7 +110,7 @@ def build_backend(
     manager = probe_systemd(section, hierarchy)
     units, exec_units = _build_systemd_writers(manager, hierarchy, files)
     cgroups = ExecCgroups(hierarchy, parent, exec_units)
-    slices = WorkloadSlices(hierarchy, exec_slice(parent), manager.bus) if hierarchy.version == 2 else None
+    slices = ContainedSlices(hierarchy, exec_slice(parent), manager.bus) if hierarchy.version == 2 else None
 
     def find_cgroups() -> Mapping[CgroupKey, PurePosixPath]:
         return {

@@ -23,7 +23,7 @@ from agent.daemon.enforce.verdicts import Verdicts, check_inherited_affinities, 
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
-from agent.model.problems import Problem, advise
+from agent.model.problems import Problem, advise, describe_failure
 from agent.node.cgroups.enforcer import CgroupSnapshot, Enforcer
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CgroupTimeoutError, CpusetLockedError
 from agent.node.cgroups.exec import ExecCgroups
@@ -105,6 +105,7 @@ class Enforcement:
     _stale: set[str] = field(default_factory=set)  # UIDs of the pods that make an `apply` due, and that it visits
     _locked: set[PodCgroup] = field(default_factory=set)  # they stay without a cpuset, as under a static kubelet
     _intents: tuple[EnforcementTarget, Intents] | None = None
+    _affinity_problems: tuple[Problem, ...] = ()
     _kubepods_problems: tuple[Problem, ...] = ()
 
     def __post_init__(self) -> None:
@@ -253,9 +254,13 @@ class Enforcement:
         else:
             result, verdicts, steady = self._write_and_verify(target, read)
         if self.hierarchy is not None:
-            verdicts = check_inherited_affinities(
-                verdicts, read.located.seen, intents, target.machine.topology.all, self.hierarchy, self.affinities
-            )
+            self._affinity_problems = ()
+            try:
+                verdicts = check_inherited_affinities(
+                    verdicts, read.located.seen, intents, target.machine.topology.all, self.hierarchy, self.affinities
+                )
+            except Exception as error:  # noqa: BLE001 - the cgroups are written, and only a diagnosis is lost
+                self._affinity_problems = (describe_failure("the affinities of containers are not checked", error),)
         if read.scope is not None:
             verdicts = replace_pods(last.verdicts, read.scope, verdicts)
         faults.update(self._restore_hugetlb_limits(target, located))
@@ -540,7 +545,7 @@ class Enforcement:
             problems.append(conflict)
         if self.units is not None:
             problems += self.units.list_warnings()
-        return (*problems, *self.own.problems, *self._kubepods_problems)
+        return (*problems, *self.own.problems, *self._kubepods_problems, *self._affinity_problems)
 
 
 def _pods_of(cgroups: Iterable[CgroupKey]) -> set[str]:

@@ -11,17 +11,21 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from math import inf
 from pathlib import PurePosixPath
 
 from agent.config.schema import Config
-from agent.daemon.decide.state import Snapshot
+from agent.daemon.decide.desired import DesiredSettings
+from agent.daemon.decide.state import Snapshot, StateManager
 from agent.daemon.enforce.backends import parse_parent_cgroup_path
 from agent.daemon.enforce.host_isolation import build_isolator
+from agent.daemon.features import Feature, Query
 from agent.errors import AgentError
+from agent.kube.sources.manifests import ManifestListing
 from agent.log import log_event
-from agent.model.problems import Problem
+from agent.model.problems import Problem, describe_failure
 from agent.node.host.isolator import Isolator
 from agent.node.host.settings import HostSettingError
 from agent.node.host.units import UnitSettings, UnitsPendingError
@@ -30,6 +34,7 @@ from agent.policy.avoidance import with_confined_cpus
 from agent.policy.host_isolation import workload_cgroups
 from agent.policy.host_units.confinement import CONFLICT_HINT, Confinement, describe_conflicts
 from agent.policy.managers import Managers
+from agent.policy.reconcile.observation import Observation
 from agent.process.bounded_calls import BoundedCalls
 
 _log = logging.getLogger("pinfold")
@@ -37,6 +42,7 @@ _log = logging.getLogger("pinfold")
 BEFORE_ALLOCATING_SECONDS, FOR_STATUS_SECONDS = 1.0, 20.0
 _SYSTEMD_SECONDS = 30.0  # how long a command waits for systemd to list its units
 _RETRY_SECONDS = 10.0
+_UNCHECKED = "CPU conflicts with the host's units are not checked"
 
 
 def read_confined_units(config: Config, *, asks_systemd: bool = False) -> tuple[Sequence[Confinement], UnitSettings]:
@@ -83,42 +89,53 @@ class ConfinedUnits:
         self._processes_read_at = -inf
         self._reading = threading.Lock()
         self._logged: frozenset[str] = frozenset()
-        self._read_error = ""
+        self._error: Exception | None = None  # of the last reading
 
     def read(self, calls: BoundedCalls, max_age_seconds: float | None) -> Sequence[Confinement]:
-        """Return the confined units. If they cannot be read in time, return the last ones.
+        """Return the confined units. If they cannot be read in time, return the last ones. An error is one of `problems`.
 
         max_age_seconds: None accepts any earlier reading.
         """
-        if (watched := self._get_watched()) is not None:
-            if watched is not self._watched:
-                self._confinements, self._watched, self._read_at = watched, watched, -inf
-                self._processes_read_at = -inf
-            if max_age_seconds is not None and time.monotonic() - self._processes_read_at >= max_age_seconds:
-                with suppress(TimeoutError):
-                    self._confinements = calls.run("host-units", self._isolator.reread_processes)
-                    self._processes_read_at = time.monotonic()
-        elif max_age_seconds is not None or self._read_at == -inf or self._is_retry_due():
-            self._watched = None
-            try:
+        if self._error is not None:
+            if max_age_seconds is None and time.monotonic() - self._read_at < _RETRY_SECONDS:
+                return self._confinements
+            max_age_seconds = 0.0
+        try:
+            if (watched := self._get_watched()) is not None:
+                self._follow_watched(calls, watched, max_age_seconds)
+            elif max_age_seconds is not None or self._read_at == -inf:
+                self._watched = None
                 calls.run("host-units", partial(self._read_if_changed, self._workloads(), max_age_seconds or 0.0))
-            except (TimeoutError, HostSettingError) as error:
-                if self._stamp is not None or self._read_at == -inf:
-                    log_event(_log, logging.WARNING, "the host's units cannot be read", error=error)
-                self._stamp, self._read_at = None, time.monotonic()
-                if isinstance(error, HostSettingError):  # a slow reading continues in the background
-                    self._read_error = str(error)
+        except Exception as error:  # noqa: BLE001 - a query's thread reads too, and the loop must report its error
+            self._record_failure(error)
         return self._confinements
 
-    def _is_retry_due(self) -> bool:
-        return bool(self._read_error) and time.monotonic() - self._read_at >= _RETRY_SECONDS
+    def _follow_watched(
+        self, calls: BoundedCalls, watched: Sequence[Confinement], max_age_seconds: float | None
+    ) -> None:
+        if watched is not self._watched:
+            self._confinements = self._watched = watched
+            self._read_at = self._processes_read_at = -inf
+        if max_age_seconds is not None and time.monotonic() - self._processes_read_at >= max_age_seconds:
+            with suppress(TimeoutError):
+                self._confinements = calls.run("host-units", self._isolator.reread_processes)
+                self._processes_read_at = time.monotonic()
+        self._error = None
+
+    def _record_failure(self, error: Exception) -> None:
+        if self._stamp is not None or self._read_at == -inf:
+            bug = None if isinstance(error, TimeoutError | HostSettingError) else error
+            _log.warning("the host's units cannot be read", exc_info=bug, extra={"facts": {"error": error}})
+        self._stamp, self._read_at = None, time.monotonic()
+        if not isinstance(error, TimeoutError):  # a slow reading continues in the background
+            self._error = error
 
     def _read_if_changed(self, workloads: frozenset[PurePosixPath], max_age_seconds: float) -> None:
         with self._reading:
             now, stamp = time.monotonic(), self._isolator.units.files.read_stamp(workloads)
             if stamp != self._stamp or now - self._read_at >= max_age_seconds:
                 self._confinements = self._isolator.read_confinements(workloads)[0]
-                self._stamp, self._read_at, self._read_error = stamp, now, ""
+                self._stamp, self._read_at, self._error = stamp, now, None
 
     def problems(self, snapshot: Snapshot) -> tuple[Problem, ...]:
         """Return a message for each unit that has only exclusive CPUs, or why they are unknown. A new one is also logged."""
@@ -129,7 +146,35 @@ class ConfinedUnits:
             if each not in self._logged:
                 log_event(_log, logging.WARNING, "a host unit shares exclusive CPUs", problem=each)
         self._logged = frozenset(found)
-        if self._read_error and watched is None:
-            message = f"CPU conflicts with the host's units are not checked: {self._read_error}"
-            return (*found, Problem(message, remedy="run `pinfold doctor`, which checks them itself"))
-        return found
+        if (error := self._error) is None:
+            return found
+        if not isinstance(error, HostSettingError):
+            return (*found, describe_failure(_UNCHECKED, error))
+        return (*found, Problem(f"{_UNCHECKED}: {error}", remedy="run `pinfold doctor`, which checks them itself"))
+
+
+@dataclass
+class UnitAvoidance(Feature):
+    """Makes allocations avoid the CPUs of the host's confined units. Only an allocation causes a scan."""
+
+    name = "host units"
+    delays_pods = False
+
+    units: ConfinedUnits
+    state_manager: StateManager
+    desired: DesiredSettings
+    calls: BoundedCalls
+
+    def refresh(self, query: Query | None) -> bool:
+        self.desired.avoid(self.units.read(self.calls, None))  # a query's thread has just read them
+        return False
+
+    def observe(self, snapshot: Snapshot, seen: Observation, listing: ManifestListing) -> Observation:
+        self.desired.avoid(self.units.read(self.calls, None))
+        return seen
+
+    def before_allocation(self) -> None:
+        self.desired.avoid(self.units.read(self.calls, BEFORE_ALLOCATING_SECONDS))
+
+    def problems(self) -> tuple[Problem, ...]:
+        return self.units.problems(self.state_manager.snapshot)

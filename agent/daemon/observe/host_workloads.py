@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from agent.daemon.decide.state import Snapshot, StateManager
+from agent.daemon.enforce.contained_slices import ContainedSlices
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.features import Feature, Query
 from agent.daemon.observe.memory import read_available
@@ -113,6 +114,8 @@ class PinWatch(Feature):
 
     def after_cgroup_writes(self, snapshot: Snapshot, tasks: Mapping[ContainerCgroup, ContainerTaskLocation]) -> None:
         """Save the start of each pin whose slice has its first process."""
+        if isinstance(self._slices, ContainedSlices):
+            self._slices.raise_deferred_error()
         for uid in filter(is_host_workload, snapshot.state.pods):
             if snapshot.state.pods[uid].phase is PodPhase.ADMITTED and self._enforcement.own.list_running_containers(
                 uid

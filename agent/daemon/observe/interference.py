@@ -12,8 +12,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from agent.daemon.decide.state import Snapshot
 from agent.daemon.decide.target import EnforcementTarget
 from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.features import Feature
 from agent.formats.results.interference import encode_measurement
 from agent.model.cpuset import CPUSet, union
 from agent.node.cgroups.usage import read_cpu_counters
@@ -36,7 +38,7 @@ _MIN_INTERVAL_SECONDS = 2.0  # /proc/stat counts in hundredths of a second
 _INTERVAL_SECONDS_PER_OWNER, _MAX_INTERVAL_SECONDS = 0.25, 15.0
 
 
-class InterferenceMeter:
+class InterferenceMeter(Feature):
     """Measures interference on exclusive CPUs.
 
     Only the reconcile loop calls its methods. Any thread may read `interference`, which is replaced atomically.
@@ -44,6 +46,9 @@ class InterferenceMeter:
     root: the directory that contains proc/ and sys/.
     cgroup_root: the cgroup mount point.
     """
+
+    name = "interference"
+    delays_pods = False
 
     def __init__(
         self,
@@ -61,16 +66,16 @@ class InterferenceMeter:
         self._sampled_at = -_MIN_INTERVAL_SECONDS
         self.interference = NodeInterference()
 
-    def update(self, target: EnforcementTarget, *, sample: bool) -> None:
-        """Update the set of containers and pods whose interference is measured.
-
-        sample: also read the CPU counters, if the sampling interval has elapsed.
-        """
+    def check_containers(self, snapshot: Snapshot) -> None:
+        """Update the set of containers and pods whose interference is measured."""
         if self._enforcement.verdicts is not self._verdicts:
+            self._update_measurement_targets(snapshot.enforcement_target)
             self._verdicts = self._enforcement.verdicts
-            self._update_measurement_targets(target)
+
+    def sample(self, snapshot: Snapshot, now_seconds: float) -> None:
+        """Read the CPU counters, if the sampling interval has elapsed on the meter's own clock."""
         interval = min(len(self.interference.tracks) * _INTERVAL_SECONDS_PER_OWNER, _MAX_INTERVAL_SECONDS)
-        if sample and self._clock() - self._sampled_at >= max(interval, _MIN_INTERVAL_SECONDS):
+        if self._clock() - self._sampled_at >= max(interval, _MIN_INTERVAL_SECONDS):
             self._sample_cpu_counters()
 
     def _update_measurement_targets(self, target: EnforcementTarget) -> None:
@@ -100,7 +105,8 @@ class InterferenceMeter:
         hierarchy, tracks = self._enforcement.hierarchy, dict(self.interference.tracks)
         if hierarchy is None or not tracks:
             return
-        self._sampled_at, times = self._clock(), read_cpu_times(self._root, virtual=self._is_virtual_machine)
+        now_seconds = self._clock()
+        times = read_cpu_times(self._root, virtual=self._is_virtual_machine)
         for owner, track in tracks.items():
             if isinstance(track, MeasurementHistory):
                 subject = track.subject
@@ -108,9 +114,10 @@ class InterferenceMeter:
                     tracks[owner] = MeasurementHistory(subject, reason="its cgroup no longer exists")
                 else:
                     tracks[owner] = add_sample(
-                        track, CounterSample(self._sampled_at, own, sum_cpu_times(times, subject.cpus))
+                        track, CounterSample(now_seconds, own, sum_cpu_times(times, subject.cpus))
                     )
         self.interference = NodeInterference(tracks)
+        self._sampled_at = now_seconds
 
     @cached_property
     def _is_virtual_machine(self) -> bool:

@@ -6,10 +6,12 @@ The findings are problems that affect neither readiness nor admission. Without p
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 
-from agent.daemon.decide.state import LoopOptions, Snapshot
+from agent.daemon.decide.state import LoopOptions, Snapshot, StateManager
 from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.features import Feature
 from agent.model.cpuset import union_of
 from agent.model.pod import MEMORY
 from agent.model.problems import Problem, ProblemKind, advise
@@ -34,6 +36,7 @@ from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.pin_health import PinHealth, PinReading
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.events import PodEvent
+from agent.serve.node_view import NodeView
 
 # Reading a pod takes about 0.15 ms, so with many pods, only some periods of 10 s have a sample.
 _INTERVAL_SECONDS_PER_POD = 0.22
@@ -49,10 +52,21 @@ def read_available(options: LoopOptions) -> Available:
     return available
 
 
-class MemoryWatch:
-    """Used only by the reconcile loop."""
+class MemoryWatch(Feature):
+    """Used only by the reconcile loop.
 
-    def __init__(self, enforcement: Enforcement) -> None:
+    announce: writes a Kubernetes Event.
+    """
+
+    name = "memory watch"
+    delays_pods = False
+
+    def __init__(
+        self, state_manager: StateManager, enforcement: Enforcement, announce: Callable[[PodEvent], None]
+    ) -> None:
+        self._state_manager = state_manager
+        self._announce = announce
+        self._marks: Mapping[str, PodProblem] = {}  # by UID, of the pods that may use all NUMA nodes for another's sake
         self._enforcement = enforcement
         self._next_sample_seconds = -math.inf
         self._shortages: Mapping[Pool, Shortage] = {}
@@ -71,7 +85,6 @@ class MemoryWatch:
         suspected = update_shortages({}, self._unused, [before])
         if now_seconds < self._next_sample_seconds and suspected.keys() <= self._shortages.keys():
             return
-        self._next_sample_seconds = now_seconds + min(len(promises) * _INTERVAL_SECONDS_PER_POD, _MAX_INTERVAL_SECONDS)
         groups = self._enforcement.located.find_pod_cgroups()
 
         def read_usage(uid: str, resource: str) -> ByNode | None:
@@ -100,9 +113,20 @@ class MemoryWatch:
                     nodes = 0 if uid in widened else union_of(nodes for nodes, _ in pools)
                     readings.append(PinReading(snapshot.state.pods[uid].pod, kills, limit_ooms=at_limit, nodes=nodes))
         self._kills = self._kills.updated(readings, now_seconds)
+        self._next_sample_seconds = now_seconds + min(len(promises) * _INTERVAL_SECONDS_PER_POD, _MAX_INTERVAL_SECONDS)
 
-    def problems(self, snapshot: Snapshot) -> Iterator[Problem]:
-        """Describe the findings."""
+    def check_containers(self, snapshot: Snapshot) -> None:
+        self._marks = find_widened_pods(snapshot.state, self._list_overflows(snapshot))
+        for event in self._list_events(snapshot):
+            self._announce(event)
+
+    def add_to_view(self, view: NodeView) -> NodeView:
+        return replace(view, widened=self._marks, missing_memory=self.missing_bytes)
+
+    def problems(self) -> list[Problem]:
+        return list(self._describe_findings(self._state_manager.snapshot))
+
+    def _describe_findings(self, snapshot: Snapshot) -> Iterator[Problem]:
         state = snapshot.state
         for pool, shortage in self._shortages.items():
             if names := list_pod_names(state, shortage.uids):
@@ -124,17 +148,13 @@ class MemoryWatch:
                 finding = f"{format_pods(names)} is not confined to its NUMA nodes: {reason}"
                 yield advise(finding, remedy, ProblemKind.MEMORY, names)
 
-    def find_marks(self, snapshot: Snapshot) -> Mapping[str, PodProblem]:
-        """Return the marks of the pods that may use all NUMA nodes for another's sake, by UID."""
-        return find_widened_pods(snapshot.state, self._list_overflows(snapshot))
-
-    def list_events(self, snapshot: Snapshot) -> Iterator[PodEvent]:
+    def _list_events(self, snapshot: Snapshot) -> Iterator[PodEvent]:
         """Yield an Event for each pod that was marked since the last call, or is confined again."""
         if snapshot.mode is Mode.RELEASED:
             return
         pods = snapshot.state.pods
         self._announced &= pods.keys()
-        for uid, mark in self.find_marks(snapshot).items():
+        for uid, mark in self._marks.items():
             if uid not in self._announced and admitted_by_kubelet(pods[uid].source):
                 self._announced.add(uid)
                 yield PodEvent(pods[uid].pod, mark.reason, mark.message, warning=True)

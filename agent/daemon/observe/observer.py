@@ -356,7 +356,8 @@ class InputCollector:
             scope = ReconciliationScope.for_all_pods(managers, state, wanted)
         in_scope = replace(state, pods={uid: state.pods[uid] for uid in scope.uids})
         self._terminating = ending(state, scope.wanted, seen.silent_sources, uids=scope.uids).union(stopping)
-        self._terminations = dict(self._describe_terminations(self._terminating.difference(stopping)))
+        descriptions = self._describe_terminations(self._terminating.difference(stopping))
+        self._terminations = self._features.call("terminating pods", "describe", lambda: dict(descriptions)) or {}
         return replace(
             seen,
             wanted=wanted,

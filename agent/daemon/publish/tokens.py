@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent.config.schema import Config, DevicePluginSection
+from agent.daemon.features import Feature
 from agent.device_plugin.directory import DEFAULT_DIRECTORY, PluginDirectory
 from agent.errors import AgentError
 from agent.log import log_event
@@ -31,7 +32,7 @@ _STRAY_PROCESS = advise(
 )
 
 
-class TokenAdvertiser:
+class TokenAdvertiser(Feature):
     """Used only by the reconcile loop.
 
     Without `devicePlugin`, only assigned tokens are healthy, and they are served in two cases. A pod has tokens: five minutes
@@ -41,6 +42,8 @@ class TokenAdvertiser:
     on_change: called when `problems` has changed.
     is_stalled: returns whether the reconcile loop is blocked.
     """
+
+    name = "CPU tokens"
 
     def __init__(
         self,
@@ -56,6 +59,7 @@ class TokenAdvertiser:
         self._directory = PluginDirectory(Path((config.devicePlugin or DevicePluginSection()).directory))
         self._default_on_node = PluginDirectory(Path(config.node.root, DEFAULT_DIRECTORY.lstrip("/")))
         self._plugin: AgentPlugin | None = None
+        self._advertised: NodeView | None = None
         self._tokens: tuple[CPUToken, ...] = ()
         self._published: tuple[tuple[CPUToken, ...], str, bool] | None = None
 
@@ -67,6 +71,11 @@ class TokenAdvertiser:
         if self._config.devicePlugin is None and self._plugin.has_process and own_pod_name() is None:
             problems.append(_STRAY_PROCESS)  # the chart removes its process itself
         return tuple(Problem(problem, ProblemKind.CPU_TOKENS, remedy=problem.remedy) for problem in problems if problem)
+
+    def after_publish(self, view: NodeView) -> None:
+        if view is not self._advertised:
+            self.advertise(view)
+            self._advertised = view
 
     def advertise(self, view: NodeView) -> None:
         """Advertise the tokens of this view. Starts the server when it is first needed."""

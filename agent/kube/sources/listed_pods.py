@@ -19,7 +19,7 @@ from agent.formats.workloads.pods import describe
 from agent.kube.access import AccessError
 from agent.kube.objects import uid_of
 from agent.kube.sources.source import SourceView
-from agent.model.problems import Problem, ProblemKind, limit_problems
+from agent.model.problems import Problem, ProblemKind, describe_failure, limit_problems
 from agent.model.queue import QUEUE_LABEL
 from agent.policy.admission.lint import LintFinding
 from agent.policy.admission.metadata_lint import is_problem, lint_metadata
@@ -55,6 +55,7 @@ class DeletedPod:
 class _PodEntry:
     pod: NodePod | None = None
     problem: Problem | None = None
+    has_lint_failed: bool = False
     ignored_keys: tuple[LintFinding, ...] = ()
 
     @property
@@ -208,7 +209,7 @@ class PodCache:
         kept = self._without_unused_metadata(obj)
         uid, digest = uid_of(obj), _hash_json([kept, _list_metadata_keys(obj)])
         entry = self._entries.get(uid)
-        if entry is None or not digest or digest != self._digests.get(uid):
+        if entry is None or entry.has_lint_failed or not digest or digest != self._digests.get(uid):
             entry = self._with_ignored_keys(_decode_pod_entry(kept, entry, self.node), obj)
         return uid, digest, entry
 
@@ -216,7 +217,11 @@ class PodCache:
         """Add the warnings about the pod's labels and annotations, most of which the entry does not keep."""
         if entry.pod is None or entry.pod.terminal or not isinstance(obj, dict):
             return entry
-        warnings = list(filter(is_problem, lint_metadata(obj, self.queue_label)))
+        try:
+            warnings = list(filter(is_problem, lint_metadata(obj, self.queue_label)))
+        except Exception as error:  # noqa: BLE001 - the pod is pinned without its warnings
+            failure = describe_failure(f"pod {describe(obj)}: its labels and annotations are not checked", error)
+            return replace(entry, problem=entry.problem or failure.with_pods([describe(obj)]), has_lint_failed=True)
         return replace(entry, ignored_keys=tuple(warnings[:MAX_IGNORED_KEYS])) if warnings else entry
 
     def _without_unused_metadata(self, obj: object) -> object:

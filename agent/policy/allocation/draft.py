@@ -17,7 +17,7 @@ from agent.policy.cpumanager import static as cpu_static
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
 from agent.policy.cpumanager.whole_cores import CoreRequest, cores_suffice
 from agent.policy.eligibility import exclusive_requests
-from agent.policy.managers import Managers
+from agent.policy.managers import Managers, PlacementHint
 from agent.policy.memorymanager.placement import check_page_sizes
 from agent.policy.refusal import AllocationError, Shortage, TopologyAffinityError
 from agent.policy.topologymanager.hints import Hint, ProviderHints
@@ -154,7 +154,7 @@ class AdmissionDraft:
 
     def _find_unused_prediction(self) -> PredictedAmounts:
         """Return the predicted amounts, less those of the app containers and sidecars that are already aligned."""
-        unused = parse_prediction(self.pod, self.managers.machine.numa_mask)
+        unused = find_prediction(self.managers, self.pod)
         for node, amounts in unused.items():
             for container in self.pod.containers:
                 hint = self.affinities.get(container.name)
@@ -221,3 +221,10 @@ class AdmissionDraft:
                 {**memory.pod_entries, uid: self.pod_memory} if self.pod_memory else memory.pod_entries,
             ),
         )
+
+
+def find_prediction(managers: Managers, pod: Pod) -> PredictedAmounts:
+    """Return what the scheduler expects the pod to take from each NUMA node of this machine."""
+    if managers.ignored_hint is PlacementHint.PREDICTION:
+        return {}
+    return parse_prediction(pod, managers.machine.numa_mask)

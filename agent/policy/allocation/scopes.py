@@ -15,7 +15,7 @@ from agent.model.derived import without_key
 from agent.model.plurals import format_count
 from agent.model.pod import PREDICTED_PLACEMENT, Container, Pod
 from agent.model.state import Grants
-from agent.policy.allocation.draft import AdmissionDraft
+from agent.policy.allocation.draft import AdmissionDraft, find_prediction
 from agent.policy.allocation.pod_level import admit_pod_level
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.avoidance import avoid_confined_cpus
@@ -45,7 +45,6 @@ from agent.policy.refusal import AllocationError, Refusal, SMTAlignmentError, To
 from agent.policy.topologymanager.devices import NO_HINTS, DeviceHints
 from agent.policy.topologymanager.hints import Hint
 from agent.policy.topologymanager.options import TopologyScope
-from agent.policy.topologymanager.prediction import parse_prediction
 
 # With topology policy `none`, the kubelet stores no hint, and so reads an empty one (Go's zero value).
 UNALIGNED = Hint(None, False)
@@ -82,7 +81,7 @@ def _admit_in_any_order(
 ) -> AdmissionResult:
     """Admit the pod. A tie-breaker that the kubelet lacks is dropped if it leaves no room for a later container."""
     result = _admit_with_preferences(managers, grants, pod, asked, devices)
-    if not _is_aligned(result) and parse_prediction(pod, managers.machine.numa_mask):
+    if not _is_aligned(result) and find_prediction(managers, pod):
         plain = replace(pod, annotations=without_key(pod.annotations, PREDICTED_PLACEMENT))
         second = _admit_in_any_order(managers, grants, plain, asked, devices)
         if not result.admitted or _is_aligned(second):
@@ -100,7 +99,7 @@ def _is_aligned(result: AdmissionResult) -> bool:
 
 def _is_as_predicted(managers: Managers, pod: Pod, result: AdmissionResult) -> bool:
     """Return whether the pod has exclusive CPUs, and only on the NUMA nodes that the scheduler has predicted."""
-    predicted = node_mask(parse_prediction(pod, managers.machine.numa_mask))
+    predicted = node_mask(find_prediction(managers, pod))
     nodes = cpu_static.numa_nodes_of(managers.machine.topology, result.grants.cpu.held_by(pod.uid))
     return bool(managers.aligned and nodes and not nodes & ~predicted)
 

@@ -32,7 +32,7 @@ from agent.policy.grants import (
     release_surplus,
     remove,
 )
-from agent.policy.managers import Managers
+from agent.policy.managers import Managers, PlacementHint
 from agent.policy.marks import awaits_replacement, has_wrong_size, to_affinities, with_mark, with_new_allocation
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
 from agent.policy.node_fit import NodeCapacity, PodAmounts, describe_resize_reservations
@@ -203,7 +203,9 @@ class Reconciliation:
         node = None if admitted_by_kubelet(source) else self.node
         devices = self.devices_of(pod)
         admit = partial(admit_pod, self.managers, node, self.state, pod, self.seen.hugepages, amounts=self.amounts)
-        result = admit_beside_claims(self.managers, pod, self.seen.devices, admit)
+        result = None
+        if self.managers.ignored_hint is not PlacementHint.CLAIMS:
+            result = admit_beside_claims(self.managers, pod, self.seen.devices, admit)
         if result is None:
             result = admit_without_claims(pod, devices, admit)
         if self.seen.paused and result.admitted and holds(result.grants, pod.uid):

@@ -1,14 +1,16 @@
-"""Contains the errors of admission handlers. Decisions are pure, so a failed one is discarded and made again."""
+"""Contains the errors of admission handlers and placement hints. Decisions are pure, so a failed one is made again."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from typing import TypeVar
 
 from agent.errors import AgentError
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, PodRecord, ResizeState, State
+from agent.policy.managers import Managers, PlacementHint
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.handlers import AdmissionHandler, HandlerError
 from agent.policy.reconcile.observation import HANDLER_FAILED, DecisionKind, DesiredPod, Refused
@@ -33,6 +35,17 @@ def contain_errors(handlers: Handlers, compute: Callable[[Handlers], _T]) -> tup
                     break
             else:
                 raise
+
+
+def contain_hint_errors(managers: Managers, compute: Callable[[Managers], _T]) -> tuple[_T, dict[str, Exception]]:
+    """Return the result of a pure function. If it succeeds only without a placement hint, also return that hint's error."""
+    try:
+        return compute(managers), {}
+    except Exception as error:
+        for hint in PlacementHint:
+            with suppress(Exception):
+                return compute(replace(managers, ignored_hint=hint)), {hint: error}
+        raise
 
 
 class SuspendedHandler(AdmissionHandler[Reconciliation]):

@@ -65,7 +65,7 @@ def test_pods_are_read_early_only_if_their_numa_node_seems_to_have_filled_up(nod
 
     with node.agent(managers=STATIC):
         node.status()
-        watch = MemoryWatch(node.daemon._enforcement)
+        watch = MemoryWatch(node.manager, node.daemon._enforcement, pytest.fail)
         assert sample(used_mib=24, free_mib=50) == []
         assert sample(used_mib=4, free_mib=50) == []  # the pod is not read yet
         assert sample(used_mib=4, free_mib=30) == [30]

@@ -1,0 +1,156 @@
+"""An exception in a lint, a hint, a meter, a scan of the host or an unused part costs only that result."""
+
+from __future__ import annotations
+
+import inspect
+import pkgutil
+import time
+from pathlib import PurePosixPath
+
+import pytest
+
+from agent.config.schema import Config
+from agent.daemon.enforce.contained_slices import ContainedSlices
+from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.enforce.host_isolation import HostIsolation
+from agent.daemon.observe import confined_units
+from agent.daemon.observe.confined_units import ConfinedUnits
+from agent.daemon.publish.startup_taint import StartupTaint
+from agent.daemon.publish.tokens import TokenAdvertiser
+from agent.kube.sources.listed_pods import PodCache
+from agent.model.problems import Problem
+from agent.node.cgroups.enforcer import CgroupEnforcer
+from agent.node.cgroups.exec import ExecCgroups
+from agent.node.cgroups.kubepods import KubeletCgroups
+from tests.daemon.scripted_node import Node
+from tests.daemon.simulation import Simulation
+from tests.node.host.scripted_host import ScriptedHost
+from tests.support.waiting import wait_until
+
+OTHER_PROBLEM = Problem("the disk is full")
+PARTS = [  # a class stands for all of its methods
+    "daemon.enforce.enforcement:Enforcement.problems",
+    "daemon.enforce.host_isolation:HostIsolation",
+    "daemon.enforce.host_isolation:HostIsolation.confinements",
+    "daemon.observe.confined_units:ConfinedUnits.problems",
+    "daemon.observe.confined_units:UnitAvoidance",
+    "daemon.observe.devices:DeviceWatch.problems",
+    "daemon.observe.devices:DeviceWatch.report_misaligned",
+    "daemon.observe.interference:InterferenceMeter",
+    "daemon.observe.memory:MemoryWatch",
+    "daemon.observe.observer:describe_ignored_keys",
+    "daemon.observe.shared_limits:SharedLimitMeter",
+    "daemon.publish.events:EventRecorder.record_decisions",
+    "daemon.publish.startup_taint:StartupTaint",
+    "daemon.publish.tokens:TokenAdvertiser",
+    "daemon.status:isolcpus_warning",
+    "kube.sources.listed_pods:lint_metadata",
+    "node.cgroups.slices:WorkloadSlices",
+    "node.host.processes:AffinityReader",
+    "node.host.processes:AffinityReader.read_cgroups",
+    "node.host.unit_files:UnitFileReader.read_stamp",
+    "policy.allocation.draft:parse_prediction",
+    "policy.avoidance:_Search",
+    "policy.dry_run.waiting:WaitingPods.list_rejected_edits",
+    "policy.reconcile.steps:admit_beside_claims",
+]
+
+
+class Worker(Simulation):
+    """An agent with all parts that run without being configured, beside a kubelet."""
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.kubelet, self.pods = Node(folder), PodCache("kubelet")
+        self.kubelet.view = self._list_pods
+        self.sources.append(self.kubelet)
+        self.host = ScriptedHost(folder / "root")
+        isolator = self.host.isolator()
+        isolation = HostIsolation(isolator, frozenset)
+        taint = StartupTaint(Config(), None, None, None, pytest.fail)
+        # The lambdas look up the methods that the tests replace.
+        self.inputs["units"] = ConfinedUnits(isolator, frozenset, lambda: isolation.confinements())  # noqa: PLW0108
+        sources = {"taint": lambda: taint.problems(), "disk": lambda: [OTHER_PROBLEM]}  # noqa: PLW0108
+        self.outputs = {"host": isolation, "problem_sources": sources}
+        self.configure(topologyManagerPolicy="best-effort")
+
+    def _list_pods(self):
+        self.pods.replace(list(self.kubelet.pods.values()))
+        return self.pods.build_source_view(time.monotonic())
+
+    def build_features(self):
+        return [TokenAdvertiser(Config(), None, self.inbox.notify), *super().build_features()]
+
+    def build_enforcement(self):
+        hierarchy = self.kubelet.hierarchy
+        pods = KubeletCgroups(hierarchy, "/")
+        slices = ContainedSlices(hierarchy, PurePosixPath("pinfold.slice"), None, self.folder, self.folder)
+        enforcer = CgroupEnforcer(hierarchy, lambda: {**slices.find(), **pods.find()}, time.monotonic)
+        return Enforcement(
+            enforcer=enforcer, hierarchy=hierarchy, kubelet=pods, slices=slices, exec_cgroups=ExecCgroups(hierarchy)
+        )
+
+    def run_pinned_pod(self, name):
+        """Start a pod, check that it is pinned, served and reported, and return the problems of the ready agent."""
+        (container,) = self.kubelet.run_pod(name, app="1")
+        self.notify()
+        assert self.kubelet.allowed(container)[0] == self.granted()[name]
+        assert name in {pod for _, pod in self.answers[-1].get} & self.reports[-1].pods.keys()
+        self.call("look")
+        status = self.call("status")
+        assert status["ready"], status["problems"]
+        return status["problems"]
+
+
+def break_part(patch, part):
+    def fail(*_, **__):
+        raise ZeroDivisionError
+
+    target = pkgutil.resolve_name(f"agent.{part}")
+    if not inspect.isclass(target):
+        patch.setattr(f"agent.{part.replace(':', '.')}", fail)
+        return
+    for name, member in list(vars(target).items()):
+        if inspect.isfunction(member) and not name.startswith("__"):
+            patch.setattr(target, name, fail)
+
+
+@pytest.fixture
+def worker(tmp_path, monkeypatch):
+    monkeypatch.setattr(confined_units, "BEFORE_ALLOCATING_SECONDS", 0.0)
+    worker = Worker(tmp_path)
+    worker.start()
+    yield worker
+    worker.outputs["host"].stop()
+    worker.kill()
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_pod_is_pinned_and_the_error_is_a_problem_until_it_ends(worker, monkeypatch, part):
+    with monkeypatch.context() as patch:
+        break_part(patch, part)
+        problems = worker.run_pinned_pod("db")
+    assert OTHER_PROBLEM in problems
+    assert any("ZeroDivisionError" in problem and "pinfold gather" in problem for problem in problems)
+    assert worker.run_pinned_pod("cache") == [OTHER_PROBLEM]
+
+
+def test_irqs_are_isolated_while_the_scan_of_the_services_fails(worker, monkeypatch):
+    break_part(monkeypatch, "node.host.processes:AffinityReader.read_cgroups")
+    worker.sighup(enforcement={"hostIsolation": True})
+    worker.run_pinned_pod("db")
+    wait_until(lambda: worker.host.values()["24"] == "0-4,6-7")
+    wait_until(lambda: "services are not isolated: internal error" in str(worker.call("status")["problems"]))
+
+
+def test_agent_with_a_pin_is_not_ready_while_its_slice_cannot_be_checked(worker, monkeypatch):
+    worker.apply("pin.db")
+    break_part(monkeypatch, "node.cgroups.slices:WorkloadSlices.find")
+    worker.call("look")
+    assert "its slice cannot be checked" in str(worker.health.problems())
+
+
+def test_error_in_the_decision_itself_fails_the_readiness_check(worker, monkeypatch):
+    break_part(monkeypatch, "policy.reconcile.steps:admit_pod")
+    worker.apply("db")
+    assert "decision: internal error: ZeroDivisionError" in str(worker.health.problems())

@@ -117,6 +117,15 @@ def configured_total_capacity(config: QueuesSection) -> ResourceQuantities | Non
         raise ConfigError(f"queues.total: {error}") from error
 
 
+def check_api_authentication(section: QueuesSection) -> None:
+    """Raise ConfigError if the API would serve other machines without authenticating them."""
+    api = section.api
+    if api.port and api.certificate and not section.accepts_remote_reports and api.address not in ("127.0.0.1", "::1"):
+        raise ConfigError(
+            "queues.api: a non-loopback address requires client authentication: set clientCA or auth.kubernetes"
+        )
+
+
 class QueueServer:
     """The accountant with all its servers, as a context manager.
 
@@ -298,6 +307,7 @@ class QueueServer:
     ) -> None:
         if not config.port:
             return
+        check_api_authentication(self._section)
         tls: ServerTLS | None = None
         posts: dict[str, PostRoute | AsyncPostRoute] = dict(api.query_routes())
         limits, guard = API_LIMITS, None
@@ -307,10 +317,6 @@ class QueueServer:
             if self._section.accepts_remote_reports:
                 posts |= api.write_routes()
                 limits, guard = replace(limits, connections=QUEUE_REPORTS), self._authorizer.authorize_request
-            elif config.address not in ("127.0.0.1", "::1"):
-                raise ConfigError(
-                    "queues.api: a non-loopback address requires client authentication: set clientCA or auth.kubernetes"
-                )
         posts.setdefault(REPORTS_PATH, PostRoute(_reject_unauthenticated_report, MAX_REPORT_BYTES))
         if self._forwarder is not None:
             posts[REVIEW_PATH] = self._create_review_route()

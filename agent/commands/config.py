@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +11,7 @@ import click
 import yaml
 
 from agent.commands.agent_discovery import find_config
+from agent.commands.config_findings import Impact, Target, check_config, describe_sources
 from agent.commands.config_reload import reload
 from agent.commands.group import CommandGroup
 from agent.commands.options import add_config_options, add_sample_option, add_sysroot_option, parse_config_overrides
@@ -20,21 +20,16 @@ from agent.config.kubelet.locate import SETTINGS_HINT
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Section
 from agent.config.yaml_file import ConfigError
-from agent.daemon.host_queues.input_check import check_queue_input
-from agent.daemon.preflight import check_nri_support, check_queue_settings, config_errors, config_warnings
 from agent.display.terminal_text import unwrapped
 from agent.errors import AgentError
 from agent.model.byte_sizes import format_bytes
-from agent.model.machine import CPUTopology
 from agent.model.pod import MEMORY, is_hugepages
 from agent.model.quantity import ZERO
 from agent.node.machine.capture import open_sample_machine, open_sysroot
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
-from agent.policy.managers import Managers, isolcpus_warning, start, why_nothing_is_pinned
+from agent.policy.managers import Managers, start, why_nothing_is_pinned
 from agent.policy.topologymanager.options import TopologyScope
-from agent.setup.ignored import find_ignored_settings
-from agent.setup.ineffective import find_path_mistakes
 from agent.setup.kubelet.settings import discover_kubelet, load_with_kubelet_defaults
 from agent.setup.managers import POD_LEVEL_MANAGERS, compute_reserved_resources, manager_config, node_capacity
 
@@ -91,7 +86,7 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample
     The check also fails if the agent would ignore a setting or a file, for example because its name is misspelt.
 
     Without --sysroot and --sample, the configured sockets, groups, certificates, cgroups and directories are also checked.
-    Nothing is changed.
+    Whether the ports and sockets are free is checked only if no agent is running. Nothing is changed.
 
     \b
     Example:
@@ -99,51 +94,32 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None, sample
     """
     if sample and root is not None:
         raise click.UsageError("--sample and --sysroot cannot be used together")
-    is_local = root is None and not sample
+    target = Target.THIS_NODE
+    if sample:
+        target = Target.SAMPLE
+    elif root is not None:
+        target = Target.CAPTURE
     loaded = load_with_kubelet_defaults(find_config(config), parse_config_overrides(flags))
-    found = list(config_errors(loaded.config)) if is_local else []
-    for warning in config_warnings(loaded):
-        print_line(f"warning: {warning}", err=True)
-    if is_local and (problem := check_nri_support(loaded.config)) is not None:
-        print_lines([f"warning: enforcement.nri: {problem}", f" hint: {problem.hint}"], err=True)
-    lines: list[str] = []
-    warnings: list[str] = []
     with open_sample_machine() if sample else open_sysroot(root or Path(loaded.config.node.root)) as directory:
-        try:
-            lines += describe_config_effects(loaded, directory, warnings.append)
-        except AgentError as error:
-            found.insert(0, error)
-    if ignored := find_ignored_settings(loaded):
-        found.append(ConfigError(*ignored))
-    if not is_local and loaded.config.queues.enabled:
-        try:
-            check_queue_settings(loaded.config)
-        except AgentError as error:
-            found.append(error)
-        queue_errors = check_queue_input(loaded.config)[0]
-        if sample or all(map(os.path.exists, loaded.config.queues.objects)):
-            found += queue_errors
-        else:  # the files may be on the captured machine
-            warnings += (f"{error} ({error.hint})" for error in queue_errors)
-    for fault in map(loaded.locate, found[1:]):
-        first, *others = fault.lines
-        print_lines([f"error: {first}", *others, *([f" hint: {fault.hint}"] if fault.hint else [])], err=True)
-    if found:
-        raise loaded.locate(found[0])
-    print_lines((*lines, *_describe_sources(loaded, is_local=is_local)))
-    for warning in warnings:
-        print_line(f"warning: {warning}", err=True)
+        errors = []
+        for finding in check_config(loaded, directory, target):
+            if finding.impact is Impact.WARNING:
+                _print_finding("warning", finding.error)
+            else:
+                errors.append(finding.error)
+        for error in errors[1:]:
+            _print_finding("error", error)
+        if errors:
+            raise errors[0]
+        print_lines((*describe_config_effects(loaded, directory), *describe_sources(loaded, target)))
     return 0
 
 
-def _describe_sources(loaded: LoadedConfig, *, is_local: bool) -> Iterator[str]:
-    """Yield what was checked, which may not be what the user has in mind."""
-    yield f"files: {', '.join(map(str, loaded.files)) or f'none, because {loaded.path} does not exist'}"
-    if is_local and loaded.config.node.root != "/":
-        yield f"machine: {loaded.config.node.root} (node.root)"
-    yield from (f"note: {note}" for note in loaded.overridden)
-    if is_local:  # a path may still be created before the agent starts
-        yield from (f"note: {note}" for note in find_path_mistakes(loaded))
+def _print_finding(label: str, error: AgentError) -> None:
+    first, *others = error.lines
+    print_lines([f"{label}: {first}", *others], err=True)
+    if error.hint:
+        print_line(f" hint: {error.hint}", err=True)
 
 
 @command.command("kubelet")
@@ -170,13 +146,10 @@ def show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
 command.add_command(reload)
 
 
-def describe_config_effects(
-    loaded_config: LoadedConfig, sysroot: Path, warn: Callable[[str], object] = lambda text: None
-) -> Iterator[str]:
+def describe_config_effects(loaded_config: LoadedConfig, sysroot: Path) -> Iterator[str]:
     """Yield the report of `pinfold config check`: the reserved and allocatable resources, and the enabled features.
 
     sysroot: the machine's root directory.
-    warn: called with each warning.
 
     Raises AgentError if the agent would not start.
     """
@@ -186,15 +159,11 @@ def describe_config_effects(
     yield "the configuration is valid"
     if why := why_nothing_is_pinned(managers):
         yield why
-    if warning := isolcpus_warning(managers):
-        warn(warning)
     if managers.cpu is not None:
         exclusive = managers.cpu.allocatable or "none"
         yield f"CPUs: online {machine.topology.all}, reserved {managers.cpu.reserved}, exclusive {exclusive}"
         if managers.online_isolated_cpus:
             yield f"isolated CPUs, only for exclusive use: {managers.online_isolated_cpus}; shared pool: {managers.cpu.managed}"
-        if managers.cpu.options.distribute_across_cores and not managers.cpu.options.spread_by_topology:
-            _warn_if_smt_siblings_adjacent(machine.topology, warn)
         if managers.gates.pod_level_resource_managers:
             origin = loaded_config.find_key_origin(f"featureGates.{POD_LEVEL_MANAGERS}")
             where = "pinfold's default" if origin == "default" else origin
@@ -217,14 +186,6 @@ def _describe_pod_level_scope(managers: Managers) -> str:
         return "pod-level allocation: on (topologyManagerScope: pod), CPUs are allocated to the whole pod from spec.resources"
     policy = "" if managers.aligned else " and a topologyManagerPolicy other than none"
     return f"pod-level allocation: off, only containers get exclusive CPUs; to enable it, set topologyManagerScope: pod{policy}"
-
-
-def _warn_if_smt_siblings_adjacent(topology: CPUTopology, warn: Callable[[str], object]) -> None:
-    if any(core & core >> 1 for core in topology.core_masks.values()):
-        warn(
-            "distribute-cpus-across-cores has no effect here, because SMT siblings have adjacent numbers; "
-            'set kubeletVersion: "1.38" to distribute CPUs by topology instead of by number'
-        )
 
 
 def flatten_config(section: Section, prefix: str = "") -> Iterator[tuple[str, Any, bool]]:

@@ -8,10 +8,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import click
 
 from agent.commands.agent_discovery import find_config
+from agent.commands.config_findings import Impact, check_config, describe_sources
+from agent.commands.doctor_agent import NOT_RUNNING, probe_agent
 from agent.commands.doctor_reboot import check_reboot
 from agent.commands.doctor_tokens import (
     check_needless_tokens,
@@ -23,12 +26,11 @@ from agent.commands.doctor_tokens import (
 from agent.commands.options import add_config_options, parse_config_overrides
 from agent.commands.output import add_output_option, print_result
 from agent.config.kubelet.locate import SETTINGS_HINT, Kubelet
-from agent.config.load import load
+from agent.config.load import LoadedConfig, load
 from agent.config.schema import Config, EnforcementSection
 from agent.daemon.decide.rules import read_machine
 from agent.daemon.enforce.backends import parse_parent_cgroup_path, probe_systemd
 from agent.daemon.enforce.sandboxes import list_sandboxed_containers
-from agent.daemon.host_queues.input_check import check_queue_input
 from agent.daemon.observe.confined_units import read_confined_units
 from agent.daemon.preflight import check_nri_support, is_start_gate_enabled
 from agent.display.table import Tone, toned
@@ -56,16 +58,12 @@ from agent.node.state.direct_access import read_state
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import NAME, lock_holder_pid
 from agent.policy.cgroups.systemd_units import exec_slice
-from agent.policy.cgroups.verification import OBSERVE_ONLY
 from agent.policy.discovery import policy_machine
-from agent.policy.managers import isolcpus_warning, start
+from agent.policy.managers import start, why_nothing_is_pinned
 from agent.policy.pod_sources import source_traits
 from agent.policy.pods.required_plugins import find_pods_that_do_not_wait
 from agent.process.own_pod import MIGRATE, hint_for_deployment, own_pod_name
 from agent.replay.snapshot import AdmissionSnapshot
-from agent.serve.control_client import ControlClient
-from agent.setup.ignored import find_ignored_settings
-from agent.setup.ineffective import find_ineffective_settings
 from agent.setup.kubelet.devices import (
     check_device_alignment,
     check_plugin_registration,
@@ -73,19 +71,18 @@ from agent.setup.kubelet.devices import (
     needs_device_plugin,
     read_allocatable_devices,
 )
-from agent.setup.kubelet.policy import KubeletConflictError, detect_kubelet_policy
+from agent.setup.kubelet.policy import detect_kubelet_policy
 from agent.setup.kubelet.reservation import check_kubelet_reservation
 from agent.setup.kubelet.settings import (
-    apply_kubelet_defaults,
     discover_kubelet,
     inherits_kubelet_settings,
     kubelet_warnings,
+    with_kubelet_defaults,
 )
 from agent.setup.managers import manager_config
 from agent.setup.resource_claims import check_claimable_devices
 from agent.setup.sources import probe_sources
 
-_Locate = Callable[[AgentError], AgentError]  # see `LoadedConfig.locate`
 _GetNode = Callable[[], AdmissionSnapshot | AgentError]
 _TONES = {Severity.OK: Tone.GOOD, Severity.WARNING: Tone.WARNING, Severity.FAILURE: Tone.BAD}
 
@@ -96,8 +93,11 @@ _TONES = {Severity.OK: Tone.GOOD, Severity.WARNING: Tone.WARNING, Severity.FAILU
 def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
     """Check whether pinfold can run on this node, and diagnose problems.
 
-    The command changes nothing and does not need a running agent. If an agent is running, the command also lists its problems
-    and those of its pods. The exit status is 1 if a check fails or the agent is not ready; warnings do not affect it.
+    The command changes nothing and does not need a running agent. It shows every error and warning of `pinfold config check`.
+    If an agent is running, the command also lists its problems and those of its pods.
+
+    The exit status is 1 if a check fails, or if the agent cannot start, has crashed, hangs or is not ready. Warnings do not
+    affect it. An agent that was stopped, or has never run, is not a failure.
 
     \b
     Examples:
@@ -105,9 +105,7 @@ def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
       pinfold doctor --config ./config.yaml -o json
     """
     loaded = load(find_config(config and config.absolute()), parse_config_overrides(flags))
-    findings = list(
-        run_checks(loaded.config, (*find_ignored_settings(loaded), *find_ineffective_settings(loaded)), loaded.locate)
-    )
+    findings = run_checks(loaded)
     shown = [{"check": each.check, "level": str(each.level), "text": each.text, "hint": each.hint} for each in findings]
     print_result(output, {"ok": has_no_failures(findings), "findings": shown}, format_check_results(findings))
     return 0 if has_no_failures(findings) else 1
@@ -127,18 +125,72 @@ def format_check_results(findings: Sequence[CheckResult]) -> Iterator[str]:
     failures = sum(each.level is Severity.FAILURE for each in findings)
     warnings = sum(each.level is Severity.WARNING for each in findings)
     summary = "pinfold cannot run correctly on this node" if failures else "pinfold can run on this node"
+    if NOT_RUNNING in findings:
+        summary += f"; {NOT_RUNNING.text}"
     yield f"{format_count(failures, 'failure')}, {format_count(warnings, 'warning')}: {summary}"
 
 
-def run_checks(
-    config: Config, ignored_settings: Sequence[str] = (), locate: _Locate = lambda error: error
-) -> Iterator[CheckResult]:
+def run_checks(loaded: LoadedConfig) -> list[CheckResult]:
     """Run all checks, in the order in which their problems should be fixed."""
-    yield from (CheckResult("config", Severity.WARNING, each) for each in ignored_settings)
-    root, kubelet = Path(config.node.root), discover_kubelet(config)
-    yield from doctor_checks.check_kernel_version(root)
-    machine_findings = list(_check_machine_topology(config, root, kubelet, locate))
-    yield from machine_findings
+    config = loaded.config
+    kubelet = discover_kubelet(config)
+    agent = probe_agent(config)
+
+    @cache
+    def get_node() -> AdmissionSnapshot | AgentError:  # only some configurations need it
+        if agent.status is None:
+            return AgentError("no agent is responding", hint="start the agent, and run this command again")
+        return read_node(config)
+
+    node_findings = list(_check_node(config, kubelet, get_node))
+    # An error that a check of the node has met too is listed once, under the name of that check.
+    node_failures = "\n".join(finding.text for finding in node_findings if finding.level is Severity.FAILURE)
+    findings = [finding for finding in _check_config(loaded, kubelet) if finding.text not in node_failures]
+    findings += (*node_findings, *agent.findings)
+    if agent.status is not None:
+        reported = [*(finding.text for finding in findings), *map(_format_as_problem, findings)]
+        findings += doctor_checks.check_agent_problems(agent.status, reported)
+        findings += _check_containers(config, agent.status, get_node)
+    elif not config.enforcement.backend_traits.enforces_allocations and not _is_simulated(config):
+        findings.append(
+            CheckResult("containers", Severity.WARNING, "enforcement.backend is none: no container is pinned")
+        )
+    return findings
+
+
+def _check_config(loaded: LoadedConfig, kubelet: Kubelet) -> Iterator[CheckResult]:
+    """List the findings of `pinfold config check`. Only those that keep the agent from starting are failures."""
+    loaded = with_kubelet_defaults(loaded, kubelet)
+    config = loaded.config
+    for line in describe_sources(loaded):
+        yield CheckResult("input", Severity.OK, line)
+    about_kubelet = set(kubelet_warnings(config, kubelet))
+    findings = check_config(loaded, Path(config.node.root))
+    for finding in findings:
+        level = Severity.FAILURE if finding.impact is Impact.CANNOT_START else Severity.WARNING
+        for line in finding.error.lines:
+            yield CheckResult("kubelet" if line in about_kubelet else finding.check, level, line, finding.error.hint)
+    faulty_checks = {finding.check for finding in findings}
+    if config.enforcement.nri is not None and is_start_gate_enabled(config) and "nri" not in faulty_checks:
+        yield CheckResult("nri", Severity.OK, f"{config.enforcement.nri.socket}: the container runtime is listening")
+    if config.queues.enabled and "queues" not in faulty_checks:
+        yield CheckResult("queues", Severity.OK, f"{', '.join(config.queues.objects)}: the queues are valid")
+
+
+def _is_simulated(config: Config) -> bool:
+    """Return whether the machine is a capture without processes, as with `pinfold run --sample`."""
+    root = Path(config.node.root)
+    return not config.enforcement.backend_traits.enforces_allocations and not any(root.glob("proc/[0-9]*"))
+
+
+def _check_node(config: Config, kubelet: Kubelet, get_node: _GetNode) -> Iterator[CheckResult]:
+    """Check the kernel, the cgroups, and the programs that the agent works with."""
+    root, is_simulated = Path(config.node.root), _is_simulated(config)
+    if is_simulated:
+        yield CheckResult("kernel", Severity.OK, "the machine is simulated, so no process is pinned or checked")
+    else:
+        yield from doctor_checks.check_kernel_version(root)
+    yield from _check_machine_topology(config, root, kubelet)
     section = config.enforcement
     if section.backend_traits.enforces_allocations:
         yield from doctor_checks.check_cgroup_hierarchy(
@@ -153,27 +205,20 @@ def run_checks(
         )
         if not HostSettings(root, Path(section.cgroupRoot)).resets_affinity():
             yield from doctor_checks.check_runtime_affinity(root, AffinityReader(root, Path(section.cgroupRoot)))
-        yield from _check_nri(config)
         yield from _check_sandboxes(config, root)
         yield from _check_kubelet(config, kubelet)
     for name, fault in probe_sources(config):
         yield _diagnose_pod_source(name, fault, kubelet)
-    get_node = cache(lambda: read_node(config))  # only some configurations need it
     yield from _check_devices(config, kubelet, get_node)
     if config.devicePlugin is not None:
         yield from check_needless_tokens(get_node())
-    yield from doctor_checks.check_conflicting_services(
-        root, [pid] if (pid := lock_holder_pid(Path(config.state.directory))) else []
-    )
+    state = Path(config.state.directory)
+    if not is_simulated:
+        yield from doctor_checks.check_conflicting_services(root, [pid] if (pid := lock_holder_pid(state)) else [])
     yield from _check_placement_exporter(config, root, kubelet)
     yield from doctor_checks.check_unit_enabled(root)
-    queue_findings = list(_check_queue_objects(config))
-    yield from queue_findings
-    unit_findings = list(_check_host_units(config)) if section.backend_traits.enforces_allocations else []
-    reported = [*ignored_settings, *map(_format_as_problem, (*queue_findings, *unit_findings))]
-    yield from _check_running_agent(config, get_node, [*reported, *(finding.text for finding in machine_findings)])
-    yield from unit_findings
-    state = Path(config.state.directory)
+    if section.backend_traits.enforces_allocations:
+        yield from _check_host_units(config)
     yield from doctor_checks.check_system_clock(root, time.time(), [state / NAME])
     yield from doctor_checks.check_writable_directories(
         {
@@ -191,8 +236,8 @@ def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
         return
     policy, observes = detect_kubelet_policy(kubelet), config.enforcement.onKubeletPolicy == "observe"
     found = list(policy.conflicts())
-    for conflict in found:
-        if observes:
+    if observes:  # otherwise, a conflict is an error of the configuration
+        for conflict in found:
             text = (
                 f"{conflict}; pinfold does not enforce its allocations, because enforcement.onKubeletPolicy is observe"
             )
@@ -201,8 +246,6 @@ def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
                 in_pod=f"to migrate the node to pinfold, {MIGRATE}",
             )
             yield CheckResult("kubelet", Severity.WARNING, text, hint)
-        else:
-            yield CheckResult("kubelet", Severity.FAILURE, str(conflict), KubeletConflictError.hint)
     for left in policy.leftover_state_files():
         yield CheckResult("kubelet", Severity.WARNING, str(left), left.hint)
     if not policy.is_known:
@@ -211,8 +254,6 @@ def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
         return
     if not found:
         yield CheckResult("kubelet", Severity.OK, f"the kubelet's CPU and memory managers do not pin pods ({kubelet})")
-    for warning in kubelet_warnings(apply_kubelet_defaults(config, kubelet), kubelet):
-        yield CheckResult("kubelet", Severity.WARNING, warning)
 
 
 def _check_devices(config: Config, kubelet: Kubelet, get_node: _GetNode) -> Iterator[CheckResult]:
@@ -266,18 +307,6 @@ def _check_placement_exporter(config: Config, root: Path, kubelet: Kubelet) -> I
         yield from (CheckResult("reports", Severity.WARNING, str(each), each.hint) for each in exporters)
 
 
-def _check_nri(config: Config) -> Iterator[CheckResult]:
-    """Check that the container runtime listens on its NRI socket, if the NRI plugin is enabled."""
-    if config.enforcement.nri is None or not is_start_gate_enabled(config):
-        return
-    problem = check_nri_support(config)
-    if problem is None:
-        yield CheckResult("nri", Severity.OK, f"{config.enforcement.nri.socket}: the container runtime is listening")
-    else:
-        text = f"{problem}: containers start before their cpusets are applied"
-        yield CheckResult("nri", Severity.WARNING, text, problem.hint)
-
-
 def _check_sandboxes(config: Config, root: Path) -> Iterator[CheckResult]:
     """Check that the node's sandboxed containers, if it has any, can get their CPUs in their spec."""
     section = config.enforcement
@@ -316,15 +345,14 @@ def _check_systemd_units(section: EnforcementSection) -> Iterator[CheckResult]:
     yield from doctor_checks.check_systemd_integration(probe_systemd(section, hierarchy))
 
 
-def _check_machine_topology(config: Config, root: Path, kubelet: Kubelet, locate: _Locate) -> Iterator[CheckResult]:
-    """Check that the topology can be read, and that the configuration is valid for it."""
+def _check_machine_topology(config: Config, root: Path, kubelet: Kubelet) -> Iterator[CheckResult]:
+    """Check the topology and the reserved CPUs."""
     try:
         topology = read_topology(root)
         machine = policy_machine(topology)
         managers = start(machine, manager_config(machine, config))
-    except AgentError as error:
-        yield CheckResult("machine", Severity.FAILURE, str(locate(error)), error.hint)
-        return
+    except AgentError:
+        return  # already reported by `_check_config`
     nodes = len(machine.numa_memory)
     yield CheckResult("machine", Severity.OK, f"{machine.topology.num_cpus} CPUs, {format_count(nodes, 'NUMA node')}")
     for note in topology.notes:
@@ -338,12 +366,12 @@ def _check_machine_topology(config: Config, root: Path, kubelet: Kubelet, locate
             check_numa_layout(machine.numa_nodes, managers.topology.name)
         except SparseNUMAIdsError as reason:
             yield CheckResult("reports", Severity.WARNING, str(reason), reason.hint)
-    if warning := isolcpus_warning(managers):
-        yield CheckResult("reserved", Severity.WARNING, warning, "see `pinfold docs isolcpus`")
     if managers.cpu is None:
         text = "cpuManagerPolicy is none: nothing is pinned"
         yield CheckResult("reserved", Severity.WARNING, text, "set cpuManagerPolicy: static and reservedSystemCPUs")
         return
+    if cause := why_nothing_is_pinned(managers):
+        yield CheckResult("reserved", Severity.WARNING, cause, "reserve fewer CPUs")
     yield from doctor_checks.check_reserved_cpus(machine.topology, managers.cpu.reserved)
     if (
         config.enforcement.backend_traits.enforces_allocations
@@ -352,39 +380,16 @@ def _check_machine_topology(config: Config, root: Path, kubelet: Kubelet, locate
         yield CheckResult("reserved", Severity.WARNING, str(problem), problem.hint)
 
 
-def _check_queue_objects(config: Config) -> Iterator[CheckResult]:
-    """Check the files of the agent's own accountant. The agent runs despite their errors, so those are warnings too."""
-    if not config.queues.enabled:
-        return
-    errors, warnings = check_queue_input(config)
-    yield from (CheckResult("queues", Severity.WARNING, str(error), error.hint) for error in errors)
-    yield from (CheckResult("queues", Severity.WARNING, warning) for warning in warnings)
-    if not errors and not warnings:
-        yield CheckResult("queues", Severity.OK, f"{', '.join(config.queues.objects)}: the queues are valid")
-
-
 def _format_as_problem(finding: CheckResult) -> str:
     return f"{finding.text} ({finding.hint})" if finding.hint else finding.text
 
 
-def _check_running_agent(config: Config, get_node: _GetNode, reported: Sequence[str]) -> Iterator[CheckResult]:
-    """Check that the running agent enforces its allocations, and that no host process can run on exclusive CPUs.
-
-    reported: the problems that other checks list.
-    """
+def _check_containers(config: Config, status: Mapping[str, Any], get_node: _GetNode) -> Iterator[CheckResult]:
+    """Check that the running agent enforces its allocations, and that no host process can run on exclusive CPUs."""
     section = config.enforcement
-    try:
-        status = ControlClient(Path(config.control.socket)).call("status", {})
-    except AgentError as error:
-        # if there is neither a socket nor a state file, no agent has ever run here
-        if os.path.lexists(config.control.socket) or os.path.lexists(Path(config.state.directory, NAME)):
-            yield CheckResult("containers", Severity.WARNING, f"not checked: {error}", error.hint)
-        elif not section.backend_traits.enforces_allocations:
-            yield CheckResult("containers", Severity.WARNING, "enforcement.backend is none: no container is pinned")
-        return
-    yield from doctor_checks.check_agent_problems(status, reported)
-    yield from doctor_checks.check_container_enforcement(status)
-    if status["notEnforced"].startswith(OBSERVE_ONLY):
+    if not _is_simulated(config):
+        yield from doctor_checks.check_container_enforcement(status)
+    if status.get("agent", {}).get("observeOnly"):
         return  # the allocations in the status are only a preview
     yield from doctor_checks.check_pods(status)
     if config.sources.has_kubelet_source and not status["notEnforced"]:

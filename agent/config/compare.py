@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from zlib import crc32
 
 from agent.config.schema import Config, Section
 from agent.model.cpuset import CPUSet
@@ -32,3 +33,8 @@ def _compare_sections(running: Section, wanted: Section, prefix: str) -> Iterato
             yield from _compare_sections(old, new, f"{prefix}{key}.")
         elif old != new:
             yield prefix + key
+
+
+def digest_config(config: Config) -> str:
+    """Return a checksum of all values, by which another process can recognize the configuration."""
+    return f"{crc32(ascii(config.model_dump()).encode()):08x}"

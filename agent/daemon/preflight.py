@@ -1,15 +1,12 @@
-"""Read-only checks shared by `pinfold config check` and agent startup.
-
-Whether a socket, a port or the state directory is in use is not checked here, because `config check` may run while the
-agent is running.
-"""
+"""Read-only checks shared by the agent's startup, `pinfold config check` and `pinfold doctor`."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
-from functools import partial
+from contextlib import ExitStack, suppress
+from functools import cache, partial
+from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -20,12 +17,16 @@ from agent.daemon.enforce.backends import Backend, build_backend
 from agent.errors import AgentError
 from agent.model.versions import NEWEST_RULES_MINOR, is_version_at_least
 from agent.node.host.settings import check_service_isolation_support
+from agent.node.state.files import is_locked
 from agent.node.state.store import check_directory
 from agent.policy.cpumanager.options import ALIGN_BY_SOCKET
 from agent.policy.feature_gates import known_gates, similar_gates_pattern
 from agent.serve.loop import ServingLoop
-from agent.serve.sockets import SocketFile
+from agent.serve.sockets import SocketFile, SocketPathError, check_sockets_not_in_use
+from agent.serve.tls import ServerTLS
+from agent.setup.foreign_state import require_own_state
 from agent.setup.ineffective import find_ineffective_settings
+from agent.setup.kubelet.settings import discover_kubelet
 from agent.setup.managers import find_ignored_policy_options
 from agent.setup.servers import QUEUE_LISTENERS, build_http_tls, check_distinct_ports, configured_sockets
 from agent.setup.sources import build_pod_sources as pod_sources
@@ -56,24 +57,69 @@ def build_sources_and_backend(
 
 
 def config_errors(config: Config) -> Iterator[AgentError]:
-    """Yield every configuration error that would prevent the agent from starting, at most one per check.
+    """Yield every error that would prevent the agent from starting on this node, at most one per check.
 
-    The errors of the agent's queue objects follow, although it starts despite them.
+    Whether a socket or a port is in use is checked only if no agent runs.
     """
+    get_kubelet = cache(partial(discover_kubelet, config))
     with ServingLoop() as loop, ExitStack() as stack:
-        for check in (
-            lambda: pod_sources(config, loop),
-            lambda: build_backend(config, stack),
+        checks: list[Callable[[], object]] = [
+            partial(check_state_owner, config, get_kubelet),
+            partial(pod_sources, config, loop),
+            partial(build_backend, config, stack, get_kubelet=get_kubelet),
             *_startup_checks(config),
-        ):
+        ]
+        if not _may_agent_be_running(config):
+            checks += (partial(_check_port_is_free, config, name) for name in _list_listeners(config))
+            checks += (partial(_check_socket_is_free, access.path) for access in configured_sockets(config))
+        for check in checks:
             try:
                 check()
             except AgentError as error:
                 yield error
-    if config.queues.enabled:
-        from agent.daemon.host_queues.input_check import check_queue_input
+            except OSError as error:
+                yield AgentError(f"{error.filename}: {error.strerror}", hint="check the path and its permissions")
 
-        yield from check_queue_input(config)[0]
+
+def check_state_owner(config: Config, get_kubelet: Callable[[], Kubelet]) -> None:
+    """Raise ForeignStateError if the agent would unpin the pods of this node's kubelet, because it cannot see them."""
+    if config.enforcement.backend_traits.enforces_allocations and get_kubelet().is_present:
+        require_own_state(config)
+
+
+def _may_agent_be_running(config: Config) -> bool:
+    """Return False only if no agent has the control socket or the state directory. An edit may have changed one of them."""
+    try:
+        check_sockets_not_in_use([Path(config.control.socket)])
+        return is_locked(Path(config.state.directory))
+    except (AgentError, OSError):
+        return True
+
+
+def _list_listeners(config: Config) -> list[str]:
+    """Return the sections, such as "queues.api", for which the agent listens on a port."""
+    names = ["http", "metrics"]
+    if config.queues.enabled:
+        names += QUEUE_LISTENERS
+    return [name for name in names if attrgetter(name)(config).port]
+
+
+def _check_port_is_free(config: Config, listener: str) -> None:
+    """Bind the port without listening, which does not keep a starting agent from binding it too."""
+    from agent.serve.http import bind_socket
+
+    section = attrgetter(listener)(config)
+    try:
+        bind_socket(section.address, section.port).close()
+    except AgentError as error:
+        if not isinstance(error.__cause__, PermissionError):  # the agent may have more privileges
+            error.for_keys(f"{listener}.port")
+            raise
+
+
+def _check_socket_is_free(path: Path) -> None:
+    with suppress(SocketPathError):  # see `SocketFile.check_path`
+        check_sockets_not_in_use([path])
 
 
 def _startup_checks(config: Config) -> Iterator[Callable[[], object]]:
@@ -84,22 +130,12 @@ def _startup_checks(config: Config) -> Iterator[Callable[[], object]]:
         _check_eviction,
         _check_certificate,
         check_queue_settings,
+        _check_queue_files,
         _check_distinct_sockets,
     ):
         yield partial(check, config)
     for socket in configured_sockets(config):
         yield SocketFile(socket).check_path
-
-
-def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
-    """Yield the warnings of `pinfold config check`: those about the settings, and those about the queue objects."""
-    from agent.daemon.host_queues.input_check import check_queue_input  # a running agent does not load it
-
-    yield from setting_warnings(loaded)
-    errors, warnings = check_queue_input(loaded.config)
-    if not loaded.config.queues.enabled:  # the files may be on the machine of a separate accountant
-        yield from (f"{error} ({error.hint})" for error in errors)
-    yield from warnings
 
 
 def setting_warnings(loaded: LoadedConfig) -> Iterator[str]:
@@ -207,13 +243,24 @@ def _check_certificate(config: Config) -> None:
 def check_queue_settings(config: Config) -> None:
     """Raise ConfigError if the agent's accountant could not start with these settings on any machine."""
     if config.queues.enabled:
-        from agent.accountant.server import (
-            # imported lazily: the accountant's rules are slow to load, and most agents run no accountant
-            configured_total_capacity,
-        )
+        # imported lazily: the accountant's rules are slow to load, and most agents run no accountant
+        from agent.accountant.server import check_api_authentication, configured_total_capacity
 
         configured_total_capacity(config.queues)
-        check_distinct_ports(config, ("http", "metrics", *QUEUE_LISTENERS))
+        check_api_authentication(config.queues)
+        check_distinct_ports(config, _list_listeners(config))
+
+
+def _check_queue_files(config: Config) -> None:
+    queues = config.queues
+    if not queues.enabled:
+        return
+    if queues.stateDirectory:
+        check_directory(Path(queues.stateDirectory))
+    for section in (queues.api, queues.webhook, queues.grpc):
+        if section.port and section.certificate:
+            client_ca = Path(section.clientCA) if section.clientCA else None
+            ServerTLS(Path(section.certificate), Path(section.key), client_ca).context()
 
 
 def _check_distinct_sockets(config: Config) -> None:

@@ -98,7 +98,12 @@ class ControlQueries:
             status["hostIsolation"] = isolation
         if self.inputs.gate is not None:
             status["nri"] = self.inputs.gate.describe_runtime()
-        status["agent"] = {"pid": os.getpid(), "startedSeconds": self.started_seconds, "page": self.outputs.page}
+        status["agent"] = {
+            "pid": os.getpid(),
+            "startedSeconds": self.started_seconds,
+            "page": self.outputs.page,
+            "observeOnly": self.outputs.publisher.observe_only,
+        }
         return status
 
     def _take_snapshot(self, view: NodeView) -> AdmissionSnapshot:

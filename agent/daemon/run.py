@@ -6,16 +6,19 @@ Optional components are imported lazily, so disabled ones are never loaded. The 
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
+from agent.config.compare import digest_config
 from agent.config.kubelet.locate import Kubelet
 from agent.config.load import LoadedConfig
 from agent.config.schema import Config
@@ -36,11 +39,12 @@ from agent.daemon.observe.host_workloads import PinWatch
 from agent.daemon.observe.interference import InterferenceMeter
 from agent.daemon.observe.node_version import NodeVersion
 from agent.daemon.observe.observer import PodSources
-from agent.daemon.preflight import build_sources_and_backend, is_start_gate_enabled, setting_warnings
+from agent.daemon.preflight import build_sources_and_backend, check_state_owner, is_start_gate_enabled, setting_warnings
 from agent.daemon.publish.publisher import Publisher
 from agent.daemon.publish.report import build_remote_sinks, build_reporter, start_event_writer
 from agent.daemon.publish.startup_taint import StartupTaint
 from agent.daemon.servers import AgentServers, bind_http
+from agent.errors import AgentError
 from agent.log import log_event
 from agent.node.machine.hotplug import HotplugError, HotplugWatcher, KernelEventSource
 from agent.node.other_managers import find_conflicting_programs
@@ -48,7 +52,9 @@ from agent.node.service_manager import from_environment
 from agent.node.signals import handle_signals
 from agent.node.state import file_names
 from agent.node.state.decision_log import DecisionLog
+from agent.node.state.files import is_locked
 from agent.node.state.kubelet_files import KubeletFiles
+from agent.node.state.last_failure import LastFailure, clear_failure, save_failure
 from agent.node.state.store import StateStore
 from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import why_nothing_is_pinned
@@ -59,9 +65,8 @@ from agent.serve.health import HealthCheckResult, HealthChecks
 from agent.serve.loop import SWITCH_SECONDS, ServingLoop
 from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters
-from agent.serve.sockets import check_sockets_not_in_use
+from agent.serve.sockets import SocketInUseError, check_sockets_not_in_use
 from agent.setup.descriptors import agent_connection_limits, reserve_descriptors
-from agent.setup.foreign_state import require_own_state
 from agent.setup.kubelet.devices import NOT_READ, kubelet_topology
 from agent.setup.kubelet.policy import is_kubelet_pinning_disabled
 from agent.setup.kubelet.reservation import check_kubelet_reservation
@@ -91,6 +96,30 @@ def run(
     path, flags: the configuration file and command-line flags, which are read again on reload.
     on_started: called once all sockets are listening.
     """
+    try:
+        _run(loaded, path, flags, on_started)
+    except Exception as error:
+        _record_failure(loaded.config, error)
+        raise
+
+
+def _record_failure(config: Config, error: Exception) -> None:
+    """Save why the agent exits, for `pinfold doctor`."""
+    cause = error.__cause__
+    if isinstance(error, SocketInUseError) or (isinstance(cause, OSError) and cause.errno == errno.EADDRINUSE):
+        return  # `doctor` sees whether the address is still in use
+    now = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
+    if isinstance(error, AgentError):
+        failure = LastFailure(now, "; ".join(error.lines), error.hint, digest_config(config))
+    else:
+        failure = LastFailure(now, f"{type(error).__name__}: {error}", hint="", config_digest="")
+    directory = Path(config.state.directory)
+    with suppress(OSError):
+        if not is_locked(directory):  # by another agent
+            save_failure(directory, failure)
+
+
+def _run(loaded: LoadedConfig, path: Path | None, flags: dict[str, Any], on_started: Callable[[], None]) -> None:
     config, inbox = loaded.config, Inbox()
     sys.setswitchinterval(SWITCH_SECONDS)
     # the default action of SIGHUP would terminate the agent during startup, and systemd would not restart it
@@ -100,8 +129,7 @@ def run(
         if inherits_kubelet_settings(config) or config.enforcement.backend_traits.enforces_allocations
         else Kubelet(Path())
     )
-    if config.enforcement.backend_traits.enforces_allocations and found.is_present:
-        require_own_state(config)
+    check_state_owner(config, lambda: found)
 
     def on_kubelet_changed() -> None:
         inbox.notify(ChangedInput.MACHINE)
@@ -246,6 +274,7 @@ def run(
             target.sender.worker.start()
             stack.callback(target.sender.worker.stop)
         serving.start(daemon, listening, stack)
+        clear_failure(state_manager.directory)
         if gate is not None:  # started after the servers, because container starts now wait for the reconcile loop
             gate.start()
             stack.callback(gate.stop)

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+from agent.display.interference import attach_measurements_to_pods, has_interference
 from agent.display.table import POD_MARKS
 from agent.errors import AgentError
 from agent.file_types import exists
@@ -65,7 +66,8 @@ _OLDEST, _GOOD = (4, 18), (5, 4)  # the oldest tested kernel (v1), and the first
 # a state file is at most a few MiB, and is written next to the old one
 MIN_FREE_BYTES, GOOD_FREE_BYTES = 8 << 20, 64 << 20
 _LISTED_PODS, _LISTED_UNITS = 5, 8
-_POD_FINDINGS = {**POD_MARKS, "resizeMessage": "not resized", "message": "rejected"}  # by key of the status
+# by key of a pod in the status
+_POD_FINDINGS = {**POD_MARKS, "resizeMessage": "not resized", "message": "rejected", "disturbed": "disturbed"}
 _CHECK_NAMES = {  # in `doctor -o json`; any other kind is listed as "agent"
     ProblemKind.CONFIGURATION: "config",
     ProblemKind.QUEUES: "queues",
@@ -286,12 +288,17 @@ def check_agent_problems(status: Mapping[str, Any], reported: Sequence[str] = ()
 
 
 def check_pods(status: Mapping[str, Any]) -> Iterator[CheckResult]:
-    """List the pods of the running agent that are marked or rejected, or whose resize is not applied."""
+    """List the pods of the running agent that are marked, disturbed or rejected, or whose resize is not applied."""
     yield from _list_marked_pods(status, "misaligned", "devices", Severity.WARNING, "devices")
     for mark in POD_MARKS:
         if mark not in ("misaligned", "notApplied", "unverified"):  # see `check_container_enforcement`
             yield from _list_marked_pods(status, mark, "pods", Severity.WARNING, "troubleshooting")
     yield from _list_marked_pods(status, "resizeMessage", "pods", Severity.WARNING, "resize")
+    disturbed = []
+    for pod in filter(has_interference, attach_measurements_to_pods(status)["pods"]):
+        advice = f"`pinfold explain {pod['namespace']}/{pod['name']}` shows the cause"
+        disturbed.append({**pod, "disturbed": advice})
+    yield from _list_marked_pods({"pods": disturbed}, "disturbed", "pods", Severity.WARNING, "interference")
     rejected = without_rejected_edits(status)["refused"]
     yield from _list_marked_pods({"pods": rejected}, "message", "pods", Severity.WARNING, "explain")
 

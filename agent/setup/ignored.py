@@ -101,7 +101,7 @@ def _check_maps(config: Config) -> Iterator[tuple[str, str]]:
             yield f"reservedMemory.{index}.limits.{name}", MEMORY_TYPES.describe_invalid(name)
     for key, valid in POLICY_OPTIONS.items():
         options: Mapping[str, str] = getattr(config, key)
-        newer = find_newer_policy_options(options, config.kubeletVersion)  # `config_warnings` reports these
+        newer = find_newer_policy_options(options, config.kubeletVersion)  # `setting_warnings` reports these
         for name in options:
             if name not in newer or _find_similar(name, valid.names, cutoff=0.9):
                 yield f"{key}.{name}", valid.describe_invalid(name)

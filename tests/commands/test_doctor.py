@@ -26,6 +26,8 @@ def config(directory: Path, **values: object) -> list[str]:
         "state": {"directory": str(directory)},
         "podResources": {"socket": str(directory / "kubelet.sock")},
         "control": {"socket": str(directory / "control.sock")},
+        "nodeService": {"socket": ""},
+        "http": {"port": 0},
         "enforcement": {"backend": "none"},
     }
     path.write_text(yaml.safe_dump({**paths, **values}))

@@ -194,7 +194,7 @@ def test_topology_and_config_check_show_the_sample_machine(directory: Path, caps
         control.bind(str(directory / "control.sock"))
         beside = output("topology")
         assert (beside.out, "--sysroot /" in beside.err) == (sample, True)
-        assert f"machine: {directory}/sample-machine" in output("config", "check").out
+        assert f"machine: {directory}/sample-machine" in output("config", "check", "--set=http.port=0").out
 
 
 def test_drop_in_overrides_generated_settings_whatever_its_name(directory: Path) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.commands.config import describe_config_effects
+from agent.commands.config_findings import Target, check_config
 from agent.commands.status import format_node_status
 from agent.config.load import load
 from agent.formats.stored.kubelet_files.handover import NEWEST, add_isolated_cpus_to_shared_pool, export
@@ -29,7 +29,8 @@ def status(node):
 def test_warns_until_isolated_cpus_option_is_set(node):
     def warnings():
         lines = list(status(node)["problems"])
-        list(describe_config_effects(load(node.folder / "config.yaml"), node.folder / "root", lines.append))
+        findings = check_config(load(node.folder / "config.yaml"), node.folder / "root", Target.CAPTURE)
+        lines += (str(finding.error) for finding in findings)
         return [line for line in lines if "set node.isolatedCPUs: exclusive" in line]
 
     assert (len(warnings()), status(node)["ready"]) == (2, True)

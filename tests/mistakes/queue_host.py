@@ -9,9 +9,9 @@ from types import SimpleNamespace
 from agent.accountant.objects import QueueObjectPoller
 from agent.accountant.server import options_from_config
 from agent.accountant.service import AccountantService
+from agent.commands.config_findings import Impact, Target, check_config
 from agent.config.load import load
 from agent.daemon.host_queues.access import build_queue_access
-from agent.daemon.preflight import config_errors, config_warnings
 from agent.serve.health import HealthChecks
 from tests.daemon.queued_host import QueuedHost
 
@@ -70,5 +70,10 @@ class FileHost(QueuedHost):
 
     def config_check(self) -> tuple[list[str], list[str]]:
         """Return the errors, with their hints, and the warnings of `pinfold config check`."""
-        errors = [f"{error} ({error.hint})" for error in config_errors(self.loaded.config)]
-        return errors, list(config_warnings(self.loaded))
+        errors, warnings = [], []
+        for finding in check_config(self.loaded, Path(self.loaded.config.node.root), Target.SAMPLE):
+            if finding.impact is Impact.WARNING:
+                warnings.append(str(finding.error))
+            else:
+                errors.append(f"{finding.error} ({finding.error.hint})")
+        return errors, warnings

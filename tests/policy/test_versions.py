@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from agent.config.load import ConfigError, load
-from agent.daemon.preflight import config_warnings
+from agent.daemon.preflight import setting_warnings
 from agent.formats.workloads.manifests import decode_manifests
 from agent.model.cpuset import CPUSet
 from agent.node.machine.topology import read_topology
@@ -108,7 +108,7 @@ def test_newer_kubelet_versions_and_options_cause_warnings(tmp_path, values, war
         policy_machine(read_topology(write_tree(tmp_path, regular()))),
     )
     assert start(machine, manager_config(machine, loaded.config)).cpu is not None
-    assert len(list(config_warnings(loaded))) == warnings
+    assert len(list(setting_warnings(loaded))) == warnings
 
 
 @pytest.mark.parametrize("version", ["1.35", "2.0", "latest"])

@@ -16,7 +16,7 @@ from agent.commands.config import check
 from agent.commands.doctor import command as doctor
 from agent.config import load as loading
 from agent.config.load import ConfigError, load
-from agent.daemon.preflight import config_warnings
+from agent.daemon.preflight import setting_warnings
 from agent.setup.ignored import find_ignored_settings
 from tests.support.agents import TWO_SOCKETS, running
 from tests.support.ignored_settings import IGNORED, VALID
@@ -56,7 +56,7 @@ def test_misspelt_option_is_reported_even_with_a_newer_kubelet_version(tmp_path)
 
 def test_topology_options_without_a_topology_policy_cause_a_warning(tmp_path):
     path = write(tmp_path, "topologyManagerPolicyOptions: {prefer-closest-numa-nodes: 'true'}")
-    assert list(config_warnings(load(path))) == [
+    assert list(setting_warnings(load(path))) == [
         f"{path}:1: topologyManagerPolicyOptions has no effect with topologyManagerPolicy: none"
     ]
 

@@ -3,6 +3,7 @@
 STATE = "pinfold_state"
 PREVIOUS_STATE = f"{STATE}.previous"
 RECOVERY = f"{STATE}.recovery"
+LAST_FAILURE = f"{STATE}.failure"
 MODE = "mode"
 HOST_ISOLATION = "host_isolation"
 LATE_STARTS = "late_starts"

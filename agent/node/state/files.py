@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -94,3 +95,18 @@ def read_first_bytes(files: FileOps, path: Path, limit: int) -> bytes:
         return b"".join(parts)
     finally:
         files.close(fd)
+
+
+def is_locked(path: Path) -> bool:
+    """Return whether a process has an exclusive flock(2) on this file or directory. Raises OSError if that is unknown."""
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    try:
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(fd)
+    return False

@@ -43,7 +43,6 @@ class ContainerVerdict:
     may_have_exited: bool = False  # the tasks may be missing because the container exited after its last status update
 
 
-OBSERVE_ONLY = "observe-only mode"
 BACKEND_NONE = "enforcement.backend is none"
 APPLIED = ContainerVerdict(EnforcementStatus.APPLIED)
 UNCHECKED = ContainerVerdict(EnforcementStatus.UNKNOWN, "the container's cgroup has not been checked yet")
@@ -115,7 +114,7 @@ class NodeVerification:
 
 def describe_observe_only_mode(reason: str) -> str:
     """Return the message of an agent that leaves the pinning to the kubelet's own managers."""
-    return f"{OBSERVE_ONLY}, no pod is pinned: {reason}"
+    return f"observe-only mode, no pod is pinned: {reason}"
 
 
 def verify_container(

@@ -46,7 +46,7 @@ def imported_settings(host):
 
 
 def doctor_results(host):
-    return [(each.level, each.text) for each in run_checks(load(host.file()).config) if each.check == "kubelet"]
+    return [(each.level, each.text) for each in run_checks(load(host.file())) if each.check == "kubelet"]
 
 
 @pytest.mark.parametrize("layout", [*WITH_UNIT, *WITHOUT_UNIT])
@@ -145,7 +145,8 @@ def test_doctor_fails_on_kubelet_root_directory_mismatch(host):
 
 def test_kubelet_in_another_pid_namespace_is_ignored(host):
     host.run("kubelet", "kubelet", "--root-dir=/other", *layouts.FLAGS, directory="/other", pids="700\t1")
-    ((level, text),) = doctor_results(host)
+    (_, about_settings), (level, text) = doctor_results(host)
+    assert about_settings.startswith("the kubelet's settings were not found")
     assert (level, text.startswith("cannot determine whether the kubelet pins")) == ("warning", True)
 
 
@@ -215,7 +216,7 @@ def test_empty_argument_is_parsed_as_a_flag_value(host):
 def test_doctor_reports_incompatible_kubelet_settings(host):
     host.run("kubelet", "kubelet", "--cgroups-per-qos=false", "--address=192.0.2.7")
     host.config["sources"] = {"kubelet": {"url": f"http://127.0.0.1:{reserve_port()}"}}
-    found = list(run_checks(load(host.file()).config))
+    found = list(run_checks(load(host.file())))
     assert [each.level for each in found if "cgroupsPerQOS: false" in each.text] == ["warning"]
     assert [each.level for each in found if "listens on 192.0.2.7 only" in each.hint] == ["failure"]
 
@@ -225,4 +226,4 @@ def test_doctor_does_not_report_containers_as_ok_without_an_agent(host, has_stat
     if has_state:
         (host.folder / "state").mkdir()
         (host.folder / "state/pinfold_state").touch()
-    assert [each.level for each in run_checks(load(host.file()).config) if each.check == "containers"] == levels
+    assert [each.level for each in run_checks(load(host.file())) if each.check == "containers"] == levels

@@ -23,7 +23,7 @@ from agent.daemon.enforce.host_isolation import HostIsolation
 from agent.daemon.enforce.starts import StartOutcome, StartRequest
 from agent.daemon.observe import confined_units
 from agent.daemon.observe.confined_units import ConfinedUnits
-from agent.daemon.preflight import config_warnings
+from agent.daemon.preflight import setting_warnings
 from agent.daemon.queries import ControlQueries
 from agent.node.host.isolator import Isolator
 from agent.node.state.host_record import NAME
@@ -329,7 +329,7 @@ def test_unavoidable_conflict_is_named_once_by_status_and_by_doctor(hand_pinned)
     if "hostIsolation" in node.call("status"):
         assert isolation_states(node.settled())["services"] == "not isolated"
     assert [each.rpartition(" (")[0] for each in node.call("status")["problems"]] == [text]
-    findings = doctor.run_checks(load(node.folder / "config.yaml").config)  # the simulated agent has no socket
+    findings = doctor.run_checks(load(node.folder / "config.yaml"))  # the simulated agent has no socket
     assert [(each.level, each.text) for each in findings if each.check == "host-units"] == [("warning", text)]
     node.call("release", apply=True)
     assert node.call("status")["problems"] == []
@@ -371,7 +371,7 @@ def test_release_command_restores_host_settings_while_agent_is_stopped(tmp_path)
 )
 def test_warns_if_host_isolation_cannot_work_with_configuration(tmp_path, keys, expected):
     (tmp_path / "config.yaml").write_text(f"enforcement: {{cgroupRoot: {tmp_path}, {keys}}}")
-    warnings = list(config_warnings(load(tmp_path / "config.yaml")))
+    warnings = list(setting_warnings(load(tmp_path / "config.yaml")))
     assert [expected in each for each in warnings] == [True] * bool(expected)
 
 

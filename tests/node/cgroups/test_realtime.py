@@ -56,7 +56,7 @@ def test_doctor_names_the_cause_and_the_remedy(tmp_path):
         f"state: {{directory: {tmp_path}}}\n"
         f"control: {{socket: {tmp_path}/control.sock}}\n"
     )
-    (found,) = (each for each in run_checks(load(tmp_path / "config.yaml").config) if each.check == "real-time")
+    (found,) = (each for each in run_checks(load(tmp_path / "config.yaml")) if each.check == "real-time")
     assert ("CONFIG_RT_GROUP_SCHED" in found.text, "sched_rt_runtime_us=-1" in found.hint) == (True, True)
 
 

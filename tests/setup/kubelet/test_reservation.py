@@ -7,7 +7,7 @@ import yaml
 
 from agent.commands.doctor import run_checks
 from agent.config.kubelet.merged import count_reserved_cpus
-from agent.config.schema import Config
+from agent.config.load import load
 from tests.node.machine.sysfs_tree import regular, write_tree
 
 
@@ -52,5 +52,6 @@ def test_doctor_compares_agent_and_kubelet_reservations(tmp_path, settings, warn
         "enforcement": {"cgroupRoot": str(tmp_path / "cgroup")},
         "control": {"socket": str(tmp_path / "control.sock")},
     }
-    found = [each for each in run_checks(Config.model_validate(config)) if "the kubelet reserves" in each.text]
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump(config))
+    found = [each for each in run_checks(load(tmp_path / "config.yaml")) if "the kubelet reserves" in each.text]
     assert [(each.level, each.text.partition(":")[0]) for each in found] == [("warning", warning)] * bool(warning)

@@ -1,0 +1,112 @@
+"""The check of `pinfold doctor` on whether the agent responds, hangs, has crashed or was stopped."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from agent.config.compare import digest_config
+from agent.config.schema import Config
+from agent.daemon.control import REFRESH
+from agent.daemon.inbox import RequestCancelledError
+from agent.errors import AgentError
+from agent.node.doctor import CheckResult, Severity
+from agent.node.state.files import is_locked
+from agent.node.state.last_failure import LastFailure, read_failure
+from agent.node.state.store import NAME, lock_holder_pid
+from agent.process.own_pod import hint_for_deployment
+from agent.serve.control import ControlDeniedError
+from agent.serve.control_client import AgentNotRunningError, ControlClient, RemoteError
+
+TIMEOUT_SECONDS = 20.0  # as long as the liveness probe tolerates a blocked loop
+NOT_RUNNING = CheckResult("agent", Severity.OK, "no agent is running")
+_RESTART = hint_for_deployment(
+    on_host="read the agent's log (`journalctl -u pinfold`), then restart it (`systemctl restart pinfold`)",
+    in_pod="run `kubectl logs` for this pod, then delete the pod to restart the agent",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class AgentProbe:
+    """What is known about the agent's process."""
+
+    findings: tuple[CheckResult, ...]
+    status: Mapping[str, Any] | None = None  # None unless the agent responds
+
+
+def probe_agent(config: Config) -> AgentProbe:
+    """Ask the agent for its status. If it does not respond, find out why."""
+    client = ControlClient(Path(config.control.socket), timeout_seconds=TIMEOUT_SECONDS)
+    try:
+        # Another thread answers `status`, so that request succeeds while the loop is blocked.
+        if client.call("status", {"cached": True})["ready"] and not _does_loop_respond(client):
+            return AgentProbe((_fail(f"{_name_agent(config)} hangs: its reconcile loop does not respond"),))
+        return AgentProbe((), client.call("status", {}))
+    except AgentNotRunningError as error:
+        findings = [_explain_absence(config)]
+        if findings[0].level is Severity.WARNING:
+            findings.append(NOT_RUNNING)
+        if os.path.lexists(Path(config.state.directory, NAME)):  # otherwise, no agent has ever run here
+            findings.append(_skip_containers(error))
+        return AgentProbe(tuple(findings))
+    except AgentError as error:
+        if _is_denied(error):
+            return AgentProbe((_skip_containers(error),))
+        verb = "hangs" if isinstance(error.__cause__, TimeoutError | BlockingIOError) else "does not respond correctly"
+        return AgentProbe((_fail(f"{_name_agent(config)} {verb}: {error}"),))
+
+
+def _does_loop_respond(client: ControlClient) -> bool:
+    try:
+        client.call(REFRESH, {})
+    except RemoteError as error:  # the loop of an earlier version responds that it does not know the method
+        return error.kind != RequestCancelledError.__name__
+    return True
+
+
+def _is_denied(error: AgentError) -> bool:
+    return isinstance(error.__cause__, PermissionError) or (
+        isinstance(error, RemoteError) and error.kind == ControlDeniedError.__name__
+    )
+
+
+def _explain_absence(config: Config) -> CheckResult:
+    """Return why no agent listens on the control socket."""
+    directory, socket = Path(config.state.directory), Path(config.control.socket)
+    with suppress(OSError):  # the check of the directories reports that
+        if is_locked(directory):
+            text = f"{_name_agent(config)} has locked {directory}, but does not listen on {socket}"
+            return _fail(f"{text}: it is still starting, hangs, or has another control.socket")
+    failure = read_failure(directory)
+    finding = NOT_RUNNING if failure is None else _describe_failure(failure, config)
+    if finding.level is not Severity.FAILURE and socket.is_socket():
+        return _fail(f"the agent has crashed or was killed: it has left {socket} behind")
+    return finding
+
+
+def _describe_failure(failure: LastFailure, config: Config) -> CheckResult:
+    if not failure.config_digest:
+        return _fail(f"the agent crashed at {failure.time}: {failure.message}")
+    text = f"the agent could not start at {failure.time}"
+    if failure.config_digest != digest_config(config):
+        text += f", with a different configuration: {failure.message}"
+        return CheckResult("agent", Severity.WARNING, text, "start the agent again")
+    hint = f"{failure.hint or 'fix the cause'}; then start the agent, which clears this failure"
+    return CheckResult("agent", Severity.FAILURE, f"{text}: {failure.message}", hint)
+
+
+def _name_agent(config: Config) -> str:
+    pid = lock_holder_pid(Path(config.state.directory))
+    return f"the agent (process {pid})" if pid else "the agent"
+
+
+def _fail(text: str) -> CheckResult:
+    return CheckResult("agent", Severity.FAILURE, text, _RESTART)
+
+
+def _skip_containers(error: AgentError) -> CheckResult:
+    return CheckResult("containers", Severity.WARNING, f"not checked: {error}", error.hint)

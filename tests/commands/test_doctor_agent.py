@@ -1,0 +1,180 @@
+"""`pinfold doctor` fails for an agent that cannot start, has crashed or hangs, and omits nothing of `config check`."""
+
+import json
+import signal
+import socket
+
+import pytest
+from click.testing import CliRunner
+
+from agent.accountant.store import AccountantStore
+from agent.commands import doctor_agent
+from agent.commands.config import check
+from agent.commands.doctor import command
+from agent.errors import AgentError
+from agent.node.doctor import check_pods
+from agent.node.state.store import StateStore
+from tests.support.agents import TWO_SOCKETS, Agent, launched
+from tests.support.forked import run_pinfold
+from tests.support.ports import reserve_port
+
+MAIN = "; from agent.cli import main; main()"
+# Signal handlers run in the main thread, which is the loop's.
+BLOCKS_ON_SIGNAL = (
+    "import signal, time; signal.signal(signal.SIGUSR1, lambda *_: (print('blocked', flush=True), time.sleep(300)))"
+)
+QUEUES = {"enabled": True, "api": {"port": 0}}
+MISSING_TLS = {"port": "FREE", "address": "127.0.0.1", "certificate": "DIR/absent", "key": "DIR/absent"}
+
+
+@pytest.fixture
+def agent(tmp_path):
+    node = {"root": str(TWO_SOCKETS), "kubeletRoot": str(tmp_path / "kubelet")}
+    return Agent(tmp_path, {"node": node, "reservedSystemCPUs": "0,16"})
+
+
+def invoke(agent, program, *options):
+    arguments = [f"--config={agent.write_config()}", *options]
+    return CliRunner().invoke(program, arguments, standalone_mode=False, catch_exceptions=False)
+
+
+def diagnose(agent, level="failure"):
+    """Return the texts of doctor's findings of one level."""
+    result = invoke(agent, command, "-ojson")
+    findings = json.loads(result.stdout)["findings"]
+    assert result.return_value == any(finding["level"] == "failure" for finding in findings)
+    return [finding["text"] for finding in findings if finding["level"] == level]
+
+
+def fail_to_start(agent):
+    agent.start(wait=False)
+    assert agent.process.wait() > 0
+
+
+def test_new_running_and_stopped_agents_pass_and_a_killed_one_fails(agent):
+    agent.config["http"] = {"port": reserve_port()}
+    assert invoke(agent, command).stdout.endswith("0 warnings: pinfold can run on this node; no agent is running\n")
+    with launched(agent):
+        assert run_pinfold("run", "--config", agent.write_config()).returncode == 3  # a second agent leaves no trace
+        assert invoke(agent, command).stdout.endswith("0 failures, 0 warnings: pinfold can run on this node\n")
+        agent.stop()
+        assert invoke(agent, command).stdout.endswith("pinfold can run on this node; no agent is running\n")
+        agent.start()
+        agent.kill()
+    (failure,) = diagnose(agent)
+    assert "has crashed or was killed" in failure
+    assert invoke(agent, check).return_value == 0
+
+
+def test_stopped_process_hangs(agent, monkeypatch):
+    monkeypatch.setattr(doctor_agent, "TIMEOUT_SECONDS", 0.2)
+    with launched(agent):
+        agent.process.send_signal(signal.SIGSTOP)
+        (failure,) = diagnose(agent)
+    assert failure.startswith(f"the agent (process {agent.process.pid}) hangs")
+
+
+@pytest.mark.long
+def test_blocked_loop_hangs_before_the_liveness_probe_fails(agent, monkeypatch):
+    monkeypatch.setattr(doctor_agent, "TIMEOUT_SECONDS", 2.0)
+    agent.launcher = ("-c", BLOCKS_ON_SIGNAL + MAIN)
+    with launched(agent):
+        agent.process.send_signal(signal.SIGUSR1)
+        agent.until_logged("blocked\n")
+        (failure,) = diagnose(agent)
+    assert ") hangs: " in failure
+
+
+def test_agent_that_has_its_lock_but_no_socket_fails(agent):
+    with StateStore(agent.state):
+        (failure,) = diagnose(agent)
+    assert "still starting, hangs" in failure
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"podResources": {"socket": "DIR/p.sock", "group": "no-such-group"}}, "no such group"),
+        ({"nodeService": {"socket": "DIR/used.sock"}}, "in use by process"),
+        ({"http": {"port": "USED"}}, "Address already in use"),
+        ({"metrics": {"port": "USED", "address": "127.0.0.1"}}, "Address already in use"),
+        ({"queues": {**QUEUES, "api": {"port": "USED"}}}, "Address already in use"),
+        ({"http": MISSING_TLS}, "absent"),
+        ({"queues": {**QUEUES, "webhook": MISSING_TLS}}, "absent"),
+        ({"queues": {**QUEUES, "stateDirectory": "DIR/config.yaml"}}, "is not a directory"),
+        ({"sources": {"apiserver": {"kubeconfig": "DIR/absent"}}}, "absent"),
+        ({"reservedSystemCPUs": "99"}, "unknown CPU ID"),
+    ],
+)
+def test_doctor_and_config_check_predict_why_the_agent_cannot_start(agent, tmp_path, settings, reason):
+    with (
+        socket.create_server(("127.0.0.1", 0)) as used,
+        socket.create_server(str(tmp_path / "used.sock"), family=socket.AF_UNIX),
+    ):
+        text = json.dumps(settings).replace('"USED"', str(used.getsockname()[1])).replace('"FREE"', str(reserve_port()))
+        agent.config |= json.loads(text.replace("DIR", str(tmp_path)))
+        (failure,) = diagnose(agent)
+        with pytest.raises(AgentError, match=reason):
+            invoke(agent, check)
+        fail_to_start(agent)
+    assert reason in failure
+    assert reason in agent.log()
+    if "in use" in reason:
+        assert diagnose(agent) == []
+
+
+def test_failed_start_is_reported_until_the_configuration_changes_or_the_agent_starts(agent, tmp_path):
+    agent.config["queues"] = {**QUEUES, "stateDirectory": str(tmp_path / "queues")}
+    with AccountantStore(tmp_path / "queues"):
+        fail_to_start(agent)
+    (failure,) = diagnose(agent)
+    assert "in use by another accountant" in failure
+    del agent.config["queues"]
+    assert diagnose(agent) == []
+    assert "could not start" in str(diagnose(agent, "warning"))
+    with launched(agent):
+        agent.stop()
+    assert "could not start" not in invoke(agent, command).stdout
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [
+        ("import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (40, 40))", "could not start"),
+        ("from agent.daemon.loop import Daemon; Daemon.run = lambda self: 1 / 0", "ZeroDivisionError"),
+    ],
+)
+def test_failure_that_only_the_agent_can_see_is_reported(agent, fault, reason):
+    agent.state.mkdir()
+    agent.launcher = ("-c", fault + MAIN)
+    fail_to_start(agent)
+    (failure,) = diagnose(agent)
+    assert reason in failure
+
+
+def test_doctor_shows_each_warning_and_note_of_config_check(agent):
+    agent.config |= {
+        "topologyManagerPolicy": "none",
+        "topologyManagerScope": "pod",
+        "featureGates": {"GracefulNodeShutdown": True},
+        "kubeletVersion": "1.99",
+        "cpuManagerPolicyOptions": {"of-a-newer-kubelet": "true"},
+    }
+    checked = invoke(agent, check)
+    warnings = [line.removeprefix("warning: ") for line in checked.stderr.splitlines()]
+    assert len(warnings) == 4
+    assert diagnose(agent, "warning") == warnings
+    notes = {line for line in checked.stdout.splitlines() if line.startswith("note: ")}
+    assert set() < notes < set(diagnose(agent, "ok"))
+
+
+@pytest.mark.parametrize(("level", "count"), [("quiet", 0), ("disturbed", 1)])
+def test_disturbed_pod_is_listed(level, count):
+    status = {
+        "pods": [{"uid": "1", "namespace": "default", "name": "db"}],
+        "refused": [],
+        "problems": [],
+        "interference": [{"uid": "1", "container": "main", "level": level}],
+    }
+    assert [finding.text.partition(":")[0] for finding in check_pods(status)] == ["default/db disturbed"] * count

@@ -89,7 +89,7 @@ class QueuesWebhookSection(Section):
     """A PEM file with CA certificates. If set, API servers must present a client certificate signed by one of them."""
     knownPodsOnly: bool = False
     """Check a resize only if the pod exists in the API server. A forged admission review then needs the UID of a real pod.
-    Requires `queues.apiserver` and `queues.apiserverPods`. See `pinfold docs security`."""
+    Requires `queues.apiserver` and `queues.apiserverPods`. See `pinfold docs accountant`."""
 
 
 class QueuesAPISection(Section):

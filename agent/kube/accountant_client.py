@@ -46,7 +46,7 @@ _ASK_AGAIN_SECONDS = 2.0
 _NO_ANSWER = "the accountant has not answered; check that it is not older than this agent"
 _LONGEST_BEAT_SECONDS = 3600
 _FIRST_WAIT, _LONGEST_WAIT = 0.5, 30.0  # backoff after a failure, in seconds
-_CREDENTIALS_HINT = "set tokenFile or a client certificate in reports.accountant; see `pinfold docs security`"
+_CREDENTIALS_HINT = "set tokenFile or a client certificate in reports.accountant; see `pinfold docs accountant`"
 _HINTS: dict[int, str] = {
     HTTPStatus.UNAUTHORIZED: _CREDENTIALS_HINT,
     HTTPStatus.FORBIDDEN: f"these credentials may not report for this node: {_CREDENTIALS_HINT}",

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.docs.pages import ROOT
 from tests.e2e.guide import HEADINGS as CLUSTER_HEADINGS
 from tests.support.agents import PATIENCE_SECONDS
 from tests.support.waiting import wait_until
@@ -21,6 +22,15 @@ RUN_ELSEWHERE = {
     for page, each in headings.items()
     for heading in each
 }
+CONCEPTS = (
+    *sorted((ROOT / "docs/concepts").glob("*.md")),
+    *(ROOT / "docs/optional" / name for name in ("accountant.md", "queue-rules.md")),
+)
+
+
+def commands_with_output(page: Path) -> list[Block]:
+    """Return the `sh` blocks whose output a page shows."""
+    return [block for block in blocks(page) if block.language == "sh" and block.output]
 
 
 def local_blocks(page: str) -> list[Block]:
@@ -70,6 +80,8 @@ class Terminal:
 
         def prints_shown_output() -> bool:
             results.append(done := self.run(last))
+            if block.output.startswith("pinfold: error:"):
+                return done.returncode != 0 and matches(block.output, done.stdout)
             # Exit status 1 is a negative result, such as a rejected pod. The guide must show that result.
             return done.returncode in ((0, 1) if block.output else (0,)) and matches(block.output, done.stdout)
 

@@ -31,11 +31,10 @@ INITIAL_PODS: dict[str, dict[str, str]] = {
     "preferences.md": {},
     "queues.md": {},
     "reconfigure.md": {"web": "2"},
-    "troubleshooting.md": {"web": "2"},
     "upgrade.md": {"web": "2"},
 }
 # The guides that need nothing but the wheel; test_trial_guides.py runs them in an empty directory.
-TRIAL_GUIDES = ("monitoring.md", "occupancy.md", "resize.md", "teams.md", "try.md")
+TRIAL_GUIDES = ("monitoring.md", "occupancy.md", "resize.md", "teams.md", "troubleshooting.md", "try.md")
 
 
 @contextmanager

@@ -23,7 +23,8 @@ _ASSEMBLED = {
 
 def fragments(page: str) -> Iterator[str]:
     """Yield the fixed parts of the messages in the first column of a guide's tables. `...` marks a variable part."""
-    for line in guide_path(page).read_text(encoding="utf-8").splitlines():
+    text = guide_path(page).read_text(encoding="utf-8")
+    for line in text.rpartition("\n## Messages\n")[2].splitlines():
         if line.startswith("| `"):
             for message in re.findall(r"`([^`]+)`", line.split(" | ")[0]):
                 yield from filter(None, (part.strip(" :,") for part in message.split("...")))

@@ -33,7 +33,7 @@ def test_commands_print_what_the_page_shows_without_a_checkout(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     unpack_sample_machine(Path("try"))
-    (commands,), (_, shown) = fenced(PAGE, "sh"), fenced(PAGE, "text")
+    (commands,), (shown, _) = fenced(PAGE, "sh"), fenced(PAGE, "text")
     (*save, _, file), explain = map(shlex.split, commands.replace("\\\n", "").splitlines())
     Path(file).write_text(run(capsys, *save[1:])[1])
     status, out = run(capsys, *explain[1:])

@@ -6,14 +6,15 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from agent.serve.control_client import CONTROL_SOCKET
-from tests.docs.local_guides import Terminal, local_blocks
-from tests.support.agents import PATIENCE_SECONDS
+from tests.docs.local_guides import CONCEPTS, Terminal, commands_with_output, local_blocks
+from tests.support.agents import PATIENCE_SECONDS, pod_text
 from tests.support.ports import reserve_port
 from tests.support.waiting import wait_until
 from tests.systemd.document import Block, bash_blocks, blocks, guide_path, matches
@@ -101,14 +102,17 @@ def test_trial_agent_serves_the_monitoring_and_resize_guides(tmp_path: Path) -> 
 
 def test_deferred_resize_reaches_the_queue_and_the_schedulers_program(tmp_path: Path) -> None:
     reader = Reader(tmp_path)
-    configure, *steps = local_blocks("occupancy.md")
-    reader.follow([configure])
-    with reader.agent(*bash_blocks("occupancy.md", "1. Start an agent with a queue")):
-        reader.follow(steps)
-        assert "prod" in reader.shell.run(f"curl -sf http://127.0.0.1:{reader.queue_port}/").stdout
+    (start,) = bash_blocks("occupancy.md", "1. Start an agent")
+    resize, add_queue, *queue_checks = local_blocks("occupancy.md")
+    with reader.agent(start):
+        reader.follow([resize])
         with reader.program("occupancy.md") as (output, shown):
             (tmp_path / "try/manifests/batch.yaml").unlink()
             wait_until(lambda: matches(shown, output()), output)
+        reader.follow([add_queue])
+    with reader.agent(start):
+        reader.follow(queue_checks)
+        assert "prod" in reader.shell.run(f"curl -sf http://127.0.0.1:{reader.queue_port}/").stdout
 
 
 def test_teams_share_a_host(tmp_path: Path) -> None:
@@ -118,3 +122,32 @@ def test_teams_share_a_host(tmp_path: Path) -> None:
     with reader.agent(*bash_blocks("teams.md", "1. Define the queues")):
         reader.follow(steps)
         assert "MaintainFairShare" in reader.shell.run(f"curl -sf http://127.0.0.1:{reader.queue_port}/").stdout
+
+
+@pytest.mark.parametrize("page", [page for page in CONCEPTS if commands_with_output(page)], ids=lambda page: page.stem)
+def test_cases_of_a_concept_page_print_what_it_shows(page: Path, tmp_path: Path) -> None:
+    reader = Reader(tmp_path)
+    needs_agent = "guides/try.md" in page.read_text(encoding="utf-8")
+    with reader.agent(*bash_blocks("try.md", "1. Start an agent")) if needs_agent else nullcontext():
+        reader.follow(commands_with_output(page))
+
+
+def test_each_symptom_is_diagnosed_as_the_troubleshooting_guide_shows(tmp_path: Path) -> None:
+    reader = Reader(tmp_path)
+    no_agent, no_start, not_pinned, slow_resize, *general = local_blocks("troubleshooting.md")
+    (start,) = bash_blocks("try.md", "1. Start an agent")
+
+    def diagnose(name: str, cpu: str, step: Block) -> None:
+        (tmp_path / f"try/manifests/{name}.yaml").write_text(pod_text(name, cpu))
+        reader.follow([replace(step, text=f"sleep 2\n{step.text}")])
+
+    with reader.agent(f"{start} --set resize.exclusive=true"):
+        (tmp_path / "try/manifests/db.yaml").write_text(pod_text("db", "4"))
+        assert reader.shell.run(UNTIL_ADMITTED).returncode == 0
+        diagnose("batch", "30", no_start)
+        (tmp_path / "try/manifests/batch.yaml").unlink()
+        diagnose("web", "3500m", not_pinned)
+        diagnose("db", "30", slow_resize)
+        reader.follow(general)
+    (tmp_path / "try/config.yaml").write_text('cpuManagerPolicy: static\nreservedSystemCPUs: "0,64"\n')
+    reader.follow([replace(no_agent, text=f"{no_agent.text} --config try/config.yaml")])

@@ -1,12 +1,13 @@
 """The file `late_starts`, which lists the containers that have started unpinned since the last boot.
 
-It also lists the containers that pinfold has restarted for that reason. The file is needed because the kernel shows
-only a container's current cpuset, not its cpuset at startup.
+It also lists the containers that pinfold has restarted for that reason, and the init containers that started pinned.
+The file is needed because the kernel shows only a container's current cpuset, not its cpuset at startup.
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from pathlib import Path
 
 from agent.errors import AgentError
@@ -42,10 +43,9 @@ class LateStartsFile:
             if found["schema"] != _SCHEMA:
                 raise LateStartsError(f"{self.path}: has schema {found['schema']!r:.20}, expected {_SCHEMA}")
             return LatePinnedContainers(
-                frozenset(
-                    ContainerCgroup(str(uid), str(name), str(instance)) for uid, name, instance in found["running"]
-                ),
+                _decode_instances(found["running"]),
                 frozenset(ContainerCgroup(str(uid), str(name)) for uid, name in found["restarted"]),
+                _decode_instances(found.get("pinnedInits", ())),  # 0.6.0 neither writes nor reads this key
             )
         except FileNotFoundError:
             return LatePinnedContainers()
@@ -61,5 +61,10 @@ class LateStartsFile:
             "bootId": self._boot_id,
             "running": sorted((key.pod, key.container, key.instance) for key in containers.running),
             "restarted": sorted((key.pod, key.container) for key in containers.restarted),
+            "pinnedInits": sorted((key.pod, key.container, key.instance) for key in containers.pinned_inits),
         }
         replace_file(self._files, self.path, json.dumps(content).encode())
+
+
+def _decode_instances(rows: Iterable[Iterable[object]]) -> frozenset[ContainerCgroup]:
+    return frozenset(ContainerCgroup(str(uid), str(name), str(instance)) for uid, name, instance in rows)

@@ -27,6 +27,8 @@ class LatePinnedContainers:
     running: frozenset[ContainerCgroup] = field(default_factory=frozenset)
     # containers that pinfold has restarted once and never restarts again; the keys have no container id
     restarted: frozenset[ContainerCgroup] = field(default_factory=frozenset)
+    # For each exclusive init container, its last run that started on the intended CPUs. Nothing else shows that after its end.
+    pinned_inits: frozenset[ContainerCgroup] = field(default_factory=frozenset)
 
     def container_names_by_pod(self) -> Mapping[str, tuple[str, ...]]:
         """Return the names of the running containers that started before their cpuset was applied, by pod UID."""
@@ -102,6 +104,24 @@ def find_unpinned_init_containers(
     asked = exclusive_requests_in_scope(managers, listed.pod)
     exclusive = [key for key in listed.finished_init_containers if asked.pod_cpus or key.container in asked.cpus]
     return [key for key in exclusive if key.instance and key not in pinned_starts]
+
+
+def add_pinned_init(
+    known: frozenset[ContainerCgroup], managers: Managers, state: State, started: ContainerCgroup
+) -> frozenset[ContainerCgroup]:
+    """Return `pinned_inits` after a correct start of any container. A change drops earlier runs, and pods that have ended."""
+    record = state.pods.get(started.pod)
+    if record is not None:
+        if started.container not in _list_init_containers(record.pod):
+            return known
+        asked = exclusive_requests_in_scope(managers, record.pod)
+        if not asked.pod_cpus and started.container not in asked.cpus:
+            return known
+    kept = {started}
+    for key in known:
+        if key.pod in state.pods and (key.pod, key.container) != (started.pod, started.container):
+            kept.add(key)
+    return frozenset(kept)
 
 
 def is_current_init_container(key: ContainerCgroup, pod: Pod, listed: DesiredPod | None) -> bool:

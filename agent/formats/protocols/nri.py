@@ -283,6 +283,7 @@ class NRIContainer:
     runtime_handler: the handler of the pod's RuntimeClass; empty for the runtime's default handler.
     quota_us: the CFS quota in the spec; for UpdateContainer, the one after the update.
     cpus: the cpuset in the spec; empty if it has none.
+    sandbox_id: the ID of the pod's pause container.
     """
 
     id: str
@@ -296,6 +297,7 @@ class NRIContainer:
     runtime_handler: str = ""
     quota_us: int = NO_LIMIT
     cpus: CPUSet = field(default_factory=CPUSet)
+    sandbox_id: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -305,6 +307,7 @@ class ContainerEvent:
     qos: the pod's QoS class, as in `NRIContainer`.
     container: the affected container. None for a pod event, or if the container name or pod UID is invalid in Kubernetes.
     has_validator: for a validation, whether the runtime's own validator is enabled, which enforces required plugins.
+    sandbox_id: as in `NRIContainer`.
     """
 
     event: Event
@@ -312,6 +315,7 @@ class ContainerEvent:
     qos: QOSClass | None
     container: NRIContainer | None
     has_validator: bool = False
+    sandbox_id: str = field(default="", compare=False)
 
 
 def read_configure(payload: bytes) -> Runtime:
@@ -429,7 +433,8 @@ def read_event(call: Call) -> ContainerEvent | None:
 
 
 def _decode_event(event: Event, pod: nri.PodSandbox, container: nri.Container) -> ContainerEvent:
-    return ContainerEvent(event, pod.uid[:_MAX_TEXT], _get_pod_qos_class(pod), _decode_container(pod, container))
+    decoded = _decode_container(pod, container)
+    return ContainerEvent(event, pod.uid[:_MAX_TEXT], _get_pod_qos_class(pod), decoded, sandbox_id=pod.id[:_MAX_TEXT])
 
 
 def _decode_container(pod: nri.PodSandbox | None, container: nri.Container) -> NRIContainer | None:
@@ -454,7 +459,9 @@ def _decode_container(pod: nri.PodSandbox | None, container: nri.Container) -> N
     cpus = CPUSet()
     with suppress(CPUListError):
         cpus = CPUSet.parse(cpu.cpus)
-    return NRIContainer(container.id, name, uid, shown, qos, millis, is_restart, is_created, handler, quota_us, cpus)
+    return NRIContainer(
+        container.id, name, uid, shown, qos, millis, is_restart, is_created, handler, quota_us, cpus, pod.id[:_MAX_TEXT]
+    )
 
 
 def _get_pod_qos_class(pod: nri.PodSandbox) -> QOSClass | None:

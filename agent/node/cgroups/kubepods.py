@@ -28,6 +28,7 @@ from agent.policy.cgroups.names import (
     PodCgroup,
     QOSCgroup,
     is_kubepods_name,
+    list_container_cgroup_names,
     parse_cgroup,
 )
 
@@ -191,6 +192,15 @@ def _find_pod_cgroup(hierarchy: Hierarchy, kubepods: KubepodsCgroup, uid: str) -
     return None
 
 
+def find_container_cgroups(hierarchy: Hierarchy, pod_cgroup: PurePosixPath, container_id: str) -> list[PurePosixPath]:
+    """Return a container's cgroup, followed by crun's child cgroup if it has one. Raises CgroupError."""
+    for name in list_container_cgroup_names(container_id):
+        group = pod_cgroup / name
+        if hierarchy.exists(group):
+            return [group, group / CRUN_SUBGROUP] if has_crun_subgroup(hierarchy, group) else [group]
+    raise CgroupGoneError(str(pod_cgroup), "the container has no cgroup")
+
+
 def has_crun_subgroup(hierarchy: Hierarchy, scope: PurePosixPath) -> bool:
     """Return whether a container's systemd scope contains the child cgroup that crun creates.
 
@@ -232,6 +242,7 @@ class KubeletCgroups:
     query_runtime: returns the runtime's containers by ID; None to disable runtime queries.
     clock: returns monotonic seconds.
     listed: the containers in the pod statuses, by ID. The reconcile loop sets it before each iteration.
+    list_announced: returns the IDs that need no query, because NRI has reported them.
     """
 
     def __init__(
@@ -254,6 +265,7 @@ class KubeletCgroups:
             str, float
         ] = {}  # unknown container ID -> time of the first successful query for it
         self.listed: Instances = {}
+        self.list_announced: Callable[[], frozenset[str]] = frozenset
         self.pods: Collection[str] = ()  # the UIDs of the kubelet's pods, set by the loop
         self.top: KubepodsCgroup | None = None  # the kubepods cgroup from the last scan
 
@@ -282,6 +294,14 @@ class KubeletCgroups:
             return found
         return scan.find_all_cgroups(self._known_containers_by_id())
 
+    def locate_pod(self, uid: str) -> PurePosixPath:
+        """Return a pod's cgroup. This changes nothing, so any thread may call it. Raises CgroupError."""
+        top = locate_kubepods(self._hierarchy, self._root, (uid,), self.top)
+        group = _find_pod_cgroup(self._hierarchy, top, uid) if top is not None else None
+        if group is None:
+            raise CgroupGoneError(f"pod {uid}", "the pod has no cgroup")
+        return group
+
     @contextmanager
     def restrict_to_pod(self, uid: str, *, may_be_absent: bool = False) -> Iterator[None]:
         """Make `find` return only the cgroups of one pod while the `with` block runs.
@@ -305,7 +325,7 @@ class KubeletCgroups:
         A query is needed if an unknown container appeared recently, or if the runtime's last response is too old.
         """
         now = self._clock()
-        unknown = scan.container_ids() - self._known_containers_by_id().keys()
+        unknown = scan.container_ids() - self._known_containers_by_id().keys() - self.list_announced()
         self._unknown_since = {each: self._unknown_since.get(each, now) for each in unknown}
         young = any(now - since < _UNKNOWN_CONTAINER_SECONDS for since in self._unknown_since.values())
         return young or now - self._queried_at >= _REFRESH_SECONDS

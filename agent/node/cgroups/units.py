@@ -130,6 +130,12 @@ class UnitWriter:
                 if group in self._not_persisted:
                     return
 
+    def store_for_new_scope(self, group: PurePosixPath, settings: Settings) -> None:
+        """Write only the drop-ins, if this is a container's scope. Unlike the other methods, any thread may call this one."""
+        if is_runtime_scope(group):
+            with suppress(DropInError):  # `persist_as_properties` tries again, and reports the error
+                self._write_drop_ins(group, settings)
+
     def persist_as_properties(self, settings: Mapping[PurePosixPath, Settings]) -> None:
         """Store the current settings of these cgroups for systemd, unless they are already stored."""
         for group, wanted in settings.items():

@@ -82,7 +82,8 @@ _COMPONENT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,127}", re.ASCII)
 
 _POD_CGROUPFS = re.compile(r"pod([A-Za-z0-9][A-Za-z0-9._-]{0,127})", re.ASCII)
 _POD_SYSTEMD = re.compile(r"[A-Za-z0-9._-]+-pod([A-Za-z0-9][A-Za-z0-9._]{0,127})\.slice", re.ASCII)
-_CONTAINER_PART = re.compile(r"(?:(?:cri-containerd|crio|docker)-)?([0-9a-f]{64})(?:\.scope)?", re.ASCII)
+_RUNTIME_PREFIXES = ("cri-containerd-", "", "crio-", "docker-")
+_CONTAINER_PART = re.compile(rf"(?:{'|'.join(_RUNTIME_PREFIXES)})([0-9a-f]{{64}})(?:\.scope)?", re.ASCII)
 _QOS_PARTS = {"burstable": QOSClass.BURSTABLE, "besteffort": QOSClass.BEST_EFFORT}
 
 
@@ -224,6 +225,12 @@ def parse_cgroup(path: PurePosixPath) -> ParsedCgroup | None:
         return ParsedCgroup(qos, uid)
     container = _CONTAINER_PART.fullmatch(rest[1])
     return ParsedCgroup(qos, uid, container[1], inner=len(rest) > 2) if container else None
+
+
+def list_container_cgroup_names(container_id: str) -> list[str]:
+    """Return the names that the runtimes give to a container's cgroup; none if the ID is invalid."""
+    names = [f"{prefix}{container_id}{suffix}" for prefix in _RUNTIME_PREFIXES for suffix in (".scope", "")]
+    return [name for name in names if _CONTAINER_PART.fullmatch(name)]
 
 
 def is_kubepods_name(path_component: str) -> bool:

@@ -13,7 +13,7 @@ from tests.e2e.expected_totals import MEMORY_GROUPS, PLACEMENT
 from tests.e2e.kubectl_plugin import plugin
 from tests.e2e.node import POLLING
 from tests.e2e.releases import import_release
-from tests.e2e.workloads import ONE_CPU, WATCH, assert_never_moved, assert_pinned, pod
+from tests.e2e.workloads import ONE_CPU, WATCH, assert_never_moved, assert_pinned, pod, resize
 from tests.support.waiting import wait_for_value, wait_until
 from tests.systemd.document import bash_blocks
 
@@ -160,6 +160,9 @@ def test_pods_on_a_dedicated_node_are_unpinned_by_uninstall_and_pinned_by_reinst
         assert "deletionTimestamp" not in cluster.agent_pod()["metadata"]
         guide.follow("Remove the Helm release")
     assert_released(cluster, neighbour)
+    for cpu in ("900m", "1"):  # the runtime would apply any cpuset that it has stored
+        resize(cluster, cpu, "db")
+        assert cluster.affinity(cluster.pid("db")) == cluster.cpus
     kinds = (
         "daemonsets,jobs,pods,configmaps,serviceaccounts,clusterroles,clusterrolebindings,validatingadmissionpolicies"
     )

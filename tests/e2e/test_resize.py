@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 
 from tests.e2e.node import POLLING
-from tests.e2e.workloads import ONE_CPU, assert_pinned, container, pod
+from tests.e2e.workloads import ONE_CPU, assert_pinned, container, pod, resize
 from tests.support.waiting import wait_for_value
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]
@@ -18,13 +16,6 @@ cd /sys/fs/cgroup/cpuset$(cat /proc/$0/cpuset)
 mkdir ../sandbox && cp ../cpuset.cpus ../cpuset.mems ../sandbox
 for pid in $(cat cgroup.procs); do echo $pid > ../sandbox/cgroup.procs; done
 """
-
-
-def resize(cluster, cpu):
-    resources = {"requests": {"cpu": cpu}, "limits": {"cpu": cpu}}
-    patch = {"spec": {"containers": [{"name": "main", "resources": resources}]}}
-    cluster.kubectl("patch", "pod", "app", "--subresource=resize", "-p", json.dumps(patch))
-    cluster.wait(f"jsonpath={{.status.containerStatuses[0].resources.limits.cpu}}={cpu}", "pod/app")
 
 
 def check_that_resizes_end(cluster):
@@ -56,6 +47,21 @@ def test_container_that_restarts_for_a_resize_starts_on_its_new_cpus(cluster):
         cluster.wait(f"jsonpath={{.status.containerStatuses[0].restartCount}}={restarts}", "pod/app")
         assert cluster.first_cpus("app") == cpus
     assert "StartedUnpinned" not in cluster.events("app")
+
+
+def test_resize_without_the_agent_does_not_return_a_container_to_its_first_cpu(cluster):
+    cluster.start(pod("app", ONE_CPU))
+    pid = cluster.pid("app")
+    assert_pinned(cluster.first_cpus("app"))
+    resize(cluster, "500m")
+    cluster.wait_for_affinity(pid, cluster.cpus)
+    cluster.start(pod("next", ONE_CPU))
+    taken = assert_pinned(cluster.first_cpus("next"))
+    with cluster.agent_down():
+        resize(cluster, "600m")
+        resize(cluster, "900m", "next")
+        assert cluster.affinity(pid) == cluster.cpus - taken
+        assert cluster.affinity(cluster.pid("next")) == taken
 
 
 class TestOtherSettings:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 from agent.model.cpuset import CPUSet
 
 ONE_CPU = {"limits": {"cpu": "1", "memory": "64Mi"}}
@@ -34,3 +36,11 @@ def assert_pinned(cpus: CPUSet) -> CPUSet:
     assert len(cpus) == 1, f"not pinned: CPUs {cpus}"
     assert RESERVED_CPU not in cpus, "runs on the reserved CPU"
     return cpus
+
+
+def resize(cluster, cpu, name="app"):
+    """Change the CPUs of a Guaranteed pod's container `main`, and wait until the kubelet has applied that."""
+    resources = {"requests": {"cpu": cpu}, "limits": {"cpu": cpu}}
+    patch = {"spec": {"containers": [{"name": "main", "resources": resources}]}}
+    cluster.kubectl("patch", "pod", name, "--subresource=resize", "-p", json.dumps(patch))
+    cluster.wait(f"jsonpath={{.status.containerStatuses[0].resources.limits.cpu}}={cpu}", f"pod/{name}")

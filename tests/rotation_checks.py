@@ -90,7 +90,15 @@ CHECKS = {
         ),
     ),
     "overload": Check(
-        "2", 2, "cluster", ("agent/daemon/enforce/gate.py", "agent/process/own_", "tests/e2e/test_workloads.py")
+        "2",
+        2,
+        "cluster",
+        (
+            "agent/daemon/enforce/gate.py",
+            "agent/daemon/enforce/start_",
+            "agent/process/own_",
+            "tests/e2e/test_workloads.py",
+        ),
     ),
     "real-pages": Check(
         "2",

@@ -107,7 +107,7 @@ FEATURES = {
     "agent.daemon.host_queues.": "host_queues/ preflight.py run.py",
     "agent.daemon.observe.host_workloads.": "control.py run.py",
     "agent.daemon.observe.resource_claims.": "run.py",
-    "agent.daemon.enforce.sandboxes.": "enforce/gate.py run.py",
+    "agent.daemon.enforce.sandboxes.": "enforce/specs.py run.py",
     "agent.daemon.enforce.unplaced_pods.": "run.py",
 }
 

@@ -622,7 +622,8 @@ class NRISection(Section):
     socket: PathText = "/var/run/nri/nri.sock"
     """The NRI socket of the container runtime."""
     waitSeconds: Annotated[float, Field(gt=0, le=10)] = 1.0
-    """The maximum delay of a container start. It is capped at half of the runtime's plugin timeout."""
+    """How long a starting container waits for its allocation, and for other pods to leave its CPUs. It is capped at half of
+    the runtime's plugin timeout. If the kernel blocks the write of its cpuset, it waits for up to 0.75 s more."""
     startupSeconds: Annotated[float, Field(ge=0, le=30)] = 10.0
     """How long the agent waits for its first NRI connection before it reports readiness to systemd. The kubelet's start
     is delayed during this wait."""

@@ -97,10 +97,12 @@ class Daemon:
             health_checks,
             inputs.unix_clock,
             calls,
-            get_runtime_containers=lambda: inputs.gate.instances if inputs.gate is not None else {},
+            get_runtime_containers=lambda: inputs.gate.reported.instances if inputs.gate is not None else {},
             features=self._features,
         )
-        self._starts = PendingStarts(state_manager, enforcement, outputs.host, self._widen_neighbors)
+        self._starts = PendingStarts(state_manager, enforcement, self._widen_neighbors)
+        if inputs.gate is not None and enforcement.kubelet is not None:
+            enforcement.kubelet.list_announced = inputs.gate.list_reported_ids
         self._recorder = EventRecorder(
             state_manager, outputs.counters, problems, outputs.decision_log, outputs.announce, calls
         )
@@ -314,7 +316,7 @@ class Daemon:
         if has_decided:
             self._features.after_decision(self._state_manager.snapshot, self._status.seen)
         with self._problems.catching_errors("decision"):
-            self._recorder.emit_pod_events(self._gate.created if self._gate is not None else frozenset())
+            self._recorder.emit_pod_events(self._gate.reported.created if self._gate is not None else frozenset())
         self._status.check_containers(resync=resync, all_sources_synced=self._has_adopted)
         self._publish()
         if has_decided:
@@ -363,8 +365,6 @@ class Daemon:
             return
         with self._problems.catching_errors("enforcement"):
             result = self._enforcement.apply(target, only_changes=True)
-            if self._gate is not None:
-                self._gate.postponed = self._enforcement.postponed
             parent_error = self._enforcement.own.parent_cpuset_error(target.machine.topology.all)
             for description in self._recorder.record_drift(result):
                 self._outputs.publisher.record_reverted_drift(description)
@@ -428,7 +428,7 @@ class Daemon:
     def _follow_added_cpus(self) -> None:
         """Keep the CPUs that other NRI plugins have added to containers in their cpusets."""
         if self._gate is not None:
-            self._enforcement.set_added_cpus(self._gate.added_cpus)
+            self._enforcement.set_added_cpus(self._gate.reported.added_cpus)
 
     def _record_decisions(self, before: State, decisions: tuple[Decision, ...], seconds: float) -> None:
         self._features.call("log of decisions", "record", self._recorder.record_decisions, before, decisions, seconds)

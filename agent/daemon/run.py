@@ -167,8 +167,9 @@ def _run(loaded: LoadedConfig, path: Path | None, flags: dict[str, Any], on_star
 
         enforces = state_manager.frozen is None and not backend.conflicts
         enforcement = backend.open() if enforces else _build_observe_only_backend(backend, health_checks)
+        host, units = _build_host_isolation(config, enforcement, watch, stack)
         gate = (
-            _build_start_gate(config, get_snapshot, counters, inbox, sources, has_systemd=enforcement.units is not None)
+            _build_start_gate(config, get_snapshot, counters, inbox, sources, enforcement, host)
             if enforces and is_start_gate_enabled(config)
             else None
         )
@@ -184,7 +185,7 @@ def _run(loaded: LoadedConfig, path: Path | None, flags: dict[str, Any], on_star
         reporter = build_reporter(config, counters, senders, queues, inbox.notify)
 
         def get_starting_pods() -> frozenset[str]:
-            return gate.created if gate is not None else frozenset()
+            return gate.reported.created if gate is not None else frozenset()
 
         def start_features() -> Iterator[Feature]:
             """Yield the configured features, in the order in which the loop calls them."""
@@ -225,7 +226,6 @@ def _run(loaded: LoadedConfig, path: Path | None, flags: dict[str, Any], on_star
                 yield HostReclaim(state_manager, enforcement, counters, access)
 
         features = tuple(start_features())
-        host, units = _build_host_isolation(config, enforcement, watch, stack)
         inputs = LoopInputs(
             sources=sources,
             rules=rules,
@@ -389,11 +389,13 @@ def _build_start_gate(
     counters: Counters,
     inbox: Inbox,
     sources: PodSources,
-    *,
-    has_systemd: bool,
+    enforcement: Enforcement,
+    host: HostIsolation,
 ) -> StartGate:
     """Build the NRI plugin that delays containers until they are pinned."""
-    from agent.daemon.enforce.gate import GateOptions, StartGate
+    from agent.daemon.enforce.gate import StartGate
+    from agent.daemon.enforce.specs import GateOptions
+    from agent.daemon.enforce.start_waits import LoopAccess
 
     def on_containers_changed() -> None:
         sources.refresh()
@@ -408,13 +410,21 @@ def _build_start_gate(
         required=section.nri.required,
         unplaced=section.unplaced,
         in_creation=section.backend_traits.through_runtime,
-        after_update=has_systemd and section.backend_traits.writes_directly,
+        after_update=enforcement.units is not None and section.backend_traits.writes_directly,
         sandboxed_handlers=tuple(section.sandboxedHandlers),
         updates_sandboxes=bool(section.runtimeEndpoint),
     )
-    return StartGate(
-        options, get_snapshot, counters, inbox.submit, on_containers_changed, sources.refresh, sources.find_pod
+    loop = LoopAccess(
+        get_snapshot=get_snapshot,
+        progress=enforcement.progress,
+        writer=enforcement.build_start_writer(),
+        submit=inbox.submit,
+        wake=on_containers_changed,
+        poll=sources.refresh,
+        find_pod=sources.find_pod,
+        wait_for_host=host.wait_until_applied,
     )
+    return StartGate(options, loop, counters)
 
 
 def _start_passive_plugin(config: Config, stack: ExitStack) -> None:

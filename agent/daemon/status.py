@@ -136,7 +136,7 @@ class NodeStatus:
             sources["host isolation"] = self._outputs.host.problems
         problems = [self._recovery_problem, *sorted(self._problems.warnings.values())]
         if self._inputs.gate is not None:
-            problems.append(Problem.of(self._inputs.gate.problem))
+            problems.append(self._inputs.gate.problem)
         for name, list_problems in sources.items():
             problems += self._features.call(name, "problems", list_problems) or ()
         problems += self._features.problems()  # last, because they include the failures above

@@ -167,6 +167,11 @@ SERIES = (
         {"outcome": ("pinned", "shared", "unplaced", "held", "unknown", "late", "failed")},
     ),
     MetricDefinition(
+        "pinfold_starts_before_neighbors_total",
+        "Containers that started before the busy agent had moved other pods off their CPUs, "
+        "or had given more NUMA nodes to the pods whose memory they could take.",
+    ),
+    MetricDefinition(
         "pinfold_start_wait_seconds",
         "Time that a container start waited for its cpuset to be applied.",
         buckets=_SECONDS,

@@ -12,7 +12,9 @@ from pathlib import Path
 from agent.daemon.decide.state import StateManager
 from agent.daemon.decide.target import EnforcementTarget
 from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.enforce.gate import GateOptions, StartGate
+from agent.daemon.enforce.gate import StartGate
+from agent.daemon.enforce.specs import GateOptions
+from agent.daemon.enforce.start_waits import LoopAccess
 from agent.daemon.enforce.starts import StartRequest
 from agent.daemon.inbox import Inbox
 from agent.daemon.observe.observer import PodSources
@@ -39,7 +41,7 @@ ID = "c" * 64
 
 @dataclass(kw_only=True)
 class Cgroups(Enforcement):
-    """The real enforcement, recording which containers were pinned for their start."""
+    """The real enforcement, recording which containers the loop has checked for the gate."""
 
     pinned: list[str] = field(default_factory=list)
 
@@ -47,6 +49,20 @@ class Cgroups(Enforcement):
         settings = super().pin_container(target, container_id, key)
         self.pinned.append(f"{key.pod}/{key.container}")
         return settings
+
+
+class Kernel(ScriptedV2):
+    """As in a real kernel, the gate's thread never reads a file that the loop has half written."""
+
+    _lock = threading.RLock()
+
+    def read(self, path: str | Path) -> str:
+        with self._lock:
+            return super().read(path)
+
+    def write(self, path: str | Path, text: str) -> None:
+        with self._lock:
+            super().write(path, text)
 
 
 class Kubelet:
@@ -73,14 +89,28 @@ class Kubelet:
         self.refreshed.set()
 
 
+def loop_access(state_manager: StateManager, enforcement: Enforcement, **functions) -> LoopAccess:
+    """Connect a gate to this state and backend. The functions that are not given do nothing."""
+    idle = dict.fromkeys(("submit", "wake", "poll", "find_pod", "wait_for_host"), lambda *_: None)
+    return LoopAccess(
+        get_snapshot=lambda: state_manager.snapshot,
+        progress=enforcement.progress,
+        writer=enforcement.build_start_writer(),
+        **idle | functions,
+    )
+
+
 class Node:
     """A runtime, a scripted kernel and a kubelet around the gate."""
 
-    def __init__(self, folder: Path, state_manager: StateManager, name: str, wait: float, **options: bool) -> None:
+    def __init__(
+        self, folder: Path, state_manager: StateManager, name: str, wait: float, *, has_cri=False, **options: bool
+    ) -> None:
         self.runtime = FakeRuntime(folder / "nri.sock", name=name)
-        self.kernel = ScriptedV2(folder / "cgroup")
+        self.kernel = Kernel(folder / "cgroup")
         hierarchy = detect_hierarchy(self.kernel.root, self.kernel)
-        groups = KubeletCgroups(hierarchy)
+        self.runtime_listings = 0
+        groups = KubeletCgroups(hierarchy, query_runtime=self.list_containers if has_cri else None)
         enforcer = CgroupEnforcer(hierarchy, groups.find, time.monotonic)
         self.cgroups = Cgroups(enforcer=enforcer, hierarchy=hierarchy, kubelet=groups, root=folder)
         self.kubelet, self.inbox, self.counters = Kubelet(), Inbox(), Counters()
@@ -88,9 +118,22 @@ class Node:
         self.woken, self.events = 0, []
         settings = GateOptions(socket=self.runtime.path, wait_seconds=wait, **options)
         find = PodSources([self.kubelet], HealthChecks()).find_pod
-        self.gate = StartGate(
-            settings, lambda: state_manager.snapshot, self.counters, self.submit, self.wake, self.kubelet.refresh, find
+        self.state_manager = state_manager
+        self.host_waits: list[float] = []
+        loop = loop_access(
+            state_manager,
+            self.cgroups,
+            submit=self.submit,
+            wake=self.wake,
+            poll=self.kubelet.refresh,
+            find_pod=find,
+            wait_for_host=self.host_waits.append,
         )
+        self.gate = StartGate(settings, loop, self.counters)
+
+    def list_containers(self) -> dict[str, ContainerCgroup]:
+        self.runtime_listings += 1
+        return {}
 
     def submit(self, start: StartRequest) -> None:
         self.requests.append(start)

@@ -17,12 +17,13 @@ from agent.daemon.enforce.last_pass import LastPass, SteadyPass
 from agent.daemon.enforce.loaded_cpusets import LoadedCpusets
 from agent.daemon.enforce.narrowing import Narrowing, NarrowingPass
 from agent.daemon.enforce.own_cgroups import OwnCgroups
+from agent.daemon.enforce.progress import Applied, Progress
 from agent.daemon.enforce.reader import CgroupReader, Located, TaskLocations
 from agent.daemon.enforce.scope import find_pods_to_read, replace_pods
+from agent.daemon.enforce.start_writer import StartWriter
 from agent.daemon.enforce.verdicts import Verdicts, check_inherited_affinities, verify_containers
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
-from agent.model.pod import QOSClass
 from agent.model.problems import Problem, advise, describe_failure
 from agent.node.cgroups.enforcer import CgroupSnapshot, Enforcer
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CgroupTimeoutError, CpusetLockedError
@@ -38,10 +39,11 @@ from agent.node.host.processes import AffinityReader
 from agent.policy.cgroups.drift import Drift
 from agent.policy.cgroups.inheritance import detach_pinned_pods, let_inherit
 from agent.policy.cgroups.intents import AddedCPUs, Intent, Intents, LoweredLimits
-from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, PoolChange, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import Observed, Settings
 from agent.policy.cgroups.spec_quotas import plan_quotas_beside_runtime
+from agent.policy.cgroups.starting import is_extension_for_start, keep_own_cpus_of_pods
 from agent.policy.cgroups.tasks import TaskLocation, adjust_settings_for_task_locations
 from agent.policy.cgroups.verification import (
     describe_observe_only_mode,
@@ -99,6 +101,7 @@ class Enforcement:
     postponed: Mapping[CgroupKey, Intent] = field(default_factory=dict)  # their interim settings
     lowered_limits: LoweredLimits = field(default_factory=dict)  # of pods that have exceeded their CPU limit
     added_cpus: AddedCPUs = field(default_factory=dict)  # what other NRI plugins have added to containers' cpusets
+    progress: Progress = field(default_factory=Progress)  # for the start gate's thread
     own: OwnCgroups = field(init=False)
     loaded: LoadedCpusets | None = field(init=False)  # None without `units`
     _last: LastPass = field(default_factory=LastPass)
@@ -177,7 +180,9 @@ class Enforcement:
             the shared pool is written to the others, unless they inherit it.
         """
         is_periodic = self._last.target is None
+        self.progress.notify()  # the state is saved, which is all that a container's creation waits for
         result = self._run_passes(target, only_changes=only_changes)
+        self.progress.publish(Applied(target, self.narrowing, self.postponed, self.lowered_limits))
         if self.loaded is not None:
             self.loaded.follow(target.state)
             result = replace(result, drift=self.loaded.name_writers(result.drift))
@@ -322,6 +327,8 @@ class Enforcement:
 
         plan = pins_of(intents, seen.groups, read.pool_change) if seen.groups or read.pool_change else PinPlan()
         written = {pin.key for pin in plan.pins if pin.key in seen.groups}
+        if self.kubelet is not None:
+            plan = keep_own_cpus_of_pods(plan)
         if self.through_runtime:
             plan = plan_quotas_beside_runtime(plan, intents, target.state.pods)
         # A memory limit below the usage must wait. That can also happen without a resize, as after the loss of the state.
@@ -345,8 +352,9 @@ class Enforcement:
             steady = SteadyPass(target, read.located, converged, verdicts)
         failures = faults | {limit.key: limit for limit in waiting_limits}
         actuation = self._read_resize_progress(target, resizing, failures)
+        drift = tuple(change for change in seen.drift if not is_extension_for_start(change, wanted))
         result = EnforcementResult(
-            applied.written, seen.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
+            applied.written, drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
         )
         return result, verdicts, steady
 
@@ -447,7 +455,7 @@ class Enforcement:
             self._record_inheritance(seen, sources)
             plan = pins_of(intents, seen.groups)
             if plan.pins:
-                self.enforcer.apply(plan)
+                self.enforcer.apply(keep_own_cpus_of_pods(plan))
                 seen = reader.read(seen.paths)
         if key not in seen.groups:
             raise CgroupGoneError(str(key), "the container has no cgroup")
@@ -458,23 +466,11 @@ class Enforcement:
             raise CgroupError(str(key), "the cgroup contains no tasks (typical of gVisor and Kata)")
         return intents.of(key).settings
 
-    def inherits_shared_pool(self, target: EnforcementTarget, key: ContainerCgroup, qos: QOSClass) -> bool:
-        """Return whether a new container needs nothing but the shared pool, and its pod's cgroup already confines it to that.
-
-        Unlike `pin_container`, this reads only the pod's cpuset. The next `apply` visits the container.
-        """
-        wanted = self.get_intents(target)
-        top = self.kubelet.top if self.kubelet is not None else None
-        if self.hierarchy is None or top is None or not wanted.needs_only_shared_pool(key):
-            return False
-        pool = wanted.of(key).settings
-        with suppress(CgroupError, CgroupNameError):
-            return self.hierarchy.observe(top.pod_cgroup_path(qos, key.pod), pool).effective == pool.cpus
-        return False
-
-    def mark_pinned_before_start(self, key: ContainerCgroup) -> None:
-        """Record that a container's cpuset was applied before the container started running."""
-        self.found_unpinned[key] = False
+    def build_start_writer(self) -> StartWriter | None:
+        """Return what the start gate needs to write a new container's cgroup; None if this backend does not write it."""
+        if self.hierarchy is None or self.kubelet is None or self.through_runtime:
+            return None
+        return StartWriter(self.hierarchy, self.kubelet, self.units, self.root)
 
     def _record_unpinned_starts(
         self, target: EnforcementTarget, cgroups: Mapping[CgroupKey, Observed], tasks: TaskLocations

@@ -110,7 +110,7 @@ class _IsolationPassResult:
 class HostIsolation:
     """Keeps the host's services, IRQs and kernel workqueues off the exclusively allocated CPUs.
 
-    Used only by the reconcile loop. The worker thread starts on demand.
+    Used only by the reconcile loop, except for `wait_until_applied`. The worker thread starts on demand.
 
     get_workload_cgroups: returns the cgroups that must never be restricted.
     enforces: False in observe-only mode, in which host settings are only restored.

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import logging
 import queue
+import threading
 from collections.abc import Callable, Collection, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from agent.daemon.decide.state import StateManager
-from agent.daemon.enforce.starts import exclusive_cgroup_settings
+from agent.daemon.enforce.starts import StartOutcome, exclusive_cgroup_settings
 from agent.daemon.problems import ProblemReporter
 from agent.log import log_event
 from agent.model.derived import find_changed_keys
@@ -24,6 +25,7 @@ from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.holding import describe_missed_wait, has_other_cpu_request
 from agent.policy.reconcile.late_starts import (
     LatePinnedContainers,
+    add_pinned_init,
     describe_unpinned_start,
     disable_restarts_for_all_containers,
     find_initialized_pods,
@@ -39,10 +41,11 @@ if TYPE_CHECKING:
     from agent.daemon.enforce.gate import StartGate
 
 _log = logging.getLogger("pinfold")
+_SAVE_SECONDS = 0.1  # after this, an init container starts while its record is still being written
 
 
 class UnpinnedStartTracker:
-    """Tracks the containers that started unpinned, also across restarts of the agent. Used only by the reconcile loop.
+    """Tracks the containers that started unpinned, also across restarts of the agent. Only the reconcile loop calls it.
 
     find_pod: looks up a pod in the pod sources by UID.
     restart: stops a container without blocking; None if restarts are disabled.
@@ -78,6 +81,13 @@ class UnpinnedStartTracker:
         except LateStartsError as error:
             log_event(_log, logging.WARNING, "earlier unpinned starts are unknown", error=error, hint=error.hint)
             self._late, self._saved = disable_restarts_for_all_containers(state_manager.state), LatePinnedContainers()
+            self._is_history_lost = True
+        # The gate's thread saves an init container's start itself, because the agent may end before its loop is free.
+        self._pinned_inits = self._saved.pinned_inits
+        self._gate_calls = BoundedCalls(_SAVE_SECONDS)
+        self._file_lock = threading.Lock()  # held only by background calls
+        if gate is not None:
+            gate.watch_correct_starts(self._save_init_start)
 
     def update(
         self,
@@ -100,12 +110,7 @@ class UnpinnedStartTracker:
         self._resized |= find_resized_while_running(self._state, state, self._running, running)
         self._state = state
         self._running = running
-        starting = self._gate.starting - {key.instance for key in running} if self._gate is not None else ()
-        found = set()
-        for key, was_unpinned in found_unpinned.items():
-            is_late = (was_unpinned and key not in self._resized) or self._started_on_old_cpus(key)
-            if is_late and key.pod in pods and key.instance not in starting:
-                found.add(key)
+        found = {key for key, was_unpinned in found_unpinned.items() if self._is_late(key, was_unpinned=was_unpinned)}
         if self._is_history_lost or self._state_manager.mode is Mode.RELEASED:  # unknown, or unpinned on purpose
             self._initialized = frozenset(pods)
             self._is_history_lost &= not all_sources_synced
@@ -134,6 +139,22 @@ class UnpinnedStartTracker:
                 self._log_and_emit_event(key, "RestartingUnpinned", "restarting a container", text)
                 self._restart(key)
 
+    def _is_late(self, key: ContainerCgroup, *, was_unpinned: bool) -> bool:
+        """Return whether an exclusive container started unpinned.
+
+        was_unpinned: what the loop found first. That may have been before the gate's write, or after one that came too late.
+        """
+        if key.pod not in self._state.pods:
+            return False
+        if self._gate is not None:
+            reported = self._gate.reported
+            if key.instance in reported.starting and key not in self._running:
+                return False
+            outcome = reported.outcomes.get(key.instance)
+            if outcome in (StartOutcome.PINNED, StartOutcome.LATE):
+                was_unpinned = outcome is StartOutcome.LATE
+        return (was_unpinned and key not in self._resized) or self._started_on_old_cpus(key)
+
     def _find_unpinned_init_containers(self, exclusive: set[ContainerCgroup]) -> set[ContainerCgroup]:
         """Return the init containers that ended unseen, of the pods in which one of these containers has newly appeared.
 
@@ -141,16 +162,15 @@ class UnpinnedStartTracker:
         """
         uids = {key.pod for key in exclusive.difference(self._examined)} - self._initialized
         self._examined = exclusive
-        pinned_starts = self._gate.pinned_starts if self._gate is not None else ()
         found: set[ContainerCgroup] = set()
         for uid in uids & self._state.pods.keys():
             if (listed := self._find_pod(uid)) is not None and listed.finished_init_containers:
-                found.update(find_unpinned_init_containers(self._state_manager.managers, listed, pinned_starts))
+                found.update(find_unpinned_init_containers(self._state_manager.managers, listed, self._pinned_inits))
         return found
 
     def _started_on_old_cpus(self, key: ContainerCgroup) -> bool:
         """Return whether an exclusive container started for a resize that the agent has seen only afterward."""
-        container = self._gate.started_before_resize.get(key.instance) if self._gate is not None else None
+        container = self._gate.reported.started_before_resize.get(key.instance) if self._gate is not None else None
         if container is None or key.container not in self._state.grants.cpu.entries.get(key.pod, ()):
             return False
         return not has_other_cpu_request(self._state.pods.get(key.pod), key.container, container.cpu_millis)
@@ -183,16 +203,33 @@ class UnpinnedStartTracker:
         is_pinned = exclusive_cgroup_settings(self._state_manager.snapshot, key) is not None
         return is_pinned and self._late.can_restart_container(key, self._find_pod(key.pod))
 
+    def _save_init_start(self, key: ContainerCgroup) -> None:
+        """Record a correct start if it is that of an exclusive init container. Runs in the gate's thread."""
+        snapshot = self._state_manager.snapshot
+        before = self._pinned_inits
+        self._pinned_inits = add_pinned_init(before, snapshot.rules.managers, snapshot.state, key)
+        if self._pinned_inits != before:
+            with suppress(OSError):  # the next `update` tries again, and reports the error
+                self._gate_calls.run(key.instance, partial(self._write_file, None))
+
+    def _write_file(self, containers: LatePinnedContainers | None) -> None:
+        """Save the latest starts of init containers, with these late starts or with those that are saved already."""
+        with self._file_lock:
+            content = replace(containers or self._saved, pinned_inits=self._pinned_inits)
+            self._file.save(content)
+            self._saved = content
+
     def _save(self, containers: LatePinnedContainers) -> bool:
         problem = ""
-        if containers != self._saved and self._state_manager.frozen is None:
+        is_saved = replace(containers, pinned_inits=self._pinned_inits) == self._saved
+        if not is_saved and self._state_manager.frozen is None:
             try:
-                self._calls.run("late starts", partial(self._file.save, containers))
-                self._saved = containers
+                self._calls.run("late starts", partial(self._write_file, containers))
+                is_saved = True
             except OSError as error:
                 problem = f"{self._file.path}: {error.strerror}"
         self._problems.warn("lateStarts", problem, "containers that started unpinned are not saved, nor restarted")
-        return containers == self._saved
+        return is_saved
 
     def _log_and_emit_event(self, key: ContainerCgroup, event_reason: str, log_message: str, message: str) -> None:
         pod = self._state_manager.state.pods[key.pod].pod

@@ -1,4 +1,4 @@
-"""Tracks the containers that wait to start until the reconcile loop has applied their cpuset.
+"""The reconcile loop's part of a container start: it decides on the pod, and applies what the gate has left to it.
 
 The NRI plugin in `agent.daemon.enforce.gate` submits the start requests.
 """
@@ -14,9 +14,7 @@ from enum import StrEnum
 
 from agent.daemon.decide.state import Snapshot, StateManager
 from agent.daemon.enforce.enforcement import Enforcement
-from agent.daemon.enforce.host_isolation import HostIsolation
 from agent.log import log_event
-from agent.model.pod import QOSClass
 from agent.model.state import State
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError
 from agent.node.state.mode import Mode
@@ -42,7 +40,7 @@ class StartOutcome(StrEnum):
     UNKNOWN = "unknown"
     """The container started before any pod source reported its pod, or its resize."""
     LATE = "late"
-    """The container started before the reconcile loop handled its start request."""
+    """The container started before the reconcile loop decided on its pod, or while a write to its cgroup was blocked."""
     FAILED = "failed"
     """The container started although its cgroup could not be written."""
     HELD = "held"
@@ -63,8 +61,6 @@ class StartRequest:
     """Whether the container's cgroup exists and must be written."""
     needs_decision: bool = True
     """Whether to wait for the pod's allocation decision; False if the pod's QoS class rules out exclusive resources."""
-    qos: QOSClass | None = None
-    """The pod's QoS class, if the container is new and has inherited its cpuset from the pod's cgroup."""
     spec: Settings | None = None
     """The settings that a sandboxed container got in its spec; None for other containers."""
     response: Future[StartOutcome] = field(default_factory=Future)
@@ -82,13 +78,11 @@ class PendingStarts:
         self,
         state_manager: StateManager,
         enforcement: Enforcement,
-        host: HostIsolation | None,
         before_start: Callable[[ContainerCgroup], None],
     ) -> None:
         self._before_start = before_start
         self._state_manager = state_manager
         self._enforcement = enforcement
-        self._host = host
         self._waiting: list[StartRequest] = []
 
     def add(self, request: StartRequest) -> None:
@@ -119,11 +113,6 @@ class PendingStarts:
         outcome = self._pin_container(request)
         if request.pin and request.needs_decision:
             self._before_start(request.container)
-        if self._host is not None and outcome is StartOutcome.PINNED:
-            # use half of the remaining time; the rest is for the response and for other containers
-            self._host.wait_until_applied((request.due - time.monotonic()) / 2)
-        if request.pin and outcome is StartOutcome.PINNED and time.monotonic() < request.due:
-            self._enforcement.mark_pinned_before_start(request.container)
         if request.response.set_running_or_notify_cancel():
             request.response.set_result(outcome)
         return True
@@ -133,10 +122,9 @@ class PendingStarts:
         if request.pin:
             key, target = replace(container, instance=""), snapshot.enforcement_target
             try:
-                if request.qos is None or not self._enforcement.inherits_shared_pool(target, key, request.qos):
-                    self._enforcement.pin_container(target, container.instance, key)
+                self._enforcement.pin_container(target, container.instance, key)
             except Exception as error:  # noqa: BLE001 - the container must start and the loop continue after any error
-                if isinstance(error, CgroupGoneError) and _is_pinned_by_spec(snapshot, request):
+                if isinstance(error, CgroupGoneError) and is_pinned_by_spec(snapshot, request):
                     return start_outcome(snapshot, container)
                 if not isinstance(error, CgroupError):
                     _log.error("pinning a container failed", exc_info=error)
@@ -147,7 +135,7 @@ class PendingStarts:
         return start_outcome(snapshot, container)
 
 
-def _is_pinned_by_spec(snapshot: Snapshot, request: StartRequest) -> bool:
+def is_pinned_by_spec(snapshot: Snapshot, request: StartRequest) -> bool:
     """Return whether a sandboxed container, which has no cgroup, has its exclusive CPUs in its spec or needs none."""
     if request.spec is None:
         return False

@@ -34,9 +34,9 @@ def test_an_exclusive_container_starts_once_it_is_pinned(node: Node) -> None:
     group = node.create_cgroup("db")
     node.runtime.call("StartContainer", request("db"))
     assert node.kernel.read(group / "cpuset.cpus.effective") == "1"
-    assert node.cgroups.pinned == ["db/app"]
+    wait_until(lambda: node.cgroups.pinned == ["db/app"])
     assert node.started() == {"pinned": 1}
-    assert node.gate.instances == {ID: ContainerCgroup("db", "app", ID)}
+    assert node.gate.reported.instances == {ID: ContainerCgroup("db", "app", ID)}
 
 
 def test_container_is_pinned_again_after_the_runtime_has_updated_it(tmp_path):
@@ -90,12 +90,13 @@ def test_shared_container_never_starts_on_exclusive_cpus(node, uid, qos):
 def test_shared_container_is_written_before_its_start_unless_it_inherits_the_pool(node, pod_cpus, written):
     node.create_cgroup("db")
     node.runtime.call("StartContainer", request("db"))
+    node.daemon.call("look", {})
     group = node.create_cgroup("web", QOSClass.BURSTABLE, instance="e" * 64)
     node.kernel.write(group.parent / "cpuset.cpus", pod_cpus)
     node.runtime.call("StartContainer", request("web", 0.5, "/kubepods/burstable/pod{uid}", instance="e" * 64))
     assert node.kernel.read(group / "cpuset.cpus.effective") == "0,2-7"
-    assert (node.cgroups.pinned[1:], node.started()) == (written, {"pinned": 1, "shared": 1})
     node.daemon.call("look", {})
+    assert (node.cgroups.pinned[1:], node.started()) == (written, {"pinned": 1, "shared": 1})
     assert node.kernel.read(group / "cpuset.cpus") == "0,2-7"
 
 
@@ -114,7 +115,7 @@ def test_non_exclusive_container_avoids_exclusive_cpus_of_same_pod(node, name):
     group = node.create_cgroup("mixed")
     node.runtime.call("StartContainer", request("mixed", 0.2, name=name))
     assert node.kernel.read(group / "cpuset.cpus.effective") == "0,4-7"
-    assert node.kernel.read(group.parent / "cpuset.cpus.effective") == "0,2-7"
+    wait_until(lambda: node.kernel.read(group.parent / "cpuset.cpus.effective") == "0,2-7")
 
 
 def test_cri_backend_creates_non_exclusive_container_in_shared_pool(tmp_path):
@@ -154,16 +155,16 @@ def test_container_starts_even_if_its_cgroup_cannot_be_written(node: Node, caplo
 def test_at_most_two_requests_queue_up_while_reconcile_loop_is_stuck(tmp_path: Path) -> None:
     with gated(tmp_path, wait=0.05) as node:
         node.block_loop()
-        node.create_cgroup("db")
+        node.kubelet.pods.append(pod("new", cpu="1"))
+        node.create_cgroup("new")
         for _ in range(4):
-            node.runtime.call("StartContainer", request("db"))
+            node.runtime.call("StartContainer", request("new"))
         assert node.started() == {"late": 4}
         assert len(node.requests) <= 2
         node.kubelet.free.set()
-        wait_until(lambda: "db/app" in node.cgroups.pinned)
-        wait_until(
-            lambda: node.runtime.call("StartContainer", request("db")) is not None and "pinned" in node.started()
-        )
+        wait_until(lambda: "new/app" in node.cgroups.pinned)
+        node.runtime.call("StartContainer", request("new"))
+        assert "pinned" in node.started()
 
 
 def test_container_of_unlisted_pod_waits_until_the_deadline(tmp_path: Path) -> None:
@@ -186,7 +187,7 @@ def test_pinned_pod_termination_wakes_reconcile_loop(node: Node) -> None:
     node.runtime.call("StartContainer", request("db"))
     node.runtime.call("StopContainer", request("db"))
     assert node.woken == before + 1
-    assert node.gate.instances == {}
+    assert node.gate.reported.instances == {}
     node.runtime.call("StopPodSandbox", request("db"))
     assert node.woken == before + 2
 
@@ -212,7 +213,7 @@ def test_cri_o_receives_cpuset_on_container_create_and_update(tmp_path: Path) ->
         updated = nri.UpdateContainerResponse.FromString(node.runtime.call("UpdateContainer", request("db")).payload)
         assert [(each.container_id, each.linux.resources.cpu.cpus) for each in updated.update] == [(ID, "1")]
         node.runtime.call("StartContainer", request("db"))
-        assert node.cgroups.pinned == ["db/app"]
+        wait_until(lambda: node.cgroups.pinned == ["db/app"])
         assert node.runtime.call("CreateContainer", request("small", 0.5)).payload == b""
         node.daemon.call("release", {"apply": True})
         assert node.runtime.call("CreateContainer", request("db")).payload == b"", "released: no container is pinned"
@@ -271,9 +272,9 @@ def test_cri_backend_creates_containers_with_their_cpuset(tmp_path: Path) -> Non
 
 
 def test_missing_nri_connection_is_reported_and_logged_once(node: Node, caplog: pytest.LogCaptureFixture) -> None:
-    assert node.gate.problem == ""
+    assert node.gate.problem is None
     node.runtime.close()
-    wait_until(lambda: "connection refused" in node.gate.problem)
+    wait_until(lambda: "connection refused" in str(node.gate.problem))
     wait_until(lambda: caplog.text.count("NRI is not connected") == 2)
     node.gate.on_disconnected(NRIError(f"{node.runtime.path}: connection refused"))
     assert caplog.text.count("NRI is not connected") == 2, "the end of the connection, and why there is no new one"

@@ -135,7 +135,7 @@ def test_required_nri_plugin_subscribes_to_validation_events(tmp_path):
     with gated(tmp_path, required=True, connect=False) as node:
         node.runtime.version = "v2.2.7"
         node.runtime.shake_hands(timeout_millis=60_000)
-        assert (node.runtime.events & VALIDATION, node.gate.problem) == (VALIDATION, "")
+        assert (node.runtime.events & VALIDATION, node.gate.problem) == (VALIDATION, None)
         created = nri.CreateContainerResponse.FromString(node.runtime.call("CreateContainer", request("db")).payload)
         assert created.adjust.linux.resources.cpu.cpus == "1"
         approved = node.runtime.call("ValidateContainerAdjustment", request("db"))

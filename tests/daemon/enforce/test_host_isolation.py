@@ -19,20 +19,24 @@ from agent.commands.status import format_node_status
 from agent.config.load import load
 from agent.config.schema import Config
 from agent.daemon.enforce import host_isolation
+from agent.daemon.enforce.gate import StartGate
 from agent.daemon.enforce.host_isolation import HostIsolation
-from agent.daemon.enforce.starts import StartOutcome, StartRequest
+from agent.daemon.enforce.specs import GateOptions
 from agent.daemon.observe import confined_units
 from agent.daemon.observe.confined_units import ConfinedUnits
 from agent.daemon.preflight import setting_warnings
 from agent.daemon.queries import ControlQueries
+from agent.formats.protocols.nri import ContainerEvent, Event, NRIContainer
+from agent.model.pod import QOSClass
 from agent.node.host.isolator import Isolator
 from agent.node.state.host_record import NAME
-from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.host_isolation import workload_cgroups
 from agent.process.bounded_calls import BoundedCalls
+from agent.serve.series import Counters
 from tests.daemon.simulation import Simulation
 from tests.node.host.scripted_host import ScriptedHost
 from tests.support.faults import nothing
+from tests.support.start_gate import loop_access
 from tests.support.waiting import wait_until
 
 WITHOUT_1 = "0,2-7"
@@ -70,11 +74,12 @@ class Node(Simulation):
         assert self.host.values() == self.original
 
     def start_container(self, name, seconds):
-        request = StartRequest(ContainerCgroup(name, "app", "1"), name, time.monotonic() + seconds, pin=False)
-        self.inbox.submit(request)
-        while not request.response.done():
-            self.daemon.run_once()
-        return request.response.result()
+        """Create a container as with backend `cri`, which needs no cgroup. Return the CPUs in its spec."""
+        options = GateOptions(socket=self.host.state / "nri.sock", wait_seconds=seconds, in_creation=True)
+        loop = loop_access(self.manager, self.enforcement, wait_for_host=self.outputs["host"].wait_until_applied)
+        container = NRIContainer("1", "app", name, name, QOSClass.GUARANTEED, 0)
+        event = ContainerEvent(Event.CREATE_CONTAINER, name, container.qos, container)
+        return str(StartGate(options, loop, Counters()).handle_event(event).cpus)
 
 
 def isolation_states(status):
@@ -151,7 +156,7 @@ def test_release_command_reports_host_settings_that_were_not_restored(node):
 def test_host_isolation_write_failure_is_reported_as_a_non_fatal_problem(node):
     node.host.fail["default_smp_affinity"] = errno.EROFS
     node.apply("cache", cpu="2")
-    assert node.start_container("cache", 60) is StartOutcome.PINNED
+    assert node.start_container("cache", 60) == "2-3"
     status = node.settled()
     assert isolation_states(status) == {"services": "isolated", "interrupts": "not isolated", "workqueues": "isolated"}
     (problem,) = status["problems"]
@@ -194,7 +199,7 @@ def test_container_start_waits_for_host_isolation(node, monkeypatch):
     monkeypatch.setattr(host_isolation, "_WAIT_SECONDS", 60.0)
     node.host.strike = lambda name, number: time.sleep(0.02) if name == "setting" else None
     node.apply("cache", cpu="2")
-    assert node.start_container("cache", 120) is StartOutcome.PINNED
+    assert node.start_container("cache", 120) == "2-3"
     assert node.host.values()["workqueues"] == "0,4-7"
 
 
@@ -204,7 +209,7 @@ def test_hung_host_write_does_not_block_containers_or_reconcile_loop(node, monke
     node.host.strike = lambda name, number: unblocked.wait()
     try:
         node.apply("cache", cpu="2")
-        assert node.start_container("cache", 0.2) is StartOutcome.PINNED
+        assert node.start_container("cache", 0.2) == "2-3"
         node.apply("third")
         status = node.until(lambda status: status["problems"])
         assert (set(isolation_states(status).values()), status["ready"]) == ({"pending"}, True)
@@ -424,7 +429,7 @@ def many_irqs(node, monkeypatch):
 def test_only_the_irqs_that_must_move_are_read_before_a_start(many_irqs, monkeypatch):
     numbers = record_irq_reads(many_irqs, monkeypatch)
     many_irqs.apply("cache", cpu="2")
-    assert many_irqs.start_container("cache", 120) is StartOutcome.PINNED
+    assert many_irqs.start_container("cache", 120) == "2-3"
     assert numbers == {24, 25, 30}
     assert many_irqs.host.values()["24"] == "0,4-7"
 

@@ -11,6 +11,7 @@ import click
 import pytest
 
 from agent.commands.status import format_node_status
+from agent.daemon.enforce import nri_connection
 from agent.formats.workloads.node_pods import decode_node_pod
 from agent.model.cpuset import CPUSet
 from agent.model.pod import ContainerKind
@@ -85,24 +86,18 @@ def test_container_created_before_nri_connects_is_reported_as_late_start(tmp_pat
         assert pods_started_unpinned(node) == ["db"]
 
 
-def test_shared_container_is_counted_as_late_after_gate_timeout(tmp_path):
+def test_container_is_reported_if_its_allocation_is_saved_too_late(tmp_path):
     with gated(tmp_path, wait=0.05) as node:
         node.block_loop()
-        node.runtime.call("StartContainer", request("web", 0.5, "/kubepods/burstable/pod{uid}"))
+        node.kubelet.pods.append(pod("new", cpu="1"))
+        node.create_cgroup("new")
+        node.runtime.call("StartContainer", request("new"))
         node.kubelet.free.set()
-        assert node.started() == {"late": 1}
-
-
-def test_container_is_reported_as_late_start_after_gate_timeout(tmp_path):
-    with gated(tmp_path, wait=0.05) as node:
-        node.block_loop()
-        node.create_cgroup("db")
-        node.runtime.call("StartContainer", request("db"))
-        node.kubelet.free.set()
-        assert pods_started_unpinned(node) == ["db"]
+        assert pods_started_unpinned(node) == ["new"]
 
 
 def test_cgroup_write_after_deadline_is_reported_as_late_start(tmp_path, monkeypatch):
+    monkeypatch.setattr(nri_connection, "_WRITE_SECONDS", 0.0)
     with gated(tmp_path, wait=0.05) as node:
         node.create_cgroup("db")
         started, write = threading.Event(), node.kernel.write
@@ -310,6 +305,30 @@ def test_pod_is_marked_if_its_exclusive_init_container_ran_unseen(tmp_path, cpu,
         run_app_after_init(node, with_init(cpu))
         assert pods_started_unpinned(node) == marked
         assert ["recreate the pod" in event.message for event in node.events] == [True] * len(marked)
+
+
+@pytest.mark.parametrize(
+    ("boot", "last_run", "is_damaged", "marked"),
+    [
+        ("this-boot", OTHER_ID, False, []),
+        ("this-boot", OTHER_ID, True, []),
+        ("this-boot", "e" * 64, False, ["job"]),
+        ("next-boot", OTHER_ID, False, ["job"]),
+    ],
+)
+def test_pinned_start_of_an_init_container_outlasts_the_agent(tmp_path, boot, last_run, is_damaged, marked):
+    file = tmp_path / "state/late_starts"
+    with gated(tmp_path) as node:
+        node.list_pod(with_init())
+        node.block_loop()
+        node.create_cgroup("job", instance=OTHER_ID)
+        node.runtime.call("StartContainer", request("job", name="setup", instance=OTHER_ID))
+        wait_until(file.exists)
+    if is_damaged:
+        file.write_text("{")
+    with gated(tmp_path, rules(boot_id=boot), prepare=lambda node: node.kubelet.pods.append(with_init())) as node:
+        run_app_after_init(node, with_init(), last_run)
+        assert (pods_started_unpinned(node), len(node.events)) == (marked, len(marked))
 
 
 def test_mark_of_an_init_container_outlasts_restarts_until_it_has_run_pinned(tmp_path):

@@ -8,7 +8,9 @@ from urllib.request import urlopen
 import pytest
 
 from agent.config.schema import Config
-from agent.daemon.enforce.gate import GateOptions, StartGate
+from agent.daemon.enforce.backends import build_no_op_enforcement
+from agent.daemon.enforce.gate import StartGate
+from agent.daemon.enforce.specs import GateOptions
 from agent.daemon.publish.startup_taint import StartupTaint
 from agent.serve.health import HealthChecks
 from agent.serve.series import Counters
@@ -17,6 +19,7 @@ from tests.kube.tainted_node import DEDICATED, STARTUP, TaintedNode
 from tests.node.nri_runtime import FakeRuntime
 from tests.support.agents import PATIENCE_SECONDS, TWO_SOCKETS, running
 from tests.support.ports import reserve_port
+from tests.support.start_gate import loop_access
 from tests.support.state_managers import started
 from tests.support.waiting import wait_for_value, wait_until
 
@@ -29,7 +32,7 @@ def state_manager(tmp_path):
 
 def test_taint_stays_until_nri_is_connected(tmp_path, state_manager):
     node, options = TaintedNode([STARTUP]), GateOptions(socket=tmp_path / "nri.sock", wait_seconds=1)
-    gate = StartGate(options, lambda: state_manager.snapshot, Counters(), print, print, print, lambda _: None)
+    gate = StartGate(options, loop_access(state_manager, build_no_op_enforcement()), Counters())
     with served(node.answer) as server, ExitStack() as stack:
         sources = {"apiserver": {"url": server.url}}
         config = Config.model_validate({"node": {"name": "n1"}, "sources": sources, "reports": {"kubernetes": {}}})

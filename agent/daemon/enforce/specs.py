@@ -1,0 +1,116 @@
+"""Decides what the start gate puts into a container's spec, when the runtime creates or updates the container.
+
+The runtime stores a spec, and repeats its cpuset in every update. A spec therefore gets one only where the cgroup is not enough.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from agent.daemon.decide.state import Snapshot
+from agent.daemon.decide.target import compute_cgroup_intents
+from agent.daemon.enforce.runtime_containers import to_container_cgroup
+from agent.daemon.enforce.sandboxes import sandbox_settings
+from agent.daemon.enforce.starts import exclusive_cgroup_settings
+from agent.formats.protocols.nri import NRIContainer, Runtime
+from agent.model.cpuset import CPUSet
+from agent.node.state.mode import Mode
+from agent.policy.cgroups.intents import AddedCPUs, Intent
+from agent.policy.cgroups.names import CgroupKey
+from agent.policy.cgroups.sandboxes import is_sandboxed_handler
+from agent.policy.cgroups.settings import Settings
+from agent.policy.cgroups.spec_quotas import keep_newer_quota, without_own_quota
+from agent.policy.grants import holds
+from agent.policy.reconcile.holding import SHARE
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GateOptions:
+    """The `enforcement.nri` settings, and the other settings that affect container starts."""
+
+    socket: Path
+    wait_seconds: float
+    startup_seconds: float = 0.0
+    required: bool = False
+    unplaced: str = SHARE
+    # pin during CreateContainer, because the runtime writes the cgroups and must not be called from an NRI event
+    in_creation: bool = False
+    # In an update by the runtime, systemd applies the cpuset that it last loaded, or clears it (Linux 7.0 and later). So add the
+    # cpuset to the updates of pinned pods, and pin every container again afterwards.
+    after_update: bool = False
+    sandboxed_handlers: Collection[str] = ()  # the patterns of `enforcement.sandboxedHandlers`
+    # whether `agent.daemon.enforce.sandboxes` updates the specs when the shared pool changes
+    updates_sandboxes: bool = False
+
+    def is_sandboxed(self, container: NRIContainer) -> bool:
+        """Return whether the container has no cgroup of its own on the host."""
+        return is_sandboxed_handler(container.runtime_handler, self.sandboxed_handlers)
+
+    def sets_cpuset_in_spec(self, runtime: Runtime | None) -> bool:
+        """Return whether exclusive CPUs are in the spec from the container's creation, and not only in its cgroup."""
+        return self.required or (runtime is not None and runtime.wants_cpusets_at_creation)
+
+    def keeps_cpuset_on_update(self, runtime: Runtime | None) -> bool:
+        """Return whether an update by the runtime would apply an older cpuset, unless the gate adds the current one."""
+        return (self.sets_cpuset_in_spec(runtime) or self.after_update) and not self.in_creation
+
+
+def decide_created_spec(
+    options: GateOptions, runtime: Runtime | None, snapshot: Snapshot, container: NRIContainer
+) -> Settings | None:
+    """Return the settings for the spec of a new container, if any."""
+    if options.is_sandboxed(container):
+        return _decide_sandbox_spec(options, snapshot, container)
+    if options.in_creation or options.sets_cpuset_in_spec(runtime):
+        return exclusive_cgroup_settings(snapshot, to_container_cgroup(container), include_shared=options.in_creation)
+    return None
+
+
+def decide_updated_spec(
+    options: GateOptions,
+    runtime: Runtime | None,
+    snapshot: Snapshot,
+    container: NRIContainer,
+    *,
+    postponed: Mapping[CgroupKey, Intent],
+    added_cpus: AddedCPUs,
+) -> Settings | None:
+    """Return the settings that override those of an update, if any.
+
+    postponed: the containers that keep more NUMA nodes than they are allocated, which an update must not undo.
+    """
+    record = snapshot.state.pods.get(container.pod_uid)
+    if record is None:
+        return None  # a pod that is not adopted yet keeps the CPUs that it has
+    if options.is_sandboxed(container):
+        settings = _decide_sandbox_spec(options, snapshot, container)
+        # Kata would give no vCPUs to the other containers, unless they get their quotas back too.
+        if settings is None or (len(record.pod.containers) > 1 and not options.updates_sandboxes):
+            return settings
+        return keep_newer_quota(settings, record, container.name, container.quota_us)
+    if not options.keeps_cpuset_on_update(runtime):
+        return None
+    key = to_container_cgroup(container)
+    settings = exclusive_cgroup_settings(snapshot, key, include_shared=options.after_update)
+    if settings is None:
+        if not container.cpus or snapshot.mode is Mode.RELEASED:
+            return None
+        # The runtime would reapply the CPUs of an earlier allocation, which may be another pod's by now.
+        return Settings(compute_cgroup_intents(snapshot.enforcement_target).of(key).settings.cpus)
+    mems = settings.mems
+    if mems and key in postponed:
+        mems |= postponed[key].settings.mems or 0
+    cpus = settings.cpus
+    if cpus:
+        cpus |= added_cpus.get(key.pod, {}).get(key.container, CPUSet()) - snapshot.state.grants.cpu.held
+    return Settings(cpus, mems)
+
+
+def _decide_sandbox_spec(options: GateOptions, snapshot: Snapshot, container: NRIContainer) -> Settings | None:
+    if snapshot.mode is Mode.RELEASED or container.qos is None:
+        return None
+    if not options.updates_sandboxes and not holds(snapshot.state.grants, container.pod_uid):
+        return None  # the pod's cgroup follows the shared pool, and the spec would not
+    return without_own_quota(sandbox_settings(snapshot.enforcement_target, to_container_cgroup(container)))

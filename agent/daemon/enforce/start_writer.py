@@ -1,0 +1,98 @@
+"""Writes the cgroup of a starting container without the reconcile loop, which may be busy.
+
+The cpuset is not put into the container's spec instead, because the runtime would repeat it in every resize, even after an
+uninstall. The loop checks the pod afterward. It also writes the pod's own cgroup, which may need a call to systemd.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path, PurePosixPath
+
+from agent.daemon.decide.target import EnforcementTarget, compute_cgroup_intents
+from agent.daemon.enforce.narrowing import NarrowingPass
+from agent.daemon.enforce.progress import Applied
+from agent.model.cpuset import CPUSet
+from agent.node.cgroups.enforcer import CgroupSnapshot
+from agent.node.cgroups.errors import CgroupError
+from agent.node.cgroups.hierarchy import Hierarchy
+from agent.node.cgroups.kubepods import KubeletCgroups, find_container_cgroups
+from agent.node.cgroups.units import UnitWriter
+from agent.policy.cgroups.intents import AddedCPUs
+from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
+from agent.policy.cgroups.settings import Settings, lacking
+
+
+@dataclass(frozen=True, slots=True)
+class StartPlan:
+    """The writes that give a new container its settings, parents first."""
+
+    writes: Sequence[tuple[PurePosixPath, Settings]] = ()
+    # The pod's cgroup lacks CPUs, or its memory may not fit. The loop does that better, so it gets the first chance.
+    is_last_resort: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class StartWriter:
+    """Uses only the parts of a backend that any thread may use. Its methods raise CgroupError."""
+
+    hierarchy: Hierarchy
+    kubelet: KubeletCgroups
+    units: UnitWriter | None
+    root: Path  # contains sys/
+
+    def plan(self, target: EnforcementTarget, applied: Applied, added: AddedCPUs, key: ContainerCgroup) -> StartPlan:
+        """Read the cgroups of a container and its pod, and return what the saved state requires before the start."""
+        intents = compute_cgroup_intents(target, applied.lowered_limits, added)
+        wanted = intents.of(key).settings
+        pod_group = self.kubelet.locate_pod(key.pod)
+        pod = self.hierarchy.observe(pod_group, Settings())
+        cpus = wanted.cpus or CPUSet()
+        cpus -= applied.find_returning_cpus(target) - pod.effective
+        if intents.needs_only_shared_pool(key) and pod.effective == cpus:
+            return StartPlan()
+
+        groups = find_container_cgroups(self.hierarchy, pod_group, key.instance)
+        if intents.of(key).own and self._runs_in_sandbox(groups[-1], pod_group):
+            raise CgroupError(str(key), "the cgroup contains no tasks (typical of gVisor and Kata)")
+        observed = {group: self.hierarchy.observe(group, wanted) for group in groups}
+        seen = CgroupSnapshot({key: observed[groups[0]]}, paths={PodCgroup(key.pod): pod_group, key: groups[0]})
+        narrowing = NarrowingPass(target, intents, seen, self.hierarchy, self.root).follow(applied.narrowing, ())
+        interim = narrowing.list_interim_settings(target, intents, seen)
+        if key in interim:
+            wanted = interim[key].settings
+
+        writes = []
+        available = pod.effective | seen.groups[key].effective  # these differ if the container is a cpuset partition
+        is_confined = not cpus <= available
+        if is_confined:
+            own = intents.of(PodCgroup(key.pod)).own
+            if pod.cpus and not own <= pod.cpus:
+                writes.append((pod_group, Settings(pod.cpus | own)))
+            cpus &= available | own
+        elif wanted.mems and cpus and not pod.cpus and self.hierarchy.children_block_parents():
+            writes.append((pod_group, Settings(pod.effective)))  # see CpusetLockedError
+        if wanted.cpus and not cpus:
+            raise CgroupError(str(key), f"its pod's cgroup has none of the CPUs {wanted.cpus}")
+        for group in groups:
+            missing = lacking(observed[group], replace(wanted, cpus=cpus or None))
+            if missing:
+                writes.append((group, missing))
+        return StartPlan(writes, is_last_resort=is_confined or bool(interim))
+
+    def write(self, plan: StartPlan) -> None:
+        """Perform the writes, and read them back. This can block in the kernel."""
+        for group, settings in plan.writes:
+            if self.units is not None:
+                self.units.store_for_new_scope(group, settings)
+            self.hierarchy.write(group, settings)
+        group, settings = plan.writes[-1]
+        if lacking(self.hierarchy.observe(group, settings), settings):
+            raise CgroupError(str(group), "the cgroup does not have the value that was written")
+
+    def _runs_in_sandbox(self, group: PurePosixPath, pod_group: PurePosixPath) -> bool:
+        """On cgroup v1, an agent outside the host's PID namespace sees no tasks at all, which proves nothing."""
+        if self.hierarchy.has_own_tasks(group) or self.hierarchy.list_pids(group):
+            return False
+        return bool(self.hierarchy.list_pids(pod_group))

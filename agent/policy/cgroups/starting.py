@@ -1,0 +1,34 @@
+"""Lets a pass of the reconcile loop overlap with the start gate, which may add a pod's exclusive CPUs to the pod's cgroup."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from agent.model.cpuset import CPUSet
+from agent.policy.cgroups.drift import Drift
+from agent.policy.cgroups.intents import Intents
+from agent.policy.cgroups.names import PodCgroup
+from agent.policy.cgroups.pins import PinPlan
+
+
+def keep_own_cpus_of_pods(plan: PinPlan) -> PinPlan:
+    """Return the plan without intermediate cpusets in which a pod lacks its exclusive CPUs.
+
+    A container may have started on those CPUs since the pod was read, and such a write would move it.
+    """
+    writes = []
+    for pin in plan.pins:
+        cpus = pin.settings.cpus
+        if isinstance(pin.key, PodCgroup) and cpus and not pin.own <= cpus:
+            writes.append(replace(pin, settings=replace(pin.settings, cpus=cpus | pin.own)))
+        else:
+            writes.append(pin)
+    return replace(plan, pins=tuple(writes))
+
+
+def is_extension_for_start(drift: Drift, intents: Intents) -> bool:
+    """Return whether a pod's cpuset has only gained its exclusive CPUs, so that no other program needs to be suspected."""
+    if not isinstance(drift.key, PodCgroup) or drift.setting != "cpus" or drift.written == "inherited":
+        return False
+    extended = str(CPUSet.parse(drift.written) | intents.of(drift.key).own)
+    return drift.found == extended != drift.written

@@ -1,0 +1,251 @@
+"""A container whose allocation is saved starts on its CPUs, wherever the reconcile loop is at that moment."""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from agent.daemon.enforce import nri_connection
+from agent.daemon.enforce.progress import Applied
+from agent.daemon.enforce.start_writer import StartWriter
+from agent.model.cpuset import CPUSet
+from agent.model.pod import QOSClass
+from agent.node.cgroups.drop_ins import TRANSIENT_UNITS
+from agent.node.cgroups.kubepods import KubeletCgroups
+from agent.node.cgroups.systemd import SystemdBus
+from agent.node.cgroups.units import UnitWriter
+from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
+from agent.policy.cgroups.settings import Settings
+from agent.proto import nri_v1alpha1_pb2 as nri
+from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
+from tests.policy.nodes import managers, pod
+from tests.support.pinned_memory import MACHINE, write_meminfo, write_usage
+from tests.support.start_gate import ID, gated, request
+from tests.support.state_managers import rules
+from tests.support.waiting import wait_until
+
+OTHER_ID = "d" * 64
+KEY = ContainerCgroup("db", "app", ID)
+LATE_NEIGHBORS = "a container starts before its neighbors have moved"
+
+
+@pytest.fixture(autouse=True)
+def _no_deadline_for_writes(monkeypatch):
+    monkeypatch.setattr(nri_connection, "_WRITE_SECONDS", 20.0)
+
+
+def cpus_of(node, group):
+    return node.kernel.read(group / "cpuset.cpus.effective")
+
+
+@contextmanager
+def stalled_pass(node, pods, writes=0, after_write=lambda: None):
+    """List these pods, and stop the loop after this many cgroup writes, if it makes more. Finish its pass afterward."""
+    write = node.kernel.write
+    stalled = threading.Event()
+    resumed = threading.Event()
+
+    def write_slowly(path, text):
+        nonlocal writes
+        if threading.current_thread().name not in ("calls", "MainThread"):
+            writes -= 1
+            if writes < 0:
+                stalled.set()
+                assert resumed.wait(60)
+        write(path, text)
+        after_write()
+
+    node.daemon.call("look", {})
+    node.kernel.write = write_slowly
+    node.kubelet.pods = pods
+    with ThreadPoolExecutor() as thread:
+        thread.submit(node.daemon.call, "look", {}).add_done_callback(lambda _: stalled.set())
+        try:
+            assert stalled.wait(60)
+            yield
+        finally:
+            resumed.set()
+    node.daemon.call("look", {})
+    node.kernel.write = write
+
+
+def start_neighbor(node):
+    group = node.create_cgroup("small", instance=OTHER_ID)
+    node.runtime.call("StartContainer", request("small", 0.5, instance=OTHER_ID))
+    return group
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_containers_start_on_their_cpus_without_a_response_from_the_loop(tmp_path, caplog, is_paused):
+    with gated(tmp_path, wait=3600, unplaced="wait") as node:
+        node.daemon.call("pause", {"on": is_paused})
+        node.block_loop()
+        created = node.runtime.call("CreateContainer", request("db"))
+        assert (created.status.code, created.payload) == (0, b""), "the runtime stores no cpuset"
+        group = node.create_cgroup("db")
+        node.kernel.write(group / "cpu.max", "100000 100000")
+        node.runtime.call("StartContainer", request("db"))
+        assert (cpus_of(node, group), node.kernel.read(group / "cpu.max")) == ("1", "max 100000")
+        assert cpus_of(node, start_neighbor(node)) == "0,2-7"
+        assert (node.started(), len(node.host_waits)) == ({"pinned": 1, "shared": 1}, 1)
+        assert LATE_NEIGHBORS not in caplog.text
+
+
+def test_late_neighbors_are_reported_and_the_pod_is_not_marked(tmp_path, caplog):
+    with gated(tmp_path, wait=0.05) as node:
+        neighbor = start_neighbor(node)
+        with stalled_pass(node, [*node.kubelet.pods, pod("new", cpu="2")]):
+            group = node.create_cgroup("new")
+            node.runtime.call("StartContainer", request("new", 2))
+            assert (cpus_of(node, group), cpus_of(node, neighbor)) == ("2-3", "0,2-7")
+        assert (cpus_of(node, neighbor), node.events, caplog.text.count(LATE_NEIGHBORS)) == ("0,4-7", [], 1)
+        totals = {metric.name: values for metric, values in node.counters.totals()}
+        assert totals["pinfold_starts_before_neighbors_total"] == {(): 1}
+
+
+def test_creation_waits_only_for_the_save_and_the_start_for_the_neighbors(tmp_path, caplog):
+    with gated(tmp_path, wait=3600, unplaced="wait") as node, ThreadPoolExecutor() as runtime:
+        neighbor = start_neighbor(node)
+        created = runtime.submit(node.runtime.call, "CreateContainer", request("new", 2))
+        wait_until(node.kubelet.refreshed.is_set)
+        with stalled_pass(node, [*node.kubelet.pods, pod("new", cpu="2")]):
+            assert created.result().status.code == 0
+            node.create_cgroup("new")
+            seen = runtime.submit(
+                lambda: (node.runtime.call("StartContainer", request("new", 2)), cpus_of(node, neighbor))
+            )
+            with pytest.raises(TimeoutError):
+                seen.result(0.05)
+        assert (seen.result()[1], LATE_NEIGHBORS in caplog.text) == ("0,4-7", False)
+
+
+@pytest.mark.parametrize("linux", [(5, 10), (6, 1)])
+@pytest.mark.parametrize(("remote_mib", "mems"), [(0, "0"), (60, "0-1")])
+def test_memory_is_pinned_unless_the_pods_pages_do_not_fit(tmp_path, linux, remote_mib, mems):
+    write_meminfo(tmp_path, 0, free_mib=10)
+    with gated(tmp_path, rules(managers(MACHINE, memory_policy="Static")), wait=0.01) as node:
+        node.kernel.linux = linux
+        node.block_loop()
+        group = node.create_cgroup("db")
+        write_usage(group.parent, 0, remote_mib)
+        node.runtime.call("StartContainer", request("db"))
+        assert (cpus_of(node, group), node.kernel.read(group / "cpuset.mems.effective")) == ("1", mems)
+        node.kubelet.free.set()
+        node.daemon.call("look", {})
+        assert node.kernel.read(group.parent / "cpuset.cpus"), "the container does not block its pod's cpuset"
+
+
+def test_scope_and_cruns_child_are_written_and_stored_without_a_call_to_systemd(tmp_path):
+    with gated(tmp_path) as node:
+        node.block_loop()
+        hierarchy = node.cgroups.hierarchy
+        scope = pod_cgroup(Driver.SYSTEMD, QOSClass.GUARANTEED, "db") / f"crio-{ID}.scope"
+        hierarchy.create(scope / "container")
+        node.kernel.run(scope / "container", 100)
+        unit = tmp_path / TRANSIENT_UNITS / scope.name
+        unit.parent.mkdir(parents=True)
+        unit.touch()
+        writer = replace(node.cgroups.build_start_writer(), units=UnitWriter(hierarchy, SystemdBus(tmp_path)))
+        writer.write(writer.plan(node.state_manager.snapshot.enforcement_target, Applied(), {}, KEY))
+        assert [str(hierarchy.observe(group).cpus) for group in (scope, scope / "container")] == ["1", "1"]
+        assert "AllowedCPUs=1\n" in Path(f"{unit}.d/50-AllowedCPUs.conf").read_text()
+
+
+@pytest.mark.real
+def test_kernel_runs_a_process_on_cpus_that_its_pods_cgroup_lacked(tmp_path):
+    with gated(tmp_path) as node, real_parent(frozenset({"cpuset"})) as (hierarchy, parent):
+        need_cpus(2, hierarchy)
+        group = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "db", f"/{parent}") / ID
+        hierarchy.create(group)
+        hierarchy.write(group.parent, Settings(CPUSet.parse("0")))
+        writer = StartWriter(hierarchy, KubeletCgroups(hierarchy, f"/{parent}"), None, tmp_path)
+        with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+            Path(hierarchy.directory("cpuset", group), "cgroup.procs").write_text(str(process.pid))
+            writer.write(writer.plan(node.state_manager.snapshot.enforcement_target, Applied(), {}, KEY))
+            assert os.sched_getaffinity(process.pid) == {1}
+
+
+def test_runtime_is_asked_only_about_containers_that_nri_has_not_reported(tmp_path):
+    def count_listings():
+        before = node.runtime_listings
+        node.list_pod(pod(f"next-{len(node.kubelet.pods)}", cpu="1"))
+        return node.runtime_listings - before
+
+    old = request("db", pod_sandbox_id="a" * 64)
+    old.pod.id = "a" * 64
+    new = request("small", 0.5, instance=OTHER_ID)
+    new.pod.id = "b" * 64
+    with gated(tmp_path, has_cri=True, connect=False) as node:
+        node.runtime.shake_hands(nri.SynchronizeRequest(pods=[old.pod], containers=[old.container]))
+        node.daemon.call("look", {})
+        node.create_cgroup("db", instance=old.pod.id)
+        count_listings()  # the first scan of kubepods always asks
+        node.runtime.call("RunPodSandbox", new)
+        node.runtime.call("CreateContainer", new)
+        for instance in (new.pod.id, OTHER_ID):
+            node.create_cgroup("small", instance=instance)
+        assert count_listings() == 0
+        node.create_cgroup("small", instance="e" * 64)
+        assert count_listings() > 0
+
+
+class Churn:
+    """Pods come and go, and their containers start or restart at a random point of the loop's pass."""
+
+    def __init__(self, node, seed):
+        self.node = node
+        self.random = random.Random(seed)
+        self.pinned = {}  # the CPUs of each running exclusive container, by its cgroup
+        self.moved = []
+
+    def check_pinned(self):
+        self.moved += [group for group, cpus in self.pinned.items() if cpus_of(self.node, group) != cpus]
+
+    def step(self, number):
+        node = self.node
+        pods = [listed for listed in node.kubelet.pods if self.random.random() < 0.6]
+        uids = {listed.uid for listed in pods}
+        for ended in node.state_manager.state.pods.keys() - uids:
+            group = node.kernel.root / pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, ended)
+            self.pinned = {path: cpus for path, cpus in self.pinned.items() if path.parent != group}
+            shutil.rmtree(group, ignore_errors=True)
+        for uid in (f"a{number}", f"b{number}"):
+            pods.append(pod(uid, cpu=self.random.choice(["1", "2", "3", "500m"]), proxy="100m"))
+            group = node.create_cgroup(uid, instance="f" * 64).parent
+            if self.random.random() < 0.7:  # a pass has seen the pod's cgroup before its allocation
+                node.kernel.write(group / "cpuset.cpus", str(node.state_manager.state.grants.cpu.default))
+        with stalled_pass(node, pods, self.random.randrange(4), self.check_pinned):
+            for listed in self.random.sample(pods, 2):
+                for container in listed.containers:
+                    self.start(listed.uid, container.name)
+        assert self.moved == []
+
+    def start(self, uid, name):
+        node = self.node
+        instance = self.random.randbytes(32).hex()
+        group = node.create_cgroup(uid, instance=instance)
+        node.runtime.call("StartContainer", request(uid, 0, name=name, instance=instance))
+        saved = node.state_manager.state.grants.cpu
+        if own := saved.entries.get(uid, {}).get(name):
+            assert cpus_of(node, group) == str(own)
+            self.pinned = {**self.pinned, group: str(own)}
+        else:
+            assert CPUSet.parse(cpus_of(node, group)) <= saved.default
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
+def test_no_container_starts_on_wrong_cpus_or_leaves_its_own(tmp_path, seed):
+    with gated(tmp_path, wait=0.01) as node:
+        churn = Churn(node, seed)
+        for number in range(5):
+            churn.step(number)
+        assert node.started().keys() <= {"pinned", "shared", "unplaced"}

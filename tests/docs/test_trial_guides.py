@@ -103,7 +103,8 @@ def test_trial_agent_serves_the_monitoring_and_resize_guides(tmp_path: Path) -> 
 def test_deferred_resize_reaches_the_queue_and_the_schedulers_program(tmp_path: Path) -> None:
     reader = Reader(tmp_path)
     (start,) = bash_blocks("occupancy.md", "1. Start an agent")
-    resize, add_queue, *queue_checks = local_blocks("occupancy.md")
+    configure, resize, add_queue, *queue_checks = local_blocks("occupancy.md")
+    reader.follow([configure])
     with reader.agent(start):
         reader.follow([resize])
         with reader.program("occupancy.md") as (output, shown):

@@ -23,6 +23,8 @@ IN_THE_NOTES = (
     r"|poolLabel|pools\.\w+\.labelValues\[\]|(devicePlugin|requiredPlugin|migration|scheduler|accountant|cleanup)\.enabled: level"
     r"|.*: level in: \w*[rR]esources\."
 )
+# A schema cannot add up amounts. The agent's error must name these mistakes instead.
+BEYOND_A_SCHEMA = r"make the memory limits of reservedMemory add up to"
 EXCEPTIONS = {
     IN_THE_NOTES: "only Helm renders the templates, in the next test",
     rf"{_PASSED_THROUGH}\S*: value": "Kubernetes checks these values, or they are names that only it knows",
@@ -65,7 +67,7 @@ def test_mistake_in_a_value_is_named(check, tmp_path):
         if settings == mistaken_settings:
             return "the schema accepts it"
         mistaken = check_settings(tmp_path, mistaken_settings, is_correct=False)
-        if mistaken.result[0]:
+        if mistaken.result[0] and not re.search(BEYOND_A_SCHEMA, mistaken.text):
             return f"the schema accepts it, but the agent does not start: {mistaken.text}"
         return why_silent(mistake, check_correct(json.dumps(settings)), mistaken)
 

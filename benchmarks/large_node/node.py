@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 
 import yaml
 
+from agent.serve.control_client import CONTROL_SOCKET
 from benchmarks.daemon.big_node import TIMEOUT_SECONDS, precise_cpu_ms
 from benchmarks.harness.machine import ROOT
 from benchmarks.harness.problems import WrongResultError
@@ -32,10 +33,11 @@ from benchmarks.large_node.systemd import Systemd
 from tests.kube.servers import certificate, served
 from tests.serve.kubelets import serving
 from tests.support.files import write_files
+from tests.support.waiting import wait_until
 
 _SERVICE_ACCOUNT = Path("/run/secrets/kubernetes.io/serviceaccount")
 _POD_RESOURCES = Path("/var/lib/kubelet/pod-resources/kubelet.sock")
-_CONFIG = Path("/run/config.yaml")
+_CONFIG, _PACKAGES = Path("/run/config.yaml"), Path("/run/packages")
 _NRI_REQUEST_SECONDS = 2.0  # containerd's default; the agent waits for at most half of it
 # The agent checks its writes a second later, so it is idle only after a longer time with little work.
 _SAMPLE_SECONDS, _IDLE_SAMPLES, _IDLE_CPU_MS = 0.1, 13, 60.0
@@ -53,8 +55,7 @@ class Node:
         samples: deque[tuple[float, int]] = deque(maxlen=_IDLE_SAMPLES)
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while time.monotonic() < deadline:
-            if self.agent.poll() is not None:
-                raise WrongResultError(f"the agent exited with status {self.agent.returncode}")
+            _check_running(self.agent)
             cpu_ms, journal_bytes = precise_cpu_ms(self.agent.pid), JOURNAL.stat().st_size
             samples.append((cpu_ms, journal_bytes))
             earlier_ms, earlier_bytes = samples[0]
@@ -83,15 +84,26 @@ def running_node(options: Options, pods: Iterable[Pod], log: Path) -> Iterator[N
         server = stack.enter_context(served(api.answer, tls, keep_alive=True))
         agent = stack.enter_context(_start_agent(options, server.url, log))
         stack.callback(agent.terminate)
+        wait_until(
+            lambda: CONTROL_SOCKET.exists() or agent.poll() is not None, "the agent's start", timeout=TIMEOUT_SECONDS
+        )
+        _check_running(agent)
         runtime.accept_plugin(2 * options.wait_seconds if options.wait_seconds else _NRI_REQUEST_SECONDS)
         yield Node(kubelet, agent)
 
 
+def _check_running(agent: subprocess.Popen[bytes]) -> None:
+    if agent.poll() is not None:
+        raise WrongResultError(f"the agent exited with status {agent.returncode}")
+
+
 def _start_agent(options: Options, url: str, log: Path) -> subprocess.Popen[bytes]:
     _CONFIG.write_text(json.dumps(_build_config(options, url)))
+    _PACKAGES.mkdir()
+    (_PACKAGES / "agent").symlink_to(options.source / "agent")  # the source's own `benchmarks` must stay hidden
     environment = {
         "PATH": os.environ["PATH"],
-        "PYTHONPATH": f"{options.source}:{ROOT}",
+        "PYTHONPATH": f"{_PACKAGES}:{ROOT}",
         "NODE_NAME": NODE,
         "PINFOLD_POD": "pinfold-x",
         "PINFOLD_NAMESPACE": "kube-system",

@@ -47,6 +47,7 @@ from agent.policy.reconcile.suspension import contain_errors
 from agent.serve.control import ControlRequestError
 from agent.serve.control_client import FINISHED, PREPARE, ExecFinished, ExecGrant, ExecRequest, PinRejectedError
 from agent.serve.health import HealthChecks
+from agent.serve.node_view import NodeView
 
 REFRESH = "refresh"
 _log = logging.getLogger("pinfold")
@@ -56,6 +57,20 @@ class UnknownPodError(BadInputError):
     """No admitted pod has the requested name."""
 
     hint = "see `pinfold status` for the admitted and the rejected pods"
+
+
+class RejectedPodError(AgentError):
+    """A request concerns a rejected pod. The loop raises this, and the client's thread searches for the hint."""
+
+    def __init__(self, name: str, view: NodeView, describe: Callable[[Refused], AgentError]) -> None:
+        super().__init__(f"pod {name} was rejected")
+        self._name = name
+        self._view = view
+        self._describe = describe
+
+    def with_advice(self) -> AgentError:
+        """Return the error for the client."""
+        return self._describe(self._view.advised_rejections[self._name])
 
 
 class ReconcileCallback(Protocol):
@@ -247,10 +262,7 @@ class ControlMethods:
             if (record is not None and record.resize.error == RECLAIM_IN_PROGRESS) or self._is_undecided(each.pod):
                 return False
             if (name := each.pod.namespaced_name) in self.state_manager.rejected:
-                rejected = self.status.build_view().advised_rejections[name]
-                raise PinRejectedError(
-                    f"pod {name} was rejected: {format_cause(rejected.message)}", hint=rejected.hint or None
-                )
+                raise RejectedPodError(name, self.status.build_view(), _describe_rejected_pin)
             confirm_pod_pinned(
                 each.pod,
                 self.state_manager,
@@ -289,9 +301,13 @@ class ControlMethods:
                 hint="set enforcement.backend to cgroup and restart the agent",
             )
         rejected = self.state_manager.rejected
-        if not rejected.keys().isdisjoint(full_names(name)):
-            rejected = self.status.build_view().advised_rejections
-        pod = find_admitted_pod(self.state_manager.state, rejected, name, self.status.list_problems).pod
+        try:
+            pod = find_admitted_pod(self.state_manager.state, rejected, name, self.status.list_problems).pod
+        except UnknownPodError:
+            for full_name in full_names(name):
+                if full_name in rejected:
+                    raise RejectedPodError(full_name, self.status.build_view(), _describe_rejected_pod) from None
+            raise
         for eviction in self.status.build_view().evictions:
             if eviction.uid == pod.uid and eviction.is_in_progress(self.state_manager.state):
                 raise UnknownPodError(f"pod {eviction}", hint="run the command again when the pod is admitted")
@@ -345,13 +361,22 @@ def find_admitted_pod(
         if full in here:
             return here[full]
         if full in rejected:
-            why = f"{rejected[full].reason}: {format_cause(rejected[full].message)}"
-            raise UnknownPodError(f"pod {full} was rejected: {why}", hint=rejected[full].hint)
+            raise _describe_rejected_pod(rejected[full])
     full = full_names(name)[-1]
     causes = explain_missing_pod(get_problems(), full_names(name))
     raise UnknownPodError(
         f"pod {full} not found on this node{causes}", hint=similar_pod(full, (*here, *rejected)) or None
     )
+
+
+def _describe_rejected_pod(rejection: Refused) -> UnknownPodError:
+    why = f"{rejection.reason}: {format_cause(rejection.message)}"
+    return UnknownPodError(f"pod {rejection.pod.namespaced_name} was rejected: {why}", hint=rejection.hint)
+
+
+def _describe_rejected_pin(rejection: Refused) -> PinRejectedError:
+    message = f"pod {rejection.pod.namespaced_name} was rejected: {format_cause(rejection.message)}"
+    return PinRejectedError(message, hint=rejection.hint or None)
 
 
 def _parse_bool_param(method: str, params: Mapping[str, Any], name: str, *, is_required: bool = True) -> bool:

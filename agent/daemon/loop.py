@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any
 
 from agent.daemon.connections import LoopInputs, LoopOutputs
-from agent.daemon.control import ControlMethods
+from agent.daemon.control import ControlMethods, RejectedPodError
 from agent.daemon.decide.desired import DesiredSettings
 from agent.daemon.decide.state import StateManager
 from agent.daemon.enforce.enforcement import Enforcement
@@ -136,7 +136,10 @@ class Daemon:
             return self._queries.call(method, params, caller)
         if method == FINISHED:  # a command has exited, whether or not its client still waits
             caller = PATIENT_CALLER
-        return self.inbox.submit_and_wait(method, params, caller)
+        try:
+            return self.inbox.submit_and_wait(method, params, caller)
+        except RejectedPodError as error:
+            raise error.with_advice() from None
 
     def source_health(self) -> Mapping[str, SourceHealth]:
         """Return the health of every pod source by name."""

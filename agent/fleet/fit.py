@@ -26,9 +26,9 @@ from agent.model.podresources import CPU_TOKENS, PodDevices
 from agent.model.queue import ClusterNode
 from agent.model.resource_claims import is_driver_name
 from agent.model.state import EMPTY_STATE, nodes_of
-from agent.policy.admission.advice import name_devices
 from agent.policy.admission.device_preferences import advise_on_rejection
 from agent.policy.admission.pod import admit_pod
+from agent.policy.admission.referral import name_devices
 from agent.policy.admission.sharing import find_sharing_reasons, main_sharing_reason
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.eligibility import exclusive_requests_in_scope

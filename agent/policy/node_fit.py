@@ -43,12 +43,11 @@ class OutOfResource(Refusal):
     rule = "the pod must fit the node's allocatable resources minus the requests of the running pods"
 
     def __init__(self, resource: str, requested: int, used: int, capacity: int) -> None:
-        free = f"{_format_amount(resource, max(capacity - used, 0))} left"
         is_device = capacity == 0 and "/" in resource
         super().__init__(
             f"Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, capacity: {capacity}",
-            hint=_NO_DEVICES_HINT if is_device else f"{free}: request less, or delete other pods",
-            shortage=None if is_device else Shortage(free),
+            hint=_NO_DEVICES_HINT if is_device else "request less, or delete other pods",
+            shortage=None if is_device else Shortage(),
         )
         self.reason = f"OutOf{resource}"
         self.resource = resource

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.pod import CPU, MEMORY
 
 
-class Shortage(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Shortage:
     """Marks a rejection whose cause is that too little is free. A smaller request, or waiting, may help."""
-
-    free: str = ""  # the amount that is free, such as "2 CPUs left", if the hint begins with it
 
 
 class Refusal(AgentError):  # noqa: N818 - a negative result, not a failure

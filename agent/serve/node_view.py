@@ -84,12 +84,16 @@ class NodeView(AgentRuntimeStatus):
 
         pods: whether to include the pods.
         """
-        waiting = self.waiting if pods else None
+        state, rejected, problems = self.state, self.rejected, self.problems
+        resize_hints = None
+        if pods and self.waiting is not None:
+            state, rejected, resize_hints = self.waiting.advised_state, self.waiting.advised, self.waiting.resize_hints
+            problems += tuple(self.waiting.failures.values())
         status = encode_status(
-            add_marks(self.state if waiting is None else waiting.shown_state, self.widened),
+            add_marks(state, self.widened),
             self.managers,
-            self.rejected if waiting is None else waiting.advised,
-            self.problems,
+            rejected,
+            problems,
             ready=self.ready,
             paused=self.paused,
             released=self.released,
@@ -100,7 +104,7 @@ class NodeView(AgentRuntimeStatus):
             interference=interference or NodeInterference(),
             devices=self.devices,
             lowered_limits=self.lowered_limits,
-            resize_hints=None if waiting is None else waiting.resize_hints,
+            resize_hints=resize_hints,
         )
         return {**status, "evictions": list(map(encode_eviction, self.evictions)), "drift": list(self.drift)}
 

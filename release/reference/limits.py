@@ -88,6 +88,11 @@ def _pods() -> list[Limit]:
         ("Size of an NRI message from the runtime", size(nri.MAX_MESSAGE), "The NRI connection fails."),
         ("Pods and containers that the runtime lists over NRI", nri.MAX_LISTED, "The NRI connection fails."),
         ("Pods that `explain` tries to remove to make room", explain.MAX_CANDIDATES, "Further pods are not suggested."),
+        (
+            "Sizes that one search tries for a rejected pod",
+            explain.MAX_SIZE_TRIALS,
+            "A smaller size is suggested, or none.",
+        ),
         ("Kubernetes Events waiting to be sent", events.MAX_WAITING, "The oldest are dropped."),
     ]
 

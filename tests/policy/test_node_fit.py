@@ -94,7 +94,7 @@ def test_pod_is_rejected_if_requests_exceed_allocatable_resources(
         f"Node didn't have enough resource: {reason.removeprefix('OutOf')}, requested: {requested}, used: {used}, "
         f"capacity: {capacity}"
     )
-    assert " left: request less, or delete other pods" in caught.value.hint or "device plugins" in caught.value.hint
+    assert "request less, or delete other pods" in caught.value.hint or "device plugins" in caught.value.hint
     assert (caught.value.resource, caught.value.lacking) == (
         reason.removeprefix("OutOf"),
         requested + used - capacity,

@@ -14,6 +14,7 @@ from agent.model.state import State
 from agent.policy.admission.lint import lint_pod
 from agent.policy.cgroups.intents import CgroupOptions, intent
 from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, policy_in_force, start
 from agent.policy.pods.cpu_preferences import requested_preferences
@@ -138,7 +139,8 @@ def test_rejection_says_what_would_fit():
     node = Node("manifests").run(wanting("a", 9, "numa-node=1"), wanting("b", 8, "whole-cores,numa-node=1"))
     refused = node.refused["default/b"]
     assert refused.message.endswith("the pod requires whole cores on NUMA node 1, where 6 CPUs are free")
-    assert refused.hint == "request at most 6 CPUs, or wait for other pods to terminate"
+    waiting = WaitingPods(node.managers, node.capacity, node.state, Observation(), node.refused)
+    assert waiting.advised["default/b"].hint == "request at most 6 CPUs, or wait for other pods to terminate"
 
 
 def test_whole_cores_avoid_the_siblings_of_other_pods_and_leave_them_their_single_threads():

@@ -23,10 +23,9 @@ from agent.model.state import State
 from agent.model.verdicts import format_cause
 from agent.node.cgroups.errors import CgroupBusyError, CgroupTimeoutError, PartitionError
 from agent.node.state.decision_log import DecisionLog
-from agent.node.state.mode import Mode
+from agent.policy.admission.referral import refer_to_explain
 from agent.policy.cgroups.names import CgroupKey
 from agent.policy.differences import RESIZE_REASONS
-from agent.policy.dry_run.remedies import RemedyFinder
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
 from agent.policy.reconcile.events import PodEvent, PodEvents
 from agent.policy.reconcile.observation import Decision, DecisionKind
@@ -96,22 +95,9 @@ class EventRecorder:
 
         created_pod_uids: the pods for which the runtime has begun to create a container.
         """
-        manager = self._state_manager
-        finder = None
-        for event in self._events.update(manager.state, created_pod_uids):
-            hint = ""
-            if event.reason in RESIZE_REASONS:
-                is_paused = manager.mode is not Mode.RUNNING
-                finder = finder or RemedyFinder(
-                    manager.managers,
-                    manager.node_capacity,
-                    manager.state,
-                    manager.devices,
-                    is_paused=is_paused,
-                    rejected=manager.rejected.values(),
-                )
-                hint = finder.find(event.pod.uid).hint
-            self._emit_event(replace(event, message=f"{event.message} ({hint})") if hint else event)
+        for event in self._events.update(self._state_manager.state, created_pod_uids):
+            hint = f" ({refer_to_explain(event.pod.namespaced_name)})" if event.reason in RESIZE_REASONS else ""
+            self._emit_event(replace(event, message=event.message + hint))
 
     def record_state_repairs(self) -> None:
         """Log the automatic state repairs. If other repairs need an administrator's confirmation, fail the readiness check."""

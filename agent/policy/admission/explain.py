@@ -8,15 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import accumulate
 
 from agent.model.cpuset import CPUSet, NodeMask, node_ids
 from agent.model.pod import Container, Pod, most_at_once, page_bytes
-from agent.model.quantity import Quantity
+from agent.model.quantity import ZERO, Quantity
 from agent.model.state import Grants, PodRecord
 from agent.policy.admission.sharing import SharingReason, find_sharing_reasons
 from agent.policy.allocation.result import AdmissionResult, MergeStep
 from agent.policy.available import available
-from agent.policy.cpumanager.static import CPUManager, numa_nodes_of
+from agent.policy.cpumanager.static import CPUManager, exclusive_cpus, numa_nodes_of
 from agent.policy.cpumanager.whole_cores import whole_core_counts
 from agent.policy.eligibility import ExclusiveRequests, exclusive_requests, exclusive_requests_in_scope
 from agent.policy.grants import holds, remove
@@ -24,11 +25,14 @@ from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.memorymanager.static import pod_request
 from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.pods.requests import SizingOptions, aggregate_container_requests
 from agent.policy.preferences import restrict_for_pod
+from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 
 Judge = Callable[[Grants, Pod], AdmissionResult]
 _MEMORY_STEP_BYTES = 2**20  # bytes; the granularity of suggested memory requests
 MAX_CANDIDATES = 100  # pods tried one by one; bounds the cost on a full node
+MAX_SIZE_TRIALS = 128  # trial admissions in one search for a size
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,17 +132,9 @@ def derive(
     if verdict.admitted:
         return derivation
     anyone = pods_in_the_way(managers, grants, pod, owners, judge)
-    restricted = restrict_for_pod(managers, grants, pod)[-1]
     return replace(
         derivation,
-        nearest=nearest_fit(
-            grants,
-            pod,
-            asked,
-            judge,
-            1 if restricted.cpu is None else restricted.cpu.allocation_granularity,
-            cpu_counts=uneven_core_counts(restricted, grants),
-        ),
+        nearest=find_smaller_request(managers, grants, pod, judge),
         pods_in_the_way=anyone,
         all_in_the_way=() if anyone else all_in_the_way(managers, grants, pod, owners, judge),
     )
@@ -252,13 +248,85 @@ def aligned_nodes(mask: NodeMask | None) -> str:
     return "no NUMA node" if mask == 0 else "NUMA " + ",".join(map(str, node_ids(mask)))
 
 
-def uneven_core_counts(managers: Managers, grants: Grants) -> list[int] | None:
-    """Return the CPU counts that the free cores add up to, largest first; None unless uneven whole cores are allocated."""
-    manager = managers.cpu
-    if manager is None or not manager.allocates_uneven_cores:
-        return None
-    free = manager.unallocated_cpus(grants.cpu) - manager.reserved
-    return [count for count in whole_core_counts(manager.topology, free, len(free)) if count]
+def find_smaller_request(managers: Managers, grants: Grants, pod: Pod, judge: Judge) -> Nearest | None:
+    """Return the size that `explain` and every hint offer to a rejected pod; None if no single smaller request fits."""
+    restricted = restrict_for_pod(managers, grants, pod)[-1]
+    asked = exclusive_requests(pod, managers.gates)
+    return nearest_fit(
+        grants,
+        pod,
+        asked,
+        judge,
+        _cpu_step(restricted),
+        thresholds=_list_thresholds(restricted, grants),
+        pins_pod_level=managers.effective_scope is TopologyScope.POD,
+    )
+
+
+def find_larger_request(managers: Managers, grants: Grants, pod: Pod, judge: Judge) -> Nearest | None:
+    """Return the next larger CPU request that fits, such as one that spans as many NUMA nodes as the pod's devices."""
+    restricted = restrict_for_pod(managers, grants, pod)[-1]
+    search = _SizeSearch(grants, pod, judge, _list_thresholds(restricted, grants))
+    for name, count in _list_cpu_requests(exclusive_requests(pod, managers.gates)):
+        for size in search.list_starts(name, "cpu", count, _cpu_step(restricted)):
+            if size > count and search.fits(name, "cpu", size):
+                return Nearest(name, "cpu", count, size)
+    return None
+
+
+def fits_at_smallest_size(managers: Managers, grants: Grants, pod: Pod, judge: Judge) -> bool:
+    """Return whether the pod is admitted if all of its exclusive requests are reduced together."""
+    asked = exclusive_requests(pod, managers.gates)
+    step = _cpu_step(restrict_for_pod(managers, grants, pod)[-1])
+    for name, count in _list_cpu_requests(asked):
+        pod = _pod_with_resource_amount(pod, name, "cpu", min(count, step if name else step * len(pod.containers)))
+    for name, request in {"": asked.pod_memory or {}, **asked.memory}.items():
+        for resource, size in request.items():
+            least = _memory_step(resource) * (1 if name else len(pod.containers))
+            pod = _pod_with_resource_amount(pod, name, resource, min(size, least))
+    return judge(grants, pod).admitted
+
+
+def with_next_cpu_count(managers: Managers, grants: Grants, pod: Pod, request: Nearest) -> Pod:
+    """Return the pod with the next CPU count above the one that fits. Its rejection shows what limits the request."""
+    step = _cpu_step(restrict_for_pod(managers, grants, pod)[-1])
+    return _pod_with_resource_amount(pod, request.container, "cpu", request.fits + step)
+
+
+def _cpu_step(managers: Managers) -> int:
+    return 1 if managers.cpu is None else managers.cpu.allocation_granularity
+
+
+def _memory_step(resource: str) -> int:
+    return page_bytes(resource) or _MEMORY_STEP_BYTES
+
+
+def _list_cpu_requests(asked: ExclusiveRequests) -> list[tuple[str, int]]:
+    """Return the exclusive CPU counts by container, largest first. The name "" is the pod-level request."""
+    containers = sorted(asked.cpus.items(), key=lambda item: -item[1])
+    return [("", asked.pod_cpus), *containers] if asked.pod_cpus else containers
+
+
+def _list_thresholds(managers: Managers, grants: Grants) -> dict[str, list[int]]:
+    """Return, by resource, the amounts that this node may admit although it rejects the next smaller one.
+
+    Such an amount needs one more NUMA node, or is a sum of whole cores of different sizes.
+    """
+    capacities = {"cpu": [mask.bit_count() for mask in managers.machine.topology.numa_masks.values()]}
+    for node in grants.memory.machine.values():
+        for resource, table in node.memory.items():
+            capacities.setdefault(resource, []).append(table.allocatable)
+    may_span = managers.topology.name is not TopologyPolicyName.SINGLE_NUMA_NODE
+    thresholds = {}
+    if managers.aligned and may_span:
+        for resource, sizes in capacities.items():
+            thresholds[resource] = [total + 1 for total in accumulate(sorted(sizes, reverse=True)[:-1])]
+    if (manager := managers.cpu) is not None and manager.allocates_uneven_cores:
+        free = manager.unallocated_cpus(grants.cpu) - manager.reserved
+        thresholds["cpu"] = list(
+            whole_core_counts(manager.topology, free, len(free) if may_span else max(capacities["cpu"]))
+        )
+    return thresholds
 
 
 def nearest_fit(
@@ -268,69 +336,76 @@ def nearest_fit(
     judge: Judge,
     cpu_step: int = 1,
     *,
-    cpu_counts: Sequence[int] | None = None,
+    thresholds: Mapping[str, Sequence[int]] | None = None,
+    pins_pod_level: bool = True,
 ) -> Nearest | None:
     """Return the largest reduced request with which the pod would be admitted, or None.
 
-    Tries to reduce the CPUs of each container (or of the pod) first, then the memory.
+    Tries to reduce the CPUs of the pod and of each container first, then the memory.
 
-    judge: a function that runs a trial admission.
+    judge: a function that runs a trial admission. It is called at most MAX_SIZE_TRIALS times.
     cpu_step: the allocation granularity; exclusive CPU counts must be multiples of this number.
-    cpu_counts: if set, the CPU counts to try in turn, because a count may fit although a smaller one does not.
+    thresholds: by resource, the amounts that may fit although the next smaller one does not.
+    pins_pod_level: whether a pod-level request gets exclusive CPUs, so that `cpu_step` applies to it.
     """
-    if asked.pod_cpus:
-        counts = {"": asked.pod_cpus}
-    else:
-        counts = {name: asked.cpus[name] for name in sorted(asked.cpus, key=lambda name: -asked.cpus[name])}
-    for name, count in counts.items():
-        is_admitted = _TrialAdmission(grants, pod, name, "cpu", cpu_step, judge).is_admitted
-        if cpu_counts is None:
-            fits = _bisect_largest_fitting_amount((count - 1) // cpu_step, is_admitted)
-        else:
-            fits = next(filter(is_admitted, (each // cpu_step for each in cpu_counts if each < count)), None)
-        if fits is not None:
-            return Nearest(name, "cpu", count, fits * cpu_step)
-    sizes = {"": asked.pod_memory} if asked.pod_memory else dict(asked.memory)
-    for name, request in sizes.items():
+    search = _SizeSearch(grants, pod, judge, thresholds or {})
+    for name, count in _list_cpu_requests(asked):
+        if fits := search.find_largest(name, "cpu", count, cpu_step if name or pins_pod_level else 1):
+            return Nearest(name, "cpu", count, fits)
+    for name, request in {"": asked.pod_memory or {}, **asked.memory}.items():
         for resource, size in sorted(request.items()):
-            step = page_bytes(resource) or _MEMORY_STEP_BYTES
-            fits = _bisect_largest_fitting_amount(
-                (size - 1) // step, _TrialAdmission(grants, pod, name, resource, step, judge).is_admitted
-            )
-            if fits is not None:
-                return Nearest(name, resource, size, fits * step)
+            if fits := search.find_largest(name, resource, size, _memory_step(resource)):
+                return Nearest(name, resource, size, fits)
     return None
 
 
-@dataclass(frozen=True, slots=True)
-class _TrialAdmission:
-    """A dry-run admission of a pod with one container's resource request changed."""
+@dataclass(slots=True)
+class _SizeSearch:
+    """Trial admissions of a pod with one request changed. Amounts are CPUs or bytes, and the name "" is the pod level."""
 
     grants: Grants
     pod: Pod
-    container: str
-    resource: str
-    unit: int  # the size of one step, in CPUs or bytes
     judge: Judge
+    thresholds: Mapping[str, Sequence[int]]
+    trials: int = 0
 
-    def is_admitted(self, amount: int) -> bool:
-        changed = _pod_with_resource_amount(self.pod, self.container, self.resource, amount * self.unit)
-        return self.judge(self.grants, changed).admitted
+    def fits(self, name: str, resource: str, amount: int) -> bool:
+        if self.trials >= MAX_SIZE_TRIALS:
+            return False
+        self.trials += 1
+        return self.judge(self.grants, _pod_with_resource_amount(self.pod, name, resource, amount)).admitted
 
+    def list_starts(self, name: str, resource: str, asked: int, step: int) -> list[int]:
+        """Return the multiples of `step` at which a range of admitted amounts can begin, in ascending order."""
+        thresholds = self.thresholds.get(resource, ())
+        total = aggregate_container_requests(self.pod, SizingOptions()).get(resource, ZERO)
+        starts = {1, *thresholds}
+        if name:  # in scope pod, the other containers count toward a threshold; their fractional CPUs do not
+            whole = most_at_once([(container.kind, exclusive_cpus(container)) for container in self.pod.containers])
+            others = (whole if resource == "cpu" else total.value()) - asked
+            starts.update(threshold - others for threshold in thresholds)
+        else:  # a pod-level request covers its containers, and may have to leave a pod shared pool
+            starts.update((total.value(), total.value() + 1))
+            starts.update(container.resources.limits.get(resource, ZERO).value() for container in self.pod.containers)
+        return sorted({start + -start % step for start in starts if start > 0})
 
-def _bisect_largest_fitting_amount(max_amount: int, fits: Callable[[int], bool]) -> int | None:
-    """Return the largest amount from 1 to `max_amount` for which `fits` is true, or None if none is found.
-
-    The search is a bisection, so the result is approximate if `fits` is not monotonic.
-    """
-    low, high, best = 1, max_amount, None
-    while low <= high:
-        middle = (low + high + 1) // 2
-        if fits(middle):
-            best, low = middle, middle + 1
+    def find_largest(self, name: str, resource: str, asked: int, step: int) -> int:
+        """Return the largest admitted multiple of `step` below `asked`, or 0. The highest range that fits is bisected."""
+        high = (asked - 1) // step
+        for start in reversed(self.list_starts(name, resource, asked, step)):
+            low = start // step
+            if low <= high and self.fits(name, resource, start):
+                break
+            high = min(high, low - 1)
         else:
-            high = middle - 1
-    return best
+            return 0
+        while low < high:
+            middle = (low + high + 1) // 2
+            if self.fits(name, resource, middle * step):
+                low = middle
+            else:
+                high = middle - 1
+        return low * step
 
 
 def _pod_with_resource_amount(pod: Pod, container_name: str, resource: str, amount: int) -> Pod:

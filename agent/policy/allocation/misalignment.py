@@ -1,4 +1,4 @@
-"""Explains why the topology policy rejects a pod: its request, what is free on each NUMA node, and possible fixes.
+"""Explains why the topology policy rejects a pod: its request, and what is free on each NUMA node.
 
 This runs only after a rejection. The decision itself is made in `agent.policy.topologymanager.merge`.
 """
@@ -14,7 +14,6 @@ from agent.model.plurals import format_count
 from agent.model.pod import Container, ContainerKind
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import MachineState
-from agent.policy.node_fit import in_words
 from agent.policy.refusal import Shortage
 from agent.policy.topologymanager.hints import CapacityHints
 from agent.policy.topologymanager.merge import Considered, Merged, deciding
@@ -57,9 +56,7 @@ def misalignment(managers: Managers, merged: Merged, now: Situation) -> Misalign
     rule = _describe_violated_rule(managers, decided, names)
     if hint := _describe_tie_to_init_containers(decided, now):
         return Misalignment(note, rule, hint)
-    if free := _describe_lacking_resources(managers, decided, now):
-        return Misalignment(note, rule, f"{free}: request less, or delete other pods", Shortage(free))
-    return Misalignment(note, rule, _suggest_fix(managers, decided, names), Shortage())
+    return Misalignment(note, rule, "request another size, or delete other pods", Shortage())
 
 
 def anchors(containers: Iterable[Container], held: Mapping[str, CPUSet], reusable: CPUSet) -> tuple[str, ...]:
@@ -125,42 +122,3 @@ def _describe_tie_to_init_containers(blocking_resources: Sequence[Considered], s
             "alternatively, make the init container's CPU request fractional, or larger than that NUMA node can provide"
         )
     return ""
-
-
-def _describe_lacking_resources(
-    managers: Managers, blocking_resources: Sequence[Considered], situation: Situation
-) -> str:
-    """Return what is free of each resource that is lacking on the whole machine; "" if none is."""
-    lacking = [
-        f"{in_words(item.resource, free)} {'is' if free == 1 else 'are'} free"
-        for item in blocking_resources
-        if item.resource in situation.asked
-        and (free := sum(free for _, free, _ in _free_and_total_by_numa_node(managers, situation, item.resource)))
-        < situation.asked[item.resource]
-    ]
-    return "; ".join(lacking)
-
-
-def _suggest_fix(managers: Managers, blocking_resources: Sequence[Considered], resource_names: Sequence[str]) -> str:
-    most = [text for item in blocking_resources if (text := _describe_largest_fit(item))]
-    if most:
-        return f"{'; '.join(most)}; request less, delete other pods, or use topologyManagerPolicy: best-effort"
-    if len(blocking_resources) > 1:
-        return f"request less {' or '.join(resource_names)}, or delete pods until these resources are free on the same NUMA nodes"
-    if managers.topology.name is TopologyPolicyName.SINGLE_NUMA_NODE:
-        return "no NUMA node is large enough; request less, or use topologyManagerPolicy: restricted"
-    return "request less, or delete other pods"
-
-
-def _describe_largest_fit(resource_hints: Considered) -> str:
-    """Describe the largest request that would fit on a single NUMA node.
-
-    Returns "" if the request may span several NUMA nodes, or if it already fits on one.
-    """
-    hints = resource_hints.hints
-    if not isinstance(hints, CapacityHints) or hints.preferred_size != 1 or len(hints.needs) != 1:
-        return ""
-    free = max(hints.needs[0].amounts.values(), default=0)
-    if free >= hints.needs[0].at_least or any(map(hints.prefers, hints.others)):
-        return ""
-    return f"at most {in_words(resource_hints.resource, free)} would fit on one NUMA node now"

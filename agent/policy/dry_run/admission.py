@@ -14,7 +14,7 @@ from agent.model.quantity import Quantity
 from agent.model.resource_claims import NO_CLAIMS, ClaimedDevice
 from agent.model.state import Grants, PodRecord, ResizeState, State
 from agent.model.verdicts import strip_verdict
-from agent.policy.admission.advice import advised
+from agent.policy.admission.advice import AdmissionTrials, advised
 from agent.policy.admission.device_preferences import find_uncounted_preferences, lint_device_preferences
 from agent.policy.admission.explain import Derivation, derive
 from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, lint_pod
@@ -25,7 +25,7 @@ from agent.policy.dry_run.queue_finding import QueueFinding, QueuePreview
 from agent.policy.dry_run.remedies import RemedyFinder
 from agent.policy.dry_run.replicas import ReplicaFit, count_replicas
 from agent.policy.eligibility import exclusive_requests
-from agent.policy.grants import holds, remove
+from agent.policy.grants import remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, missing_hugepages
 from agent.policy.node_fit import NodeCapacity, PodAmounts
@@ -33,7 +33,7 @@ from agent.policy.pods.cpu_preferences import valid_preferences, with_granted
 from agent.policy.pods.foreign_annotations import describe_ignored_annotations
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.preferences import with_whole_cores
-from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, reject_if_exclusive
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, reject_if_exclusive, unplaced
 from agent.policy.reconcile.devices import devices_for_admission
 from agent.policy.reconcile.edits import describe_misspelled_fields
 from agent.policy.reconcile.handlers import ask
@@ -219,8 +219,8 @@ def _try_new_pod(
     )
     predicted = predict_admission(managers, state, pod, inventory, admit)
     verdict, held_devices = predicted.verdict, predicted.devices
-    if not predicted.is_rejected_by_kubelet:
-        verdict = advised(managers, capacity, state, pod, verdict, held_devices, amounts)
+    if not verdict.admitted and not predicted.is_rejected_by_kubelet:
+        verdict = advised(managers, capacity, state, pod, verdict, held_devices, amounts, hugepages=hugepages)
     notes += filter(None, (predicted.caveat, predicted.misaligned and f"misaligned: {predicted.misaligned}"))
     if node.is_paused:
         verdict = reject_if_exclusive(verdict, pod)
@@ -314,6 +314,8 @@ def _review_admitted_pod(snapshot: NodeSnapshot, record: PodRecord, enforcement_
     own = devices_for_admission(pod, devices)
     if mark is not None:
         why = admit_pod(managers, node, state, pod, devices=own)
+        if why.reason == mark.reason:
+            mark = unplaced(advised(managers, node, state, pod, why, own))
     derivation = _analyze_admission(managers, node, state, pod, why, None, own, PodAmounts())
     derivation = replace(derivation, shared=find_sharing_reasons(pod, managers, (record, state.grants)))
     if mark is not None:
@@ -357,16 +359,11 @@ def _analyze_admission(
     is_paused: bool = False,
 ) -> Derivation:
     owners = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
+    trials = AdmissionTrials(managers, capacity, state, pod, hugepages, devices, amounts)
 
     def try_admission(grants: Grants, candidate_pod: Pod) -> AdmissionResult:
-        """Run admission as a dry run against the allocations in `grants`.
-
-        To simulate deleting a pod, omit its allocation from `grants`.
-        """
-        here = {uid: record for uid, record in state.pods.items() if holds(grants, uid) or not holds(state.grants, uid)}
-        here_now = replace(state, grants=grants, pods=here)
-        found = admit_pod(managers, capacity, here_now, candidate_pod, hugepages, devices, amounts)
-        return reject_if_exclusive(found, candidate_pod) if is_paused else found
+        found = trials.admit(grants, candidate_pod)
+        return reject_if_exclusive(found, pod) if is_paused else found
 
     return derive(
         managers,

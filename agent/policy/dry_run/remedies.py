@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from agent.model.podresources import NodeDevices
 from agent.model.state import PodPhase, PodRecord, ResizeState, State
 from agent.policy.admission.advice import LESS_STRICT
+from agent.policy.admission.referral import refer_to_explain
 from agent.policy.differences import RESIZE_REASONS
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
@@ -20,11 +21,11 @@ from agent.policy.reconcile.preview import hint_for_infeasible_resize
 from agent.policy.reconcile.queue_gate import OVER_QUEUE
 from agent.policy.reconcile.steps import Reconciliation, place, try_admit
 from agent.policy.room import numa_nodes_of_pod, waiting_target
+from agent.policy.topologymanager.options import TopologyPolicyName
 
-# A trial repeats every waiting resize, and an Event's trials run in the reconcile loop.
+# A trial repeats every waiting resize, and competes with the reconcile loop for the interpreter.
 _MAX_NEIGHBORS = 12
 _MAX_REPEATED_RESIZES = 48  # in the trials without the neighbors of one pod
-_MAX_ADVISED_PODS = 8
 LAST_RESORT = "request another size, such as the previous one"
 _GAVE_UP = f"{LAST_RESORT}; the search for other remedies stopped at its limit"
 
@@ -71,9 +72,10 @@ class RemedyFinder:
         self._rejected = [entry.pod for entry in rejected if entry.claims_room and entry.pod.uid not in state.pods]
         self._amounts = PodAmounts()
         self._without: dict[str, Reconciliation] = {}
+        self._with_policy: dict[TopologyPolicyName, Reconciliation] = {}
         self.waiting = [uid for uid, record in state.pods.items() if has_waiting_resize(record)]
 
-    def find(self, uid: str) -> Remedies:
+    def find(self, uid: str, *, may_search: bool = True) -> Remedies:
         """Return the remedies for a pod of the state."""
         if uid not in self.waiting:
             return Remedies()
@@ -81,16 +83,15 @@ class RemedyFinder:
             return Remedies(hint)
         if self._is_paused:
             return Remedies(PAUSED_HINT)
-        if uid not in self.waiting[:_MAX_ADVISED_PODS]:
-            return Remedies(_GAVE_UP)
+        if not may_search:
+            return Remedies(refer_to_explain(self._state.pods[uid].pod.namespaced_name))
         ways = ["recreate the pod with the new size"] if self.fits_if_recreated(uid) else []
         neighbors, is_complete = self._list_neighbors(uid)
         in_the_way = [other for other in neighbors if _is_resized(self._delete(other.pod.uid), uid)]
         if in_the_way:
             ways.append(self._advise_on_neighbors(in_the_way))
         for policy in LESS_STRICT.get(self._managers.topology.name, ()):
-            looser = replace(self._managers, topology=replace(self._managers.topology, name=policy))
-            if _is_resized(self._retry(looser), uid):
+            if _is_resized(self._use_policy(policy), uid):
                 ways.append(f"use topologyManagerPolicy: {policy}")
                 break
         fallback = LAST_RESORT if is_complete else _GAVE_UP
@@ -150,6 +151,12 @@ class RemedyFinder:
             self._without[uid] = self._retry(self._managers, self._state.pods[uid])
         return self._without[uid]
 
+    def _use_policy(self, policy: TopologyPolicyName) -> Reconciliation:
+        if policy not in self._with_policy:
+            looser = replace(self._managers, topology=replace(self._managers.topology, name=policy))
+            self._with_policy[policy] = self._retry(looser)
+        return self._with_policy[policy]
+
     def _retry(self, managers: Managers, deleted: PodRecord | None = None) -> Reconciliation:
         """Serve every admitted pod that waits, because another pod may take the room first."""
         run = self._start_run(managers, self._state)
@@ -161,7 +168,7 @@ class RemedyFinder:
 
     def _start_run(self, managers: Managers, state: State) -> Reconciliation:
         seen = Observation(devices=self._devices)
-        return Reconciliation(managers, self._node, state, seen, state, self._amounts, advises=False)
+        return Reconciliation(managers, self._node, state, seen, state, self._amounts)
 
 
 def _is_resized(run: Reconciliation, uid: str) -> bool:

@@ -2,27 +2,37 @@
 
 A reconciliation repeats an admission only if it may succeed, so the amounts in an older rejection can be out of date. They are
 brought up to date here, when they are shown, and at most once for each state. Nothing here is saved or decides anything.
+The searches for advice run in the reader's thread. They are bounded, because they compete with the loop for the interpreter.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import count
 
+from agent.model.pod import Pod
 from agent.model.problems import Problem
 from agent.model.state import PodRecord, ResizeState, State
+from agent.policy.admission.advice import advised
+from agent.policy.allocation.result import AdmissionResult
 from agent.policy.dry_run.remedies import RemedyFinder
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity, PodAmounts
 from agent.policy.pods.host_workloads import is_host_workload
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, unplaced
 from agent.policy.reconcile.edits import describe_rejected_edit
 from agent.policy.reconcile.handlers import ask
 from agent.policy.reconcile.observation import INVALID_PREFERENCE, Observation, Refused
 from agent.policy.reconcile.pin_changes import with_pins
 from agent.policy.reconcile.queue_gate import AWAITING_QUEUE
-from agent.policy.reconcile.steps import Handlers, Reconciliation, place, try_resizes
+from agent.policy.reconcile.steps import Adviser, Handlers, Reconciliation, place, try_resizes
 from agent.policy.reconcile.suspension import contain_errors
+
+_MAX_ADVISED_PODS = 8  # rejected pods, and as many unplaced ones. The others are referred to `explain`.
+_MAX_REPEATED_RESIZES = 64  # the advised resizes times the waiting ones, all of which each trial repeats
 
 
 @dataclass(frozen=True, eq=False)
@@ -40,6 +50,7 @@ class WaitingPods:
     handlers: Handlers = ()
     # by name: a rejection and its current form without advice. It depends only on the node, so it outlives other changes.
     repeated: dict[str, tuple[Refused, Refused]] = field(default_factory=dict)
+    failures: dict[str, Problem] = field(default_factory=dict, init=False)  # of the searches so far, by their error
 
     def follow(self, new: WaitingPods) -> WaitingPods:
         """Return `new` with the results that are still valid; this same object if nothing that it shows has changed."""
@@ -58,7 +69,7 @@ class WaitingPods:
         return contain_errors(with_pins(self.handlers), self._advise)[0]
 
     def _advise(self, handlers: Handlers) -> Mapping[str, Refused]:
-        run = self.start_run()
+        run = replace(self.start_run(), adviser=self._make_adviser())
         for name, rejection in self.rejected.items():
             run.refused[name] = rejection if rejection.detail.is_from_handler else repeat_admission(run, rejection)
         ask(handlers, lambda handler: handler.advise(run))
@@ -68,6 +79,43 @@ class WaitingPods:
     def shown_state(self) -> State:
         """The state with the current messages of the unplaced pods and of the resizes that wait."""
         return contain_errors(self.handlers, self._retry_admitted_pods)[0]
+
+    @cached_property
+    def advised_state(self) -> State:
+        """The same, with advice in the messages of the unplaced pods."""
+        run = replace(self.start_run(), adviser=self._make_adviser())
+        pods = dict(self.shown_state.pods)
+        marks = [(record, record.unplaced) for record in pods.values() if record.unplaced is not None]
+        for record, mark in marks[:_MAX_ADVISED_PODS]:
+            result = run.admit(record.pod, record.source)
+            if result.reason == mark.reason:
+                pods[record.pod.uid] = replace(record, unplaced=unplaced(result))
+        return replace(self.shown_state, pods=pods)
+
+    def _make_adviser(self) -> Adviser:
+        """Return an adviser that searches for the first few pods."""
+        searches = count()
+
+        def advise(run: Reconciliation, pod: Pod, source: str, result: AdmissionResult) -> AdmissionResult | None:
+            if next(searches) < _MAX_ADVISED_PODS:
+                node = None if admitted_by_kubelet(source) else run.node
+                devices, hugepages = run.devices_of(pod), run.seen.hugepages
+                with self._containing_errors():
+                    return advised(
+                        run.managers, node, run.state, pod, result, devices, run.amounts, hugepages=hugepages
+                    )
+            return None
+
+        return advise
+
+    @contextmanager
+    def _containing_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - a bug in a search must cost only its hint
+            message = f"a hint is missing because of an internal error: {type(error).__name__}: {error}"
+            remedy = "pinning is not affected; please report this bug with the output of `pinfold gather`"
+            self.failures[message] = Problem(message, remedy=remedy).escaped()
 
     def _retry_admitted_pods(self, handlers: Handlers) -> State:
         state = self.state
@@ -85,15 +133,20 @@ class WaitingPods:
     @cached_property
     def resize_hints(self) -> Mapping[str, str]:
         """What would end each waiting resize, by UID."""
-        finder = RemedyFinder(
-            self.managers,
-            self.node,
-            self.state,
-            self.seen.devices,
-            is_paused=self.seen.paused,
-            rejected=self.rejected.values(),
-        )
-        return {uid: finder.find(uid).hint for uid in finder.waiting}
+        hints = {}
+        with self._containing_errors():
+            finder = RemedyFinder(
+                self.managers,
+                self.node,
+                self.state,
+                self.seen.devices,
+                is_paused=self.seen.paused,
+                rejected=self.rejected.values(),
+            )
+            for number, uid in enumerate(finder.waiting, 1):
+                with self._containing_errors():
+                    hints[uid] = finder.find(uid, may_search=number * len(finder.waiting) <= _MAX_REPEATED_RESIZES).hint
+        return hints
 
     def list_rejected_edits(self) -> list[Problem]:
         """Describe each pod that does not follow its manifest, and will not without a change."""
@@ -117,7 +170,8 @@ class WaitingPods:
 
 def repeat_admission(run: Reconciliation, rejection: Refused) -> Refused:
     """Return the rejection that the node would give a waiting pod now; the same one if it is current or the pod fits."""
-    if not rejection.claims_room or rejection.pod.uid in run.state.pods or rejection.detail.pods is run.state.pods:
+    is_current = rejection.detail.pods is run.state.pods and run.adviser is None
+    if not rejection.claims_room or rejection.pod.uid in run.state.pods or is_current:
         return rejection
     result = run.admit(rejection.pod, "manifests")
     if result.admitted:

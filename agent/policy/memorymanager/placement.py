@@ -58,7 +58,7 @@ def allocate_memory(
     if breaks_groups(machine, nodes):
         raise MemoryAllocationError(
             "[memorymanager] preferred hint violates NUMA node allocation",
-            hint=f"{_GROUP_RULE}; set topologyManagerPolicy: none to let the memory manager choose the NUMA nodes",
+            hint=_GROUP_RULE,
         )
     return place(machine, request, nodes, reusable)
 

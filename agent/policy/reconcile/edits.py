@@ -11,6 +11,7 @@ from agent.model.state import PodPhase, PodRecord, State
 from agent.model.verdicts import format_cause
 from agent.policy.admission.lint import LintSeverity
 from agent.policy.admission.pod import admit_pod
+from agent.policy.admission.referral import with_referral
 from agent.policy.grants import holds, remove
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity
@@ -64,7 +65,9 @@ def keep_running(
         without = replace(state, pods=others, grants=remove(managers, state.grants, uid))
         pod = replace(desired.pod, uid=uid)
         result = admit_pod(managers, node, without, pod)
-        if is_paused and result.admitted and holds(result.grants, uid):
+        if not result.admitted:
+            result = with_referral(result, "FILE")
+        elif is_paused and holds(result.grants, uid):
             result = paused(result)
         rejection = ask(handlers, methodcaller("check_replacement", state, pod)) if result.admitted else result
         if rejection is None:

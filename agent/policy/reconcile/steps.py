@@ -7,7 +7,7 @@ when the pod or the configuration changes.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from operator import attrgetter
@@ -18,8 +18,8 @@ from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
 from agent.model.resource_claims import NO_CLAIMS
 from agent.model.state import Grants, Obligation, PodPhase, PodRecord, ResizeState, State
-from agent.policy.admission.advice import advised
 from agent.policy.admission.pod import INVALID_POD, admit_pod
+from agent.policy.admission.referral import with_referral
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.differences import Difference, Reason, find_obligations
 from agent.policy.grants import (
@@ -41,7 +41,6 @@ from agent.policy.pods.cpu_preferences import change_record, grant_preferences
 from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import (
-    PAUSED,
     PAUSED_MESSAGE,
     admitted_by_kubelet,
     describe_obstacle,
@@ -88,6 +87,8 @@ from agent.policy.resize.state import answered, edited, same_sizes
 from agent.policy.room import waiting_target
 
 Handlers = Sequence[AdmissionHandler["Reconciliation"]]
+# searches for the hint of a rejection, given the pod and its source; returns None if it does not
+Adviser = Callable[["Reconciliation", Pod, str, AdmissionResult], AdmissionResult | None]
 _get_metadata = attrgetter("labels", "annotations", "priority", "priority_class_name")
 
 
@@ -112,7 +113,7 @@ class Reconciliation:
     handlers: Handlers = ()
     # the edits that a handler applies itself, ahead of the resizes
     postponed: list[tuple[AdmissionHandler[Reconciliation], DesiredPod]] = field(default_factory=list)
-    advises: bool = True  # whether rejections get a verified hint, which costs several more admissions
+    adviser: Adviser | None = None  # the reconcile loop has none, because a container's start waits for it
     tolerance_bytes: int = DEFAULT_TOLERANCE_BYTES  # by how much a NUMA node's allocations may exceed its memory
     obstacles: dict[str, Difference] = field(default_factory=dict)  # by UID: why an allocation could not be resized
 
@@ -198,7 +199,7 @@ class Reconciliation:
         claimed = self.seen.devices.claims.get(pod.uid, NO_CLAIMS).devices
         return Decision(event, pod, devices=result.devices, reserved=result.reserved, claimed=claimed)
 
-    def admit(self, pod: Pod, source: str, *, needs_hint: bool = True) -> AdmissionResult:
+    def admit(self, pod: Pod, source: str) -> AdmissionResult:
         """Decide whether a pod can be admitted now. The node capacity check is skipped if a kubelet has admitted the pod."""
         node = None if admitted_by_kubelet(source) else self.node
         devices = self.devices_of(pod)
@@ -210,14 +211,11 @@ class Reconciliation:
             result = admit_without_claims(pod, devices, admit)
         if self.seen.paused and result.admitted and holds(result.grants, pod.uid):
             return paused(result)
-        return self.add_hint(pod, source, result) if needs_hint else result
-
-    def add_hint(self, pod: Pod, source: str, result: AdmissionResult) -> AdmissionResult:
-        """Return a rejection with verified advice on how to get the pod admitted."""
-        if result.admitted or result.reason == PAUSED or not self.advises:
+        if result.admitted:
             return result
-        node = None if admitted_by_kubelet(source) else self.node
-        return advised(self.managers, node, self.state, pod, result, self.devices_of(pod), self.amounts)
+        if self.adviser is not None and (advised := self.adviser(self, pod, source, result)):
+            return advised
+        return with_referral(result, pod.namespaced_name, devices)
 
     def reject(self, rejection: Refused, event: DecisionKind, result: AdmissionResult | None = None) -> None:
         """Record why a pod is not admitted, with the node's result if that is the cause. Each reason is logged once."""
@@ -716,7 +714,7 @@ def _admit_kubelet_pod(run: Reconciliation, record: PodRecord) -> None:
 
 def _admit_manifest_pod(run: Reconciliation, record: PodRecord) -> None:
     position = len(run.decisions)  # an admission is logged before the handlers' warnings about it
-    result = run.admit(record.pod, record.source, needs_hint=False)
+    result = run.admit(record.pod, record.source)
     if result.reason != INVALID_POD and ask(
         run.handlers, lambda handler: handler.blocks_admission(run, record, result)
     ):
@@ -724,7 +722,6 @@ def _admit_manifest_pod(run: Reconciliation, record: PodRecord) -> None:
     if result.admitted:
         run.decisions.insert(position, _commit_admission(run, record, result))
     else:
-        result = run.add_hint(record.pod, record.source, result)
         detail = WaitDetail(pods=run.state.pods)
         rejection = Refused(record.pod, result.reason, result.message, result.hint, detail=detail)
         run.reject(rejection, DecisionKind.REFUSED, result)

@@ -120,7 +120,7 @@ def describe_wait(waiting: WaitingPods, queues: QueueInputs, name: str) -> Local
 def update_messages(waiting: WaitingPods, handler: QueueHandler, label: str) -> Mapping[str, Refused]:
     """Return the rejections, with current amounts in the messages of the pods in queues. The hints are not usable."""
     rejections = dict(waiting.rejected)
-    run = replace(waiting.start_run(), advises=False)
+    run = waiting.start_run()
     for pod in find_waiting_pods(run.state, waiting.rejected):
         name = pod.namespaced_name
         rejection = rejections[name]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
@@ -12,15 +13,21 @@ import pytest
 
 from agent.display.explanation import explain
 from agent.model.pod import Pod
+from agent.model.podresources import PodDevices
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, PodRecord, State
+from agent.policy.admission.advice import advised
 from agent.policy.admission.pod import admit_pod
+from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.grants import fresh, remove
 from agent.policy.managers import Managers
 from agent.policy.node_fit import NodeCapacity
+from agent.policy.reconcile.decide import decide
+from agent.policy.reconcile.observation import DesiredPod, Observation
 from tests.policy.cpu_machines import regular
+from tests.policy.resizing import EXCLUSIVE
 from tests.support.nodes import GIB, named, node
-from tests.support.pods import guaranteed
+from tests.support.pods import app, guaranteed
 
 POLICIES = ("none", "best-effort", "restricted", "single-numa-node")
 
@@ -106,3 +113,124 @@ def test_hint_does_not_suggest_waiting_when_pod_exceeds_node_capacity() -> None:
     state = State(Epoch(1, "0" * 16), grants=fresh(managers))
     told = explain(managers, room, state, named("big", guaranteed("4"))).encoded
     assert told["hint"] == "request at most 1 CPU; the pod would not fit on this node even without other pods"
+
+
+class Host:
+    """A host with manifest pods. Its NUMA nodes have 16 CPUs and 16 GiB each, and CPU 0 is reserved."""
+
+    def __init__(self, numa=2, **config):
+        gates = {**EXCLUSIVE, "PodLevelResourceManagers": True}
+        self.managers = node(regular(16 * numa, numa=numa, smt=2), memory_gib=16, feature_gates=gates, **config)
+        self.room = NodeCapacity({}, {"cpu": Quantity.of(16 * numa - 1), "memory": Quantity.of(16 * numa * GIB)})
+        self.state = State(Epoch(1, "0" * 16), grants=fresh(self.managers))
+        self.pods = {}
+
+    def plan(self, pod):
+        wanted = [DesiredPod(each) for each in {**self.pods, pod.uid: pod}.values()]
+        return decide(self.managers, self.room, self.state, Observation(wanted), {})
+
+    def add(self, name, cpus, memory="1Gi"):
+        pod = named(name, guaranteed(str(cpus), memory))
+        if not (plan := self.plan(pod)).refused:
+            self.state, self.pods[pod.uid] = plan.state, pod
+
+    def explain(self, pod):
+        """Return the explanation of a rejected pod, after checking that the status says the same."""
+        waiting = WaitingPods(self.managers, self.room, self.state, Observation(), self.plan(pod).refused)
+        rejection = waiting.advised[pod.namespaced_name]
+        told = explain(self.managers, self.room, self.state, pod)
+        assert (rejection.message, rejection.hint) == (told.encoded["message"], told.encoded["hint"])
+        return told
+
+    def admit(self, pod, devices):
+        result = admit_pod(self.managers, None, self.state, pod, devices=devices)
+        return advised(self.managers, None, self.state, pod, result, devices)
+
+
+def shaped(shape, cpus):
+    main = guaranteed(str(cpus), "2Gi")
+    if shape == "container":
+        return named("new", main)
+    if shape == "with a sidecar":
+        return named("new", main, guaranteed("500m", name="proxy"))
+    containers = [app()] if shape == "pod-level" else [guaranteed("4"), app(name="proxy")]
+    return replace(named("new", *containers), resources=main.resources)
+
+
+@pytest.mark.parametrize(
+    "seeds", [pytest.param(range(30), id="quick"), pytest.param(range(30, 300), id="long", marks=pytest.mark.long)]
+)
+def test_hint_has_the_largest_admitted_size_as_explain_does(seeds):
+    covered = Counter()
+    for seed in seeds:
+        rng = random.Random(seed)
+        numa = rng.choice((2, 3))
+        host = Host(
+            numa,
+            topology_policy=rng.choice(POLICIES),
+            topology_scope=rng.choice(("container", "pod", "pod")),
+            memory_policy=rng.choice(("None", "Static")),
+            cpu_options=rng.choice(({}, {"full-pcpus-only": "true"})),
+        )
+        for name in "abc":
+            host.add(name, rng.choice((4, 6, 6, 10, "6500m")))
+        host.add("a", rng.choice((10, 12, 14)))  # a resize, which often waits
+        for shape in "container", "with a sidecar", "pod-level", "pod-level with a slice":
+            asked = rng.randint(6, 12 * numa)
+            if not host.plan(shaped(shape, asked)).refused:
+                continue
+            told = host.explain(shaped(shape, asked)).encoded
+            admitted = (cpus for cpus in range(asked - 1, 0, -1) if not host.plan(shaped(shape, cpus)).refused)
+            largest = next(admitted, None)
+            offered = re.findall(r"at most (\d+) CPU", told["hint"])
+            if largest is None:
+                assert not offered or told["nearest"]["container"], (seed, shape)
+                continue
+            assert (offered, told["nearest"]["fits"]) == ([str(largest)], largest), (seed, shape)
+            covered[shape] += 1
+            covered["beside a resize"] += "deferred resize" in told["message"]
+    assert len(+covered) == 5, covered
+
+
+def test_hint_names_the_shared_pod_that_holds_the_other_cpus():
+    host = Host(topology_policy="single-numa-node")
+    for name, cpus in ("db", 10), ("cache", 9), ("web", "8500m"):
+        host.add(name, cpus)
+    assert host.explain(shaped("container", 15)).encoded["hint"] == (
+        "request at most 3 CPUs (the other free CPUs are requested in the shared pool, by default/web), "
+        "or wait for other pods to terminate"
+    )
+
+
+def test_cpus_that_a_resize_reserves_are_not_shown_as_free():
+    host = Host(topology_policy="single-numa-node")
+    for name, cpus in ("db", 15), ("broker", 6), ("web", 4), ("broker", 14):
+        host.add(name, cpus)
+    told = host.explain(shaped("container", 8))
+    assert "(free: 0 on NUMA 0, 0 on NUMA 1); held by the deferred resize of default/broker (6 CPUs" in told.text
+    assert "NUMA 1: 0 of 16 assignable CPUs free" in told.text
+    assert told.encoded["hint"] == "wait for other pods to terminate"
+
+
+GPUS = {"example.com/gpu": (0b01, 0b10)}
+ON_BOTH_NODES = PodDevices({"app": GPUS}, GPUS)
+
+
+def test_pod_with_devices_on_two_numa_nodes_is_advised_to_grow():
+    host = Host(topology_policy="restricted")
+    hint = host.admit(shaped("container", 4), ON_BOTH_NODES).hint
+    assert "; raise the request to 17 CPUs, or use topologyManagerPolicy: best-effort" in hint
+    assert [cpus for cpus in range(1, 18) if host.admit(shaped("container", cpus), ON_BOTH_NODES).admitted] == [17]
+
+
+@pytest.mark.parametrize("policy", ["none", "best-effort", "restricted"])
+def test_hint_names_the_small_pod_that_keeps_memory_from_spanning_numa_nodes(policy):
+    host = Host(topology_policy=policy, memory_policy="Static")
+    server = named("server", guaranteed("20", "28Gi"))
+    assert host.admit(server, ON_BOTH_NODES).admitted
+    host.add("logs", "100m", "128Mi")
+    hint = host.admit(server, ON_BOTH_NODES).hint
+    assert "it would fit without default/logs" in hint
+    assert "topologyManagerPolicy" not in hint
+    for memory in re.findall(r"at most (\w+) of memory", hint):
+        assert host.admit(named("server", guaranteed("20", memory)), ON_BOTH_NODES).admitted

@@ -36,18 +36,10 @@ def test_message_shows_free_and_assignable_cpus_of_each_numa_node() -> None:
         "topologyManagerPolicy restricted requires the fewest NUMA nodes whose total capacity covers the request (1); "
         "there is no such placement for cpu"
     )
-    assert verdict.hint.startswith("at most 2 CPUs would fit on one NUMA node now")
 
 
 def test_rejection_explains_single_numa_node_requirement() -> None:
     assert "a single NUMA node; there is no such placement for cpu" in admit_on_fragmented_node("single-numa-node").rule
-    assert admit_on_fragmented_node("single-numa-node", "5").hint.startswith("at most 2 CPUs")
-
-
-def test_rejection_explains_that_no_numa_node_is_large_enough() -> None:
-    managers = node(regular(8, numa=2), topology_policy="single-numa-node")
-    verdict = assert_rejected(admit(managers, admitted(managers), named("p", guaranteed("6"))))
-    assert verdict.hint == "no NUMA node is large enough; request less, or use topologyManagerPolicy: restricted"
 
 
 def admit_after_init_container() -> AdmissionResult:
@@ -71,15 +63,6 @@ def test_rejection_names_resources_that_cannot_share_a_numa_node() -> None:
     verdict = assert_rejected(admit(managers, admitted(managers, *fillers), named("p", guaranteed("2", "2Gi"))))
     assert verdict.rule.endswith("a single NUMA node; cpu and memory have no preferred hint in common")
     assert f"memory: requested {2 * GIB} (2 GiB); NUMA node 0 has" in verdict.message
-    assert verdict.hint.startswith("request less cpu or memory")
-
-
-def test_hint_reports_free_cpu_count_when_request_is_too_large() -> None:
-    managers = node(regular(8, numa=2), topology_policy="restricted")
-    verdict = assert_rejected(
-        admit(managers, admitted(managers, named("a", guaranteed("2"))), named("p", guaranteed("6")))
-    )
-    assert verdict.hint == "5 CPUs are free: request less, or delete other pods"
 
 
 def test_message_summarizes_numa_nodes_beyond_the_first_eight() -> None:

@@ -22,7 +22,7 @@ from tests.support.state_managers import rules
 ALL_THREE = "recreate the pod with the new size, or recreate test/pod-web, or use topologyManagerPolicy: best-effort"
 
 
-def test_status_explain_and_the_event_name_the_remedies(tmp_path):
+def test_status_and_explain_name_the_remedies_and_the_event_refers_to_them(tmp_path):
     under = rules(managers(machine({0: "0-3", 1: "4-7"}), topology_policy="single-numa-node"))
     with gated(tmp_path, under) as node:
         node.list_pod(pod("web", cpu="2"))
@@ -34,7 +34,7 @@ def test_status_explain_and_the_event_name_the_remedies(tmp_path):
     assert [each["resizeHint"] for each in status["pods"]] == [ALL_THREE, "", ""]
     assert f"hint: {ALL_THREE}" in explained["text"]
     assert explained["json"]["podsInTheWay"] == ["test/pod-web"]
-    assert [(each.reason, each.message.endswith(f"({ALL_THREE})")) for each in node.events] == [
+    assert [(each.reason, "`pinfold explain test/pod-db`" in each.message) for each in node.events] == [
         ("ResizeDoesNotFit", True)
     ]
     assert "pod-web" not in str(Redaction(b"key").status(status))

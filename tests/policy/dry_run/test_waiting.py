@@ -1,20 +1,28 @@
-"""An unplaced pod follows edits of its annotations, and its message follows the node."""
+"""An unplaced pod follows edits of its annotations, and its message follows the node. Only readers pay for advice."""
 
 from __future__ import annotations
 
+import threading
 from dataclasses import replace
+
+import pytest
 
 from agent.model.cpuset import CPUSet
 from agent.model.machine import RawCPU, discover
 from agent.model.pod import PREFER_ISOLATED
 from agent.model.state import EMPTY_STATE
+from agent.policy.admission.advice import AdmissionTrials
+from agent.policy.dry_run.remedies import RemedyFinder
 from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.grants import fresh
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide
 from agent.policy.reconcile.observation import DesiredPod, Observation
+from tests.policy import nodes
 from tests.support.nodes import named, node
 from tests.support.pods import guaranteed
+from tests.support.start_gate import gated
+from tests.support.state_managers import rules
 
 TOPOLOGY = discover(RawCPU(cpu, cpu, 0, 0) for cpu in range(8))
 CAPACITY = NodeCapacity({}, {}, has_kubelet=True)
@@ -40,3 +48,67 @@ def test_unplaced_pod_is_shown_with_the_cpus_that_are_free_now():
     shown = WaitingPods(managers, CAPACITY, state, Observation()).shown_state
     assert "available=4" in state.pods["b"].unplaced.message
     assert "available=1" in shown.pods["b"].unplaced.message
+
+
+def crowd(agent, count):
+    """Fill a NUMA node, and then let `count` resizes and as many new pods wait."""
+    for number in range(14):
+        agent.list_pod(nodes.pod(f"p{number}", cpu="1"))
+    for number in range(count):
+        agent.list_pod(nodes.pod(f"p{number}", cpu="2"))
+        agent.list_pod(nodes.pod(f"large{number}", cpu="17"))
+
+
+@pytest.fixture
+def agent(tmp_path):
+    managers = nodes.managers(nodes.machine({0: "0-15", 1: "16-31"}), topology_policy="single-numa-node")
+    with gated(tmp_path, rules(managers)) as running:
+        yield running
+
+
+def record_threads(monkeypatch, owner, name):
+    """Return a list that gets the thread of each call of a method."""
+    threads, method = [], getattr(owner, name)
+
+    def recorded(*arguments):
+        threads.append(threading.current_thread())
+        return method(*arguments)
+
+    monkeypatch.setattr(owner, name, recorded)
+    return threads
+
+
+def test_only_a_reader_searches_and_only_once_for_a_few_pods(agent, monkeypatch):
+    sizes = record_threads(monkeypatch, AdmissionTrials, "admit")
+    remedies = record_threads(monkeypatch, RemedyFinder, "_retry")
+    crowd(agent, 10)
+    assert (sizes, remedies) == ([], [])
+
+    for _ in range(2):
+        pods = agent.daemon.call("status", {})["pods"]
+    assert {*sizes, *remedies} == {threading.current_thread()}
+    assert len(sizes) == 8 * 5
+    assert len(remedies) <= 12
+    assert ["request at most 16 CPUs" in pod["unplaced"] for pod in pods if pod["unplaced"]] == [True] * 8 + [False] * 2
+    assert ["pinfold explain" in pod["resizeHint"] for pod in pods if pod["resizeHint"]] == [False] * 6 + [True] * 4
+
+    for name, advice in ("large9", "request at most 16 CPUs"), ("p9", "recreate the pod"):
+        text = agent.daemon.call("explain", {"pod": f"test/pod-{name}"})["pods"][0]["text"]
+        assert advice in text
+        assert "pinfold explain" not in text
+
+
+@pytest.mark.parametrize(("owner", "method"), [(AdmissionTrials, "admit"), (RemedyFinder, "_retry")])
+def test_error_in_a_search_costs_only_its_hint(agent, monkeypatch, owner, method):
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, method, lambda *_: 1 / 0)
+        crowd(agent, 1)
+        agent.list_pod(nodes.pod("plain", cpu="2"))
+        status = agent.daemon.call("status", {})
+    assert status["ready"]
+    assert status["pods"][-1]["containers"][0]["cpus"] == "16-17"
+    assert sum("ZeroDivisionError" in problem for problem in status["problems"]) == 1
+    assert ("request at most" in str(status)) is (owner is RemedyFinder)
+    assert ("recreate the pod with" in str(status)) is (owner is AdmissionTrials)
+    agent.list_pod(nodes.pod("next", cpu="1"))
+    assert "ZeroDivisionError" not in str(agent.daemon.call("status", {}))

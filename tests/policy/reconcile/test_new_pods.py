@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from agent.model.pod import ContainerStatus, Pod, PodStatus
 from agent.model.quantity import Quantity
 from agent.policy.admission.pod import admit_pod
+from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.grants import fresh, refit
 from agent.policy.node_fit import NodeCapacity
 from agent.policy.reconcile.decide import decide
@@ -279,7 +280,10 @@ def test_rejection_hint_names_terminating_pod_that_will_free_resources() -> None
     here.reconcile(A, B)
     here.reconcile(B, alive=frozenset({("a", "app")}))
     assert here.reconcile(B, C, alive=frozenset({("a", "app")})) == "refused c"
-    assert here.refused["default/c"].hint == "wait: default/a is already terminating, which will free enough resources"
+    waiting = WaitingPods(here.managers, SMALL, here.state, Observation(), here.refused)
+    assert (
+        waiting.advised["default/c"].hint == "wait: default/a is already terminating, which will free enough resources"
+    )
 
 
 @pytest.mark.parametrize("source", ["manifests", "apiserver"])

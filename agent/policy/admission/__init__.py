@@ -39,5 +39,6 @@ With 2 CPUs in `.spec.resources`, `app` takes both, none is left for `log`, and 
 Other files: placements.py derives each container's CPUs and memory nodes from the result, explain.py collects the
 numbers behind a decision, advice.py suggests how to get a rejected pod admitted, sharing.py explains why a container has
 no exclusive CPUs, and lint.py and metadata_lint.py find mistakes in a pod manifest without a machine.
-device_preferences.py has the advice for pods with both devices and CPU preferences.
+device_preferences.py has the advice for pods with both devices and CPU preferences. referral.py has the hints of the
+reconcile loop, which searches for no advice.
 """

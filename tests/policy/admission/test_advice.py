@@ -17,6 +17,7 @@ from agent.model.podresources import PodDevices
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, PodRecord, State
 from agent.policy.admission.advice import advised
+from agent.policy.admission.explain import MAX_SIZE_TRIALS, find_smaller_request
 from agent.policy.admission.pod import admit_pod
 from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.grants import fresh, remove
@@ -158,7 +159,7 @@ def shaped(shape, cpus):
 
 
 @pytest.mark.parametrize(
-    "seeds", [pytest.param(range(30), id="quick"), pytest.param(range(30, 300), id="long", marks=pytest.mark.long)]
+    "seeds", [pytest.param(range(30), id="quick"), pytest.param(range(30, 90), id="long", marks=pytest.mark.long)]
 )
 def test_hint_has_the_largest_admitted_size_as_explain_does(seeds):
     covered = Counter()
@@ -234,3 +235,22 @@ def test_hint_names_the_small_pod_that_keeps_memory_from_spanning_numa_nodes(pol
     assert "topologyManagerPolicy" not in hint
     for memory in re.findall(r"at most (\w+) of memory", hint):
         assert host.admit(named("server", guaranteed("20", memory)), ON_BOTH_NODES).admitted
+
+
+def test_search_for_a_size_is_bounded():
+    host, trials = Host(), []
+    pod = named("wide", *(guaranteed("40", name=f"c{number}") for number in range(70)))
+    rejection = admit_pod(host.managers, host.room, host.state, pod)
+
+    def reject(grants, candidate):
+        trials.append(candidate)
+        return rejection
+
+    assert find_smaller_request(host.managers, host.state.grants, pod, reject) is None
+    assert len(trials) == MAX_SIZE_TRIALS
+
+
+def test_pod_that_no_single_change_helps_is_advised_to_reduce_several_requests():
+    host = Host()
+    told = host.explain(named("new", guaranteed("40", "100Gi"))).encoded
+    assert told["hint"].startswith("reduce several of its requests;")

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
+from agent.model.state import EMPTY_STATE
+from agent.policy.admission.advice import advised
 from agent.policy.admission.pod import admit
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, Managers, start
@@ -49,7 +53,8 @@ def test_best_effort_policy_can_reject_pod_on_emulated_numa_nodes() -> None:
     outcomes = {}
     for policy in ("best-effort", "none"):
         managers = with_memory("0 1 2 3", {numa: {"memory": 1000 * MIB} for numa in range(8)}, policy, {0: 400 * MIB})
-        outcomes[policy] = admit(managers, admitted(managers, small), large)
+        state = replace(EMPTY_STATE, grants=admitted(managers, small))
+        outcomes[policy] = advised(managers, None, state, large, admit(managers, state.grants, large))
     assert "preferred hint violates NUMA node allocation" in outcomes["best-effort"].message
     assert "topologyManagerPolicy: none" in outcomes["best-effort"].hint
     assert memory_of(outcomes["none"].grants, "large") == f"app={600 / 1024:g}@1"

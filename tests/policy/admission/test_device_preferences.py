@@ -16,8 +16,10 @@ from agent.formats.workloads.pod_templates import decode_templates
 from agent.model.cpuset import CPUSet
 from agent.model.pod import CPU_PREFERENCES
 from agent.model.podresources import CPU_TOKENS, NodeDevices
+from agent.policy.dry_run.waiting import WaitingPods
 from agent.policy.managers import start
 from agent.policy.reconcile.devices import misaligned
+from agent.policy.reconcile.observation import Observation
 from tests.fleet.fitting import spec, workload
 from tests.policy.cpu_machines import regular
 from tests.support.extender_cluster import Cluster, pending
@@ -71,7 +73,8 @@ def ask_everyone(cluster, preferences, cpus=2):
     tokens = {"new": frozenset(f"0-{index}" for index in range(cpus))}
     worker.devices = replace(worker.devices, pods={"new": {"app": {GPU: (1,)}}}, tokens=tokens)
     worker.run(pod)
-    mark = worker.state.pods["new"].unplaced or misaligned(worker.managers, worker.state, worker.devices).get("new")
+    shown = WaitingPods(worker.managers, capacity, worker.state, Observation(devices=worker.devices)).advised_state
+    mark = shown.pods["new"].unplaced or misaligned(worker.managers, worker.state, worker.devices).get("new")
     return answers | {"status": mark.message if mark else ""}
 
 

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import inspect
+import traceback
 
 import pytest
 
 from agent.accountant.service import AccountantService
+from agent.daemon.control import ControlMethods
 from agent.daemon.host_queues.access import QueueAccess
 from agent.errors import AgentError
 from agent.model.pod import CPU_PREFERENCES
 from agent.model.state import PodPhase, ResizeState
 from agent.node.cgroups.exec import ExecCgroups
+from agent.policy.admission.advice import AdmissionTrials
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile import steps
 from agent.policy.reconcile.handlers import AdmissionHandler
@@ -23,6 +26,7 @@ from agent.queues.host.membership import RemoteAnswers
 from agent.queues.host.overtaking import WaitingLines
 from tests.commands.pinned_host import Host
 from tests.daemon.queued_host import LABEL, QueuedHost, queue
+from tests.support.agents import pod_text
 from tests.support.service_node import PID
 
 HOOKS = [name for name, member in vars(AdmissionHandler).items() if inspect.isfunction(member)]
@@ -137,6 +141,25 @@ def test_a_pin_awaits_the_accountant_unless_the_handler_fails(tmp_path, monkeypa
         inject(monkeypatch, QueueHandler, "is_provisional")
         with pytest.raises(AgentError, match="was rejected: waiting for the accountant"):
             host.host.agent.call("pin-confirm", {"manifest": manifest})
+
+
+@pytest.mark.parametrize("method", ["pin-confirm", "exec-prepare"])
+def test_hint_for_a_request_is_searched_after_the_loop_has_answered(tmp_path, monkeypatch, method):
+    host, manifest = Host(tmp_path), pod_text("large", "400")
+    admit, in_loop = AdmissionTrials.admit, set()
+
+    def recorded(*arguments):
+        in_loop.add(any(frame.f_code is ControlMethods.call.__code__ for frame, _ in traceback.walk_stack(None)))
+        return admit(*arguments)
+
+    monkeypatch.setattr(AdmissionTrials, "admit", recorded)
+    with host.manager.listening(), host.agent():
+        (host.manifests / "large.yaml").write_text(manifest)
+        host.host.agent.call("look", {})
+        with pytest.raises(AgentError, match="was rejected") as raised:
+            host.host.agent.call(method, {"manifest": manifest, "pod": "large", "container": ""})
+    assert raised.value.hint.startswith("request at most")
+    assert in_loop == {False}
 
 
 def test_a_rejection_is_provisional_while_victims_are_stopping(host):

@@ -8,7 +8,7 @@ import stat
 from pathlib import Path
 from typing import BinaryIO
 
-from agent.formats.parsing.documents import format_size
+from agent.model.byte_sizes import format_size
 
 
 class FileTooLargeError(OSError):

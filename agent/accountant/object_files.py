@@ -20,11 +20,11 @@ from agent.formats.parsing.documents import (
     check_json_keys,
     decode_text,
     detect_invisible_character_error,
-    format_size,
     read_yaml_objects,
     split_documents,
 )
 from agent.formats.parsing.kubectl_yaml import is_kubectl_list, read_kubectl_list
+from agent.model.byte_sizes import format_size
 
 SUFFIXES = (".yaml", ".yml", ".json")
 MAX_FILE_BYTES = 2 << 30  # the pods of the largest clusters, 150,000, are 1.2 GB as JSON

@@ -46,7 +46,6 @@ from agent.model.isolation import Isolation
 from agent.model.plurals import format_count, format_cpus, join_names, replace_cores_with_cpus
 from agent.model.problems import UNKNOWN_POD, select_for_pods
 from agent.model.verdicts import format_cause
-from agent.policy.differences import SHORTAGE_REASONS
 from agent.serve.control_client import ControlClient
 
 WATCH_SECONDS = 1.0
@@ -385,6 +384,8 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
         if reservation := pod.get("reservation"):
             cpus = [format_cpus(CPUSet.parse(reservation["cpus"]))] if reservation["cpus"] else []
             amounts = ", ".join((*cpus, *map(format_memory_block, reservation["memory"])))
+            from agent.policy.differences import SHORTAGE_REASONS  # slow, and rarely needed
+
             purpose = "what it has lost" if pod.get("degradedReason") in SHORTAGE_REASONS else "its resize"
             yield f"{name} " + toned("reserves", Tone.WARNING) + f" for {purpose}: {amounts}"
         for reason in _list_shared_pool_reasons(pod, per_container=all_reasons):

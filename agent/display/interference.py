@@ -8,9 +8,9 @@ from typing import Any
 from agent.model.cpuset import CPUSet
 from agent.model.plurals import format_cpus
 from agent.model.safe_text import visible
-from agent.policy.cgroups.interference import WHOLE_POD, InterferenceLevel, InterferenceMeasures
 
-MEASURES = InterferenceMeasures._fields
+# As in the JSON of `pinfold status`. Importing them from the policies would slow down the start of that command.
+MEASURES = ("lost", "others", "steal")
 
 
 def format_percent(fraction: float | None) -> str:
@@ -29,14 +29,14 @@ def summarize_measurement(measurement: Mapping[str, Any]) -> str:
 
 def describe_measured_container(measurement: Mapping[str, Any]) -> str:
     """Describe the container or pod whose interference was measured, such as "container main on CPUs 2-3"."""
-    who = "the whole pod" if measurement["container"] == WHOLE_POD else f"container {measurement['container']}"
+    who = f"container {measurement['container']}" if measurement["container"] else "the whole pod"
     return f"{who} on {format_cpus(CPUSet.parse(measurement['cpus']))}"
 
 
 def describe_measurement(measurement: Mapping[str, Any]) -> str:
     """Describe all metrics of a CPU interference measurement. If some are unknown, include the reason."""
     if all(measurement[name] is None for name in MEASURES):
-        return f"{InterferenceLevel.UNKNOWN}: {measurement['reason']}"
+        return f"unknown: {measurement['reason']}"
     shares = ", ".join(f"{name} {format_percent(measurement[name])}" for name in MEASURES)
     why = f" ({measurement['reason']})" if measurement["reason"] else ""
     return f"{measurement['level']} in the last {measurement['windowSeconds']:.0f} s: {shares}{why}"
@@ -58,7 +58,7 @@ def has_interference(pod: Mapping[str, Any]) -> bool:
 
     pod: a status entry from `attach_measurements_to_pods`.
     """
-    return any(reading["level"] == InterferenceLevel.DISTURBED for reading in pod.get("readings", {}).values())
+    return any(reading["level"] == "disturbed" for reading in pod.get("readings", {}).values())
 
 
 def render_finding(finding: Mapping[str, Any]) -> Iterator[str]:

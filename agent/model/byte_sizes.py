@@ -32,6 +32,14 @@ def format_compared_bytes(counts: Sequence[int]) -> list[str]:
     return [f"{count >> shift} {unit}" for count in counts]
 
 
+def format_size(size_bytes: int) -> str:
+    """Format a byte count in the largest unit that divides it exactly."""
+    for unit, bits in (("GiB", 30), ("MiB", 20), ("KiB", 10)):
+        if size_bytes % (1 << bits) == 0:
+            return f"{size_bytes >> bits} {unit}"
+    return f"{size_bytes} bytes"
+
+
 def format_exact_bytes(count: int) -> str:
     """Format a byte count for a message: "25168678912 bytes (23.4 GiB)"."""
     return format_count(count, "byte") + (f" ({format_bytes(count)})" if count >= _MIN_ROUNDED else "")

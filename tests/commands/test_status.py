@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -120,3 +122,9 @@ def test_file_above_the_agents_size_limit_is_explained(invoke, tmp_path: Path) -
     assert (status, answer["admitted"]) == (0, True)
     assert {"default/db"} == {owner for node in answer["resources"][0]["nodes"] for owner in node["held"]}
     assert not err
+
+
+def test_status_starts_without_importing_the_policies_or_yaml():
+    program = "import sys, agent.cli, agent.commands.status; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert [name for name in modules if name.startswith(("agent.policy", "yaml"))] == []

@@ -27,6 +27,7 @@ from agent.formats.parsing.invisible import (
     find_invisible_in_json_key,
     format_code_point,
 )
+from agent.model.byte_sizes import format_size
 
 MAX_BYTES = 512 * 1024  # real pod files are a few KiB; parsing this much takes about a second
 MAX_DEPTH = 60  # core/v1 needs about 15
@@ -151,17 +152,6 @@ def _describe_unicode_error(data: bytes | bytearray, error: UnicodeDecodeError) 
     letter = data[error.start : error.start + 1].decode("cp1252", "replace")
     meant = f"found a byte that is {letter!r} in Windows-1252; " if letter.isprintable() and letter != "\ufffd" else ""
     return f"{meant}save the file as UTF-8"
-
-
-def format_size(size_bytes: int) -> str:
-    """Format a byte count in the largest unit that divides it exactly."""
-    unit, amount = next(
-        ((unit, size_bytes >> bits) for unit, bits in _UNITS if size_bytes % (1 << bits) == 0), ("bytes", size_bytes)
-    )
-    return f"{amount} {unit}"
-
-
-_UNITS = (("GiB", 30), ("MiB", 20), ("KiB", 10))
 
 
 def read_document(data: bytes, max_bytes: int = MAX_BYTES, most: int = MAX_NODES, *, as_go: bool = False) -> Document:

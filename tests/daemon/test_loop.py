@@ -42,7 +42,7 @@ def test_wakeup_backlog_does_not_delay_control_request(tmp_path, monkeypatch):
         source.looked = daemon.inbox.notify  # there is news again whenever it looks
         answered = []
 
-        daemon._methods.read_host_units = lambda _: answered.append(source.views)
+        daemon._features.refresh = lambda _: answered.append(source.views)
         threading.Timer(0.2, source.free.set).start()  # once the question waits behind all that
         daemon.call("status", {})
         source.looked = lambda: None

@@ -135,6 +135,15 @@ def test_pod_is_pinned_and_the_error_is_a_problem_until_it_ends(worker, monkeypa
     assert worker.run_pinned_pod("cache") == [OTHER_PROBLEM]
 
 
+@pytest.mark.parametrize("lint", ["lint_manifest_metadata", "unknown_fields"])
+def test_manifest_is_admitted_although_its_lint_fails(worker, monkeypatch, lint):
+    break_part(monkeypatch, f"formats.workloads.manifests:{lint}")
+    worker.apply("db")
+    status = worker.call("status")
+    assert (status["ready"], list(worker.granted())) == (True, ["db"])
+    assert "ZeroDivisionError" in str(status["problems"])
+
+
 def test_irqs_are_isolated_while_the_scan_of_the_services_fails(worker, monkeypatch):
     break_part(monkeypatch, "node.host.processes:AffinityReader.read_cgroups")
     worker.sighup(enforcement={"hostIsolation": True})

@@ -35,12 +35,12 @@ from agent.model.pod import (
     is_hugepages,
     is_pod_level_resource,
 )
-from agent.model.problems import UNKNOWN_POD
+from agent.model.problems import BUG_HINT, UNKNOWN_POD
 from agent.model.quantity import Quantity
 from agent.model.queue import QUEUE_LABEL
 from agent.model.safe_text import visible
 from agent.policy.admission.lint import LintFinding, LintSeverity
-from agent.policy.admission.metadata_lint import lint_manifest_metadata
+from agent.policy.admission.metadata_lint import UNCHECKED_KEYS, lint_manifest_metadata
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.pods.known_keys import Place
 from agent.policy.reconcile.fingerprints import hash_manifest
@@ -252,14 +252,19 @@ def decode_manifest_pod(
         raise manifest.error(source, error.path, error.why, error.hint) from error
     defaulted = apply_defaults(pod, gates=gates)
     grace_seconds, invalid_grace = _decode_grace_period(manifest.value.get("spec"))
-    ignored_keys = lint_manifest_metadata(manifest.value, manifest.places, queue_label)
+    try:
+        ignored_keys = lint_manifest_metadata(manifest.value, manifest.places, queue_label)
+        findings = (*unknown_fields(manifest.value), *invalid_grace, *map(escape_finding, ignored_keys))
+    except Exception as bug:  # noqa: BLE001 - the pod is pinned without its warnings
+        message = f"the pod's keys are not checked: internal error: {type(bug).__name__}: {bug}"
+        findings = (escape_finding(LintFinding(UNCHECKED_KEYS, LintSeverity.WARNING, "metadata", message, BUG_HINT)),)
     unsized = _without_status_and_sizes(manifest.value)
     return DesiredPod(
         defaulted,
         fingerprint=hash_manifest(unsized),
         manifest=unsized,
         line=manifest.lines.line,
-        findings=(*unknown_fields(manifest.value), *invalid_grace, *map(escape_finding, ignored_keys)),
+        findings=findings,
         grace_seconds=grace_seconds,
     )
 

@@ -35,7 +35,7 @@ MAY_IMPORT = {
     "queues": "model policy formats display",
     "replay": "model policy formats display queues",
     "fleet": "model policy formats display queues replay",
-    "file_sizes": "formats",
+    "file_sizes": "model",
     "file_types": "",
     "log": "model display",
     "config": "model formats file_sizes file_types",

@@ -10,9 +10,9 @@ from pathlib import PurePosixPath
 import pytest
 
 from agent.config.schema import Config
-from agent.daemon.enforce.contained_slices import ContainedSlices
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.host_isolation import HostIsolation
+from agent.daemon.enforce.own_cgroups import ContainedSlices
 from agent.daemon.observe import confined_units
 from agent.daemon.observe.confined_units import ConfinedUnits
 from agent.daemon.publish.startup_taint import StartupTaint

@@ -12,8 +12,8 @@ from pathlib import PurePosixPath
 
 from agent.commands.pin import HostClients, pin_workload, unpin_workload
 from agent.daemon.decide.state import LoopOptions
-from agent.daemon.enforce.contained_slices import ContainedSlices
 from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.enforce.own_cgroups import ContainedSlices
 from agent.model.cpuset import CPUSet
 from agent.model.quantity import Quantity
 from agent.node.cgroups.enforcer import CgroupEnforcer

@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING
 from agent.config.kubelet.locate import Kubelet
 from agent.config.load import ConfigError
 from agent.config.schema import Config, EnforcementSection
-from agent.daemon.enforce.contained_slices import ContainedSlices
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.inheritance import Inheritance
+from agent.daemon.enforce.own_cgroups import ContainedSlices
 from agent.log import log_event
 from agent.node.cgroups.enforcer import CgroupEnforcer, NoOpEnforcer
 from agent.node.cgroups.exec import ExecCgroups, ExecUnits

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from pathlib import Path
+from functools import partial
+from pathlib import Path, PurePosixPath
+from typing import TypeVar
 
 from agent.daemon.decide.target import EnforcementTarget
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
-from agent.model.problems import Problem
-from agent.model.state import State
+from agent.model.problems import BUG_HINT, Problem
+from agent.model.state import PodRecord, State
 from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.slices import WorkloadSlices
@@ -19,7 +21,10 @@ from agent.node.machine.processes import Process
 from agent.policy.cgroups.intents import Intents
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Settings
-from agent.policy.pods.host_workloads import CONTAINER
+from agent.policy.cgroups.tasks import ContainerTaskLocation
+from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
+
+_T = TypeVar("_T")
 
 
 @dataclass(slots=True)
@@ -113,3 +118,47 @@ class OwnCgroups:
     def read_pod_name(self, uid: str) -> str:
         """Return the "namespace/name" that `pinfold exec` stored on a pod's cgroup; empty if there is none."""
         return self.exec_cgroups.read_pod_label(uid) if self.exec_cgroups is not None else ""
+
+
+class ContainedSlices(WorkloadSlices):
+    """Slices whose bugs do not end a pass over the cgroups of all pods. The feature `pins` reports them after the pass."""
+
+    _bug: Exception | None = None
+
+    def raise_deferred_error(self) -> None:
+        """Raise the last unexpected exception since the previous call, if there was one."""
+        bug, self._bug = self._bug, None
+        if bug is not None:
+            raise bug
+
+    def find(self) -> Mapping[CgroupKey, PurePosixPath]:
+        return self._call(super().find) or {}
+
+    def is_running(self, uid: str) -> bool:
+        is_running = self._call(partial(super().is_running, uid))
+        return is_host_workload(uid) if is_running is None else is_running  # in doubt, a pin keeps its CPUs
+
+    def start(self, uids: Collection[str], intents: Intents) -> Mapping[CgroupKey, CgroupError]:
+        return self._call(partial(super().start, uids, intents)) or {}
+
+    def locate_workload_tasks(
+        self, records: Mapping[str, PodRecord]
+    ) -> Mapping[ContainerCgroup, ContainerTaskLocation]:
+        return self._call(partial(super().locate_workload_tasks, records)) or {}
+
+    def remove_unused_slices(self, uids: Collection[str]) -> Mapping[CgroupKey, CgroupError]:
+        """This ends a pass. After a bug, no pin is known to have its settings, so each has a fault."""
+        faults = dict(self._call(partial(super().remove_unused_slices, uids)) or {})
+        if self._bug is not None:
+            for uid in filter(is_host_workload, uids):
+                faults[ContainerCgroup(uid, CONTAINER)] = CgroupError(uid, "its slice cannot be checked", hint=BUG_HINT)
+        return faults
+
+    def _call(self, method: Callable[[], _T]) -> _T | None:
+        try:
+            return method()
+        except AgentError:
+            raise
+        except Exception as bug:  # noqa: BLE001 - see `raise_deferred_error`
+            self._bug = bug
+            return None

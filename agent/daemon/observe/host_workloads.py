@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from agent.daemon.decide.state import Snapshot, StateManager
-from agent.daemon.enforce.contained_slices import ContainedSlices
 from agent.daemon.enforce.enforcement import Enforcement
+from agent.daemon.enforce.own_cgroups import ContainedSlices
 from agent.daemon.features import Feature, Query
 from agent.daemon.observe.memory import read_available
 from agent.errors import AgentError

@@ -9,6 +9,7 @@ import signal
 import sys
 from collections.abc import Mapping
 from pathlib import Path
+from typing import ClassVar
 
 import click
 
@@ -24,25 +25,18 @@ COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "Getting started": {
         "demo": ("agent.commands.demo", "Run a short demo; no root required."),
         "run": ("agent.commands.run", "Run the agent in the foreground."),
-        "docs": ("agent.commands.docs", "Read the manual."),
-    },
-    "Inspecting allocations": {
         "status": ("agent.commands.status", "Show the CPUs and memory allocated to each pod."),
         "explain": ("agent.commands.explain", "Show where a pod would run, or why it is rejected."),
+        "pin": ("agent.commands.pin:pin", "Pin a systemd service or container to exclusive CPUs."),
+        "doctor": ("agent.commands.doctor", "Diagnose this node, the configuration and the agent."),
+        "docs": ("agent.commands.docs", "Read the manual."),
+    },
+    "Inspecting the node": {
         "topology": ("agent.commands.topology", "Show the machine's sockets, NUMA nodes, caches and CPUs."),
         "podresources": ("agent.commands.podresources", "Query the PodResources API as a monitoring agent does."),
-    },
-    "Occupancy and scheduling": {
         "occupancy": ("agent.commands.occupancy", "Show what pods occupy, including pending resizes."),
-        "queues": ("agent.commands.queues", "Show queue quotas, check resizes and simulate reclaim."),
-        "scheduler-extender": (
-            "agent.commands.scheduler_extender",
-            "Let kube-scheduler choose nodes that can pin a pod.",
-        ),
-        "device-plugin": ("agent.commands.device_plugin", "Advertise the agent's free CPUs to the kubelet."),
     },
-    "Pinning host workloads": {
-        "pin": ("agent.commands.pin:pin", "Pin a systemd service or container to exclusive CPUs."),
+    "Host workloads": {
         "unpin": ("agent.commands.pin:unpin", "Undo `pinfold pin`."),
         "exec": ("agent.commands.exec", "Run a command on the CPUs and memory of a container."),
         "host-services": ("agent.commands.host_services", "Restrict the host's services to the reserved CPUs."),
@@ -53,10 +47,8 @@ COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = {
         "pause": ("agent.commands.pause", "Pause or resume exclusive allocations."),
         "release": ("agent.commands.release", "Undo all CPU pinning until the agent is resumed."),
         "uninstall": ("agent.commands.uninstall", "Remove pinfold and its changes from this host."),
-        "cleanup": ("agent.commands.cleanup", "Unpin a cluster's nodes after uninstalling pinfold."),
     },
     "Troubleshooting": {
-        "doctor": ("agent.commands.doctor", "Check whether pinfold can run on this node."),
         "gather": ("agent.commands.gather", "Collect a support bundle."),
         "replay": ("agent.commands.replay", "Replay recorded decisions and compare the results."),
     },
@@ -65,12 +57,36 @@ COMMANDS_BY_TASK: Mapping[str, Mapping[str, tuple[str, str]]] = {
         "version": ("agent.commands.about:version", "Show the version and commit."),
         "help": ("agent.commands.about:usage", "Show the help for a command."),
     },
+    "Optional parts (alpha; off by default)": {
+        "queues": ("agent.commands.queues", "Show queue quotas, check resizes and simulate reclaim."),
+    },
+    "Run by the Helm chart": {
+        "scheduler-extender": (
+            "agent.commands.scheduler_extender",
+            "Let kube-scheduler choose nodes that can pin (alpha).",
+        ),
+        "device-plugin": ("agent.commands.device_plugin", "Advertise the agent's free CPUs to the kubelet (alpha)."),
+        "cleanup": ("agent.commands.cleanup", "Unpin a cluster's nodes after uninstalling pinfold."),
+    },
 }
 COMMANDS = {name: command for commands in COMMANDS_BY_TASK.values() for name, command in commands.items()}
 
 
 class LazyGroup(CommandGroup):
     """A command group that imports each subcommand on demand, to reduce startup time."""
+
+    synonyms: ClassVar[Mapping[str, str]] = {
+        **{name: f"checkpoint {name}" for name in ("repair", "import", "export")},
+        **{name: f"config {name}" for name in ("check", "reload")},
+        **dict.fromkeys(("resume", "unpause"), "pause --off"),
+        **dict.fromkeys(("get", "list", "ls", "pods", "ps"), "status"),
+        **dict.fromkeys(("describe", "why"), "explain"),
+        **dict.fromkeys(("tour", "try"), "docs try"),
+        "diagnose": "doctor",
+        "lint": "explain --lint",
+        "start": "run",
+        "validate": "config check",
+    }
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)

@@ -16,6 +16,7 @@ from agent.manual import ATTACHMENT_SECTION, DATA_FORMATS, MERGED_PAGES, find_pa
 
 _PACKAGE = Path(__file__).resolve().parents[1]
 _FIRST_PAGE = "try"
+_FIRST_PAGE_SYNONYMS = ("tour", "tutorial", "quickstart", "getting-started", "start", "intro")
 # The headings of the list, by directory.
 _SECTIONS = {
     "start": "Start here",
@@ -87,6 +88,8 @@ def _select_page(pages: Mapping[str, Path], page_name: str) -> Path:
     if key in names:
         return pages[names[key]]
     similar = [*get_close_matches(key, names), *(name for name in names if key and name.startswith(key))]
+    if key in _FIRST_PAGE_SYNONYMS:
+        similar = [_FIRST_PAGE]
     suggestion = " or ".join(list(dict.fromkeys(names[name] for name in similar))[:3])
     hint = "`pinfold docs` lists all pages"
     raise BadInputError(f"no such page: {page_name}", hint=f"did you mean {suggestion}? {hint}" if similar else hint)

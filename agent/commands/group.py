@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import ClassVar
+
 import click
 
 from agent.commands.output import print_line
@@ -13,6 +16,8 @@ class CommandGroup(click.Group):
     click's own suggestions omit commands that are imported on demand, and names of which only the start was typed.
     """
 
+    synonyms: ClassVar[Mapping[str, str]] = {}  # a word that users may try -> the arguments to suggest
+
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
@@ -22,6 +27,8 @@ class CommandGroup(click.Group):
 
             typed = args[0].lower()
             similar = [name for name in names if typed and name.startswith(typed)] or get_close_matches(typed, names, 1)
+            if typed in self.synonyms:
+                similar = [self.synonyms[typed]]
             ctx.fail(f"no such command: {args[0]}" + (f"; did you mean {' or '.join(similar)}?" if similar else ""))
         name, command, rest = super().resolve_command(ctx, args)
         if command is not None and not ctx.resilient_parsing:

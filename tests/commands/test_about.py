@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.cli import main
+from agent.cli import LazyGroup, main
 
 
 def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
@@ -29,3 +29,15 @@ def test_help_command_and_help_flag_print_the_same_text(capsys: pytest.CaptureFi
 
 def test_version_command_and_version_flag_print_the_same_text(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(capsys, "version")[1] == run(capsys, "--version")[1]
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"), [("repair", "checkpoint repair"), ("resume", "pause --off"), ("docs tour", "try")]
+)
+def test_word_for_a_task_suggests_its_command(capsys, typed, meant):
+    assert f"did you mean {meant}?" in str(run(capsys, *typed.split()))
+
+
+def test_each_suggested_command_exists(capsys):
+    for arguments in set(LazyGroup.synonyms.values()):
+        assert run(capsys, *arguments.split(), "--help")[0] == 0

@@ -198,9 +198,9 @@ def test_only_the_output_module_prints() -> None:
 
 def test_help_lists_every_command_under_a_task(capsys: pytest.CaptureFixture[str]) -> None:
     text = run_in_process(capsys, "--help")
-    tasks = dict(re.findall(r"^(\w[\w ]+):\n((?:  .*\n)+)", text.partition("Options:")[2], re.MULTILINE))
+    tasks = dict(re.findall(r"^(\w.+):\n((?:  .*\n)+)", text.partition("Options:")[2], re.MULTILINE))
     assert re.findall(r"^  (\S+)", "".join(tasks.values()), re.MULTILINE) == list(COMMANDS)
-    assert "  queues " in tasks["Occupancy and scheduling"]
+    assert "  queues " in tasks["Optional parts (alpha; off by default)"]
     assert "occupancy reports" in " ".join(text.split())
 
 

@@ -25,6 +25,7 @@ from agent.config.kubelet.start import find_kubelet
 from agent.config.schema import Config, CrossSectionError, Section
 from agent.config.yaml_file import ConfigError, read_yaml_lines
 from agent.errors import AgentError
+from agent.model.cpuset import CPUSet
 from agent.model.safe_text import visible
 
 __all__ = ["ConfigError", "LoadedConfig", "load", "resolve_dotted_key"]
@@ -236,6 +237,7 @@ def _format_errors(error: ValidationError, origins: Mapping[str, str]) -> list[s
         what = _MESSAGES.get(fault["type"], fault["msg"].removeprefix("Input "))
         if isinstance(cause := (fault.get("ctx") or {}).get("error"), ValueError):
             what = str(cause)
+        what = _advise_on_switch(fault) or _advise_on_cpu_list(fault) or what
         if isinstance(cause, CrossSectionError):
             key, what = cause.key, cause.why
         where = LoadedConfig(Config(), origins).find_key_origin(key)
@@ -249,10 +251,48 @@ def _format_errors(error: ValidationError, origins: Mapping[str, str]) -> list[s
     return faults
 
 
+def _advise_on_switch(fault: ErrorDetails) -> str:
+    """Return how to turn a section on, if the error is a wrong attempt such as `nri: true`; otherwise ""."""
+    path = [str(step) for step in fault["loc"]]
+    if fault["type"] == "extra_forbidden" and path[-1] in ("enabled", "enable", "disabled"):
+        path.pop()
+    elif fault["type"] != "model_type" or not isinstance(fault["input"], bool):
+        return ""
+    schema: Any = Config
+    is_optional = False
+    for step in path:
+        if not _is_section(schema) or step not in schema.model_fields:
+            return ""
+        annotation = schema.model_fields[step].annotation
+        schema, is_optional = _unwrap_type_annotation(annotation), NoneType in get_args(annotation)
+    mistake = _MESSAGES[fault["type"]]
+    if is_optional:
+        return f"{mistake}; write `{path[-1]}: {{}}` to turn the section on, or `{path[-1]}: null` to turn it off"
+    if fault["type"] == "model_type" and "enabled" in schema.model_fields:
+        return f"{mistake}; write `{path[-1]}: {{enabled: true}}` to turn the section on"
+    return ""
+
+
+def _advise_on_cpu_list(fault: ErrorDetails) -> str:
+    """Return the correct form of reserved CPUs that are a YAML list, or have other separators; otherwise ""."""
+    value = fault["input"]
+    if fault["loc"] != ("reservedSystemCPUs",) or not isinstance(value, list | str):
+        return ""
+    text = ",".join(map(str, value)) if isinstance(value, list) else value
+    corrected = ",".join(re.findall(r"[^\s,;\[\]]+", text))
+    try:
+        CPUSet.parse(corrected)
+    except AgentError:
+        return 'expected one string, such as "0-3,8"' if isinstance(value, list) else ""
+    return f'expected one string with commas and no spaces; write "{corrected}"'
+
+
 def _suggest_key_spelling(error: ValidationError) -> str | None:
     """Return a hint that suggests the valid spelling of unknown keys, or None if no valid key is similar."""
     unknown = [
-        _format_error_key(fault) for fault in error.errors(include_url=False) if fault["type"] == "extra_forbidden"
+        _format_error_key(fault)
+        for fault in error.errors(include_url=False)
+        if fault["type"] == "extra_forbidden" and not _advise_on_switch(fault)
     ]
     if dotted := next((key for key in unknown if "." in key and _find_most_similar_key(key) == key), ""):
         section, _, name = dotted.rpartition(".")

@@ -327,3 +327,28 @@ def test_file_with_too_many_values_is_rejected(tmp_path: Path) -> None:
     (path := tmp_path / "config.yaml").write_text(f"a: [{'1,' * MAX_VALUES}]")
     with pytest.raises(ConfigError, match=r"config\.yaml:1: .* more than 10000 values"):
         read_yaml(path)
+
+
+@pytest.mark.parametrize(
+    ("template", "wrong", "right"),
+    [
+        ("enforcement: {%s}", "nri: true", "nri: {}"),
+        ("enforcement: {%s}", "nri: {enabled: true}", "nri: {}"),
+        ("enforcement: {%s}", "nri: false", "nri: null"),
+        ("sources: {%s}", "apiserver: {enabled: true}", "apiserver: {}"),
+        ("%s", "queues: true", "queues: {enabled: true}"),
+        ("reservedSystemCPUs: %s", "[0, 16]", '"0,16"'),
+        ("reservedSystemCPUs: %s", '"[0, 16]"', '"0,16"'),
+        ("reservedSystemCPUs: %s", "0 1 16 17", '"0,1,16,17"'),
+        ("reservedSystemCPUs: %s", "0-1; 16-17", '"0-1,16-17"'),
+    ],
+)
+def test_error_shows_a_spelling_that_is_valid(tmp_path, template, wrong, right):
+    path = tmp_path / "config.yaml"
+    path.write_text(template % wrong)
+    with pytest.raises(ConfigError) as raised:
+        load(path)
+    assert right in str(raised.value)
+    assert "did you mean" not in raised.value.hint
+    path.write_text(template % right)
+    load(path)

@@ -102,12 +102,12 @@ groups:
           summary: "{{ $value }} pods are rejected on {{ or $labels.node $labels.instance }}"
           description: "The status page and `pinfold explain POD` show the reason, the pods that occupy each NUMA node, and what would fit."
       - alert: PinfoldProblems
-        expr: pinfold_problems{kind!="queues"} > 0
+        expr: pinfold_problems{kind!="queues",kind!="podMetadata"} > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "pinfold on {{ or $labels.node $labels.instance }} has {{ $value }} problems of the kind {{ $labels.kind }}"
-          description: "`pinfold status` and `pinfold doctor` name each problem and its remedy. PinfoldQueueProblems covers the queues."
+          description: "`pinfold status` and `pinfold doctor` name each problem and its remedy. PinfoldQueueProblems covers the queues. A pod's labels and annotations raise no alert."
       - alert: PinfoldQueueProblems
         expr: pinfold_problems{kind="queues"} > 0
         for: 5m

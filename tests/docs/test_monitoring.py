@@ -259,6 +259,7 @@ ZERO, ONE, RISING = "0x40", "1x40", "0+1x40"
         ("PinfoldNUMANodeFull", [("pinfold_numa_memory_shortage_bytes", AGENT | POOL, ONE)], AGENT | POOL),
         ("PinfoldNUMANodeFull", [("pinfold_numa_memory_shortage_bytes", AGENT, "0x29 1")], None),
         ("PinfoldQueueProblems", [("pinfold_problems", AGENT | {"kind": "queues"}, ONE)], AGENT | {"kind": "queues"}),
+        ("PinfoldProblems", [("pinfold_problems", AGENT | {"kind": "podMetadata"}, ONE)], None),
         ("PinfoldProblems", [("pinfold_problems", AGENT | {"kind": "state"}, ONE)], AGENT | {"kind": "state"}),
         ("PinfoldProblems", [("pinfold_problems", AGENT | {"kind": "state"}, "0x27 1x3")], None),
         ("PinfoldQueueProblems", [("pinfold_problems", AGENT | {"kind": "reports"}, ONE)], None),

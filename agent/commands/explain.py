@@ -20,6 +20,7 @@ from agent.config.load import load
 from agent.config.schema import Config
 from agent.display.table import Tone, toned
 from agent.errors import AgentError, BadInputError
+from agent.formats.workloads.manifest_lint import lint_manifest
 from agent.formats.workloads.manifests import ManifestError
 from agent.formats.workloads.pod_names import full_names
 from agent.formats.workloads.pod_templates import (
@@ -34,7 +35,7 @@ from agent.model.pod import Pod
 from agent.model.queue import QUEUE_LABEL
 from agent.node.machine.devices import locate_device
 from agent.policy.admission.device_preferences import find_uncounted_preferences, lint_device_preferences
-from agent.policy.admission.lint import LintFinding, LintSeverity, lint_pod
+from agent.policy.admission.lint import LintFinding, LintSeverity
 from agent.policy.cpumanager.options import FULL_PCPUS_ONLY
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.go_text import parse_bool
@@ -303,11 +304,14 @@ def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
 def _collect_lint_findings(
     template: PodTemplate, gates: FeatureGates, scope: TopologyScope | None, config: Config
 ) -> tuple[LintFinding, ...]:
-    findings = lint_pod(template.desired.pod, gates, scope, removes_pod_quota=removes_pod_quotas(config))
-    findings += _lint_device_preferences(template.desired.pod, gates, config)
+    desired, prefix_paths = template.desired, template.prefix_finding_paths
+    findings = lint_manifest(
+        desired, gates, scope, removes_pod_quota=removes_pod_quotas(config), prefix_paths=prefix_paths
+    )
+    about_devices = prefix_paths(_lint_device_preferences(desired.pod, gates, config))
     advice = "to check the complete pod, pass one that the controller has created"
     notes = [LintFinding("controller", LintSeverity.NOTE, template.path, text, advice) for text in template.assumptions]
-    return (*template.desired.findings, *template.prefix_finding_paths(findings), *notes)
+    return (*findings, *about_devices, *notes)
 
 
 def _lint_device_preferences(pod: Pod, gates: FeatureGates, config: Config) -> tuple[LintFinding, ...]:

@@ -103,7 +103,9 @@ def _check_pod_level_resources(spec: object) -> Iterator[LintFinding]:
     if not isinstance(spec, Mapping) or not spec.get("resources") or not isinstance(containers, list):
         return
     if len(containers) == 1 and isinstance(containers[0], Mapping) and not containers[0].get("resources"):
-        message = "resources are set only at pod level, so the container is allocated no exclusive CPUs"
+        message = (
+            "resources are set only at pod level, so the container runs on the CPUs of its pod, and has none of its own"
+        )
         advice = "to set the container's resources, indent the field under the container"
         yield LintFinding("resources-of-the-pod", LintSeverity.NOTE, "spec.resources", message, advice)
 

@@ -16,10 +16,11 @@ from pathlib import Path
 
 from agent.file_sizes import FileTooLargeError, check_file_size
 from agent.formats.parsing.documents import MAX_BYTES
+from agent.formats.workloads.manifest_lint import is_manifest_problem, lint_manifest
 from agent.formats.workloads.manifests import decode_manifests
-from agent.model.problems import UNKNOWN_POD, Problem, ProblemKind, advise
+from agent.model.problems import UNKNOWN_POD, Problem, ProblemKind, advise, describe_failure
 from agent.model.queue import QUEUE_LABEL
-from agent.policy.admission.metadata_lint import METADATA_RULES, is_problem
+from agent.policy.admission.metadata_lint import METADATA_RULES
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.pods.cpu_preferences import valid_preferences
 from agent.policy.reconcile.observation import DesiredPod
@@ -39,7 +40,7 @@ class ManifestListing:
 
     pods: tuple[DesiredPod, ...] = ()
     problems: tuple[Problem, ...] = ()  # "FILE[:LINE]: message", one per error
-    notes: tuple[Problem, ...] = ()  # warnings about fields and files that have no effect; the pods still run
+    notes: tuple[Problem, ...] = ()  # lint findings, and files that are ignored; neither holds back a pod
     readable: bool = True  # False if the directory cannot be listed; `pods` then has the last known pods
     files: Mapping[str, str] = field(default_factory=dict, compare=False)  # each pod's path, by "namespace/name"
 
@@ -52,6 +53,7 @@ class _CachedManifestFile:
     pods: tuple[DesiredPod, ...] = ()
     problems: tuple[Problem, ...] = ()
     seen: _Signature = _UNREADABLE  # the signature of the content that was read last
+    findings: list[Problem] | None = None  # None until its pods have been linted
 
 
 @dataclass(slots=True)
@@ -100,7 +102,7 @@ class ManifestDirectory:
         self._last = ManifestListing(
             tuple(self.locate_device(pod) for file in files for pod in file.pods),
             (*problems, *self._skipped, *self._duplicate_pod_errors()),
-            (*self._ignored_field_warnings(), *self._ignored),
+            (*self._list_findings(), *self._ignored),
             files=paths,
         )
         self._near = [
@@ -209,15 +211,24 @@ class ManifestDirectory:
         earlier = (each for each in before.pods if problems and each.pod.namespaced_name not in names)
         return _CachedManifestFile(signature, (*found.pods, *earlier), problems, signature)
 
-    def _ignored_field_warnings(self) -> Iterable[Problem]:
+    def _list_findings(self) -> Iterable[Problem]:
         for name, file in self._files.items():
-            for pod in file.pods:
-                for each in pod.findings:
-                    where = f"{_display_path(self.path / name)}: pod {pod.pod.namespaced_name}"
-                    text = f"{where}: {each.path}: {each.message} ({each.advice})"
-                    kind = ProblemKind.POD_METADATA if each.rule in METADATA_RULES else ProblemKind.MANIFESTS
-                    if kind is ProblemKind.MANIFESTS or is_problem(each):
-                        yield Problem(text, kind, [pod.pod.namespaced_name], remedy=each.advice)
+            if file.findings is None:
+                file.findings = [problem for pod in file.pods for problem in self._lint(pod, name)]
+            yield from file.findings
+
+    def _lint(self, desired: DesiredPod, file_name: str) -> Iterable[Problem]:
+        pod_name = desired.pod.namespaced_name
+        where = f"{_display_path(self.path / file_name)}: pod {pod_name}"
+        try:
+            findings = list(filter(is_manifest_problem, lint_manifest(desired, self.gates)))
+        except Exception as error:  # noqa: BLE001 - the pod is pinned without its warnings
+            yield describe_failure(f"{where}: its manifest is not checked", error).with_pods([pod_name])
+            return
+        for finding in findings:
+            text = f"{where}: {finding.path}: {finding.message} ({finding.advice})"
+            kind = ProblemKind.POD_METADATA if finding.rule in METADATA_RULES else ProblemKind.MANIFESTS
+            yield Problem(text, kind, [pod_name], remedy=finding.advice)
 
     def _duplicate_pod_errors(self) -> Iterable[Problem]:
         first: dict[str, str] = {}

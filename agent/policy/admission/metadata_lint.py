@@ -64,8 +64,8 @@ class OuterLevel:
 
 
 def is_problem(finding: LintFinding) -> bool:
-    """Return whether the agent lists a finding about metadata: a mistake, or a check that has stopped at its limit."""
-    return finding.severity is LintSeverity.WARNING or finding.rule == UNCHECKED_KEYS
+    """Return whether a finding is severe enough to be a problem of the agent. A note never is."""
+    return finding.severity is not LintSeverity.NOTE
 
 
 def lint_metadata(pod: Mapping[str, Any], queue_label: str = QUEUE_LABEL) -> list[LintFinding]:

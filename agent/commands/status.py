@@ -370,6 +370,8 @@ def _format_pod_notes(status: Mapping[str, Any], *, all_reasons: bool) -> Iterat
         for mark, word in {**POD_MARKS, "resizeMessage": f"resize {pod['resize']}"}.items():
             if pod.get(mark):
                 yield f"{name} " + toned(word, Tone.WARNING) + f": {format_cause(pod[mark])}"
+        if advice := pod.get("memoryNotPinned"):
+            yield f"{name} " + toned("memory not pinned", Tone.WARNING) + f": {advice}"
         if granted := pod.get("cpuPreferences"):
             idle = union(CPUSet.parse(each.get("idleCpus", "")) for each in pod["containers"])
             yield f"{name} has the CPU preferences {describe_granted(granted, idle)}"

@@ -67,7 +67,13 @@ _OLDEST, _GOOD = (4, 18), (5, 4)  # the oldest tested kernel (v1), and the first
 MIN_FREE_BYTES, GOOD_FREE_BYTES = 8 << 20, 64 << 20
 _LISTED_PODS, _LISTED_UNITS = 5, 8
 # by key of a pod in the status
-_POD_FINDINGS = {**POD_MARKS, "resizeMessage": "not resized", "message": "rejected", "disturbed": "disturbed"}
+_POD_FINDINGS = {
+    **POD_MARKS,
+    "resizeMessage": "not resized",
+    "message": "rejected",
+    "disturbed": "disturbed",
+    "memoryNotPinned": "without pinned memory",
+}
 _CHECK_NAMES = {  # in `doctor -o json`; any other kind is listed as "agent"
     ProblemKind.CONFIGURATION: "config",
     ProblemKind.QUEUES: "queues",
@@ -293,6 +299,7 @@ def check_pods(status: Mapping[str, Any]) -> Iterator[CheckResult]:
     for mark in POD_MARKS:
         if mark not in ("misaligned", "notApplied", "unverified"):  # see `check_container_enforcement`
             yield from _list_marked_pods(status, mark, "pods", Severity.WARNING, "troubleshooting")
+    yield from _list_marked_pods(status, "memoryNotPinned", "pods", Severity.WARNING, "allocation")
     yield from _list_marked_pods(status, "resizeMessage", "pods", Severity.WARNING, "resize")
     disturbed = []
     for pod in filter(has_interference, attach_measurements_to_pods(status)["pods"]):

@@ -14,7 +14,7 @@ from agent.commands.doctor import command
 from agent.errors import AgentError
 from agent.node.doctor import check_pods
 from agent.node.state.store import StateStore
-from tests.support.agents import TWO_SOCKETS, Agent, launched
+from tests.support.agents import TWO_SOCKETS, Agent, launched, pod_text
 from tests.support.forked import run_pinfold
 from tests.support.ports import reserve_port
 
@@ -178,3 +178,25 @@ def test_disturbed_pod_is_listed(level, count):
         "interference": [{"uid": "1", "container": "main", "level": level}],
     }
     assert [finding.text.partition(":")[0] for finding in check_pods(status)] == ["default/db disturbed"] * count
+
+
+def test_pod_that_is_older_than_the_memory_policy_is_told_to_be_recreated(agent):
+    def advising_commands():
+        option = f"--socket={agent.directory}/control.sock"
+        outputs = [run_pinfold(name, "db", option).stdout for name in ("status", "explain")]
+        return [text.count("recreate the pod") for text in (*outputs, invoke(agent, command).stdout)]
+
+    with launched(agent):
+        agent.manifest("web", pod_text("web"))
+        agent.manifest("db", pod_text("db", "2"))
+        agent.until_pod("db")
+        reserved = [{"numaNode": 0, "limits": {"memory": "100Mi"}}]
+        agent.config |= {"memoryManagerPolicy": "Static", "reservedMemory": reserved}
+        agent.write_config()
+        agent.control.call("reload", {})
+        assert advising_commands() == [1, 1, 1]
+        agent.remove("db")
+        agent.until(lambda status: len(status["pods"]) == 1)
+        agent.manifest("db", pod_text("db", "2"))
+        agent.until_pod("db")
+        assert advising_commands() == [0, 0, 0]

@@ -13,7 +13,7 @@ from agent.model.kubelet_texts import write_sentences
 from agent.model.plurals import replace_cores_with_cpus
 
 # a pod's status omits the last key if it is empty
-PAGE_MARKS = {**POD_MARKS, "unmetPreferences": "preferences not met"}
+PAGE_MARKS = {**POD_MARKS, "unmetPreferences": "preferences not met", "memoryNotPinned": "memory not pinned"}
 _MAX_MESSAGE_LENGTH = 600  # characters; the explanation page has the full message
 
 

@@ -22,6 +22,7 @@ from agent.policy.admission.sharing import (
     SharedPoolCause,
     SharingReason,
     appears_to_request_exclusive_cpus,
+    describe_unpinned_memory,
     find_sharing_reasons,
     main_sharing_reason,
 )
@@ -94,6 +95,8 @@ def encode_status(
         uid = entry["uid"]
         if resize_hints and uid in resize_hints:
             entry["resizeHint"] = resize_hints[uid]
+        if advice := describe_unpinned_memory(managers, state.pods[uid], state.grants):
+            entry["memoryNotPinned"] = advice
         if lowered_limits and uid in lowered_limits:
             exclusive = state.grants.cpu.entries[uid]
             entry["loweredQuotas"] = describe_lowered_limits(state.pods[uid].pod, exclusive, lowered_limits[uid])

@@ -27,12 +27,13 @@ from agent.model.pod import (
     maximum,
 )
 from agent.model.quantity import ZERO, Quantity
-from agent.model.state import Grants, PodRecord
+from agent.model.state import Grants, PodPhase, PodRecord
 from agent.policy.admission.placements import placements
 from agent.policy.cpumanager.static import exclusive_cpus
-from agent.policy.eligibility import exclusive_requests
+from agent.policy.eligibility import exclusive_requests, exclusive_requests_in_scope
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers, why_nothing_is_pinned
+from agent.policy.memorymanager.tables import blocks_by_owner
 from agent.policy.memorymanager.widened import MEMORY_NOT_CONFINED
 from agent.policy.pod_sources import KUBELET_SOURCES
 from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
@@ -42,6 +43,7 @@ from agent.policy.topologymanager.options import TopologyScope
 # The most permissive feature gates. If they give a container no exclusive CPUs, neither will any node.
 _PERMISSIVE_GATES = FeatureGates(pod_level_resource_managers=True)
 _SIDECAR_SIZE = {CPU: Quantity.parse("100m"), MEMORY: Quantity.parse("256Mi")}  # assumed if a container states none
+_ADMITTED_EARLIER = "the pod was admitted under an earlier configuration of the node"
 _RECREATE = "recreate the pod"
 _KINDS = {ContainerKind.INIT: "init container", ContainerKind.SIDECAR: "sidecar", ContainerKind.APP: "container"}
 
@@ -423,5 +425,20 @@ def _reasons_for_running_pod(
         elif mark is not None and mark.reason != MEMORY_NOT_CONFINED:
             yield name, SharingReason(SharedPoolCause.NO_ROOM, mark.message)
         elif container.kind is not ContainerKind.INIT:  # an init container may have terminated
-            message = "the pod was admitted under an earlier configuration of the node"
-            yield name, SharingReason(SharedPoolCause.ADMITTED_EARLIER, message, _RECREATE)
+            yield name, SharingReason(SharedPoolCause.ADMITTED_EARLIER, _ADMITTED_EARLIER, _RECREATE)
+
+
+def describe_unpinned_memory(managers: Managers, record: PodRecord, grants: Grants) -> str:
+    """Return the advice for a pod whose memory would be pinned if it were admitted now, but is not; otherwise ""."""
+    pod = record.pod
+    if managers.memory is None or managers.machine.nodes_with_memory.bit_count() < 2:
+        return ""
+    has_other_reason = record.phase is PodPhase.TERMINAL or record.unplaced or record.degraded
+    if has_other_reason or blocks_by_owner(grants.memory, pod.uid):
+        return ""
+    asked = exclusive_requests_in_scope(managers, pod)
+    lasting = [container.name for container in pod.containers if container.kind is not ContainerKind.INIT]
+    requests = [asked.pod_memory or {}, *(asked.memory.get(name, {}) for name in lasting)]
+    if not any(request.get(MEMORY) for request in requests):
+        return ""
+    return f"{_ADMITTED_EARLIER}; {_RECREATE}"

@@ -19,7 +19,7 @@ from agent.policy.admission.device_preferences import find_uncounted_preferences
 from agent.policy.admission.explain import Derivation, derive
 from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, lint_pod
 from agent.policy.admission.pod import INVALID_POD, admit_pod
-from agent.policy.admission.sharing import find_sharing_reasons
+from agent.policy.admission.sharing import describe_unpinned_memory, find_sharing_reasons
 from agent.policy.allocation.result import AdmissionResult
 from agent.policy.dry_run.queue_finding import QueueFinding, QueuePreview
 from agent.policy.dry_run.remedies import RemedyFinder
@@ -323,6 +323,8 @@ def _review_admitted_pod(snapshot: NodeSnapshot, record: PodRecord, enforcement_
         derivation = replace(derivation, admitted=True, reason=mark.reason, message=mark.message, hint="")
     derivation = _with_remedies(snapshot, derivation)
     notes = [*enforcement_notes, *_describe_resize(record), *_collect_pod_warnings(managers, pod)]
+    if advice := describe_unpinned_memory(managers, record, state.grants):
+        notes.append(f"memory not pinned: {advice}")
     if record.degraded is not None:
         notes.insert(0, f"degraded ({record.degraded.reason}): {record.degraded.message}")
     return DryRun(verdict, derivation, notes, claimed=devices.claims.get(pod.uid, NO_CLAIMS).devices)

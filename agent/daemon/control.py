@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -13,6 +14,7 @@ from agent.daemon.decide.state import StateManager
 from agent.daemon.enforce.enforcement import Enforcement
 from agent.daemon.enforce.host_isolation import HostIsolation, HostRestoreResult
 from agent.daemon.features import Features, Query
+from agent.daemon.observe.exec_kills import ExecKillWatch
 from agent.daemon.observe.host_workloads import (
     PinWatch,
     confirm_pod_pinned,
@@ -28,7 +30,7 @@ from agent.formats.workloads.manifests import decode_manifests
 from agent.formats.workloads.pod_names import full_names, similar_pod
 from agent.log import log_event
 from agent.model.cpuset import CPUSet
-from agent.model.pod import ContainerKind, Pod
+from agent.model.pod import MEMORY, Container, ContainerKind, Pod
 from agent.model.problems import Problem, explain_missing_pod
 from agent.model.state import PodRecord, ResizeState, State
 from agent.model.verdicts import format_cause
@@ -50,6 +52,7 @@ from agent.serve.health import HealthChecks
 from agent.serve.node_view import NodeView
 
 REFRESH = "refresh"
+_MIN_EXEC_BYTES = 64 << 10  # a new program needs more for its page tables and its stack
 _log = logging.getLogger("pinfold")
 
 
@@ -324,6 +327,7 @@ class ControlMethods:
             known = ", ".join(each.name for each in pod.containers)
             fault = f"no container {container!r}" if container else "several containers: name one before --"
             raise UnknownPodError(f"pod {pod.namespaced_name} has {fault}", hint=f"available containers: {known}")
+        _require_usable_memory_limit(pod, found)
         self.state_manager.record_container_start(pod.uid, container)
         state = self.state_manager.state
         target = self.state_manager.snapshot.enforcement_target
@@ -349,7 +353,27 @@ class ControlMethods:
         name = record.pod.namespaced_name if record is not None else request.uid
         log_event(_log, logging.INFO, "exec finished", pod=name, container=request.container, how=how)
         if self.enforcement.exec_cgroups is not None:
-            self.enforcement.exec_cgroups.remove(ContainerCgroup(request.uid, request.container))
+            self._count_oom_kills()
+            if self.enforcement.exec_cgroups.remove(ContainerCgroup(request.uid, request.container)):
+                self._count_oom_kills()  # on cgroup v1, the next command's counter starts at zero
+
+    def _count_oom_kills(self) -> None:
+        for feature in self.features.all:
+            if isinstance(feature, ExecKillWatch):
+                self.features.call(
+                    feature.name, "sample", feature.sample, self.state_manager.snapshot, time.monotonic()
+                )
+
+
+def _require_usable_memory_limit(pod: Pod, container: Container) -> None:
+    """Raise AgentError for a limit such as `512m`, with which the kernel would fail without naming the cause."""
+    for resources in filter(None, (container.resources, pod.resources)):
+        limit = resources.limits.get(MEMORY)
+        if limit and limit.value() < _MIN_EXEC_BYTES:
+            raise AgentError(
+                f"pod {pod.namespaced_name}: a limit of {limit} is too little memory to run any process",
+                hint="use the suffix Mi or Gi in the pod's manifest",
+            )
 
 
 def find_admitted_pod(

@@ -35,6 +35,7 @@ from agent.daemon.initial_state import load_saved_state
 from agent.daemon.loop import Daemon
 from agent.daemon.observe.confined_units import ConfinedUnits
 from agent.daemon.observe.devices import DeviceOptions, DeviceWatch
+from agent.daemon.observe.exec_kills import ExecKillWatch
 from agent.daemon.observe.host_workloads import PinWatch
 from agent.daemon.observe.interference import InterferenceMeter
 from agent.daemon.observe.node_version import NodeVersion
@@ -212,6 +213,7 @@ def _run(loaded: LoadedConfig, path: Path | None, flags: dict[str, Any], on_star
                 )
             yield serving.tokens
             yield PinWatch(state_manager, enforcement)
+            yield ExecKillWatch(enforcement)
             access = None
             if state_manager.rules.options.has_accountant:
                 from agent.daemon.host_queues.access import build_queue_access

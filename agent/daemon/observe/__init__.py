@@ -9,4 +9,5 @@
 | confined_units | the host units that are confined to certain CPUs |
 | interference, shared_limits | the counters of exclusive CPUs, and of containers that share their pod's limit |
 | memory | the free memory of the NUMA nodes, and what the pinned pods use |
+| exec_kills | the OOM kills of the commands of `pinfold exec` |
 """

@@ -62,6 +62,11 @@ def read_oom_events(hierarchy: Hierarchy, group: PurePosixPath) -> tuple[int, in
     return _extract_int(_OOM_KILLS, events) or 0, _extract_int(_LIMIT_OOMS, events) or 0
 
 
+def read_v1_oom_kills(hierarchy: Hierarchy, group: PurePosixPath) -> int:
+    """Return the OOM kills in a cgroup of version 1, without those in its descendants."""
+    return _extract_int(_OOM_KILLS, _read_cgroup_file(hierarchy.directory("memory", group), "memory.oom_control")) or 0
+
+
 def read_resident_memory(directory: str | None) -> Mapping[int, int] | None:
     """Return the bytes on each NUMA node that the kernel cannot drop: anonymous, shared and locked pages."""
     lines = _RESIDENT.findall("\n" + _read_cgroup_file(directory, "memory.numa_stat"))

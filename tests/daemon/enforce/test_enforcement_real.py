@@ -16,6 +16,7 @@ from agent.policy.cgroups.settings import Settings
 from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
 from tests.support.agents import PATIENCE_SECONDS, Agent, affinity, pod_text, running
 from tests.support.enforcing_agent import ROOT, agent
+from tests.support.forked import run_pinfold
 from tests.support.waiting import wait_until
 
 __all__ = ["agent"]  # a fixture
@@ -171,3 +172,26 @@ def test_exec_needs_a_container_name_only_if_there_are_several(agent: Agent) -> 
     ambiguous = subprocess.run([*command, "two", "--", "true"], capture_output=True, text=True, check=False)
     assert "has several containers" in ambiguous.stderr
     assert "main, log" in ambiguous.stderr
+
+
+def test_oom_kill_of_a_command_is_a_problem_until_the_limit_changes(agent: Agent) -> None:
+    agent.manifest("db", pod_text("db", "1", memory="16Mi"))
+    agent.until_pod("db")
+    assert agent.run_in("db", "sleep 0.2; kill -KILL $$")[0].wait(PATIENCE_SECONDS) == -9
+    assert "OOM" not in str(agent.status()["problems"])
+    for kills in ("1 OOM kill", "2 OOM kills"):
+        process, _ = agent.run_in("db", "sleep 0.2; exec dd if=/dev/zero of=/dev/null bs=256M count=1")
+        if process.wait(PATIENCE_SECONDS) == 0:
+            pytest.skip("this machine has swap")
+        assert f"pod default/db has had {kills}; its memory limit is 16Mi" in str(agent.status()["problems"])
+    agent.until_logged("OOM kill")
+    agent.manifest("db", pod_text("db", "1", memory="512Mi"))
+    agent.until(lambda status: "OOM" not in str(status["problems"]))
+
+
+def test_command_is_not_started_with_a_memory_limit_without_a_unit(agent: Agent) -> None:
+    agent.manifest("db", pod_text("db", "1", memory="512m"))
+    agent.until_pod("db")
+    done = run_pinfold("exec", "--socket", agent.directory / "control.sock", "db", "--", "true")
+    assert "a limit of 512m is too little memory" in done.stderr
+    assert agent.status()["pods"][0]["phase"] == "admitted"

@@ -1,21 +1,19 @@
 PYTHON ?= python3
-BUILDER ?= buildah
 # tests/conftest.py chooses the number for `auto`.
 WORKERS ?= auto
 BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest -q
-# The default is the pinned Helm version, which is installed with micromamba.
-HELM ?= $(shell $(BIN)/python -m tests.e2e.packages helm)/helm
-VERSION = $(shell $(PYTHON) -c 'import agent; print(agent.__version__)')
+# The pinned Helm version is installed with micromamba. `generate` prefers it, and the other targets prefer the one on PATH.
+PINNED_HELM = $(addsuffix /helm,$(shell test ! -x $(BIN)/python || $(BIN)/python -m tests.e2e.packages helm))
 DEBIAN := buildah busybox-static chromium chromium-driver containerd curl debhelper e2fsprogs iproute2 iptables lintian \
 	mmdebstrap openssl procps prometheus python3-venv qemu-system-x86 qemu-utils runc systemd-container
 # Tests marked `real` that can run beside a cluster.
 TOOLS := tests/chart tests/docs/test_monitoring.py tests/extender tests/kubectl tests/release tests/serve/test_page_real.py tests/systemd
 
-.PHONY: help venv lint test test-long packages test-root test-tools test-e2e test-vm ci image deb dist lock generate
+.PHONY: help venv lint test test-long packages test-root test-tools test-e2e test-smoke test-vm ci lock generate
 
 help:
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "%-11s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "%-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 venv: .venv/installed ## Create .venv with the locked dependencies
 .venv/installed: requirements.lock pyproject.toml
@@ -53,22 +51,17 @@ test-tools: packages ## As root: test with systemd, Helm, kubectl, Prometheus, b
 test-e2e: packages ## As root: test the image and the manifests in a cluster
 	$(PYTEST) --long tests/e2e
 
+# A KUBECONFIG in the environment may be that of a production cluster, so it does not count.
+test-smoke: ## Install, test and uninstall pinfold on any cluster: KUBECONFIG=FILE NODE=NAME [CHART=...] [VALUES=FILE]
+	@test "$(origin KUBECONFIG), $(origin NODE)" = "command line, command line" || \
+		{ echo "name the cluster and the node: make test-smoke KUBECONFIG=FILE NODE=NAME" >&2; exit 2; }
+	$(PYTHON) -m tests.e2e.smoke --kubeconfig $(KUBECONFIG) --node $(NODE) $(CHART:%=--chart %) $(VALUES:%=--values %)
+
 test-vm: packages ## As root: test the systemd unit in a virtual machine
 	PINFOLD_ROTATION=all $(PYTEST) --long tests/node_vm
 
 ci: ## As root: run everything, or only STAGES
 	bash .ci/run $(STAGES)
-
-image: ## Build the container image
-	$(BUILDER) build -f examples/kubernetes/Containerfile -t localhost/pinfold:$(VERSION) .
-
-deb: ## Build the Debian package in dist/
-	@command -v $(PYTHON) > /dev/null || { echo "$(PYTHON) is missing; as root, run: apt-get install debhelper python3-venv" >&2; exit 3; }
-	$(PYTHON) -B -m release.deb
-
-dist: venv deb ## Build the Debian package, the wheel and the offline bundle in dist/
-	$(BIN)/python -m build --wheel --no-isolation
-	$(BIN)/python -m release.bundle
 
 lock: venv ## Rewrite requirements.lock; UPGRADE=1 upgrades to the newest versions
 	$(BIN)/pip install -q uv
@@ -79,4 +72,6 @@ generate: venv ## Regenerate gRPC code, the man page, docs/reference, completion
 	$(BIN)/python -m release.man_page
 	$(BIN)/python -m release.reference
 	$(BIN)/python -m release.image_tags
-	$(BIN)/python -m release.chart $(HELM)
+	$(BIN)/python -m release.chart $(or $(HELM),$(PINNED_HELM))
+
+include release/targets.mk

@@ -1,4 +1,4 @@
-"""Release tooling: generated documentation, the Helm chart's generated files, the lock file, and the offline bundle.
+"""Release tooling: generated documentation, the Helm chart's generated files, the lock file, and the packages (targets.mk).
 
 Every build imports this module first, so it rejects an old Python. It must therefore use no recent syntax.
 """

@@ -9,21 +9,18 @@ from agent import __version__
 
 ROOT = Path(__file__).resolve().parents[1]
 EXAMPLES = ROOT / "examples" / "kubernetes"
-GUIDES = ROOT / "docs" / "guides"
 _TAG = re.compile(r"(/pinfold:|/pinfold, newTag: )\d[\w.-]*")
 
 
 def retag(text: str, version: str = __version__) -> str:
-    """Return `text` with every tag of pinfold's image set to `version`."""
+    """Return `text` with every tag of pinfold's image and chart set to `version`."""
     return _TAG.sub(lambda match: match[1] + version, text)
 
 
 def files() -> list[Path]:
-    """Return the files that may name the image."""
-    return [
-        *sorted(path for path in EXAMPLES.rglob("*") if path.is_file()),
-        *(GUIDES / name for name in ("kubernetes.md", "migration.md")),
-    ]
+    """Return the files that name a version of the image or the chart."""
+    candidates = [*EXAMPLES.rglob("*"), *ROOT.glob("docs/**/*.md"), ROOT / "README.md"]
+    return sorted(path for path in candidates if path.is_file() and _TAG.search(path.read_text(encoding="utf-8")))
 
 
 if __name__ == "__main__":

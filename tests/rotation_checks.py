@@ -146,6 +146,12 @@ CHECKS = {
         "vm:kubelet",
         ("agent/daemon/enforce/loaded_cpusets.py", "agent/node/cgroups/drop_ins.py", "tests/node_vm/inside_slices.py"),
     ),
+    "release": Check(
+        "3",
+        8,
+        "cluster",
+        ("release/sbom.py", "release/targets.mk", "tests/e2e/smoke.py", "tests/e2e/test_release.py"),
+    ),
     "stalled-watch": Check(
         "3", 3, "cluster", ("agent/accountant/kind_watch.py", "agent/kube/list_watch.py", "tests/e2e/inside_queues.py")
     ),

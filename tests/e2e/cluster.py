@@ -55,6 +55,7 @@ class Cluster(Node):
             "CLUSTER_DIR": str(directory),
             "CNI_BIN": str(packages.cni()),
             "FEATURE_GATES": "PodLevelResources=true" if packages.IS_1_33 else "MutatingAdmissionPolicy=true",
+            "SSL_CERT_FILE": str(directory / "pki/ca.crt"),  # for the registry of test_release.py
             "BUILDAH_ISOLATION": "chroot",
             "STORAGE_DRIVER": "overlay",
             "GOGC": "400",  # the cluster is short of CPU time, not of memory

@@ -6,17 +6,19 @@ import re
 import shutil
 from pathlib import Path
 
+from agent import __version__
 from tests.e2e.cluster import NODE, Cluster
 from tests.e2e.images import base_archive
 from tests.e2e.node import TIMEOUT_SECONDS
 from tests.systemd.cache import REPOSITORY
 from tests.systemd.document import select
 
-INSTALLATION = ("1. Build the image", "2. Prepare the node", "3. Deploy")
+INSTALLATION = ("Install without a registry", "2. Prepare the node", "3. Deploy")
 # The sections that the cluster tests run, by guide.
 HEADINGS = {
     "kubernetes.md": (
         *INSTALLATION,
+        "1. Build the image",
         "4. Run a pinned pod",
         "5. Run the Helm test",
         "Change a setting",
@@ -54,7 +56,7 @@ class Guide:
     def run(self, blocks: list[str]) -> None:
         """Run each command of these blocks; all must succeed."""
         for command in commands(blocks):
-            timeout = BUILD_SECONDS if command.startswith("buildah") else TIMEOUT_SECONDS
+            timeout = BUILD_SECONDS if command.startswith("make") else TIMEOUT_SECONDS
             self.outputs.pop(command, None)
             self.outputs[command] = self._cluster.run("bash", "-ec", command, cwd=self.clone, timeout=timeout)
 
@@ -63,9 +65,15 @@ class Guide:
         return [output for command, output in self.outputs.items() if part in command][-1]
 
 
-def commands(blocks: list[str]) -> list[str]:
-    """Return the commands of these blocks, with `NODE` replaced by the test cluster's node."""
-    return re.sub(r"\bNODE\b", NODE, "\n".join(blocks).replace("\\\n", "")).splitlines()
+def commands(blocks: list[str], registry: str | None = None) -> list[str]:
+    """Return the commands of these blocks, for the test cluster's node and this registry.
+
+    Without a registry, they are changed as the section "Install without a registry" says.
+    """
+    text = re.sub(r"\bNODE\b", NODE, "\n".join(blocks).replace("\\\n", ""))
+    if registry is None:
+        text = text.replace(f"oci://REGISTRY/charts/pinfold:{__version__}", "charts/pinfold")
+    return re.sub(r"\bREGISTRY\b(?!=)", registry or "localhost", text).splitlines()
 
 
 def snippet(page: Path, language: str, containing: str = "") -> str:

@@ -144,6 +144,8 @@ prometheus = Package("prometheus", "conda-forge", ("prometheus=2.34.0",), "bin")
 python = Package("python", "conda-forge", (f"python={IMAGE_PYTHON}",), "bin")
 etcd = Package("etcd", "trixie", ("etcd-server=3.5.16",))
 cni = Package("cni", "bookworm", ("containernetworking-plugins=1.1.1",), "usr/lib/cni")
+registry = Package("registry", "bookworm", ("docker-registry=2.8.2",))
+actionlint = Package("actionlint", "conda-forge", ("actionlint=1.7.12", "shellcheck"), "bin")
 # Only for the benchmark `systemd`, which installs it. Debian 12's cannot count the instructions of several CPUs.
 qemu = Package("qemu", "bookworm-backports", ("qemu-system-x86=1:10.", "qemu-system-data=1:10."))
 
@@ -175,7 +177,8 @@ def main(names: list[str]) -> None:
     for tool in ("micromamba", "apt-get"):
         if shutil.which(tool) is None:
             sys.exit(f"{tool} is not on PATH: see the prerequisites in tests/README.md")
-    packages = {each.name: each for each in (kubernetes, helm, prometheus, python, etcd, containerd, runc, cni)}
+    needed = (kubernetes, helm, prometheus, python, etcd, containerd, runc, cni, registry, actionlint)
+    packages = {package.name: package for package in needed}
     for name in names or packages:
         print(packages[name].install())
     if not names:

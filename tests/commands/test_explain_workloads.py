@@ -12,6 +12,7 @@ import yaml
 from agent.commands.explain import _choose_tone
 from agent.display.table import Tone
 from agent.formats.parsing.documents import MAX_BYTES
+from agent.model.verdicts import format_cause
 from tests.commands.explaining import STATIC, Run, pod_spec_with_limits, run
 from tests.support.agents import Agent, pod_text, running
 from tests.support.custom_workloads import custom, ray, train_job
@@ -123,7 +124,7 @@ def test_explain_predicts_the_agents_decision_for_an_edited_manifest(run: Run, a
     assert (status, out.splitlines()[0]) == (1, "pod default/db  Guaranteed, resize infeasible")
     agent.manifest("db", pod_text("db", "4"))
     pod = agent.until(lambda found: found["pods"][-1]["resize"] == "infeasible")["pods"][-1]
-    assert pod["resizeMessage"].removeprefix("Resize is infeasible") in out
+    assert format_cause(pod["resizeMessage"]) in out
     for each in (out, run("explain", *socket(agent), "db")[1], run("status", *socket(agent))[1]):
         assert "set resize.exclusive: true" in each
     assert run("explain", *socket(agent), "-", stdin=pod_text("db", "4"))[0] == 1

@@ -30,7 +30,7 @@ def test_container_creation_is_rejected_until_cpus_are_free(tmp_path):
             status = create_container(node)
             assert status.code == 2
         assert "requested=7, available=6" in status.message
-        assert "at most 6 CPUs" in status.message
+        assert "run `pinfold explain test/pod-" in status.message
         assert ([each.reason for each in node.events], node.started()) == (["Unplaced"], {"held": 2})
         del node.kubelet.pods[0]
         node.inbox.notify()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Self, TypeAlias
 
 from agent.errors import BadInputError
@@ -34,6 +35,7 @@ def bits(mask: int) -> Iterator[int]:
         mask ^= low
 
 
+@lru_cache(maxsize=16)  # a change of the shared pool writes the same list to many cgroups
 def format_list(mask: int) -> str:
     """Format a bitmask in the kernel's list format: 0b100001111 is "0-3,8"."""
     runs: list[str] = []

@@ -7,7 +7,7 @@ requires, writes the differences, and verifies the result. Between resyncs, it r
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 
@@ -294,7 +294,8 @@ class Enforcement:
         if change is None:
             idle = last.find_idle_pods(target, scope - busy)
             return _PassInput(reader.read_pods(scope - idle), scope)
-        paths = reader.find_all()
+        with self.kubelet.trust_nri(scope) if self.kubelet is not None else nullcontext():
+            paths = reader.find_all()
         scope = scope | _pods_of(self._locked) | find_pods_to_read(target.state, paths, last.located, last.verdicts)
         unread = {key for key in paths if not isinstance(key, QOSCgroup) and key.pod not in scope}
         inheriting = self.inheritance or ()

@@ -81,7 +81,9 @@ class StartGate:
     def list_reported_ids(self) -> frozenset[str]:
         """Return the container IDs about which the CRI could tell nothing new."""
         reported = self.reported
-        return reported.sandboxes.union(reported.starting, reported.outcomes)
+        if not self.is_connected or self.options.in_creation:
+            return frozenset()
+        return reported.sandboxes.union(reported.starting, reported.outcomes, reported.instances)
 
     def watch_correct_starts(self, callback: Callable[[ContainerCgroup], None]) -> None:
         """Call this function just before a container of a Guaranteed pod starts on the intended CPUs."""

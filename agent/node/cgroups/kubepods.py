@@ -97,12 +97,16 @@ class KubepodsScan:
         self._earlier = previous_scan._listed if previous_scan is not None else {}
         self._listed: dict[PurePosixPath, tuple[list[str], _Children]] = {}
 
-    def find_all_cgroups(self, containers_by_id: Mapping[str, ContainerCgroup]) -> Mapping[CgroupKey, PurePosixPath]:
+    def find_all_cgroups(
+        self, containers_by_id: Mapping[str, ContainerCgroup], changed: Collection[str] | None = None
+    ) -> Mapping[CgroupKey, PurePosixPath]:
         """Return every QoS and pod cgroup, plus the container cgroups whose ID is in `containers_by_id`.
 
         A restarting container has an old and a new cgroup. Both are returned, under keys that differ in container ID.
         Cgroups with an unknown ID are skipped. They belong to pause containers, or to containers that the runtime does
         not report yet.
+
+        changed: the UIDs of the only pods whose containers can have changed since the previous scan, if they are known.
         """
         found: dict[CgroupKey, PurePosixPath] = {}
         by_pod: dict[str, set[str]] = {}
@@ -113,8 +117,13 @@ class KubepodsScan:
             if qos is not QOSClass.GUARANTEED and self._hierarchy.exists(parent):
                 found[QOSCgroup(qos)] = parent
             for group, parsed in self._list_child_cgroups(parent):
-                if parsed.uid and parsed.qos is qos:
-                    found[PodCgroup(parsed.uid)] = group
+                if not parsed.uid or parsed.qos is not qos:
+                    continue
+                found[PodCgroup(parsed.uid)] = group
+                if changed is not None and parsed.uid not in changed and group in self._found_before:
+                    _, containers = self._found[group] = self._found_before[group]
+                    found.update(containers)
+                else:
                     found.update(self._cached_container_cgroups(group, by_pod.get(parsed.uid, set()), containers_by_id))
         return found
 
@@ -242,7 +251,7 @@ class KubeletCgroups:
     query_runtime: returns the runtime's containers by ID; None to disable runtime queries.
     clock: returns monotonic seconds.
     listed: the containers in the pod statuses, by ID. The reconcile loop sets it before each iteration.
-    list_announced: returns the IDs that need no query, because NRI has reported them.
+    list_announced: returns the IDs that need no query, because NRI has reported them; none if it could miss a start.
     """
 
     def __init__(
@@ -258,6 +267,8 @@ class KubeletCgroups:
         self._clock = clock
         self._only: str | None = None
         self._keeps_top = False
+        self._trusts_nri = False
+        self._changed: set[str] = set()  # the UIDs of the pods that were visited since the last scan
         self._scan: KubepodsScan | None = None
         self._from_runtime: Instances = {}
         self._queried_at = -math.inf
@@ -282,9 +293,11 @@ class KubeletCgroups:
             return {}
         if self._only is not None:
             return KubepodsScan(self._hierarchy, top).find_pod_cgroups(self._only, self._known_containers_by_id())
-        scan = self._scan = KubepodsScan(self._hierarchy, top, self._scan, complete=self._query_runtime is not None)
-        found = scan.find_all_cgroups(self._known_containers_by_id())
-        if self._query_runtime is None or not self._should_query_runtime(scan):
+        scan = KubepodsScan(self._hierarchy, top, self._scan, complete=self._query_runtime is not None)
+        found = scan.find_all_cgroups(self._known_containers_by_id(), self._changed if self._trusts_nri else None)
+        self._scan = scan
+        self._changed = set()
+        if self._query_runtime is None or self._trusts_nri or not self._should_query_runtime(scan):
             return found
         try:
             self._from_runtime, self._queried_at = self._query_runtime(), self._clock()
@@ -311,10 +324,21 @@ class KubeletCgroups:
         may_be_absent: the pod may have no cgroup, so its absence is no reason to search for another kubepods cgroup.
         """
         self._only, self._keeps_top = uid, may_be_absent
+        self._changed.add(uid)
         try:
             yield
         finally:
             self._only, self._keeps_top = None, False
+
+    @contextmanager
+    def trust_nri(self, changed: Collection[str]) -> Iterator[None]:
+        """If NRI reports all starts, make `find` list only new pods and those with these UIDs while the block runs."""
+        self._changed.update(changed)
+        self._trusts_nri = bool(self.list_announced())
+        try:
+            yield
+        finally:
+            self._trusts_nri = False
 
     def _known_containers_by_id(self) -> Instances:
         return {**self.listed, **self._from_runtime}

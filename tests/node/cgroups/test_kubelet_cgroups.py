@@ -121,3 +121,21 @@ def test_runtime_is_not_queried_during_single_pod_scan(node: Node) -> None:
         assert node.find() == set()
     assert node.asked == 0
     assert node.find() == {"db"}
+
+
+@pytest.mark.parametrize("has_nri", [True, False])
+def test_pool_change_lists_only_changed_pods_if_nri_reports_the_starts(node: Node, monkeypatch, has_nri) -> None:
+    for uid in ("u-1", "u-2", "u-3"):
+        node.make(uid, PAUSE)
+    node.find()
+    node.make("u-1", DB)
+    node.make("u-2", WEB)
+    node.cgroups.listed = {DB: ContainerCgroup("u-1", "db"), WEB: ContainerCgroup("u-2", "web")}
+    node.cgroups.list_announced = lambda: frozenset({DB, WEB} if has_nri else ())
+    with node.cgroups.restrict_to_pod("u-1"):  # an earlier pass
+        node.find()
+    children, listed = node.hierarchy.children, []
+    monkeypatch.setattr(node.hierarchy, "children", lambda group: listed.append(group.name) or children(group))
+    with node.cgroups.trust_nri({"u-2"}):
+        assert node.find() == {"db", "web"}
+    assert ("kubepods-podu_3.slice" not in listed) == has_nri

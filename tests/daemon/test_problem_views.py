@@ -142,7 +142,7 @@ def test_problem_appears_in_every_view(kind, tmp_path, run):
         wait_until(lambda: message in fetch(port, "/"))
         assert re.search(rf'^pinfold_problems\{{kind="{kind}"\}} [1-9]', fetch(port, "/metrics"), re.MULTILINE)
     groups = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"]
-    assert selects((rule["expr"] for group in groups for rule in group["rules"]), kind)
+    assert selects((rule["expr"] for group in groups for rule in group["rules"]), kind) == (kind != "podMetadata")
     panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
     assert selects((target["expr"] for panel in panels for target in panel.get("targets", ())), kind)
 

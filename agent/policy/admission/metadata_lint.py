@@ -162,7 +162,7 @@ class _KeyChecker:
                     yield _warn(UNKNOWN_KEY, path, "this is not a valid Kubernetes key", _SYNTAX_ADVICE)
             if len(self._maps[place]) > MAX_KEYS:
                 message = f"only the first {MAX_KEYS} keys were checked for mistakes"
-                yield LintFinding(UNCHECKED_KEYS, LintSeverity.NOTE, place, message, "check the others yourself")
+                yield LintFinding(UNCHECKED_KEYS, LintSeverity.WARNING, place, message, "check the others yourself")
 
     def _check_entry(self, place: Place, key: str, value: object) -> Iterator[LintFinding]:
         if key in WRITTEN_KEYS or (place is Place.ANNOTATION and key.startswith(_REJECTED_PREFIXES)):

@@ -44,8 +44,14 @@ def policy_machine(topology: Topology) -> Machine:
         memory_bytes=topology.memory_bytes,
         isolated=topology.lists.isolated or CPUSet(),
         core_types=_cpus_by_core_type(topology),
-        has_l3=bool(uncore_groups(topology)),
+        has_l3=bool(uncore_groups(topology)) or _is_each_package_in_one_l3(topology),
     )
+
+
+def _is_each_package_in_one_l3(topology: Topology) -> bool:
+    """Return whether sockets can stand in for L3 caches, as in a virtual machine whose cache spans its packages."""
+    caches = [cache.cpus for cache in topology.llc if cache.level is not None and cache.level >= UNCORE_LEVEL]
+    return all(any(package.cpus <= cpus for cpus in caches) for package in topology.packages)
 
 
 def omit_cpus(topology: Topology, omitted: CPUSet) -> Topology:

@@ -79,6 +79,11 @@ def test_unreliable_cache_information_is_ignored_for_uncore_grouping(
     assert [str(cpus) for cpus in uncore_groups(with_llc(topology, *caches))] == groups
 
 
+@pytest.mark.parametrize(("level", "expected"), [(3, True), (2, False)])
+def test_packages_stand_in_for_an_l3_cache_that_spans_them(topology: Topology, level: int, expected: bool) -> None:
+    assert policy_machine(with_llc(topology, ("0-15", level, 0))).has_l3 == expected
+
+
 def test_uncore_id_falls_back_to_socket_id_without_uncore_caches(topology: Topology) -> None:
     machine = with_llc(topology, ("0-15", 3, 0))
     assert uncore_ids(machine) == {}

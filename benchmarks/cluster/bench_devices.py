@@ -2,7 +2,8 @@
 
 Needs root and `make packages`. It starts the test cluster with real kubelets that are shown two NUMA nodes, and runs the same
 seeded pods on each. A sample is one seed's share of aligned pods among the pods with devices. The GPU pods then run again with
-resource claims (DRA), and the start of a pod with a claim is timed as in `bench_kubelet`.
+resource claims (DRA), and the start of a pod with a claim is timed as in `bench_kubelet`. Pods with 2, 4 and 8 GPUs run
+under `best-effort`, where a sample is one seed's share of GPUs that have local CPUs.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from benchmarks.harness.row import Reference, Row, Target
 from tests.e2e.claim_sequences import Outcome, run_claim_seeds
 from tests.e2e.cluster import Cluster
 from tests.e2e.device_sequences import Results, compare_in_new_cluster
+from tests.e2e.gpu_sequences import GPUPod, run_gpu_seeds
 from tests.e2e.timed_nodes import KUBELET, PINFOLD, cluster_with_chart, timed_nodes
 
 
@@ -29,6 +31,7 @@ def rows(scale: Scale) -> Iterator[Row]:
         seeds = range(1, scale.pick(5, 1) + 1)
         yield from compare(*compare_in_new_cluster(seeds))
         with cluster_with_chart() as cluster:
+            yield from compare_gpus(run_gpu_seeds(cluster, seeds, is_static=True), run_gpu_seeds(cluster, seeds))
             yield from compare_claims(run_claim_seeds(cluster, seeds, is_static=True), run_claim_seeds(cluster, seeds))
             yield compare_starts(time_starts_with_claims(cluster, scale.pick(25, 1)))
     except pytest.skip.Exception as reason:
@@ -46,6 +49,26 @@ def compare(static: Results, plain: Results, with_plugin: Results) -> Iterator[R
             reference = Reference(label, shares)
             title = f"{what}, {setup}: {_total(outcomes)}"
             yield Row(title, _percent_aligned(outcomes), "%", reference, compared="p50")
+
+
+def compare_gpus(static: Sequence[Sequence[GPUPod]], own: Sequence[Sequence[GPUPod]]) -> Iterator[Row]:
+    """Return the share of GPUs that have local CPUs, by the number of a pod's GPUs. The arguments have each seed's pods."""
+    for pod in chain.from_iterable(own):
+        if pod.served_gpus < sum(pod.gpus) and not pod.is_marked:
+            raise WrongResultError(f"a GPU has no local CPU, and `pinfold status` does not say so: {pod}")
+    for size in (2, 4, 8):
+        ours, theirs = _count_served_gpus(own, size), _count_served_gpus(static, size)
+        reference = Reference(f"static kubelet, {_total(theirs)}, median", _percent_aligned(theirs))
+        yield Row(f"GPUs of pods with {size}: {_total(ours)}", _percent_aligned(ours), "%", reference, compared="p50")
+
+
+def _count_served_gpus(seeds: Sequence[Sequence[GPUPod]], size: int) -> list[Counter[str]]:
+    counts = []
+    for pods in seeds:
+        served = [pod.served_gpus for pod in pods if sum(pod.gpus) == size]
+        if served:
+            counts.append(Counter(aligned=sum(served), other=size * len(served) - sum(served)))
+    return counts
 
 
 def compare_claims(static: Sequence[Sequence[Outcome]], own: Sequence[Sequence[Outcome]]) -> Iterator[Row]:

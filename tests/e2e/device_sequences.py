@@ -42,11 +42,11 @@ class Arrival(NamedTuple):
     after: list[str]  # the pods that are deleted before this one arrives
 
 
-def sequence(resource: str, seed: int, length: int = 60) -> list[Arrival]:
+def sequence(resource: str, seed: int, length: int = 60, mix: Sequence[tuple[int, int]] = ()) -> list[Arrival]:
     """Return pods that the scheduler would bind: each fits the node's totals, even if all earlier pods were admitted."""
     chance, live, arrivals = random.Random(seed), {}, []
     for number in range(length):
-        (cpus, devices), after = chance.choice(MIXES[resource]), []
+        (cpus, devices), after = chance.choice(mix or MIXES[resource]), []
         while (
             sum(each for each, _ in live.values()) + cpus > MOST_CPUS
             or sum(each for _, each in live.values()) + devices > 2 * DEVICES_PER_NUMA_NODE[resource]
@@ -169,8 +169,11 @@ class Driver:
             cpus, mark = CPUSet.parse(own["containers"][-1]["cpus"]), own["misaligned"]
         if not cpus:
             return ""
-        if all(cpus <= NUMA_CPUS[each.topology.nodes[0].ID] for each in devices):
+        beside = [NUMA_CPUS[each.topology.nodes[0].ID] for each in devices]
+        if all(cpus <= local for local in beside):
             return "aligned"
+        if int(limits.get(GPU, 0)) > 1 and len(set(beside)) > 1 and all(cpus & local for local in beside):
+            return "aligned"  # it is divided like its GPUs
         return "misaligned" if mark else "misaligned silently"
 
 
